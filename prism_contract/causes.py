@@ -21,7 +21,7 @@ IMAGE_FORGED: Final = "IMAGE_FORGED"
 #: Metadata key and HTTP header: the last value of `Sandbox.recoveries` that the client knows.
 KNOWN_RECOVERIES: Final = "prism-known-recoveries"
 #: Causes that are faults of the cluster, and not of the sandbox's programs or settings.
-_CLUSTER_FAULTS: Final = frozenset(
+CLUSTER_FAULTS: Final = frozenset(
     {
         "PREEMPTED", "NODE_DRAINED", "NODE_LOST", "NODE_FORGOT", "NODE_REBOOTED", "LEASE_EXPIRED",
         "NODE_MEMORY_PRESSURE", "NODE_DISK_PRESSURE", "PROCESS_LOST", "FILES_LOST", "NOT_ASSIGNED",
@@ -65,16 +65,16 @@ class Condition:
         restarts = self.state == "STOPPING" and self.reason in _RESTARTING
         if restarts or self.state in _STARTING or self.state == "READY":
             return REPEAT
-        return RECREATE if self.reason in _CLUSTER_FAULTS else None
+        return RECREATE if self.reason in CLUSTER_FAULTS else None
 
     @property
     def advice(self) -> str:
         """The cause and the next step, for users; empty if the state needs no explanation."""
         if self.cause == "HISTORY_UNREACHABLE" and self.retry == REPEAT:
             return f"{self.cause}: the sandbox comes back when its history can be read again"
-        if self.cause in _CLUSTER_FAULTS and self.retry == REPEAT:
+        if self.cause in CLUSTER_FAULTS and self.retry == REPEAT:
             return f"{self.cause}: the sandbox comes back by itself, so try again"
-        if self.cause in _CLUSTER_FAULTS:
+        if self.cause in CLUSTER_FAULTS:
             return f"{self.cause}: the cluster has caused this, so try again in a new sandbox"
         if self.cause == REQUESTED or self.state in _STARTING or not self.cause:
             return ""

@@ -211,6 +211,21 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "imported or shared.",
 )
 @click.option(
+    "--archive-delay",
+    type=click.IntRange(min=0),
+    default=1800,
+    metavar="SECONDS",
+    help="The longest time for which a finished history stays in the memory of control nodes.",
+)
+@click.option(
+    "--cleanup-delay",
+    type=click.IntRange(min=1),
+    default=3600,
+    metavar="SECONDS",
+    help="Time until a log is copied without its removed histories, and then until the old log is "
+    "deleted. An older backup cannot read the histories of that log.",
+)
+@click.option(
     "--cost-max",
     type=click.IntRange(min=0),
     default=0,

@@ -98,3 +98,8 @@ def known_as(name: str) -> Iterator[None]:
         error.message = with_name(error.message, name)
         error.args = (error.message,)
         raise
+
+
+def stream_position(stream_id: str) -> int:
+    """Return the number of a stream in its log, which ends its id. Raises a ValueError."""
+    return abs(int(stream_id.rpartition(".")[2]))

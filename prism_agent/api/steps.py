@@ -13,7 +13,7 @@ from prism.history.v1 import history_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_agent.api.step_files import StepOpener
-from prism_agent.data.logs import segment, summaries
+from prism_agent.data.logs import drafts, segment, summaries
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import READ_PLACES_MAX
 from prism_agent.data.logs.sending import STORE_THREADS
@@ -135,6 +135,32 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         with _explained():
             log = self._logs.open(request.log)
             return await in_thread(log, read, log)
+
+    async def WriteDraft(
+        self, request: steps_pb2.WriteDraftRequest, context: _Context
+    ) -> empty_pb2.Empty:
+        """Write a part of the archive, or a compacted copy of a log."""
+
+        def write(target: LogWriter) -> None:
+            if source is None:
+                drafts.write_part(target, request.part)
+            else:
+                source.refresh(request.source.version, request.source.size_bytes_min)
+                drafts.compact(source, target, request.removed)
+
+        with _explained():
+            source = self._logs.open(request.source) if request.HasField("source") else None
+            await self._logs.write_draft(request.log, write)
+        return empty_pb2.Empty()
+
+    async def ReadPart(
+        self, request: steps_pb2.ReadPartRequest, context: _Context
+    ) -> steps_pb2.ReadPartResponse:
+        """Return a part of the archive."""
+        with _explained():
+            log = self._logs.open(request.log)
+            await in_thread(log, log.refresh, request.log.version, request.log.size_bytes_min)
+            return steps_pb2.ReadPartResponse(part=await in_thread(log, drafts.read_part, log))
 
     async def SaveStep(
         self, request: steps_pb2.SaveStepRequest, context: _Context

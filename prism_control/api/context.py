@@ -13,6 +13,7 @@ from prism_contract.names import shorten
 from prism_contract.rpc.channels import ChannelPool
 from prism_control.api.forward import Context, Forwarder, time_left_s
 from prism_control.api.leader_memory import LeaderMemory
+from prism_control.archive.index import Index
 from prism_control.batching.admission import AdmissionControl
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.state.commands import Command
@@ -53,6 +54,7 @@ class ApiContext:
         expect_image: Takes a node id and the reference of an image that the node has, but has not
             reported yet. The next sandboxes are placed accordingly. Works only on the leader.
         cipher: Encrypts secrets for the log.
+        index: Searches histories.
         region: Returns the name of this region; empty if this cluster is not a region.
         admission: Admission control, which makes creates wait when there are too many.
         copies_wanted: How many nodes should have a new snapshot or saved image.
@@ -70,6 +72,7 @@ class ApiContext:
     last_seen_ms: Callable[[str], int]
     expect_image: Callable[[str, str], None]
     cipher: SecretCipher
+    index: Index
     region: Callable[[], str] = str
     admission: AdmissionControl = field(default_factory=AdmissionControl)
     copies_wanted: int = 2

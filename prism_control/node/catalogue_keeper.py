@@ -7,6 +7,7 @@ from typing import Final
 from prism_control.api.context import ApiContext
 from prism_control.api.copies.table import CopyTable
 from prism_control.metrics import LeaderMetrics
+from prism_control.node.archiver import ArchiveDelays, Archiver
 from prism_control.node.collector import Collector
 from prism_control.node.log_keeper import LogKeeper
 from prism_control.node.recoveries import Recoveries
@@ -25,6 +26,7 @@ class CatalogueKeeper:
         copies: Permits nodes to read the objects that they are told to fetch.
         short_nodes: Returns the ids of the nodes that have a shortage.
         metrics: Metrics of the leader.
+        delays: When histories are archived, and when their space is freed.
     """
 
     def __init__(
@@ -33,11 +35,13 @@ class CatalogueKeeper:
         copies: CopyTable,
         short_nodes: Callable[[], Collection[str]],
         metrics: LeaderMetrics,
+        delays: ArchiveDelays,
     ) -> None:
         self._api = api
         self._copies = copies
         self._short_nodes = short_nodes
         self._metrics = metrics
+        self._delays = delays
 
     async def run(self) -> None:
         """Do this work whenever this member is the leader, until cancelled."""
@@ -55,6 +59,7 @@ class CatalogueKeeper:
                 replicator, Collector(api, is_replicating), SavedCopies(api),
                 LogKeeper(api, self._short_nodes, self._metrics),
                 Recoveries(api, self._copies.pulling),
+                Archiver(api, self._short_nodes, self._delays),
             )  # fmt: skip
             tasks = [group.create_task(each.run()) for each in duties]
             while api.forwarder.leads:  # noqa: ASYNC110 - no event signals the loss of leadership

@@ -31,9 +31,9 @@ from prism_control.api.images.references import agent_of
 from prism_control.api.records import drop_copy
 from prism_control.api.snapshots.messages import snapshots_of
 from prism_control.scheduler.replicas import replaced_versions
+from prism_control.state.archive_commands import RemoveHistories
 from prism_control.state.catalogue import Status
 from prism_control.state.commands import Command
-from prism_control.state.histories import RemoveHistories
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 from prism_control.state.objects import EndLeases, Kind, RemoveNames, SavedRow
 from prism_control.state.recordings import by_recording
@@ -116,8 +116,8 @@ class Collector:
             # never get its second replica.
             references = [row.reference for row in ended if not self._is_replicating(row.reference)]
             await self._propose(RemoveNames, references)
-            histories = machine.histories.rows.values()
-            expired = [row.id for row in histories if 0 < row.expire_ms <= now_ms]
+            histories = (row for it in machine.histories.finished.values() for row in it.values())
+            expired = [row.id for row in histories if row.expire_ms <= now_ms]
             await self._propose(RemoveHistories, expired)
 
     def _has_ended(self, row: SavedRow, now_ms: int) -> bool:

@@ -101,6 +101,8 @@ def _sandboxes_and_nodes(machine: Machine) -> Iterator[Metric]:
     by_state = Counter(row.state for row in machine.nodes())
     nodes = {state.name: by_state[state] for state in NodeState}
     yield _gauge("prism_nodes", "Number of worker nodes.", "state", nodes)
+    histories = {"state": len(machine.histories.rows), "archive": machine.histories.archive.count}
+    yield _gauge("prism_histories", "Number of histories.", "place", histories)
 
 
 def _projects(machine: Machine) -> Iterator[Metric]:

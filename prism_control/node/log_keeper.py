@@ -84,8 +84,14 @@ class LogKeeper:
             asyncio.Event(),
             asyncio.TaskGroup(),
         )
-        #: The ids of the logs that may need a change, and the role of each node at the last pass.
-        self._watched = set(api.machine().histories.logs.rows)
+        #: The ids of the logs for the next pass, and for one of the next passes.
+        self._watched, self._unchecked = (
+            set[str](),
+            dict.fromkeys(api.machine().histories.logs.rows),
+        )
+        #: The ids of the logs that lack a replica until some node changes.
+        self._stuck: set[str] = set()
+        #: The role of each node at the last pass.
         self._roles: set[tuple[object, ...]] = set()
         self._news: dict[str, _News] = {}
         #: By the id of a log and a place: the loop time until which the place is avoided.
@@ -145,6 +151,8 @@ class LogKeeper:
         self._avoided = {key: end_s for key, end_s in self._avoided.items() if end_s > now_s}
         news, self._news, changes = self._news, {}, list[tuple[ChangeLog, int]]()
         copies = sum(logs.rows[it].is_complete and bool(logs.rows[it].joining) for it in logs.busy)
+        for _ in range(min(len(self._unchecked), _CHANGES_MAX)):
+            self._watched.add(self._unchecked.popitem()[0])
         watched, self._watched = sorted(self._watched | logs.busy), set()
         for log in filter(None, map(logs.rows.get, watched)):
             known, progress = self._apply_news(planner, log, news.get(log.id), now_ms)
@@ -152,10 +160,15 @@ class LogKeeper:
             new = planner.plan(known, progress, avoided, now_ms)
             begins_copy = log.is_complete and bool(new.joining) and not log.joining
             copies += begins_copy
-            if new != log and not (begins_copy and copies > _COPIES_MAX):
+            is_deferred = begins_copy and copies > _COPIES_MAX
+            if new != log and not is_deferred:
                 changes.append((ChangeLog.to(new), 512))
-            if new != log or log.id in logs.busy or not planner.is_settled(log):
+            if is_deferred:
+                self._unchecked[log.id] = None
+            elif new != log or log.id in logs.busy or avoided or planner.is_recent(log, now_ms):
                 self._watched.add(log.id)
+            elif not planner.is_settled(log):
+                self._stuck.add(log.id)
         since_ms = min((logs.rows[it].lag_since_ms for it in logs.lagging), default=now_ms)
         self._metrics.history_lag.set((now_ms - since_ms) / 1000)
         if changes:
@@ -165,12 +178,17 @@ class LogKeeper:
     def _watch_changed_nodes(self, planner: LogPlanner) -> None:
         machine, roles = self._api.machine(), planner.roles
         common = frozenset(roles.stores), roles.staying <= roles.grouped
+        sets = roles.staying, roles.idle, {it.id for it in roles.receivers}
         latest: set[tuple[object, ...]] = {
-            (it.id, it.state, it.id in roles.staying, it.id in roles.idle, common)
-            for it in machine.nodes()
+            (it.id, it.state, common, *(it.id in each for each in sets)) for it in machine.nodes()
         }
-        for node_id, *_ in latest ^ self._roles:
-            self._watched.update(it.id for it in machine.histories.logs.held_by(str(node_id)))
+        if latest != self._roles:
+            self._unchecked.update(dict.fromkeys(sorted(self._stuck)))
+            self._stuck.clear()
+        elif len(self._stuck) > 2 * len(machine.histories.logs.rows):
+            self._stuck.intersection_update(machine.histories.logs.rows)
+        for node_id in sorted({str(it[0]) for it in latest ^ self._roles}):
+            self._unchecked.update((it.id, None) for it in machine.histories.logs.held_by(node_id))
         self._roles = latest
 
     def _apply_news(

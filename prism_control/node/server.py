@@ -24,6 +24,7 @@ from prism_control.api.regions.calls import RegionCalls
 from prism_control.api.regions.placing import RegionPlacer
 from prism_control.api.regions.router import RegionRouter, is_elsewhere
 from prism_control.api.regions.service import RegionServicer
+from prism_control.archive.index import Index
 from prism_control.batching.admission import AdmissionControl
 from prism_control.batching.batcher import Batcher
 from prism_control.batching.rates import CreateRates
@@ -35,6 +36,7 @@ from prism_control.node.catalogue_keeper import CatalogueKeeper
 from prism_control.node.formation import ClusterFormation, new_cluster_id
 from prism_control.node.gauges import Gauges
 from prism_control.node.identity import as_member, load_identity
+from prism_control.node.indexer import Indexer
 from prism_control.node.local_agent import LocalAgent
 from prism_control.node.machine_tokens import MachineTokens
 from prism_control.node.member import ClusterMember, load_core
@@ -255,7 +257,7 @@ class ControlNode:
         api_server: RpcServer,
         authority: Authority,
         security: Security,
-        duties: tuple[CatalogueKeeper, Mover],
+        duties: tuple[CatalogueKeeper, Mover, Indexer],
     ) -> int:
         """Run the member until SIGTERM or a fatal error; return the exit code."""
         self._machine_tokens = tokens = MachineTokens(
@@ -365,8 +367,8 @@ class ControlNode:
         dispatcher: Dispatcher,
         authority: Authority,
         security: Security,
-    ) -> tuple[CatalogueKeeper, Mover]:
-        """Start to serve the API. Return the leader's duties that belong to its services."""
+    ) -> tuple[CatalogueKeeper, Mover, Indexer]:
+        """Start to serve the API. Return the background tasks that belong to its services."""
         context = ApiContext(
             machine=lambda: self._replica.machine,
             changed=self._replica.changed,
@@ -379,6 +381,7 @@ class ControlNode:
             last_seen_ms=self._last_seen_ms,
             expect_image=self._expect_image,
             cipher=self._cipher,
+            index=Index(self._settings.data_dir / "history-index"),
             region=self._region,
             admission=self._admission,
             copies_wanted=self._settings.copies,
@@ -413,7 +416,8 @@ class ControlNode:
         )
         await server.start()
         short, metrics = dispatcher.short_nodes, self._metrics.leader
-        return CatalogueKeeper(context, copies, short, metrics), Mover(context, short, metrics)
+        keeper = CatalogueKeeper(context, copies, short, metrics, self._settings.archive_delays)
+        return keeper, Mover(context, short, metrics), Indexer(context)
 
     def _cluster_id(self) -> str:
         return self._member.cluster_id if self._member is not None else ""

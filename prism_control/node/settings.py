@@ -14,6 +14,7 @@ from prism_control.api.login.config import LoginConfigFile
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.driver.compaction import TRAILING_ENTRIES, SnapshotPolicy
 from prism_control.encoding.secret_cipher import read_keys
+from prism_control.node.archiver import ArchiveDelays
 from prism_daemon_base import settings
 from prism_daemon_base.audit import AuditLog
 
@@ -49,6 +50,7 @@ class NodeSettings:
         region_api: The addresses at which other regions reach this cluster; if empty, they use the
             addresses of its control nodes.
         copies: How many nodes keep each new snapshot and saved image.
+        archive_delays: When histories are archived, and when their space is freed.
         cost_max: Maximum hourly cost of the nodes of all node groups; 0 means no limit.
         authority_key: Key of the authority in --tls-ca; None if there is none.
         insecure: Whether to work without TLS, and without tokens until there is one.
@@ -77,6 +79,7 @@ class NodeSettings:
     secrets_keys: tuple[bytes, ...] = field(repr=False)
     providers: Path
     copies: int
+    archive_delays: ArchiveDelays
     cost_max: int
     region_api: tuple[str, ...]
     authority_key: Path | None
@@ -131,6 +134,7 @@ def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSetti
         secrets_keys=read_keys(Path(flags["secrets_key"])) if flags["secrets_key"] else (),
         providers=Path(flags["providers"]),
         copies=flags["copies"],
+        archive_delays=ArchiveDelays(flags["archive_delay"], flags["cleanup_delay"]),
         cost_max=flags["cost_max"],
         region_api=_addresses(flags["region_api"], "--region-api", API_PORT),
         authority_key=Path(flags["tls_ca_key"]) if flags["tls_ca_key"] else None,

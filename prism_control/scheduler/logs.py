@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from prism_control.scheduler.replicas import NodeRoles
-from prism_control.state.logs import OPEN_MS, STORE, LogRow, rank_for
+from prism_control.state.logs import OPEN_MS, STORE, LogRow, Phase, rank_for
 from prism_control.state.machine import Machine
 from prism_control.state.model import keeps_files_in_drain
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
@@ -106,7 +106,7 @@ class LogPlanner:
             kept = safe  # a drained writer can then complete the log
         else:
             return []
-        if not log.is_complete or now_ms < log.create_ms + OPEN_MS:
+        if not log.is_complete or self.is_recent(log, now_ms):
             kept.append(log.writer)
         return [it for it in log.holders if it not in kept]
 
@@ -128,6 +128,10 @@ class LogPlanner:
             others = (it for it in others if it.id not in roles.grouped)
         best = min(others, key=lambda it: rank_for(log.id, it), default=None)
         return "" if best is None else best.id
+
+    def is_recent(self, log: LogRow, now_ms: int) -> bool:
+        """Return whether the writer of a log keeps its replica, because it may add to the log."""
+        return log.is_draft or (log.phase is Phase.OPEN and now_ms < log.create_ms + OPEN_MS)
 
     def is_settled(self, log: LogRow) -> bool:
         """Return whether a log that is not busy needs no plan until one of its nodes changes."""

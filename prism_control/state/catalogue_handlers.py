@@ -10,6 +10,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from prism_contract.image_names import SHARED, project_of_owner, short_name
+from prism_control.state import archive_handlers
 from prism_control.state.history_handlers import is_in_history
 from prism_control.state.model import has_unresolved_image, is_pending_or_starting
 from prism_control.state.objects import (
@@ -181,8 +182,7 @@ def forget_folders(tables: Tables, command: ForgetFolders) -> Applied:
 
 def remove_owner(tables: Tables, owner: str) -> None:
     """Remove all names and histories of a project that is deleted."""
-    histories = tables.histories.of_owner(owner).values()
-    tables.histories.remove([row for row in histories if row.expire_ms], tables.now_ms)
+    archive_handlers.remove_owner(tables, owner)
     for row in list(tables.catalogue.of_owner(owner)):
         tables.catalogue.remove_name(row.reference)
 

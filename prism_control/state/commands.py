@@ -13,13 +13,14 @@ may run the previous or the next release, so:
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, get_args
 
 import msgspec
 from msgspec import Struct
 
 from prism_contract.errors import PrismError
-from prism_control.state.histories import DelayHistory, RemoveHistories, ResumeHistory
+from prism_control.state.archive_commands import AnnotateHistory, ArchiverCommand, RemoveHistories
+from prism_control.state.histories import DelayHistory, ResumeHistory
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import ObservedState, PlacementRefusal
@@ -503,6 +504,8 @@ Command: TypeAlias = (
     | ResumeHistory
     | DelayHistory
     | RemoveHistories
+    | AnnotateHistory
+    | ArchiverCommand
     | EndLeases
     | RemoveNames
     | PinSandboxes
@@ -560,6 +563,7 @@ INTERNAL: Final[frozenset[type]] = frozenset(
         PinLogImage,
         ResumeHistory,
         DelayHistory,
+        *get_args(ArchiverCommand),
         RecordUsage,
         ChangeInstances,
         PutRegions,

@@ -7,6 +7,8 @@ from functools import partial
 from typing import Any, Final
 
 from prism_control.state import (
+    archive_commands,
+    archive_handlers,
     catalogue_handlers,
     commands,
     history_handlers,
@@ -24,7 +26,7 @@ from prism_control.state import (
     volume_handlers,
 )
 from prism_control.state.commands import Command
-from prism_control.state.histories import DelayHistory, RemoveHistories, ResumeHistory
+from prism_control.state.histories import DelayHistory, ResumeHistory
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
 from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove
@@ -141,7 +143,13 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     PinLogImage: history_handlers.pin_image,
     ResumeHistory: history_handlers.resume,
     DelayHistory: history_handlers.delay,
-    RemoveHistories: history_handlers.remove,
+    archive_commands.RemoveHistories: archive_handlers.remove,
+    archive_commands.AnnotateHistory: archive_handlers.annotate,
+    archive_commands.BeginDraft: archive_handlers.begin_draft,
+    archive_commands.SealDraft: archive_handlers.seal_draft,
+    archive_commands.AddPart: archive_handlers.add_part,
+    archive_commands.ReplaceLog: archive_handlers.replace_log,
+    archive_commands.ExpireArchive: archive_handlers.expire,
     EndLeases: catalogue_handlers.end_leases,
     RemoveNames: catalogue_handlers.remove_names,
     PinMounts: catalogue_handlers.pin_mounts,

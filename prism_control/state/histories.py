@@ -1,6 +1,7 @@
 """The histories of sandboxes: in which logs their steps are (docs/adr/0200).
 
-A history has one *stream* for each time that its sandbox was placed on a node.
+A history has one *stream* for each time that its sandbox was placed on a node. It has a row
+until some time after its sandbox is deleted, and then moves to the archive.
 
 See `state.commands` before you change a command, and `state.model` before you change a row.
 """
@@ -9,23 +10,25 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from prism_contract.causes import CLUSTER_FAULTS
 from prism_contract.limits import MIB
+from prism_control.state.archive import Archive
 from prism_control.state.catalogue import Catalogue
-from prism_control.state.logs import LogTable, PulledImage
+from prism_control.state.logs import LogRow, LogTable, Phase, PulledImage
 from prism_control.state.model import SandboxRow, SandboxState, is_placed
 from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import Kind
 from prism_control.state.sizes import spec_bytes
-from prism_control.state.specs import OnNodeLoss, Spec, mounted_by
+from prism_control.state.specs import OnNodeLoss, Pairs, Spec, mounted_by
+from prism_daemon_base.objects import stream_position
 
 #: Maximum size of all rows, which each control node keeps in memory, and of the rows of one owner.
 HISTORIES_BYTES_MAX, OWNER_HISTORIES_BYTES_MAX = 256 * MIB, 64 * MIB
-_ROW_BYTES: Final = 768
+_ROW_BYTES, _ANNOTATION_BYTES = 768, 160
 
 
 class Stream(Struct, frozen=True, array_like=True, gc=False):
@@ -41,6 +44,11 @@ class Stream(Struct, frozen=True, array_like=True, gc=False):
     generation: int
     last_step: int | None = None
     pulled: str = ""
+
+    @property
+    def position(self) -> int:
+        """How many streams its log had before it."""
+        return stream_position(self.id)
 
     def may_have(self, step: int) -> bool:
         """Return whether a step of this stream would count."""
@@ -58,6 +66,8 @@ class HistoryRow(Struct, frozen=True, array_like=True, gc=False):
         image: The one of these that is the latest image of the sandbox.
         origin: While the sandbox can be restored: its first `Spec.image` and `Spec.image_object`.
         expire_ms: When it is removed; 0 while the sandbox exists.
+        version: Rises with each change of `scores` or `metadata`.
+        cluster_fault: As in prism.history.v1.History, like `recoveries`.
     """
 
     id: str
@@ -72,6 +82,33 @@ class HistoryRow(Struct, frozen=True, array_like=True, gc=False):
     image: str = ""
     origin: tuple[str, str] = ("", "")
     expire_ms: int = 0
+    scores: tuple[tuple[str, float], ...] = ()
+    metadata: Pairs = ()
+    version: int = 0
+    cluster_fault: str = ""
+    recoveries: int = 0
+
+    @property
+    def references(self) -> tuple[str, ...]:
+        """The objects that it keeps."""
+        return (self.base, *self.pins) if self.base else self.pins
+
+    @property
+    def end_ms(self) -> int:
+        """When its sandbox was deleted, if `expire_ms` is set."""
+        return self.expire_ms - self.spec.history_ms
+
+    @property
+    def annotation_bytes(self) -> int:
+        """Size of its scores and its metadata."""
+        texts = sum(len(key) + len(value.encode()) for key, value in self.metadata)
+        return texts + sum(len(key) + 8 for key, _ in self.scores)
+
+    @property
+    def row_bytes(self) -> int:
+        """About how much memory the row takes."""
+        size, count = _ROW_BYTES + spec_bytes(self.spec), len(self.scores) + len(self.metadata)
+        return size + count * _ANNOTATION_BYTES + self.annotation_bytes if count else size
 
 
 class ResumeHistory(Struct, frozen=True, array_like=True, gc=False, tag=138):
@@ -103,12 +140,6 @@ class DelayHistory(Struct, frozen=True, array_like=True, gc=False, tag=139):
     is_final: bool = False
 
 
-class RemoveHistories(Struct, frozen=True, array_like=True, gc=False, tag=141):
-    """Removes the histories of deleted sandboxes. Result: Applied."""
-
-    sandbox_ids: tuple[str, ...]
-
-
 class HistoryTable:
     """All histories, and their logs. Only commands may change them."""
 
@@ -118,14 +149,20 @@ class HistoryTable:
         #: By the id of the sandbox, the oldest first.
         self.rows: dict[str, HistoryRow] = {}
         self.logs = LogTable(catalogue)
+        self.archive = Archive(catalogue)
 
         # Derived.
         #: The ids of the sandboxes that are placed, and for which `awaits_history` is set.
         self.awaited: set[str] = set()
         #: By the id of a LOST sandbox: the id of its node.
         self._lost: dict[str, str] = {}
-        #: By the id of a log: how many streams it has that histories need, and that are open.
+        #: By owner: the rows whose sandboxes are deleted, by id; and their size.
+        self.finished: dict[str, dict[str, HistoryRow]] = {}
+        self.finished_bytes = Counter[str]()
+        #: By `Stream.log_id`: how many streams the rows have in it, and how many are open.
         self._streams, self._open_streams = Counter[str](), Counter[str]()
+        #: The same for the rows whose sandboxes exist.
+        self._living_streams = Counter[str]()
         self._by_owner: dict[str, dict[str, HistoryRow]] = {}
         self._bytes = Counter[str]()
 
@@ -134,8 +171,26 @@ class HistoryTable:
         return self._by_owner.get(owner, {})
 
     def is_written(self, log_id: str) -> bool:
-        """Return whether a sandbox may still add steps to a log."""
-        return self._open_streams[log_id] > 0
+        """Return whether a node may still add to a log."""
+        log = self.logs.rows.get(log_id)
+        return self._open_streams[log_id] > 0 or (log is not None and log.phase is Phase.DRAFT)
+
+    def has_rows_in(self, log: LogRow) -> bool:
+        """Return whether a history that is not archived needs a log."""
+        return log.is_in_use and (log.origin or log.id) in self._streams
+
+    def is_recoverable_from(self, log: LogRow) -> bool:
+        """Return whether a sandbox with steps in a log exists. It trusts only the first writer."""
+        return self._living_streams[log.id] > 0
+
+    def may_release(self, log: LogRow, before_ms: int) -> bool:
+        """Return whether a log is a draft, or all that needed it has expired before a time."""
+        return log.is_draft or (0 < log.expire_ms < before_ms and not self.has_rows_in(log))
+
+    def has_room_for_annotations(self, owner: str) -> bool:
+        """Like `has_room`, with twice the limits: creates are refused long before a reward is."""
+        own_bytes, all_bytes = self._bytes[owner] // 2, self._bytes.total() // 2
+        return own_bytes < OWNER_HISTORIES_BYTES_MAX and all_bytes < HISTORIES_BYTES_MAX
 
     def has_room(self, owner: str, spec: Spec) -> bool:
         """Return whether the limits allow one more history."""
@@ -161,12 +216,16 @@ class HistoryTable:
             log_id = self.logs.open_stream(
                 key, owner, self._nodes[row.node_id], self._nodes.values(), now_ms
             )
+            key += f".{self.logs.rows[log_id].streams - 1}"
             new = replace(new, streams=(*new.streams, Stream(key, log_id, row.generation)))
         images = map(self._catalogue.image_of, (row.pin, row.restore.pin if row.restore else ""))
         pins = tuple(filter(None, dict.fromkeys((*new.pins, *images, *mounted_by(spec)))))
         # The node of a LOST sandbox can return with it.
         is_open = is_placed(row) or (new.is_open and row.state is SandboxState.LOST)
         new = replace(new, spec=spec, pins=pins, is_open=is_open)
+        if row.reason or row.recovery or new.cluster_fault:
+            recoveries = row.recovery.count if row.recovery else 0
+            new = replace(new, cluster_fault=_cluster_fault(row, new), recoveries=recoveries)
         if row.pin:
             new = replace(new, image=self._catalogue.image_of(row.pin))
         if is_deleted:
@@ -223,31 +282,81 @@ class HistoryTable:
         old = self.rows.get(row.id)
         self.rows[row.id] = self._by_owner.setdefault(row.owner, {})[row.id] = row
         self._count(row, 1)
-        self._catalogue.keep_for_history(row.owner, (row.base, *row.pins), ())
+        self._catalogue.keep_for_history(row.owner, row.references, ())
         self._catalogue.pin(row.origin[1])
+        if row.expire_ms:
+            self.finished.setdefault(row.owner, {})[row.id] = row
         if old is not None:
-            self._release(old, now_ms)
+            self._release(old)
+            if old.streams is not row.streams:
+                kept = {it.id for it in row.streams}
+                for each in (it for it in old.streams if it.id not in kept):
+                    self.logs.remove_stream(each.log_id, each.position, now_ms, has_data=False)
 
     def remove(self, rows: Iterable[HistoryRow], now_ms: int) -> None:
-        """Remove histories. A log goes with its last history."""
+        """Remove finished histories."""
         for row in rows:
-            del self.rows[row.id], self._by_owner[row.owner][row.id]
-            self._release(row, now_ms)
-            if not self._by_owner[row.owner]:
-                del self._by_owner[row.owner], self._bytes[row.owner]
+            self._forget(row)
+            self.remove_streams(row.streams, now_ms)
 
-    def _release(self, row: HistoryRow, now_ms: int) -> None:
+    def remove_streams(self, streams: Iterable[Stream], now_ms: int) -> None:
+        """Let the logs free the steps of a removed history."""
+        for each in streams:
+            self.logs.remove_stream(each.log_id, each.position, now_ms, has_data=True)
+
+    def pulled_images(self, row: HistoryRow) -> list[PulledImage]:
+        """Return the images of registries that logs keep for a history."""
+        logs = ((it.pulled, self.logs.find(it.log_id)) for it in row.streams if it.pulled)
+        return [it for digest, log in logs if log for it in log.images if it.digest == digest]
+
+    def as_archived(self, row: HistoryRow) -> HistoryRow:
+        """Return a history that pins its pulled images itself, so that its logs need not."""
+        pulled = [it.pin for it in self.pulled_images(row) if it.pin]
+        return replace(row, pins=tuple(dict.fromkeys((*row.pins, *pulled)))) if pulled else row
+
+    def forget_archived(self, rows: Iterable[HistoryRow]) -> None:
+        """Drop the rows of histories that a part has. Their streams stay."""
+        times_ms: dict[str, int] = {}
+        for row in rows:
+            for each in row.streams:
+                self.logs.keep_unpinned_image(each.log_id, each.pulled)
+            self._forget(self.rows[row.id])
+            for each in row.streams:
+                times_ms[each.log_id] = max(times_ms.get(each.log_id, 0), row.expire_ms)
+        for log_id, expire_ms in times_ms.items():
+            if (log := self.logs.find(log_id)) is not None:
+                self.logs.put(replace(log, expire_ms=max(log.expire_ms, expire_ms)))
+
+    def _forget(self, row: HistoryRow) -> None:
+        del self.rows[row.id], self._by_owner[row.owner][row.id], self.finished[row.owner][row.id]
+        self._release(row)
+        if not self.finished[row.owner]:
+            del self.finished[row.owner], self.finished_bytes[row.owner]
+        if not self._by_owner[row.owner]:
+            del self._by_owner[row.owner], self._bytes[row.owner]
+
+    def _release(self, row: HistoryRow) -> None:
         self._count(row, -1)
-        self._catalogue.keep_for_history(row.owner, (), (row.base, *row.pins))
+        self._catalogue.keep_for_history(row.owner, (), row.references)
         self._catalogue.unpin(row.origin[1])
         for log_id in dict.fromkeys(it.log_id for it in row.streams):
             if not self._streams[log_id]:
-                del self._streams[log_id], self._open_streams[log_id]
-                self.logs.release(log_id, now_ms)
+                del self._streams[log_id], self._open_streams[log_id], self._living_streams[log_id]
+                self.logs.drop_images(log_id)
 
     def _count(self, row: HistoryRow, sign: int) -> None:
-        self._bytes[row.owner] += sign * (_ROW_BYTES + spec_bytes(row.spec))
+        self._bytes[row.owner] += (size_bytes := sign * row.row_bytes)
+        if row.expire_ms:
+            self.finished_bytes[row.owner] += size_bytes
         for stream in row.streams:
             self._streams[stream.log_id] += sign
+            self._living_streams[stream.log_id] += sign * (not row.expire_ms)
         if row.is_open:
             self._open_streams[row.streams[-1].log_id] += sign
+
+
+def _cluster_fault(row: SandboxRow, history: HistoryRow) -> str:
+    """Return the fault that has ended a sandbox, unless the sandbox has gone on with its files."""
+    if row.state is SandboxState.READY:
+        return row.interrupted_by if len(history.streams) > 1 and row.recovery is None else ""
+    return row.reason if row.reason in CLUSTER_FAULTS else history.cluster_fault

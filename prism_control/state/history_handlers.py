@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from prism_contract.image_names import SNAPSHOT, parse_step_name
-from prism_control.state.histories import DelayHistory, RemoveHistories, ResumeHistory
+from prism_control.state.histories import DelayHistory, ResumeHistory
 from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import (
     DesiredState,
@@ -25,6 +25,8 @@ from prism_control.state.objects import Kind, SavedRow
 from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.specs import OnNodeLoss
 from prism_control.state.tables import Tables
+from prism_daemon_base.bitmaps import has_bit
+from prism_daemon_base.objects import stream_position
 
 #: Reasons of a sandbox that waits for a replica of its history, and of one that has none left.
 HISTORY_UNREACHABLE, HISTORY_LOST = "HISTORY_UNREACHABLE", "HISTORY_LOST"
@@ -73,7 +75,7 @@ def resume(tables: Tables, command: ResumeHistory) -> Applied | Refused:
     if snapshot is not None and command.step >= next_step:
         return Refused(RefusalKind.WRONG_STATE, "a node has named a step after the last one")
     tables.histories.put(replace(history, streams=streams), tables.now_ms)
-    _remove_step_names(tables, history.owner, {row.id: next_step})
+    remove_step_names(tables, history.owner, {row.id: next_step})
     changes: dict[str, object] = {}
     if row.recovery is not None:
         changes["recovery"] = _recovered(row.recovery, command.step, command.pin)
@@ -118,17 +120,8 @@ def _recovered(earlier: Recovery, step: int, pin: str) -> Recovery:
     return replace(earlier, step=step, pin=pin, count=earlier.count + 1, earlier_steps=steps)
 
 
-def remove(tables: Tables, command: RemoveHistories) -> Applied:
-    """Remove histories, and the names of the snapshots of their steps."""
-    found = map(tables.histories.rows.get, dict.fromkeys(command.sandbox_ids))
-    rows = [row for row in found if row is not None and row.expire_ms]
-    tables.histories.remove(rows, tables.now_ms)
-    for owner in dict.fromkeys(row.owner for row in rows):
-        _remove_step_names(tables, owner, {row.id: 0 for row in rows})
-    return Applied()
-
-
-def _remove_step_names(tables: Tables, owner: str, first_steps: Mapping[str, int]) -> None:
+def remove_step_names(tables: Tables, owner: str, first_steps: Mapping[str, int]) -> None:
+    """Remove the names of the snapshots of steps. `first_steps` has a number for each sandbox."""
     for row in [it for it in tables.catalogue.of_owner(owner) if it.sandbox_id in first_steps]:
         if row.kind is Kind.STEP and _number_of(row) >= first_steps[row.sandbox_id]:
             tables.catalogue.remove_name(row.reference)
@@ -136,6 +129,9 @@ def _remove_step_names(tables: Tables, owner: str, first_steps: Mapping[str, int
 
 def is_in_history(tables: Tables, step: SavedRow) -> bool:
     """Return whether a new snapshot of a step shows a step that still counts."""
+    if step.log_id:
+        log = tables.histories.logs.find(step.log_id)
+        return log is not None and not has_bit(log.removed, stream_position(step.stream))
     history = tables.histories.rows.get(step.sandbox_id)
     return history is not None and any(
         it.id == step.stream and it.may_have(_number_of(step)) for it in history.streams

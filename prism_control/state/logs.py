@@ -7,6 +7,7 @@ See `state.commands` before you change a command, and `state.model` before you c
 
 from __future__ import annotations
 
+import enum
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 from prism_control.state.objects import SavedRow
+from prism_daemon_base.bitmaps import count_bits, with_bit
 
 #: A *place* is the id of a node, or this prefix and the name of an object store.
 STORE: Final = "store:"
@@ -26,12 +28,32 @@ STORE: Final = "store:"
 OPEN_MS, STREAMS_MAX = 1_800_000, 2048
 
 
+class Phase(enum.IntEnum):
+    """The life cycle of a log. It begins as OPEN or as DRAFT, and only goes forward."""
+
+    #: Sandboxes write it.
+    OPEN = 0
+    #: A node writes it for the leader: a part of the archive, or a compacted copy of a log.
+    DRAFT = 1
+    #: That node is done, but nothing refers to the log yet.
+    SEALED = 2
+    #: It is in use, and takes no new streams.
+    CLOSED = 3
+    #: Only running reads and recent backups can need it.
+    RETIRED = 4
+
+
 class PulledImage(Struct, frozen=True, array_like=True, gc=False):
-    """An image of a registry that steps need. `pin` is empty until the image is an object."""
+    """An image of a registry that steps need. `pin` is empty until the image is an object.
+
+    Attributes:
+        is_kept: A history was archived before there was a pin, so it relies on the log's pin.
+    """
 
     digest: str
     name: str
     pin: str = ""
+    is_kept: bool = False
 
 
 class LogRow(Struct, frozen=True, array_like=True, gc=False):
@@ -50,6 +72,10 @@ class LogRow(Struct, frozen=True, array_like=True, gc=False):
             as all replicas have a segment. So a replica that has vanished does not look empty.
         problem: Why its replicas lag, as its writer reports it; empty if they keep up.
         lag_since_ms: With a problem: the time of the oldest step that a replica lacks.
+        removed: A bitmap with the `Stream.position` of each stream that no history needs.
+        garbage_ms: Since when it has the data of a removed history; 0 if it has none.
+        expire_ms: When its last archived history expires, or when it was retired.
+        origin: For a compacted copy: the id of the first log, which its streams name.
     """
 
     id: str
@@ -67,6 +93,26 @@ class LogRow(Struct, frozen=True, array_like=True, gc=False):
     images: tuple[PulledImage, ...] = ()
     problem: str = ""
     lag_since_ms: int = 0
+    phase: Phase = Phase.OPEN
+    removed: bytes = b""
+    garbage_ms: int = 0
+    expire_ms: int = 0
+    origin: str = ""
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether histories need it. Only such a log counts for a quota."""
+        return self.phase in (Phase.OPEN, Phase.CLOSED)
+
+    @property
+    def is_draft(self) -> bool:
+        """Whether only the leader that has begun it can need it."""
+        return self.phase in (Phase.DRAFT, Phase.SEALED)
+
+    @property
+    def is_compactable(self) -> bool:
+        """Whether it is finished, and a copy would be smaller."""
+        return bool(self.garbage_ms) and self.is_complete and self.is_in_use
 
     @property
     def places(self) -> tuple[str, ...]:
@@ -136,8 +182,15 @@ class LogTable:
         #: By owner: the size of its complete logs.
         self.complete_bytes = Counter[str]()
         self._by_place: dict[str, set[str]] = {}
-        #: By writer and owner: an ordered set of ids.
+        #: By writer and owner: an ordered set of the ids of the OPEN logs.
         self._by_writer: dict[tuple[str, str], dict[str, None]] = {}
+        #: By `LogRow.origin`: the id of the copy.
+        self._copies: dict[str, str] = {}
+
+    def find(self, log_id: str) -> LogRow | None:
+        """Return the log that now has the streams that were written to a log."""
+        log = self.rows.get(self._copies.get(log_id, log_id))
+        return log if log is not None and log.is_in_use else None
 
     def held_by(self, node_id: str) -> Iterator[LogRow]:
         """Yield the logs of which a node is a holder."""
@@ -157,18 +210,46 @@ class LogTable:
         ):
             key = "log-" + hashlib.sha256(f"{stream} {writer.id}".encode()).hexdigest()[:24]
             # An empty log has no synced steps, so its first replica is in sync from the start.
-            holders = writer.id, *_first_replica(key, writer, nodes)
+            holders = writer.id, *first_replica(key, writer, nodes)
             log = LogRow(key, owner, writer.id, writer.log_key, now_ms, now_ms, holders)
         self.put(replace(log, streams=log.streams + 1, is_complete=False))
         return log.id
+
+    def remove_stream(self, log_id: str, position: int, now_ms: int, *, has_data: bool) -> None:
+        """Record that no history needs a stream. A log goes with its last stream."""
+        if (log := self.find(log_id)) is None:
+            return
+        if count_bits(removed := with_bit(log.removed, position)) == log.streams:
+            self.release(log.id, now_ms)
+        else:
+            self.put(replace(log, removed=removed, garbage_ms=log.garbage_ms or now_ms * has_data))
+
+    def keep_unpinned_image(self, log_id: str, digest: str) -> None:
+        """Keep a pulled image for as long as a log, if it is no object yet."""
+        if digest and (log := self.find(log_id)) is not None and log.id in self.busy:
+            images = tuple(
+                replace(it, is_kept=True) if it.digest == digest and not it.pin else it
+                for it in log.images
+            )
+            if images != log.images:
+                self.put(replace(log, images=images))
+
+    def drop_images(self, log_id: str) -> None:
+        """Forget the pulled images of a log whose histories are all archived or removed."""
+        if (log := self.find(log_id)) is not None and log.images:
+            self.put(replace(log, images=tuple(it for it in log.images if it.is_kept)))
+
+    def retire(self, log_id: str, now_ms: int) -> None:
+        """Keep a log that was replaced only until `ExpireArchive` releases it."""
+        log = self.rows[log_id]
+        self.put(replace(log, phase=Phase.RETIRED, origin="", images=(), expire_ms=now_ms))
 
     def release(self, log_id: str, now_ms: int) -> None:
         """Mark all replicas of a log that no history needs as stale."""
         log = self.rows[log_id]
         stale, epoch = (*log.places, *log.stale), max(log.epoch + 1, now_ms)
-        self.put(
-            LogRow(log.id, log.owner, log.writer, log.key, log.create_ms, epoch, (), (), stale)
-        )
+        log = LogRow(log.id, log.owner, log.writer, log.key, log.create_ms, epoch, (), (), stale)
+        self.put(replace(log, phase=Phase.RETIRED))
 
     def change(self, command: ChangeLog, now_ms: int) -> None:
         """Apply a `ChangeLog`."""
@@ -183,24 +264,22 @@ class LogTable:
         self.put(changed)
         if not (changed.holders or changed.stale):
             self.busy.discard(log.id)
-            del self.rows[log.id], self._by_writer[log.writer, log.owner][log.id]
-            if not self._by_writer[log.writer, log.owner]:
-                del self._by_writer[log.writer, log.owner]
+            del self.rows[log.id]
 
     def put(self, log: LogRow) -> None:
         """Add or replace a log."""
         old, self.rows[log.id] = self.rows.get(log.id), log
-        self._by_writer.setdefault((log.writer, log.owner), {})[log.id] = None
+        self._index_phase(old, log)
         if old is None or old.images is not log.images:
             before = (it.pin for it in old.images) if old else ()
             self._catalogue.keep_for_history(log.owner, (it.pin for it in log.images), before)
         if old is not None:
-            self.complete_bytes[log.owner] -= old.is_complete * old.size_bytes
+            self.complete_bytes[log.owner] -= old.is_complete * old.is_in_use * old.size_bytes
             for place in old.holders:
                 self._by_place[place].remove(log.id)
                 if not self._by_place[place]:
                     del self._by_place[place]
-        self.complete_bytes[log.owner] += log.is_complete * log.size_bytes
+        self.complete_bytes[log.owner] += log.is_complete * log.is_in_use * log.size_bytes
         for place in log.holders:
             self._by_place.setdefault(place, set()).add(log.id)
         (self.lagging.add if log.problem else self.lagging.discard)(log.id)
@@ -209,8 +288,21 @@ class LogTable:
         else:
             self.busy.add(log.id)
 
+    def _index_phase(self, old: LogRow | None, log: LogRow) -> None:
+        if log.phase is Phase.OPEN:
+            self._by_writer.setdefault((log.writer, log.owner), {})[log.id] = None
+        elif old is not None and old.phase is Phase.OPEN:
+            del self._by_writer[log.writer, log.owner][log.id]
+            if not self._by_writer[log.writer, log.owner]:
+                del self._by_writer[log.writer, log.owner]
+        if log.origin:
+            self._copies[log.origin] = log.id
+        elif old is not None and self._copies.get(old.origin) == log.id:
+            del self._copies[old.origin]
 
-def _first_replica(log_id: str, writer: NodeRow, nodes: Iterable[NodeRow]) -> list[str]:
+
+def first_replica(log_id: str, writer: NodeRow, nodes: Iterable[NodeRow]) -> list[str]:
+    """Return the place to which a new log is sent, if there is one."""
     if store := object_store_of(writer):
         return [STORE + store]
     others = (it for it in nodes if it.state is NodeState.READY and not it.cordoned)

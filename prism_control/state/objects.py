@@ -68,6 +68,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
         is_named: Whether `name` still points to it.
         stream: For a step: the id of its stream.
         mounted: For a snapshot: the references of the objects that its sandbox had mounted.
+        log_id: For a step of a finished history: the log that its stream names.
     """
 
     reference: str
@@ -89,6 +90,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     is_named: bool = True
     stream: str = ""
     mounted: tuple[str, ...] = ()
+    log_id: str = ""
 
     @property
     def owner(self) -> str:

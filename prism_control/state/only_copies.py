@@ -72,6 +72,8 @@ class OnlyCopies:
 
     def _needs(self, log: LogRow, node: NodeRow) -> bool:
         """Return whether steps of a log would be lost with one of its holders."""
+        if not log.is_in_use:
+            return False
         if not log.is_complete and log.writer == node.id and node.state is not NodeState.LOST:
             return True
         return log.store not in self._stores and self._staying.isdisjoint(
@@ -120,7 +122,7 @@ class OnlyCopies:
 def has_last_log(tables: Tables, node: NodeRow) -> bool:
     """Return whether a LOST node has a log of which no replica can be reached."""
     alive = {key for key, each in tables.nodes.items() if each.state is not NodeState.LOST}
-    logs = tables.histories.logs.held_by(node.id)
+    logs = (it for it in tables.histories.logs.held_by(node.id) if it.is_in_use)
     return any(not log.store and alive.isdisjoint(log.holders) for log in logs)
 
 

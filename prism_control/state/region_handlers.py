@@ -112,7 +112,8 @@ def _release_projects(tables: Tables, command: RegionAccess) -> None:
         has_objects = any(
             it.is_named and not it.is_cache for it in tables.catalogue.of_owner(owner)
         )
-        if not (has_objects or tables.histories.of_owner(owner)):
+        histories = tables.histories
+        if not (has_objects or histories.of_owner(owner) or histories.archive.of_owner(owner)):
             remove_owner(tables, owner)
         else:
             tables.put_project(replace(row, region=""))

@@ -20,6 +20,7 @@ from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
 from prism_contract.errors import PrismError
+from prism_control.state.archive import ArchivePin, PartRow
 from prism_control.state.commands import VERSION
 from prism_control.state.histories import HistoryRow
 from prism_control.state.joining import Admission, JoinToken
@@ -91,6 +92,8 @@ class SnapshotView(Struct, frozen=True):
     garbage: Sequence[Folder] = ()
     logs: Sequence[LogRow] = ()
     histories: Sequence[HistoryRow] = ()
+    parts: Sequence[PartRow] = ()
+    archive_pins: Sequence[ArchivePin] = ()
 
 
 class Header(Struct, frozen=True, array_like=True):
@@ -138,6 +141,8 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     40: ("moves", MoveRow),
     41: ("logs", LogRow),
     42: ("histories", HistoryRow),
+    43: ("parts", PartRow),
+    44: ("archive_pins", ArchivePin),
 }
 
 

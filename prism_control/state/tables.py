@@ -554,6 +554,8 @@ class Tables:
             garbage=tuple(self.catalogue.stored.garbage.values()),
             logs=tuple(self.histories.logs.rows.values()),
             histories=tuple(self.histories.rows.values()),
+            parts=tuple(self.histories.archive.parts.values()),
+            archive_pins=tuple(self.histories.archive.pins.values()),
         )
 
     def load(self, view: SnapshotView) -> None:
@@ -568,6 +570,7 @@ class Tables:
         self.catalogue.stored.load(view.stored, view.uploads, view.garbage)
         for log in view.logs:
             self.histories.logs.put(log)
+        self.histories.archive.load(view.parts, view.archive_pins)
         for history in view.histories:
             self.histories.put(replace(history, spec=self.intern(history.spec)), self.now_ms)
         for project in view.projects:

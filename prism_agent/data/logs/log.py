@@ -80,6 +80,10 @@ class LogReader:
         size = min(size, segment_bytes)
         return b"".join(self.replica.read([Place(number, segment_bytes - size, size)]))
 
+    def streams(self) -> list[str]:
+        """Return the ids of the streams that have steps. Does not block."""
+        return [*self._index]
+
     def entries(self, stream: str) -> list[Entry]:
         """Return the steps of a stream. Does not block."""
         return [*map(Entry._make, ENTRY.iter_unpack(bytes(self._index.get(stream, b""))))]

@@ -122,6 +122,13 @@ def parse_step(record: StepRecord) -> history_pb2.Step:
         raise damaged("a step is invalid") from None
 
 
+def read_delta(log: LogReader, record: StepRecord) -> Delta:
+    """Return the changes of a step that has some. Blocking. Raises like `LogReader`."""
+    if len(parts := decode_places(record.delta_chunks)) > DELTA_BYTES_MAX // CHUNK_BYTES:
+        raise damaged("a step is too large")
+    return _decode(record.delta or b"".join(log.chunks(parts)), Delta)
+
+
 def steps_to_replay(entries: Sequence[Entry], number: int) -> list[Entry]:
     """Return the last checkpoint up to a step, and the steps with changes after it."""
     steps = [it for it in entries if it.number <= number and it.flags & (HAS_CHANGES | CHECKPOINT)]
@@ -154,9 +161,7 @@ def replay(log: LogReader, earlier: StepFiles, steps: Sequence[Entry]) -> StepFi
     """
     tree, places, unchecked_bytes = earlier.tree, dict(earlier.places), 0
     for record in read_records(log, steps[len(earlier.steps) :]):
-        if len(parts := decode_places(record.delta_chunks)) > DELTA_BYTES_MAX // CHUNK_BYTES:
-            raise damaged("a step is too large")
-        delta = _decode(record.delta or b"".join(log.chunks(parts)), Delta)
+        delta = read_delta(log, record)
         places.update(decode_places(delta.chunks))
         tree = _apply(tree, delta)
         unchecked_bytes += len(delta.manifest) + len(delta.chunks)

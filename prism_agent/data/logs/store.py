@@ -48,6 +48,10 @@ _TICKET_S: Final = 600.0
 _CACHED_MAX: Final = 16
 #: Separate threads, so that a store or a node that hangs delays no read from this node's disk.
 _LOCAL_READERS, _REMOTE_READERS = (ThreadPoolExecutor(8, "log-reader") for _ in range(2))
+#: A copy of a log can take minutes. The leader runs at most 16 such calls at a time.
+_DRAFT_WRITERS: Final = ThreadPoolExecutor(16, "log-draft")
+#: How long such a call waits for the order of its log.
+_ORDER_WAIT_S: Final = 10.0
 _Result = TypeVar("_Result")
 
 
@@ -287,6 +291,21 @@ class LogStore:
         threads = STORE_THREADS if store else None
         self._removals[key] = asyncio.get_running_loop().run_in_executor(threads, remove)
         return False
+
+    async def write_draft(self, log_id: str, write: Callable[[LogWriter], None]) -> None:
+        """Fill an empty log in a thread. Raises a PrismError or an OSError."""
+        log = self.attach(log_id)
+        try:
+            # Without an order, nobody would remove what a late call writes.
+            found = self._open[log_id, ""]
+            await _wait(found, lambda: found.order is not None, _ORDER_WAIT_S)
+            if found.order is None or found.users > 1 or log.size_bytes:
+                raise WrongStateError("the leader has not told it of an empty log")
+            await asyncio.get_running_loop().run_in_executor(_DRAFT_WRITERS, write, log)
+            found.is_urgent.set()
+            self.commit_soon(log)
+        finally:
+            self.detach(log)
 
     def allow_reads(self, wanted: steps_pb2.Log, ticket: str) -> None:
         """Let the node that has a ticket read a log for a while. Raises like `open`."""

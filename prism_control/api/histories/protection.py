@@ -20,7 +20,7 @@ from prism_control.api.histories.readers import READ_TIMEOUT_S, log_of, steps_of
 from prism_control.api.waiter import DEADLINE_MARGIN_S, SandboxWaiter, gone_error
 from prism_control.encoding.rows import timestamp
 from prism_control.scheduler.logs import LogPlanner
-from prism_control.state.histories import HistoryRow, Stream
+from prism_control.state.histories import OWNER_HISTORIES_BYTES_MAX, HistoryRow, Stream
 from prism_control.state.history_handlers import HISTORY_UNREACHABLE
 from prism_control.state.logs import LogRow
 from prism_control.state.machine import Machine
@@ -220,6 +220,11 @@ def cluster_warnings(machine: Machine, now_ms: int) -> list[str]:
         subject = "1 sandbox waits" if count == 1 else f"{count} sandboxes wait"
         warnings.append(
             f"{subject} for a history that cannot be read: see `prismctl ls --state scheduled`"
+        )
+    if max(machine.histories.finished_bytes.values(), default=0) > OWNER_HISTORIES_BYTES_MAX / 2:
+        warnings.append(
+            "finished histories do not reach the archive, so new ones will soon be refused: see "
+            "the log of the leader"
         )
     return warnings
 

@@ -1,15 +1,20 @@
 """Finds the nodes that can read a log, and asks them what its streams contain."""
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final
+from functools import partial
+from operator import attrgetter
+from typing import Any, Final
 
 from prism.agent.v1 import steps_pb2, steps_pb2_grpc
+from prism.agent.v1.steps_pb2 import StreamSummary
 
 from prism_contract.errors import NotFoundError, PrismError
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import Answer, call_agent, call_options, ready_nodes
 from prism_control.api.context import ApiContext
+from prism_control.archive.parts import digest_of
 from prism_control.encoding.logs import log_proto, range_proto
 from prism_control.state.histories import Stream
 from prism_control.state.history_handlers import HISTORY_UNREACHABLE
@@ -23,6 +28,12 @@ READ_TIMEOUT_S: Final = 15.0
 _STORE_READERS_MAX: Final = 2
 #: Number of logs that one call reads at the same time.
 _LOGS_MAX: Final = 16
+#: Maximum streams in one call, and maximum size of a summary. An answer fits into one message.
+_STREAMS_MAX, _SUMMARY_BYTES_MAX = 256, 14_000
+#: The numbers of a summary. Larger ones fit neither into a timestamp, nor into sums.
+_NUMBERS: Final = [it.name for it in StreamSummary.DESCRIPTOR.fields if it.type == it.TYPE_INT64]
+_NUMBER_MAX: Final = 2**47
+_numbers_of: Final = attrgetter(*_NUMBERS)
 
 
 def steps_of(api: ApiContext, node: NodeRow) -> "steps_pb2_grpc.StepServiceAsyncStub":
@@ -32,8 +43,8 @@ def steps_of(api: ApiContext, node: NodeRow) -> "steps_pb2_grpc.StepServiceAsync
 
 def log_of(machine: Machine, stream: Stream) -> LogRow:
     """Return the log of a stream. Raises a NotFoundError if it was removed meanwhile."""
-    log = machine.histories.logs.rows.get(stream.log_id)
-    if log is None or not log.holders:
+    log = machine.histories.logs.find(stream.log_id)
+    if log is None:
         raise NotFoundError("the history was removed meanwhile", reason="HISTORY_NOT_FOUND")
     return log
 
@@ -93,13 +104,11 @@ async def summarize_on(
     node: NodeRow,
     log: LogRow,
     streams: Sequence[Stream],
-    *,
-    waits: bool = False,
-    ticket: str = "",
+    **options: Any,
 ) -> steps_pb2.SummarizeLogResponse:
-    """Call SummarizeLog on one node. Raises a PrismError."""
+    """Call SummarizeLog on one node, with further fields of its request. Raises a PrismError."""
     request = steps_pb2.SummarizeLogRequest(
-        log=log_proto(log, node.id), streams=map(range_proto, streams), waits=waits, ticket=ticket
+        log=log_proto(log, node.id), streams=map(range_proto, streams), **options
     )
     call = steps_of(api, node).SummarizeLog(request, **call_options(READ_TIMEOUT_S))
     answer = await call_agent(call, node.name)
@@ -108,34 +117,59 @@ async def summarize_on(
     outdated = why_outdated(api.machine(), log, node)
     for stream, summary in zip(streams, answer.streams, strict=True):
         summary.problem = summary.problem[:500] or outdated * (stream.last_step is None)
-        # Later times do not fit into a timestamp.
-        summary.update_ms, summary.unsent_ms = summary.update_ms % 2**47, summary.unsent_ms % 2**47
+        numbers = _numbers_of(summary)
+        if (
+            min(numbers) < 0
+            or max(numbers) > _NUMBER_MAX
+            or summary.ByteSize() > _SUMMARY_BYTES_MAX
+        ):
+            raise WrongAnswerError(f"node {node.name} has sent an invalid summary")
     return answer
 
 
 async def summarize(
-    api: ApiContext, streams: Iterable[Stream], *, waits: bool = False
-) -> dict[Stream, steps_pb2.StreamSummary]:
+    api: ApiContext, streams: Iterable[Stream], timeout_s: float | None = None, **options: Any
+) -> dict[Stream, StreamSummary]:
     """Return the summaries of streams. That of an unreachable stream has only a `problem`."""
-    by_log, summaries = dict[str, list[Stream]](), dict[Stream, steps_pb2.StreamSummary]()
-    for stream in streams:
+    summaries = dict.fromkeys(streams, StreamSummary(problem="its node has not answered in time"))
+    by_log: dict[str, list[Stream]] = {}
+    for stream in summaries:
         by_log.setdefault(stream.log_id, []).append(stream)
 
     async def read(wanted: list[Stream]) -> None:
         try:
-            log = log_of(api.machine(), wanted[0])
-            answer = await ask_readers(
-                api.machine(), log, lambda node: summarize_on(api, node, log, wanted, waits=waits)
-            )
-            summaries.update(zip(wanted, answer.streams, strict=True))
+            while batch := wanted[:_STREAMS_MAX]:
+                log = log_of(api.machine(), batch[0])
+                ask = partial(summarize_on, api, log=log, streams=batch, **options)
+                answer = await ask_readers(api.machine(), log, ask)
+                summaries.update(zip(batch, answer.streams, strict=True))
+                del wanted[:_STREAMS_MAX]
         except PrismError as error:
-            summaries.update(dict.fromkeys(wanted, steps_pb2.StreamSummary(problem=error.message)))
+            summaries.update(dict.fromkeys(wanted, StreamSummary(problem=error.message[:500])))
 
     async def read_all() -> None:
         while by_log:
             await read(by_log.popitem()[1])
 
-    async with asyncio.TaskGroup() as group:
-        for _ in range(min(len(by_log), _LOGS_MAX)):
-            group.create_task(read_all())
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s), asyncio.TaskGroup() as group:
+            for _ in range(min(len(by_log), _LOGS_MAX)):
+                group.create_task(read_all())
     return summaries
+
+
+async def read_part(
+    api: ApiContext, log_id: str, digest: bytes, nodes: Sequence[NodeRow] | None = None
+) -> bytes:
+    """Return a part of the archive; see `ask_readers`. Raises a PrismError."""
+    if (log := api.machine().histories.logs.rows.get(log_id)) is None:
+        raise NotFoundError("a part of the archive was removed meanwhile")
+
+    async def ask(node: NodeRow) -> bytes:
+        request = steps_pb2.ReadPartRequest(log=log_proto(log, node.id))
+        call = steps_of(api, node).ReadPart(request, **call_options(READ_TIMEOUT_S))
+        if digest_of(data := (await call_agent(call, node.name)).part) != digest:
+            raise WrongAnswerError(f"node {node.name} has changed a part of the archive")
+        return data
+
+    return await ask_readers(api.machine(), log, ask, nodes)

@@ -1,20 +1,19 @@
-"""HistoryService. The replicated state knows the histories, and nodes read their steps."""
+"""HistoryService. The state and the archive have the histories, and nodes read their steps."""
 
 import asyncio
-import heapq
-from collections import Counter
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from google.protobuf import empty_pb2
+from msgspec import msgpack
 from prism.agent.v1 import steps_pb2
 from prism.history.v1 import history_pb2 as pb
 from prism.history.v1 import history_pb2_grpc
 
-from prism_contract.errors import NotFoundError, PrismError, WrongStateError
-from prism_contract.image_names import without_owner
-from prism_contract.names import shorten, validate_labels
+from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
+from prism_contract.names import shorten
 from prism_control.api import validation
 from prism_control.api.agent_calls import call_agent, call_options
 from prism_control.api.context import (
@@ -28,24 +27,30 @@ from prism_control.api.context import (
 )
 from prism_control.api.forward import Context, time_left_s
 from prism_control.api.histories import protection, readers
-from prism_control.api.histories.steps import image_name
+from prism_control.api.histories.episodes import Found, Searcher, encoded, episode_of, find_history
 from prism_control.api.waiter import SandboxWaiter
+from prism_control.archive.parts import Episode, Facts, decode_episode, facts_of
 from prism_control.encoding.logs import log_proto, range_proto
 from prism_control.encoding.rows import timestamp
-from prism_control.state.histories import HistoryRow, RemoveHistories, Stream
+from prism_control.state.archive_commands import AnnotateHistory, RemoveHistories
+from prism_control.state.archive_handlers import ANNOTATIONS_MAX
+from prism_control.state.commands import Command
+from prism_control.state.histories import HistoryRow, Stream
 from prism_control.state.logs import LogRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxState
 from prism_control.state.nodes import NodeRow
+from prism_control.state.specs import pairs
 
-#: Maximum values of one key, and maximum labels, that CountHistories returns.
-_VALUES_MAX, _LABELS_MAX = 100, 1000
 _SEARCH_LENGTH_MAX: Final = 1000
 #: How long SyncHistory waits without a deadline. The first replica needs the whole image.
 _SYNC_MAX_S: Final = 3600.0
-#: Maximum number of cached summaries. Each takes about 150 bytes.
-_SUMMARIES_MAX: Final = 200_000
-_Summaries = Mapping[Stream, steps_pb2.StreamSummary]
+_KEY: Final = re.compile(r"[-\w./]{1,63}", re.ASCII)
+#: Larger scores could overflow in sums. The state checks the exact size of annotations.
+_SCORE_MAX, _ANNOTATE_BYTES_MAX = 1e100, 32_768
+#: Histories that are described between two turns of the event loop.
+_SLICE: Final = 100
+_SAME_FIELDS: Final = {*pb.History.DESCRIPTOR.fields_by_name} & {*Facts.__struct_fields__}
 
 
 class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
@@ -53,78 +58,49 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
 
     def __init__(self, api: ApiContext) -> None:
         self._api = api
-        #: The encoded summaries of streams that cannot change any more.
-        self._finished: dict[Stream, bytes] = {}
+        self._searcher = Searcher(api)
 
     async def ListHistories(
         self, request: pb.ListHistoriesRequest, context: Context
     ) -> pb.ListHistoriesResponse:
-        """List histories, the latest first."""
-        size = validation.parse_page_size(request.page_size)
-        before = validation.parse_page_token(request.page_token)
-        found = await self._find_matching(request, context)
-        remaining = (row for row in found if not before or _position(row) < before)
-        latest = heapq.nlargest(size + 1, remaining, key=lambda it: (it.create_ms, it.id))
-        summaries, positions = (
-            await self._summarize(latest),
-            {it.id: _position(it) for it in latest},
+        """Return a page of the histories that match."""
+        request.page_size = validation.parse_page_size(request.page_size)
+        reply, warning = await self._searcher.search("page", await self._owner(context), request)
+        response = pb.ListHistoriesResponse(
+            next_page_token=reply.next_page_token, total_size=reply.total, warning=warning
         )
-        described = (_describe(self._api.machine(), row, summaries) for row in latest)
-        histories, token = validation.cut_page(described, size, lambda it: positions[it.sandbox_id])
-        return pb.ListHistoriesResponse(
-            histories=histories, next_page_token=token, total_size=len(found)
-        )
+        for number, (_, _, data) in enumerate(reply.found, 1):
+            response.histories.append(_describe(self._api.machine(), decode_episode(data)))
+            if not number % _SLICE:
+                await asyncio.sleep(0)
+        return response
 
     async def CountHistories(
         self, request: pb.CountHistoriesRequest, context: Context
     ) -> pb.CountHistoriesResponse:
         """Count the histories with each label."""
-        found = await self._find_matching(request, context)
-        labelled = [row for row in found if row.spec.labels]
-        summaries, updated = await self._summarize(labelled), dict[tuple[str, str], int]()
-        counts, failed = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
-        for row in labelled:
-            parts = [summaries[it] for it in row.streams]
-            has_failed = any(it.commands for it in parts) and _last_exit_code(parts) != 0
-            for label in row.spec.labels:
-                counts[label] += 1
-                failed[label] += has_failed
-                updated[label] = max(updated.get(label, 0), _update_ms(row, parts))
-        response, values = pb.CountHistoriesResponse(total_size=len(found)), Counter[str]()
-        for label in sorted(updated, key=updated.__getitem__, reverse=True):
-            values[label[0]] += 1
-            if values[label[0]] <= _VALUES_MAX and len(response.labels) < _LABELS_MAX:
-                response.labels.add(
-                    key=label[0], value=label[1], histories=counts[label],
-                    update_time=timestamp(updated[label]),
-                )  # fmt: skip
+        reply, warning = await self._searcher.search("count", await self._owner(context), request)
+        response = pb.CountHistoriesResponse.FromString(reply.response)
+        response.warning = warning
         return response
 
-    async def _find_matching(
-        self, request: pb.ListHistoriesRequest | pb.CountHistoriesRequest, context: Context
-    ) -> list[HistoryRow]:
-        """Return the histories with some labels whose sandboxes have been on a node."""
-        labels = set(validate_labels(dict(request.label_selector), "label_selector").items())
-        rows = (await self._read(context)).values()
-        return [it for it in rows if it.streams and (not labels or labels.issubset(it.spec.labels))]
-
-    async def _summarize(self, rows: Sequence[HistoryRow], *, waits: bool = False) -> _Summaries:
-        streams = {stream: row for row in rows for stream in row.streams}
-        cached = ((it, self._finished.get(it)) for it in streams)
-        known = {it: steps_pb2.StreamSummary.FromString(data) for it, data in cached if data}
-        missing = [it for it in streams if it not in known]
-        found = await readers.summarize(self._api, missing, waits=waits)
-        if len(self._finished) > _SUMMARIES_MAX:
-            self._finished.clear()
-        for stream, summary in found.items():
-            if streams[stream].expire_ms and not (summary.problem or summary.unsent_steps):
-                self._finished[stream] = summary.SerializeToString()
-        return known | found
+    async def SummarizeHistories(
+        self, request: pb.SummarizeHistoriesRequest, context: Context
+    ) -> pb.SummarizeHistoriesResponse:
+        """Return statistics of the histories that match."""
+        owner = await self._owner(context)
+        reply, warning = await self._searcher.search("summarize", owner, request)
+        response = pb.SummarizeHistoriesResponse.FromString(reply.response)
+        response.warning = warning
+        return response
 
     async def GetHistory(self, request: pb.GetHistoryRequest, context: Context) -> pb.History:
         """Return one history."""
-        row = await self._find(request.sandbox, context)
-        return _describe(self._api.machine(), row, await self._summarize([row], waits=True))
+        return await self._read(await self._find(request.sandbox, context), waits=True)
+
+    async def _read(self, row: HistoryRow, *, waits: bool) -> pb.History:
+        summaries = encoded(await readers.summarize(self._api, row.streams, waits=waits))
+        return _describe(self._api.machine(), episode_of(self._api.machine(), row, summaries))
 
     async def ListSteps(
         self, request: pb.ListStepsRequest, context: Context
@@ -134,6 +110,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
             page_size=validation.parse_page_size(request.page_size),
             first_step=max(request.first_step, _parse_number(request.page_token)),
             search=request.search[:_SEARCH_LENGTH_MAX], brief=request.brief,
+            all_paths=request.all_paths,
         )  # fmt: skip
         row, machine = await self._find(request.sandbox, context), self._api.machine()
         response = pb.ListStepsResponse()
@@ -178,11 +155,26 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if not sandbox.spec.history_ms:
             raise _no_history(sandbox.name)
         last_step = await protection.sync(self._api, sandbox, end_s)
-        row = _resolve(self._api.machine(), sandbox.id)
-        history = _describe(self._api.machine(), row, await self._summarize([row]))
+        found = await self._resolve(image_owner(self._api.machine()), sandbox.id)
+        history = await self._read(found.row, waits=False)
         # Later steps are not safe yet.
         history.last_step = last_step
         return history
+
+    async def AnnotateHistory(
+        self, request: pb.AnnotateHistoryRequest, context: Context
+    ) -> empty_pb2.Empty:
+        """Set scores and metadata. They are committed when the call returns."""
+        _check_annotations(request)
+        changes = (*request.scores.items(),), pairs(dict(request.metadata)), (*request.remove,)
+
+        async def annotate(request: pb.AnnotateHistoryRequest, _left_s: float) -> empty_pb2.Empty:
+            found = await self._resolve(await self._owner(context), request.sandbox)
+            return await self._change(
+                found, lambda it: AnnotateHistory(it.row.id, *changes, it.archived)
+            )
+
+        return await self._api.forwarder.call(request, context, annotate)
 
     async def DeleteHistory(
         self, request: pb.DeleteHistoryRequest, context: Context
@@ -194,47 +186,74 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         )
 
     async def _delete(self, request: pb.DeleteHistoryRequest, context: Context) -> empty_pb2.Empty:
-        await self._read(context)
-        history = _resolve(self._api.machine(), request.sandbox)
-        if (row := self._api.machine().sandbox_by_id(history.id)) is not None:
+        found = await self._resolve(await self._owner(context), request.sandbox)
+        if (row := self._api.machine().sandbox_by_id(found.row.id)) is not None:
             if row.state not in (SandboxState.DELETING, SandboxState.DELETED):
                 raise WrongStateError(f"sandbox {row.name} still exists: delete it first")
             await SandboxWaiter(self._api).wait_deleted(
                 row, asyncio.get_running_loop().time() + time_left_s(context)
             )
-        await commit(self._api, RemoveHistories((history.id,)), 128)
+        await self._change(
+            found, lambda it: RemoveHistories((it.row.id,), (it.archived,) if it.archived else ())
+        )
         self._api.memory.has_garbage.set()
         return empty_pb2.Empty()
+
+    async def _change(self, found: Found, make: Callable[[Found], Command]) -> empty_pb2.Empty:
+        """Commit a command for a history, and again if the history has moved to another part."""
+        while True:
+            try:
+                await commit(self._api, command := make(found), len(msgpack.encode(command)))
+            except NotFoundError:
+                earlier, found = found, await self._resolve(found.row.owner, found.row.id)
+                if found == earlier:  # it has expired
+                    raise _no_history(found.row.id) from None
+            else:
+                return empty_pb2.Empty()
 
     async def _find(self, reference: str, context: Context) -> HistoryRow:
         """Return a history. If its sandbox is starting, wait for its first step."""
         validation.check_reference(reference, "sandbox")
-        await self._read(context)
-        history = _resolve(self._api.machine(), reference)
+        history = (await self._resolve(await self._owner(context), reference)).row
+        if history.expire_ms:
+            return history
         if (row := self._api.machine().sandbox_by_id(history.id)) and not row.awaits_history:
             await SandboxWaiter(self._api).wait_if_starting(row, time_left_s(context))
-        return _resolve(self._api.machine(), history.id)
+        return (await self._resolve(history.owner, history.id)).row
 
-    async def _read(self, context: Context) -> Mapping[str, HistoryRow]:
+    async def _owner(self, context: Context) -> str:
+        """Return the owner of the caller's histories, once the state is up to date."""
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
-        return machine.histories.of_owner(image_owner(machine))
+        return image_owner(machine)
+
+    async def _resolve(self, owner: str, reference: str) -> Found:
+        """Return the history with an id, or the latest one with a name."""
+        sandbox, found = self._api.machine().sandbox(reference, current_project()), None
+        if sandbox is None or sandbox.spec.history_ms:
+            found = await find_history(self._api, owner, sandbox.id if sandbox else reference)
+        if found is None:
+            raise _no_history(reference)
+        return found
 
 
-def _resolve(machine: Machine, reference: str) -> HistoryRow:
-    """Return the history of the current project with an id, or the latest one with a name."""
-    rows = machine.histories.of_owner(image_owner(machine))
-    sandbox = machine.sandbox(reference, current_project())
-    row = rows.get(reference if sandbox is None else sandbox.id)
-    if row is None and sandbox is None:
-        row = next((it for it in reversed([*rows.values()]) if it.name == reference), None)
-    if row is None:
-        raise _no_history(reference)
-    return row
-
-
-def _position(row: HistoryRow) -> str:
-    return f"{row.create_ms:015} {row.id}"
+def _check_annotations(request: pb.AnnotateHistoryRequest) -> None:
+    validation.check_reference(request.sandbox, "sandbox")
+    if request.ByteSize() > _ANNOTATE_BYTES_MAX or len(request.remove) > 2 * ANNOTATIONS_MAX:
+        raise InvalidArgumentError("metadata: use at most 16 KiB in all", field="metadata")
+    for field in ("scores", "metadata"):
+        for key in getattr(request, field):
+            if not _KEY.fullmatch(key):
+                text = f"{field}: the key {shorten(key)} must have 1 to 63 letters, digits or _./-"
+                raise InvalidArgumentError(text, field=field)
+    for key, score in request.scores.items():
+        if not abs(score) <= _SCORE_MAX:
+            text = f"scores[{key}]: use a number between -1e100 and 1e100, not {score}"
+            raise InvalidArgumentError(text, field="scores")
+    for name in request.remove:
+        if not name.startswith(("scores.", "metadata.")):
+            text = f"remove: use scores.KEY or metadata.KEY, not {shorten(name)}"
+            raise InvalidArgumentError(text, field="remove")
 
 
 def _parse_number(token: str) -> int:
@@ -243,39 +262,28 @@ def _parse_number(token: str) -> int:
     return int(token or 0)
 
 
-def _last_exit_code(parts: Sequence[steps_pb2.StreamSummary]) -> int | None:
-    last = next((it for it in reversed(parts) if it.commands), None)
-    return last.last_exit_code if last is not None and last.HasField("last_exit_code") else None
-
-
-def _update_ms(row: HistoryRow, parts: Sequence[steps_pb2.StreamSummary]) -> int:
-    return max((row.create_ms, *(it.update_ms for it in parts)))
-
-
-def _describe(machine: Machine, row: HistoryRow, summaries: _Summaries) -> pb.History:
-    parts = [summaries[it] for it in row.streams if summaries[it].steps]
+def _describe(machine: Machine, episode: Episode) -> pb.History:
+    row, facts = episode.row, facts_of(episode)
+    summaries = map(steps_pb2.StreamSummary.FromString, episode.summaries)
     try:
-        lag = protection.lag_of_history(machine, row, summaries)
+        lag = protection.lag_of_history(
+            machine, row, dict(zip(row.streams, summaries, strict=True))
+        )
     except NotFoundError:  # it was removed while the nodes were asked
         lag = None
-    return pb.History(
-        sandbox_id=row.id,
-        sandbox_name=row.name,
-        labels=dict(row.spec.labels),
-        image=without_owner(image_name(machine, row)),
+    history = pb.History(
+        **{name: getattr(facts, name) for name in _SAME_FIELDS},
         create_time=timestamp(row.create_ms),
-        update_time=timestamp(_update_ms(row, parts)),
+        update_time=timestamp(facts.update_ms),
         expire_time=timestamp(row.expire_ms),
-        last_step=max((it.last_step for it in parts), default=0),
-        commands=sum(it.commands for it in parts),
-        failed_commands=sum(it.failed_commands for it in parts),
-        gaps=sum(it.last_step + 1 - it.first_step - it.steps_with_files for it in parts),
-        last_exit_code=_last_exit_code(parts),
-        data_bytes=sum(it.size_bytes for it in parts),
+        cpu_s=facts.cpu_us / 1e6,
+        duration_s=(facts.update_ms - row.create_ms) / 1e3,
         is_replicated=lag is None,
         protection_lag=lag,
-        warning=next(filter(None, (summaries[it].problem for it in row.streams)), ""),
     )
+    if facts.parent_id:
+        history.parent.sandbox_id, history.parent.step = facts.parent_id, facts.parent_step or 0
+    return history
 
 
 def _no_history(reference: str) -> NotFoundError:

@@ -19,6 +19,7 @@ from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import call_agent, call_options
 from prism_control.api.context import ApiContext, commit
+from prism_control.api.histories.episodes import find_history, image_name
 from prism_control.api.histories.readers import (
     ask_readers,
     can_read,
@@ -94,14 +95,6 @@ def _spec_of(history: HistoryRow) -> sandbox_pb2.SandboxSpec:
     return assignment_proto(new_sandbox(history.id, history.name, history.spec, 0, 0)).spec
 
 
-def image_name(machine: Machine, history: HistoryRow) -> str:
-    """Return the name of the latest image of a history's sandbox, with its owner."""
-    if not history.spec.image.startswith(SNAPSHOT):
-        return history.spec.image
-    row = machine.catalogue.rows.get(history.image)
-    return add_owner(history.owner, HOST_IMAGE) if row is None else row.name
-
-
 def start_before_recovery(sandbox: SandboxRow) -> str:
     """Return the name of the step with a sandbox's initial files.
 
@@ -137,7 +130,8 @@ async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> 
     if (parsed := parse_step_name(plain.removeprefix(SNAPSHOT))) is None:
         return None
     (sandbox_id, number), note = parsed, ""
-    if (history := api.machine().histories.of_owner(owner).get(sandbox_id)) is None:
+    found = await find_history(api, owner, sandbox_id)
+    if found is None or (history := found.row).id != sandbox_id:
         raise no_step(sandbox_id, number)
     for stream in (it for it in history.streams if it.may_have(number)):
         if must_exist or (stream.last_step is None and stream is not history.streams[-1]):
@@ -242,6 +236,7 @@ async def _save(
         command = records.snapshot_save(api, lease, step.name, snapshot, node)
         row = replace(
             command.rows[0], kind=Kind.STEP, sandbox_id=history.id, stream=step.stream.id,
+            log_id=step.stream.log_id if history.expire_ms else "",
             parent=image.reference if image else "",
             mounted=tuple(it.pin for it in history.spec.image_mounts if it.pin),
         )  # fmt: skip

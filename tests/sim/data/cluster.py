@@ -14,6 +14,7 @@ from prism_contract.errors import NodeUnreachableError, PrismError, SandboxGoneE
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.names import generate_id
 from prism_control.api.agent_calls import call_agent
+from prism_control.node.archiver import ArchiveDelays
 from prism_control.state.commands import Command, DeleteSandbox
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
@@ -44,8 +45,9 @@ class SimCluster:
     late_s = 0.5
     has_mounts = False
 
-    def __init__(self, copies: int, nodes_with_store: int) -> None:
+    def __init__(self, copies: int, nodes_with_store: int, *, archives: bool = False) -> None:
         self._copies = copies
+        self._delays = ArchiveDelays(0.5, 2) if archives else ArchiveDelays(1800, 3600)
         self._changed = Notifier()
         #: The references that have rows, and those that have lost them.
         self._live, self.removed = set[str](), set[str]()
@@ -64,7 +66,7 @@ class SimCluster:
 
     def start_leader(self, machine: Machine) -> None:
         self._live = set(machine.catalogue.rows)
-        self.leader = Leader(machine, self._copies, self._on_apply)
+        self.leader = Leader(machine, self._copies, self._delays, self._on_apply)
         for agent in self.agents.values():
             self.leader.connect(agent)
 

@@ -6,7 +6,8 @@ A queue stands for Raft, and a few lines for the scheduler and the sessions of t
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -26,12 +27,17 @@ from prism_control.api.sandboxes.requests import create_command
 from prism_control.api.sandboxes.restores import restore
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.api.waiter import SandboxWaiter
+from prism_control.archive.index import Index
+from prism_control.archive.parts import decode_episode, split_part
+from prism_control.archive.protocol import Query, Reply, Update
 from prism_control.driver.replica import Replica
 from prism_control.encoding.logs import set_stream
 from prism_control.encoding.rows import assignment_proto
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import LeaderMetrics
+from prism_control.node.archiver import ArchiveDelays
 from prism_control.node.catalogue_keeper import CatalogueKeeper
+from prism_control.node.indexer import Indexer
 from prism_control.state import commands
 from prism_control.state.commands import Command
 from prism_control.state.events import Event, SandboxChanged
@@ -45,6 +51,7 @@ from prism_control.state.nodes import (
     NodeState,
 )
 from prism_control.state.specs import ResourceAmounts
+from prism_daemon_base.bitmaps import has_bit
 from prism_daemon_base.notifier import Notifier
 from tests.sim.data.channels import Channels
 from tests.sim.data.node import Agent
@@ -65,12 +72,40 @@ def registration(
     )  # fmt: skip
 
 
+class MemoryIndex(Index):
+    """Finds episodes by their ids, without a database."""
+
+    def __init__(self) -> None:
+        super().__init__(Path("/nonexistent"))
+        self._episodes: dict[str, Sequence[bytes]] = {}
+
+    async def serve(self, request: Update | Query) -> Reply:
+        await delay()
+        if isinstance(request, Update):
+            self._episodes.update((row.id, split_part(data)) for row, data in request.added)
+            self.parts = self.parts.union(it.id for it, _ in request.added) - {*request.dropped}
+            self.changed.notify()
+            return Reply()
+        found = [
+            (part.id, position, data)
+            for part in request.parts or ()
+            for position, data in enumerate(
+                self._episodes[part.id] if part.id in self.parts else ()
+            )
+            if decode_episode(data).row.id == request.request.decode()
+            if not has_bit(part.removed, position)
+        ]
+        return Reply([it.id for it in request.parts or () if it.id not in self.parts], found)
+
+
 class Leader(Process):
     """One process of a control node. `on_apply` is called after each command."""
 
     leader_api_address = ""
 
-    def __init__(self, machine: Machine, copies: int, on_apply: Callable[[Any], None]) -> None:
+    def __init__(
+        self, machine: Machine, copies: int, delays: ArchiveDelays, on_apply: Callable[[Any], None]
+    ) -> None:
         super().__init__(LEADER)
         self.machine, self._on_apply = machine, on_apply
         self.leads, self.changed = True, Notifier()
@@ -80,11 +115,12 @@ class Leader(Process):
         self._must_place = asyncio.Event()
         replica = self._replica = Replica()
         replica.machine, replica.listener = machine, self._observe
+        self.index = MemoryIndex()
         pool: Any = Channels()
         api = self._api = ApiContext(
             lambda: machine, replica.changed, replica.sandbox_changed, self.submit,
             self._submit_all, self._read_barrier, Forwarder(self, pool), pool, lambda _: 0,
-            lambda *_: None, SecretCipher(), copies_wanted=copies,
+            lambda *_: None, SecretCipher(), self.index, copies_wanted=copies,
         )  # fmt: skip
         quota = StoredQuota(api)
         table = self._copies = CopyTable(api, quota, OtherRegions(api, pool))
@@ -99,7 +135,8 @@ class Leader(Process):
             "SandboxService": self,
         }
         running_loop().servers[LEADER] = self
-        self.start(CatalogueKeeper(api, table, tuple, _METRICS).run())
+        self.start(CatalogueKeeper(api, table, tuple, _METRICS, delays).run())
+        self.start(Indexer(api).run())
         self.start(self._place())
 
     async def CreateSandbox(self, request: pb.CreateSandboxRequest, context: Any) -> bytes:

@@ -55,6 +55,7 @@ def _replacements(
             "_STEP_SNAPSHOT_TTL_MS": 5000,
             "secrets": VirtualSecrets(random),
         },
+        "prism_control.node.drafts": {"secrets": VirtualSecrets(random)},
         "prism_control.node.replicator": {
             "uuid": Fake(uuid4=lambda: Fake(hex=random.randbytes(16).hex()))
         },

@@ -19,6 +19,7 @@ from prism_daemon_base.objects import unknown_name
 from tests.sim.data.channels import Channel
 from tests.sim.data.clients import PULLED_FILE, Clients
 from tests.sim.data.cluster import SimCluster
+from tests.sim.data.episodes import Episodes
 from tests.sim.data.faults import Faults, draw_faults
 from tests.sim.data.history_clients import KINDS, HistoryClients
 from tests.sim.data.history_steps import add_history_steps, draw_outage_steps
@@ -39,6 +40,10 @@ _RUN_S = 2000
 
 def has_histories(seed: int) -> bool:
     return seed % 3 == 1
+
+
+def has_archive(seed: int) -> bool:
+    return seed % 27 == 22
 
 
 def steps_of(seed: int) -> list[Step]:
@@ -83,7 +88,9 @@ async def _simulate(seed: int, steps: list[Step], registry: Registry, counts: Co
     loop = running_loop()
     loop.call_later(_RUN_S, loop.fail, ViolationError("the run hangs"))
     current.set(Process("client"))
-    cluster = SimCluster(loop.random.choice((1, 2, 2)), loop.random.choice((0, 0, 2, 3)))
+    cluster = SimCluster(
+        loop.random.choice((1, 2, 2)), loop.random.choice((0, 0, 2, 3)), archives=has_archive(seed)
+    )
     # The seeds that tests repeat for earlier bugs have none.
     cluster.has_mounts = seed % 7 < 3
     clients = Clients(cluster, lambda text: loop.trace and loop.trace(text))
@@ -95,9 +102,14 @@ async def _simulate(seed: int, steps: list[Step], registry: Registry, counts: Co
         await (histories.perform if step.kind in KINDS else faults.inject)(step)
 
     await cluster.wait_for_sessions()
+    episodes = Episodes(cluster, clients)
+    await episodes.record(3 * has_archive(seed))
+    using = loop.create_task(episodes.use())
     await clients.run(steps, perform)
+    await using
     await clients.wait_for_calm()
     await histories.check_and_remove()
+    await episodes.check_and_remove()
     await clients.check_sandboxes()
     # A backup can have objects whose data was deleted.
     if not (faults.has_restored or faults.has_destroyed) and loop.random.random() < 0.5:

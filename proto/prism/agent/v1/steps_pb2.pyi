@@ -774,6 +774,88 @@ class SaveStepRequest(_message.Message):
 Global___SaveStepRequest: _TypeAlias = SaveStepRequest  # noqa: Y015
 
 @_typing.final
+class WriteDraftRequest(_message.Message):
+    """Request for WriteDraft."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOG_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    log: _builtins.str
+    """Id of the new log. The call waits until the agent has a LogOrder for it."""
+    part: _builtins.bytes
+    """The part. Up to 3 MiB."""
+    removed: _builtins.bytes
+    """A bitmap with the positions of the streams of `source` to leave out."""
+    @_builtins.property
+    def source(self) -> Global___Log:
+        """Or the log to copy."""
+
+    def __init__(
+        self,
+        *,
+        log: _builtins.str = ...,
+        part: _builtins.bytes = ...,
+        source: Global___Log | None = ...,
+        removed: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["log", b"log", "part", b"part", "removed", b"removed", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WriteDraftRequest: _TypeAlias = WriteDraftRequest  # noqa: Y015
+
+@_typing.final
+class ReadPartRequest(_message.Message):
+    """Request for ReadPart."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOG_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def log(self) -> Global___Log:
+        """The log with the part."""
+
+    def __init__(
+        self,
+        *,
+        log: Global___Log | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadPartRequest: _TypeAlias = ReadPartRequest  # noqa: Y015
+
+@_typing.final
+class ReadPartResponse(_message.Message):
+    """Response for ReadPart."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PART_FIELD_NUMBER: _builtins.int
+    part: _builtins.bytes
+    """The part."""
+    def __init__(
+        self,
+        *,
+        part: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadPartResponse: _TypeAlias = ReadPartResponse  # noqa: Y015
+
+@_typing.final
 class CountSegmentsRequest(_message.Message):
     """Request for CountSegments."""
 

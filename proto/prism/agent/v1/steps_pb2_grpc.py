@@ -49,6 +49,16 @@ class StepServiceStub(object):
                 request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SaveStepRequest.SerializeToString,
                 response_deserializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.Snapshot.FromString,
                 _registered_method=True)
+        self.WriteDraft = channel.unary_unary(
+                '/prism.agent.v1.StepService/WriteDraft',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.WriteDraftRequest.SerializeToString,
+                response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+                _registered_method=True)
+        self.ReadPart = channel.unary_unary(
+                '/prism.agent.v1.StepService/ReadPart',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadPartRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadPartResponse.FromString,
+                _registered_method=True)
 
 
 class StepServiceServicer(object):
@@ -97,6 +107,20 @@ class StepServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WriteDraft(self, request, context):
+        """Writes a new log: a part of the archive, or a compacted copy of a log (docs/adr/0230).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadPart(self, request, context):
+        """Reads a part of the archive.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StepServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -129,6 +153,16 @@ def add_StepServiceServicer_to_server(servicer, server):
                     servicer.SaveStep,
                     request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.SaveStepRequest.FromString,
                     response_serializer=prism_dot_snapshot_dot_v1_dot_snapshot__pb2.Snapshot.SerializeToString,
+            ),
+            'WriteDraft': grpc.unary_unary_rpc_method_handler(
+                    servicer.WriteDraft,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.WriteDraftRequest.FromString,
+                    response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            ),
+            'ReadPart': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadPart,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadPartRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadPartResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -294,6 +328,60 @@ class StepService(object):
             '/prism.agent.v1.StepService/SaveStep',
             prism_dot_agent_dot_v1_dot_steps__pb2.SaveStepRequest.SerializeToString,
             prism_dot_snapshot_dot_v1_dot_snapshot__pb2.Snapshot.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WriteDraft(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.StepService/WriteDraft',
+            prism_dot_agent_dot_v1_dot_steps__pb2.WriteDraftRequest.SerializeToString,
+            google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadPart(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.StepService/ReadPart',
+            prism_dot_agent_dot_v1_dot_steps__pb2.ReadPartRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_steps__pb2.ReadPartResponse.FromString,
             options,
             channel_credentials,
             insecure,

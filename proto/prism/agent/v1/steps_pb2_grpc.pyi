@@ -48,6 +48,10 @@ class StepServiceStub:
     """Reads a page of the steps of one stream."""
     SaveStep: _grpc.UnaryUnaryMultiCallable[_steps_pb2.SaveStepRequest, _snapshot_pb2.Snapshot]
     """Makes a snapshot of the files after one step."""
+    WriteDraft: _grpc.UnaryUnaryMultiCallable[_steps_pb2.WriteDraftRequest, _empty_pb2.Empty]
+    """Writes a new log: a part of the archive, or a compacted copy of a log (docs/adr/0230)."""
+    ReadPart: _grpc.UnaryUnaryMultiCallable[_steps_pb2.ReadPartRequest, _steps_pb2.ReadPartResponse]
+    """Reads a part of the archive."""
 
 @_typing.type_check_only
 class StepServiceAsyncStub(StepServiceStub):
@@ -66,6 +70,10 @@ class StepServiceAsyncStub(StepServiceStub):
     """Reads a page of the steps of one stream."""
     SaveStep: _aio.UnaryUnaryMultiCallable[_steps_pb2.SaveStepRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
     """Makes a snapshot of the files after one step."""
+    WriteDraft: _aio.UnaryUnaryMultiCallable[_steps_pb2.WriteDraftRequest, _empty_pb2.Empty]  # type: ignore[assignment]
+    """Writes a new log: a part of the archive, or a compacted copy of a log (docs/adr/0230)."""
+    ReadPart: _aio.UnaryUnaryMultiCallable[_steps_pb2.ReadPartRequest, _steps_pb2.ReadPartResponse]  # type: ignore[assignment]
+    """Reads a part of the archive."""
 
 class StepServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by each agent, for control nodes."""
@@ -117,6 +125,22 @@ class StepServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.Snapshot, _abc.Awaitable[_snapshot_pb2.Snapshot]]:
         """Makes a snapshot of the files after one step."""
+
+    @_abc_1.abstractmethod
+    def WriteDraft(
+        self,
+        request: _steps_pb2.WriteDraftRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
+        """Writes a new log: a part of the archive, or a compacted copy of a log (docs/adr/0230)."""
+
+    @_abc_1.abstractmethod
+    def ReadPart(
+        self,
+        request: _steps_pb2.ReadPartRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_steps_pb2.ReadPartResponse, _abc.Awaitable[_steps_pb2.ReadPartResponse]]:
+        """Reads a part of the archive."""
 
 def add_StepServiceServicer_to_server(servicer: StepServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

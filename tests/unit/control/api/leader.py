@@ -53,6 +53,7 @@ class Leader(Driver):
             last_seen_ms=lambda _: 0,
             expect_image=Mock(),
             cipher=SecretCipher(),
+            index=Mock(),
         )
         self.quota = StoredQuota(self.api)
         self.copies = CopyTable(self.api, self.quota, OtherRegions(self.api, ChannelPool()))

@@ -6,7 +6,8 @@ from msgspec.structs import replace
 from prism_control.scheduler.logs import LogPlanner, Progress
 from prism_control.state import commands as c
 from prism_control.state import histories
-from prism_control.state.histories import RemoveHistories, ResumeHistory
+from prism_control.state.archive_commands import RemoveHistories
+from prism_control.state.histories import ResumeHistory
 from prism_control.state.logs import ChangeLog, LogRow
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.objects import Kind

@@ -1,0 +1,83 @@
+"""Writes the logs that the leader asks for: parts of the archive, and compacted copies of logs.
+
+Functions block, and raise an OSError or an ObjectStoreError.
+"""
+
+import time
+from typing import Final
+
+import msgspec
+from blake3 import blake3
+from msgspec.structs import replace
+
+from prism_agent.data.chunks.blob import CHUNK_BYTES
+from prism_agent.data.disks.disk_copy import check_reserve
+from prism_agent.data.logs import steps
+from prism_agent.data.logs.log import LogReader, LogWriter
+from prism_agent.data.logs.segment import TEXT_BYTES_MAX, Entry, Place, compress, damaged
+from prism_daemon_base.bitmaps import has_bit
+from prism_daemon_base.objects import stream_position
+
+#: The only stream of a part's log, and its maximum number of records.
+_PART, _PART_RECORDS_MAX = "part", 3
+#: Number of chunks that a copy remembers, so that it stores each of them once.
+_COPIED_MAX: Final = 1_000_000
+
+
+def write_part(log: LogWriter, part: bytes) -> None:
+    """Store a part in an empty log. The node does not look into it."""
+    check_reserve(log.replica.directory.parent)
+    for number, start in enumerate(range(0, len(part), TEXT_BYTES_MAX)):
+        entry = Entry(number, 0, 0, time.time_ns() // 1_000_000, 0)
+        log.append_step(_PART, entry, part[start : start + TEXT_BYTES_MAX])
+
+
+def read_part(log: LogReader) -> bytes:
+    """Undo `write_part`."""
+    return b"".join(log.records(log.entries(_PART)[:_PART_RECORDS_MAX]))
+
+
+def compact(source: LogReader, target: LogWriter, removed: bytes) -> None:
+    """Copy a log into an empty one, without the streams whose positions are in a bitmap."""
+    try:
+        kept = [it for it in source.streams() if not has_bit(removed, stream_position(it))]
+    except ValueError:
+        raise damaged("a stream has an invalid id") from None
+    copier = _Copier(source, target)
+    for stream in kept:
+        entries = source.entries(stream)
+        for entry, record in zip(entries, steps.read_records(source, entries), strict=True):
+            check_reserve(target.replica.directory.parent)
+            own = entry._replace(added_bytes=max(0, entry.added_bytes - entry.size))
+            target.append_step(stream, own, msgspec.msgpack.encode(copier.record(record)))
+
+
+class _Copier:
+    """Copies the chunks that records name, also those that a removed stream has written."""
+
+    def __init__(self, source: LogReader, target: LogWriter) -> None:
+        self._source, self._target, self._copied = source, target, dict[bytes, Place]()
+
+    def record(self, record: steps.StepRecord) -> steps.StepRecord:
+        record = replace(record, path_chunks=self._chunks(record.path_chunks))
+        if not (record.delta or record.delta_chunks):
+            return record
+        delta = steps.read_delta(self._source, record)
+        data = msgspec.msgpack.encode(replace(delta, chunks=self._chunks(delta.chunks)))
+        if record.delta:
+            return replace(record, delta=data)
+        parts = (data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES))
+        places = (self._append(blake3(it).digest(), it) for it in parts)
+        return replace(record, delta_chunks=steps.encode_places(places))
+
+    def _chunks(self, encoded: bytes) -> bytes:
+        if len(self._copied) > _COPIED_MAX:
+            self._copied.clear()
+        places = steps.decode_places(encoded)
+        if new := {digest: place for digest, place in places if digest not in self._copied}:
+            self._copied.update(map(self._append, new, self._source.chunks([*new.items()])))
+        return steps.encode_places((digest, self._copied[digest]) for digest, _ in places)
+
+    def _append(self, digest: bytes, data: bytes) -> tuple[bytes, Place]:
+        check_reserve(self._target.replica.directory.parent)
+        return digest, self._target.append_chunk(digest, compress(data))

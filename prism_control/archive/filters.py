@@ -1,0 +1,172 @@
+"""Translates filters (a subset of AIP-160), orders and patterns of paths to SQL.
+
+No text of a client becomes SQL. Field names select fixed expressions, and keys and values are
+parameters. Functions raise an InvalidArgumentError.
+"""
+
+import contextlib
+import math
+import re
+from datetime import UTC, datetime
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.names import shorten
+
+#: Limits that keep a query cheap to plan.
+_LENGTH_MAX, _COMPARISONS_MAX, _DEPTH_MAX = 20_000, 50, 16
+_TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'|<=|>=|!=|==|:\*|[-+\w./]+|\S""")
+_OPERATORS: Final = {it: it for it in ("=", "<", "<=", ">", ">=", "!=")} | {"==": "="}
+_Kind = Literal["number", "text", "time"]
+
+
+class Field(NamedTuple):
+    """An expression of SQL, and the kind of its values."""
+
+    sql: str
+    kind: _Kind
+
+
+_NUMBERS: Final = (
+    "last_step", "commands", "failed_commands", "gaps", "last_exit_code", "data_bytes",
+    "peak_memory_bytes", "recoveries",
+)  # fmt: skip
+_FIELDS: Final = {
+    **{it: Field(it, "text") for it in ("sandbox_id", "sandbox_name", "image", "cluster_fault")},
+    **{f"{it}_time": Field(f"{it}_ms", "time") for it in ("create", "update", "expire")},
+    **{it: Field(it, "number") for it in _NUMBERS},
+    "cpu_s": Field("(cpu_us / 1e6)", "number"),
+    "duration_s": Field("((update_ms - create_ms) / 1e3)", "number"),
+    "parent.sandbox_id": Field("parent_id", "text"),
+    "parent.step": Field("parent_step", "number"),
+}
+_MAPS: Final[dict[str, _Kind]] = {"scores": "number", "metadata": "text", "labels": "text"}
+
+
+class Parameters(dict[str, object]):
+    """The values of the placeholders in some statements."""
+
+    def add(self, value: object) -> str:
+        """Return the placeholder of a value."""
+        self[name := f"p{len(self)}"] = value
+        return f"${name}"
+
+    def used_by(self, sql: str) -> dict[str, object]:
+        """Return the values for one statement."""
+        return {name: self[name] for name in re.findall(r"\$(p\d+)", sql)}
+
+
+def parse_field(name: str, parameters: Parameters, argument: str) -> Field:
+    """Return a field. `argument` is the field of the request that names it."""
+    column, _, key = name.partition(".")
+    if key and column in _MAPS:
+        return Field(f"{column}[{parameters.add(key)}]", _MAPS[column])
+    if name not in _FIELDS:
+        known = ", ".join([*(f"{it}.KEY" for it in _MAPS), *_FIELDS])
+        raise _invalid(argument, f"there is no field {shorten(name)}: use {known}")
+    return _FIELDS[name]
+
+
+def parse_order(text: str, argument: str) -> tuple[str, str]:
+    """Return the name of the field in an order, and ASC or DESC."""
+    name, *rest = text.split() or [""]
+    if [it.upper() for it in rest] not in ([], ["ASC"], ["DESC"]) or "," in name:
+        raise _invalid(argument, 'name one field, such as "cpu_s" or "cpu_s desc"')
+    return name, "DESC" if rest and rest[0].upper() == "DESC" else "ASC"
+
+
+def parse_pattern(pattern: str, parameters: Parameters) -> tuple[str, str]:
+    """Return the conditions that an episode has changed a matching path, and that it may have."""
+    if not pattern.startswith(("/", "*")) or len(pattern) > 1000:
+        text = "use a pattern that begins with / or *, such as '/repo/tests/*' or '*/conftest.py'"
+        raise _invalid("changed", text)
+    first, *others = pattern.rstrip("/").split("*")
+    literals = ("".join(f"\\x{{{ord(it):x}}}" for it in each) for each in (first, *others))
+    # RE2 takes linear time, and LIKE does not.
+    expression, prefix = parameters.add(f"(?s)^{'.*'.join(literals)}(/|$)"), parameters.add(first)
+    matches = f"CASE WHEN starts_with(p, {prefix}) THEN regexp_matches(p, {expression}) END"
+    hides = f"starts_with({prefix}, p)" + f" OR starts_with(p, {prefix})" * bool(others)
+    return _any_path(matches), "(lacks_paths OR " + _any_path(f"suffix(p, '/') AND ({hides})") + ")"
+
+
+def _any_path(condition: str) -> str:
+    return f"len(list_filter(paths, lambda p: {condition})) > 0"
+
+
+def parse_filter(text: str, parameters: Parameters) -> str:
+    """Return the condition of a filter. A comparison with a missing value is false."""
+    if len(text) > _LENGTH_MAX:
+        raise _invalid("filter", f"use at most {_LENGTH_MAX} characters")
+    return _Parser(text, parameters).expression(0, end="") if text.strip() else "true"
+
+
+class _Parser:
+    """A recursive descent parser for one filter."""
+
+    def __init__(self, text: str, parameters: Parameters) -> None:
+        self._tokens = (it.group() for it in _TOKEN.finditer(text))
+        self._parameters, self._comparisons = parameters, 0
+
+    def _next(self) -> str:
+        return next(self._tokens, "")
+
+    def expression(self, depth: int, end: str) -> str:
+        terms, words = [self._term(depth)], set[str]()
+        while (token := self._next()).upper() in ("AND", "OR"):
+            words.add(token.upper())
+            terms.append(self._term(depth))
+        if token != end:
+            raise _expected("AND, OR or )" if end else "AND or OR", token)
+        if len(words) > 1:  # in AIP-160, OR binds tighter than AND, which few people expect
+            raise _invalid("filter", "use parentheses to combine AND with OR")
+        return f"({(' OR ' if 'OR' in words else ' AND ').join(terms)})"
+
+    def _term(self, depth: int) -> str:
+        if depth > _DEPTH_MAX or self._comparisons >= _COMPARISONS_MAX:
+            text = f"use at most {_COMPARISONS_MAX} comparisons, at most {_DEPTH_MAX} levels deep"
+            raise _invalid("filter", text)
+        if (token := self._next()) == "(":
+            return self.expression(depth + 1, end=")")
+        if token.upper() == "NOT":
+            return f"({self._term(depth + 1)} IS NOT TRUE)"
+        if not token:
+            raise _expected("a field", token)
+        self._comparisons += 1
+        field, operator = parse_field(token, self._parameters, "filter"), self._next()
+        if operator == ":*":
+            is_text = field.kind == "text" and token in _FIELDS
+            return f"({field.sql} != '')" if is_text else f"({field.sql} IS NOT NULL)"
+        if operator not in _OPERATORS:
+            raise _expected(f"=, !=, <, <=, >, >= or :* after {shorten(token)}", operator)
+        value = self._parameters.add(_parse_value(self._next(), field.kind))
+        return f"({field.sql} {_OPERATORS[operator]} {value})"
+
+
+def _parse_value(token: str, kind: _Kind) -> str | float:
+    with contextlib.suppress(ValueError, OverflowError, msgspec.DecodeError):
+        text = _unquote(token)
+        if kind == "text":
+            return text
+        if kind == "time":
+            time = datetime.fromisoformat(text)
+            return round(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000)
+        if math.isfinite(number := float(text)):
+            return number
+    examples = {"text": '"HumanEval/0"', "time": '"2026-01-31T12:00:00Z"', "number": "0.5"}
+    raise _expected(f"a {kind} such as {examples[kind]}", token)
+
+
+def _unquote(token: str) -> str:
+    if re.fullmatch(r"[-+\w./]+|'[^']*'", token):
+        return token.strip("'")
+    return msgspec.json.decode(token, type=str)
+
+
+def _expected(what: str, token: str) -> InvalidArgumentError:
+    return _invalid("filter", f"expected {what}, not {shorten(token) if token else 'the end'}")
+
+
+def _invalid(argument: str, text: str) -> InvalidArgumentError:
+    return InvalidArgumentError(f"{argument}: {text}", field=argument)

@@ -1,0 +1,245 @@
+"""Answers questions about histories from the tables of the index."""
+
+import base64
+import hashlib
+import math
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, Final
+
+import msgspec
+from prism.history.v1 import history_pb2 as pb
+
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.limits import MIB
+from prism_control.archive import filters
+from prism_control.archive.database import LABEL_COUNTS, Database, number_list
+from prism_control.archive.protocol import Query, Reply
+
+#: Maximum size of the episodes of a page, and of the undecided ones; and the number of the latter.
+_PAGE_BYTES, _UNDECIDED_BYTES, _UNDECIDED_MAX = 2 * MIB, 32 * MIB, 2000
+#: The paths are counted in about this many episodes, and the keys are collected from this many.
+_PATH_SAMPLE, _KEY_SAMPLE = 20_000, 4096
+#: Lengths of the intervals of a chart, in seconds.
+_BUCKETS_S: Final = 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200, 86_400
+#: The fields of prism.history.v1.Statistics.
+_STATISTICS: Final = {
+    "histories": "count(*)", "scored": "count(score)", "mean_score": "avg(score)",
+    "min_score": "min(score)", "max_score": "max(score)", "cluster_faults": "count_if(has_fault)",
+    "mean_cpu_s": "avg(cpu_us) / 1e6",
+}  # fmt: skip
+_AGGREGATES: Final = ", ".join(f"{sql} AS {name}" for name, sql in _STATISTICS.items())
+_Selection = pb.ListHistoriesRequest | pb.SummarizeHistoriesRequest
+
+
+class Search:
+    """One query. It has a method for each `protocol.Method`, which raises InvalidArgumentError."""
+
+    def __init__(self, database: Database, query: Query) -> None:
+        self._database, self._query, self._values = database, query, filters.Parameters()
+        self.view = database.view(query.owner, query.parts)
+        if query.method != "find":
+            database.set_recent(query.recent)
+
+    def _run(self, sql: str) -> list[Any]:
+        return self._database.run(sql, self._values)
+
+    def _archived(self, condition: str) -> str:
+        """Return a query for the owner's archived episodes that are not removed or expired."""
+        masks = "ANTI JOIN masks ON number = part AND get_bit(bits, position::INT) = 1"
+        return f"""FROM episodes {masks if self.view.has_masks else ""}
+            WHERE owner = {self._values.add(self._query.owner)}
+            AND expire_ms > {self._query.now_ms} AND {condition}"""
+
+    def _with_labels(self, labels: Mapping[str, str]) -> str:
+        """Return a table of all episodes with some labels. It skips the parts of other times."""
+        conditions = ["true"]
+        for label in map("=".join, labels.items()):
+            ((first, last),) = self._run(
+                f"SELECT min(part), max(part) FROM label_counts WHERE label_hash = {_hash(label)}"
+            )
+            conditions.append(f"part BETWEEN {first or 0} AND {last or 0}")
+            conditions.append(f"contains(label_text, {self._values.add(f' {label} ')})")
+        return f"(FROM recent UNION ALL {self._archived(' AND '.join(conditions))})"
+
+    def _selected(self, request: _Selection, *, undecided: bool = False) -> str:
+        condition = filters.parse_filter(request.filter, self._values)
+        if request.changed:
+            matches, may_match = filters.parse_pattern(request.changed, self._values)
+            if ids := self._query.matches:
+                matches += f" OR id_hash IN (SELECT unnest('{[*map(_hash, ids)]}'::UBIGINT[]))"
+            condition += f" AND {may_match} AND NOT {matches}" if undecided else f" AND ({matches})"
+        return f"(FROM {self._with_labels(request.label_selector)} WHERE {condition})"
+
+    def _episodes(self, rows: Sequence[Any], left_bytes: int) -> list[tuple[str, int, bytes]]:
+        """Return the episodes of the first rows, which begin with a part and a position."""
+        by_place = {at: self._database.episode(*at) for at in sorted(it[:2] for it in rows)}
+        found = []
+        for row in rows:
+            if left_bytes > 0:
+                found.append(by_place[row[:2]])
+                left_bytes -= len(found[-1][2])
+        return found
+
+    def find(self) -> Reply:
+        """Return the archived episode with an id, or else the latest one with a name."""
+        text, last = self._query.request.decode(), self._database.last_found
+        near = f"part BETWEEN {last - 2} AND {last + 2}"
+        for column, parts in (("id", near), ("id", "true"), ("name", "true")):
+            table = self._archived(f"{column}_hash = {_hash(text)} AND {parts}")
+            rows = self._run(
+                f"SELECT part, position, sandbox_{column} {table} ORDER BY create_ms DESC LIMIT 1"
+            )
+            if rows and rows[0][2] == text:
+                self._database.last_found = rows[0][0]
+                return Reply(found=self._episodes(rows, 1))
+        return Reply()
+
+    def page(self) -> Reply:
+        """Return a page of ListHistories. Its token has the sort key of the last episode."""
+        request = pb.ListHistoriesRequest.FromString(self._query.request)
+        name, direction = filters.parse_order(request.order_by or "create_time desc", "order_by")
+        field, after = filters.parse_field(name, self._values, "order_by"), "true"
+        if request.page_token:
+            value, id_hash = _parse_token(request.page_token, field)
+            after = f"key IS NULL AND id_hash > {id_hash}"
+            if value is not None:
+                key, operator = self._values.add(value), "<" if direction == "DESC" else ">"
+                after = (
+                    f"key {operator} {key} OR key IS NULL OR (key = {key} AND id_hash > {id_hash})"
+                )
+        table = self._selected(request)
+        rows = self._run(f"""SELECT part, position, {field.sql} AS key, id_hash FROM {table}
+            WHERE {after} ORDER BY key {direction} NULLS LAST, id_hash
+            LIMIT {request.page_size + 1}""")
+        reply = Reply(found=self._episodes(rows[: request.page_size], _PAGE_BYTES), total=len(rows))
+        if len(reply.found) < len(rows):
+            token = msgspec.msgpack.encode(rows[len(reply.found) - 1][2:])
+            reply.next_page_token = base64.urlsafe_b64encode(token).decode().rstrip("=")
+        if request.page_token or reply.next_page_token:
+            ((reply.total,),) = self._run(f"SELECT count(*) FROM {table}")
+        return reply
+
+    def undecided(self) -> Reply:
+        """Return episodes for which only their steps tell whether they have changed a path."""
+        request = pb.ListHistoriesRequest.FromString(self._query.request)
+        rows = self._run(f"""SELECT part, position, count(*) OVER ()
+            FROM {self._selected(request, undecided=True)}
+            ORDER BY lacks_paths, create_ms DESC, id_hash LIMIT {_UNDECIDED_MAX}""")
+        return Reply(found=self._episodes(rows, _UNDECIDED_BYTES), total=rows[0][2] if rows else 0)
+
+    def summarize(self) -> Reply:
+        """Return the response of SummarizeHistories."""
+        request = pb.SummarizeHistoriesRequest.FromString(self._query.request)
+        name, direction = filters.parse_order(
+            request.group_order_by or "mean_score", "group_order_by"
+        )
+        if name != "name" and name not in _STATISTICS:
+            text = f"group_order_by: use name, {', '.join(_STATISTICS)}"
+            raise InvalidArgumentError(text, field="group_order_by")
+        table = self._selected(request)
+        response, group = self._choose_keys(request, table), "NULL"
+        if response.group_by:
+            group = filters.parse_field(response.group_by, self._values, "group_by").sql
+        score = f"scores[{self._values.add(response.score)}]"
+        columns = f"{score} AS score, cluster_fault != '' AS has_fault, cpu_us"
+        self._run(f"""CREATE OR REPLACE TEMP TABLE hits AS
+            SELECT {columns}, create_ms, {group}::TEXT AS name FROM {table}""")
+        self._add_buckets(response)
+        groups = self._run(f"""SELECT name, count(*) OVER (), {_AGGREGATES} FROM hits
+            WHERE name NOT NULL GROUP BY name
+            ORDER BY {name} {direction} NULLS LAST, name LIMIT 100""")
+        for value, response.group_count, *numbers in groups:
+            response.groups.add(name=value, statistics=_statistics(numbers))
+        self._run("DROP TABLE hits")
+        self._add_paths(response, columns, table)
+        return Reply(response=response.SerializeToString())
+
+    def _choose_keys(
+        self, request: pb.SummarizeHistoriesRequest, table: str
+    ) -> pb.SummarizeHistoriesResponse:
+        """Find the keys in some episodes. Those without scores may lack their metadata too."""
+        maps, keys = ("scores", "metadata", "labels"), list[str]()
+        names = " || ".join(f"['{it}.' || key FOR key IN map_keys({it})]" for it in maps)
+        for condition in ("cardinality(scores) > 0", "true"):
+            sample = f"SELECT {names} AS keys FROM {table} WHERE {condition} LIMIT {_KEY_SAMPLE}"
+            sql = f"SELECT DISTINCT unnest(keys) FROM ({sample}) ORDER BY 1"
+            keys = keys or [key for (key,) in self._run(sql)]
+        scores = [it.removeprefix("scores.") for it in keys if it.startswith("scores.")]
+        tasks = [it for it in ("metadata.task", "labels.task") if it in keys]
+        return pb.SummarizeHistoriesResponse(
+            score=request.score or ("reward" if "reward" in scores else next(iter(scores), "")),
+            group_by=request.group_by or next(iter(tasks), ""),
+            score_keys=scores[:100],
+            group_keys=[it for it in keys if not it.startswith("scores.")][:200],
+        )
+
+    def _add_buckets(self, response: pb.SummarizeHistoriesResponse) -> None:
+        ((span_ms, *total),) = self._run(
+            f"SELECT max(create_ms) - min(create_ms), {_AGGREGATES} FROM hits"
+        )
+        response.total.CopyFrom(_statistics(total))
+        least_s = (span_ms or 0) / 1000 / 99
+        days_s = math.ceil(least_s / 86_400) * 86_400
+        response.bucket_s = bucket_s = next((it for it in _BUCKETS_S if it >= least_s), days_s)
+        number = f"create_ms // {bucket_s * 1000}"
+        for at, *row in self._run(
+            f"SELECT {number}, {_AGGREGATES} FROM hits GROUP BY 1 ORDER BY 1"
+        ):
+            response.buckets.add(statistics=_statistics(row)).start_time.FromSeconds(at * bucket_s)
+
+    def _add_paths(self, response: pb.SummarizeHistoriesResponse, columns: str, table: str) -> None:
+        sample = f"{table} WHERE expire_ms NOT NULL"
+        if response.total.histories > _PATH_SAMPLE:
+            sample += f" AND id_hash < {2**64 * _PATH_SAMPLE // response.total.histories}::UBIGINT"
+            ((response.path_sample_size,),) = self._run(f"SELECT count(*) FROM {sample}")
+        paths = self._run(f"""SELECT path, {_AGGREGATES}
+            FROM (SELECT unnest(paths) AS path, {columns} FROM {sample})
+            GROUP BY path ORDER BY histories DESC, path LIMIT 50""")
+        for path, *numbers in paths:
+            response.paths.add(path=path, statistics=_statistics(numbers))
+
+    def count(self) -> Reply:
+        """Return the response of CountHistories. An unchanged part has its counts already."""
+        labels = pb.CountHistoriesRequest.FromString(self._query.request).label_selector
+        parts, now_ms = {} if labels else self.view.parts, self._query.now_ms
+        whole = {
+            at: it for at, it in parts.items() if not it.removed and it.next_expire_ms > now_ms
+        }
+        others = number_list([-1, *self.view.parts.keys() - whole.keys()])
+        table = f"{self._with_labels(labels)} WHERE part IN {others}"
+        ((total,),) = self._run(f"SELECT count(*) FROM {table}")
+        rows = self._run(f"""WITH changed AS MATERIALIZED ({LABEL_COUNTS.format(table)}),
+            counts AS NOT MATERIALIZED (
+                FROM changed UNION ALL FROM label_counts WHERE part IN {number_list(whole)}),
+            latest AS (SELECT key, label_hash, max(last_ms) AS at_ms,
+                row_number() OVER (PARTITION BY key ORDER BY at_ms DESC) AS place
+                FROM counts WHERE rank <= 100 GROUP BY 1, 2 QUALIFY place <= 100
+                ORDER BY place, at_ms DESC LIMIT 1000)
+            SELECT key, value, sum(histories), sum(faults), sum(rewards) / sum(scored), max(last_ms)
+            FROM counts SEMI JOIN latest USING (label_hash) GROUP BY 1, 2 ORDER BY 6 DESC, 1, 2""")
+        total += sum(it.count for it in whole.values())
+        response = pb.CountHistoriesResponse(total_size=total)
+        for key, value, histories, faults, reward, last_ms in rows:
+            response.labels.add(
+                key=key, value=value, histories=histories, cluster_faults=faults, mean_reward=reward
+            ).update_time.FromMilliseconds(last_ms)
+        return Reply(response=response.SerializeToString())
+
+
+def _statistics(numbers: Sequence[Any]) -> pb.Statistics:
+    return pb.Statistics(**dict(zip(_STATISTICS, numbers, strict=True)))
+
+
+def _hash(text: str) -> int:
+    """Return the result of DuckDB's md5_number_lower."""
+    return int.from_bytes(hashlib.md5(text.encode(), usedforsecurity=False).digest()[8:], "little")
+
+
+def _parse_token(token: str, field: filters.Field) -> tuple[object, int]:
+    key: Any = str | None if field.kind == "text" else int | float | None
+    try:
+        data = base64.urlsafe_b64decode(token + "==")
+        return msgspec.msgpack.decode(data, type=tuple[key, Annotated[int, msgspec.Meta(ge=0)]])
+    except (ValueError, msgspec.DecodeError):
+        text = "page_token: it is not a token from a previous response with this order"
+        raise InvalidArgumentError(text, field="page_token") from None

@@ -1,0 +1,77 @@
+"""The process that has the index of a control node. It ends with its standard input."""
+
+import contextlib
+import fcntl
+import os
+import shutil
+import sys
+import threading
+from pathlib import Path
+from typing import Final
+
+import duckdb
+import msgspec
+
+from prism_contract.errors import PrismError
+from prism_control.archive import protocol
+from prism_control.archive.database import Database
+from prism_control.archive.protocol import SIZE, Query, Reply, Update
+from prism_control.archive.queries import Search
+
+_DAMAGE: Final = (
+    FileNotFoundError, duckdb.IOException, duckdb.SerializationException, duckdb.FatalException,
+)  # fmt: skip
+
+
+def answer(database: Database, request: Update | Query) -> Reply:
+    """Serve one request."""
+    try:
+        if isinstance(request, Update):
+            database.update(request.added, request.dropped)
+            return Reply(parts=[it.id for it in database.parts.values()])
+        return _search(database, request)
+    except PrismError as error:
+        return Reply(error=error.message, field=error.field or "")
+    except (duckdb.InterruptException, duckdb.OutOfMemoryException):
+        return Reply(error="the query needs too much time or memory: select fewer histories")
+
+
+def _search(database: Database, query: Query) -> Reply:
+    search = Search(database, query)
+    timer = threading.Timer(protocol.QUERY_TIMEOUT_S, database.connection.interrupt)
+    timer.start()
+    try:
+        reply: Reply = getattr(search, query.method)()
+    finally:
+        timer.cancel()
+        timer.join()
+    reply.parts = search.view.missing
+    return reply
+
+
+def _serve(directory: Path) -> None:
+    database, decoder = Database(directory), msgspec.msgpack.Decoder(Update | Query)
+    with database.connection, contextlib.suppress(BrokenPipeError, msgspec.DecodeError):
+        while len(size := sys.stdin.buffer.read(SIZE.size)) == SIZE.size:
+            request = decoder.decode(sys.stdin.buffer.read(*SIZE.unpack(size)))
+            sys.stdout.buffer.write(protocol.encode(answer(database, request)))
+            sys.stdout.buffer.flush()
+
+
+def main(directory: Path) -> None:
+    """Serve the index in a directory. Remove a damaged index, so that it is built again."""
+    # Raft has priority over queries, for CPU time and for memory.
+    os.nice(max(0, -os.nice(0)))
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("500")
+    with directory.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # the worker of a killed control node may still run
+        try:
+            _serve(directory)
+        except _DAMAGE as error:
+            shutil.rmtree(directory, ignore_errors=True)
+            sys.exit(f"the index of histories is damaged, and is built again: {error}")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

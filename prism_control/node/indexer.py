@@ -1,0 +1,78 @@
+"""The task of each control node that keeps its index in line with the archive (docs/adr/0230)."""
+
+import asyncio
+import logging
+from typing import Final
+
+from prism_contract.errors import PrismError
+from prism_control.api.context import ApiContext
+from prism_control.api.histories.readers import read_part
+from prism_control.archive.protocol import Update
+from prism_control.state.archive import PartRow
+
+logger = logging.getLogger(__name__)
+
+#: Interval between two looks at the state, and the pause before unreadable parts are tried again.
+_INTERVAL_S, _RETRY_S = 0.25, 2.0
+#: Parts that are added at once. Queries wait meanwhile, about a second.
+_PARTS_MAX: Final = 8
+
+
+class Indexer:
+    """Fetches the parts that the index lacks, the latest first, and drops the removed ones."""
+
+    def __init__(self, api: ApiContext) -> None:
+        self._api, self._index, self._problem = api, api.index, ""
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._index.run())
+            done: tuple[object, object] = None, None
+            while True:
+                await asyncio.sleep(_INTERVAL_S)
+                version, parts = self._api.machine().histories.archive.version, self._index.parts
+                if version is not done[0] or parts is not done[1]:
+                    if await self._try_update(is_first=done[0] is None):
+                        done = version, parts
+                    else:
+                        await asyncio.sleep(_RETRY_S)
+
+    async def _try_update(self, *, is_first: bool) -> bool:
+        """Return whether the index has got all parts."""
+        index = self._index
+        try:
+            if is_first and not index.parts and index.directory.exists():
+                # A state that is still catching up lacks parts that the index should keep.
+                await self._api.read_barrier()
+                await index.update(Update())
+            wanted = self._api.machine().histories.archive.parts
+            missing = [it for it in reversed(wanted.values()) if it.id not in index.parts]
+            index.unreadable &= {it.id for it in missing}
+            if dropped := index.parts.difference(wanted):
+                await index.update(Update(dropped=sorted(dropped)))
+            for start in range(0, len(missing), _PARTS_MAX):
+                read = await asyncio.gather(*map(self._read, missing[start : start + _PARTS_MAX]))
+                if added := [it for it in read if it is not None]:
+                    await index.update(Update(added))
+        except PrismError as error:
+            self._log(error)
+            return False
+        return not index.unreadable
+
+    async def _read(self, part: PartRow) -> tuple[PartRow, bytes] | None:
+        try:
+            data = await read_part(self._api, part.id, part.digest)
+        except PrismError as error:
+            if part.id not in self._index.unreadable:
+                self._log(error)
+            self._index.unreadable.add(part.id)
+            self._index.changed.notify()
+            return None
+        self._index.unreadable.discard(part.id)
+        return part, data
+
+    def _log(self, error: PrismError) -> None:
+        if error.message != self._problem:
+            logger.warning("cannot index archived histories: %s", error.message)
+        self._problem = error.message
