@@ -6,6 +6,7 @@ See docs/adr/0230. Each commit checks its own conditions, so a job may be late o
 import asyncio
 import logging
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import islice
@@ -167,7 +168,10 @@ class Archiver:
         )
         for part in islice(due, _WAITING_MAX):
             self._start("expire", part.id, part.owner, partial(self._expire, part))
-        garbage = [it for it in logs.values() if it.garbage_ms and self._may_compact(it, now_ms)]
+        garbage, retired_bytes = [it for it in logs.values() if it.garbage_ms], Counter[str]()
+        for log in garbage:
+            retired_bytes[log.owner] += log.size_bytes * (not log.is_in_use)
+        garbage = [it for it in garbage if self._may_compact(it, retired_bytes[it.owner], now_ms)]
         garbage.sort(key=lambda it: ("compact", it.id) in self._pauses_s)
         for log in garbage[:_WAITING_MAX]:
             self._start("compact", log.id, log.owner, partial(self._compact, log.id))
@@ -183,7 +187,7 @@ class Archiver:
         if command.log_ids or any(it.expire_ms < before_ms for it in archive.pins.values()):
             self._start("expire", "", "", partial(commit, self._api, command, 32 * _ITEMS_MAX))
 
-    def _may_compact(self, log: LogRow, now_ms: int) -> bool:
+    def _may_compact(self, log: LogRow, retired_bytes: int, now_ms: int) -> bool:
         machine = self._api.machine()
         if not log.is_compactable or machine.histories.is_recoverable_from(log):
             return False
@@ -191,7 +195,10 @@ class Archiver:
             return False  # all of it goes soon
         project = machine.project(project_of_owner(log.owner))
         quota_bytes = project.quota.snapshot_bytes if project else 0
-        is_short = 0 < quota_bytes < 2 * machine.histories.logs.complete_bytes[log.owner]
+        # Replaced logs do not count for the quota, so a project must not be able to pile them up.
+        is_short = (
+            retired_bytes < quota_bytes < 2 * machine.histories.logs.complete_bytes[log.owner]
+        )
         # While the histories of a log expire one after the other, a copy would be wasted.
         is_expiring = now_ms <= log.expire_ms < now_ms + self._cleanup_ms
         return (is_short and not is_expiring) or log.garbage_ms + self._cleanup_ms < now_ms

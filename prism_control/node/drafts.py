@@ -20,7 +20,8 @@ from prism_control.state.logs import LogRow, first_replica
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 
 #: The time to write and replicate a draft: a minimum, and more for a copy of a large log.
-_TIMEOUT_S, _BYTES_PER_S_MIN = 30.0, 100_000
+#: Small steps in an object store need a request each.
+_TIMEOUT_S, _BYTES_PER_S_MIN = 30.0, 10_000
 _POLL_S: Final = 0.1
 
 

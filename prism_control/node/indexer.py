@@ -36,25 +36,32 @@ class Indexer:
                     if await self._try_update(is_first=done[0] is None):
                         done = version, parts
                     else:
-                        await asyncio.sleep(_RETRY_S)
+                        await asyncio.sleep(_RETRY_S * (1 + len(self._index.unreadable) / 500))
 
     async def _try_update(self, *, is_first: bool) -> bool:
-        """Return whether the index has got all parts."""
+        """Update the index. Return False if something has failed."""
         index = self._index
         try:
             if is_first and not index.parts and index.directory.exists():
                 # A state that is still catching up lacks parts that the index should keep.
                 await self._api.read_barrier()
                 await index.update(Update())
-            wanted = self._api.machine().histories.archive.parts
+            histories = self._api.machine().histories
+            wanted, version = histories.archive.parts, histories.archive.version
+            logs = histories.logs.rows
             missing = [it for it in reversed(wanted.values()) if it.id not in index.parts]
             index.unreadable &= {it.id for it in missing}
-            if dropped := index.parts.difference(wanted):
+            # A running query may still need a part whose log is retired.
+            unwanted = index.parts.difference(wanted)
+            if dropped := [it for it in unwanted if it not in logs or not logs[it].holders]:
                 await index.update(Update(dropped=sorted(dropped)))
+            missing.sort(key=lambda it: it.id in index.unreadable)
             for start in range(0, len(missing), _PARTS_MAX):
                 read = await asyncio.gather(*map(self._read, missing[start : start + _PARTS_MAX]))
                 if added := [it for it in read if it is not None]:
                     await index.update(Update(added))
+                    if histories.archive.version is not version:
+                        return True  # the new parts come first
         except PrismError as error:
             self._log(error)
             return False

@@ -73,7 +73,7 @@ class Archive:
         self.pins: dict[tuple[str, str], ArchivePin] = {}
 
         # Derived.
-        #: Another object whenever a part is added or dropped.
+        #: Another object whenever a part is added or dropped, or its log is released.
         self.version = object()
         #: The number of histories in all parts that still count.
         self.count = 0
@@ -108,8 +108,9 @@ class Archive:
 
     def drop(self, part_id: str) -> None:
         """Forget a part, if there is one with this id."""
+        self.version = object()
         if (part := self.parts.pop(part_id, None)) is not None:
-            self.version, self.count = object(), self.count - part.remaining
+            self.count -= part.remaining
             self._by_owner.pop(part.owner, None)
 
     def pin(self, part: PartRow, references: Iterable[str], expire_ms: int) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from prism_contract.image_names import project_of_owner
 from prism_contract.limits import KIB
 from prism_control.state.archive import PartRow
 from prism_control.state.archive_commands import (
@@ -58,6 +59,12 @@ def annotate(tables: Tables, command: AnnotateHistory) -> Applied | Refused:
         return Refused(RefusalKind.INVALID, text, "metadata")
     if not histories.has_room_for_annotations(row.owner):
         text = "too many histories wait for the archive: see `prismctl info`, and try again"
+        return Refused(RefusalKind.QUOTA_EXCEEDED, text)
+    # The old version stays in its part, so endless changes would fill the disks.
+    project = tables.projects.get(project_of_owner(row.owner))
+    quota_bytes = project.quota.snapshot_bytes if project and archived else 0
+    if 0 < 2 * quota_bytes < histories.logs.complete_bytes[row.owner]:
+        text = "the histories have twice the project's --snapshot-size: remove some, or raise it"
         return Refused(RefusalKind.QUOTA_EXCEEDED, text)
     histories.put(replace(new, version=row.version + 1), tables.now_ms)
     if archived is not None:

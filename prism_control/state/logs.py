@@ -101,8 +101,13 @@ class LogRow(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_in_use(self) -> bool:
-        """Whether histories need it. Only such a log counts for a quota."""
+        """Whether histories need it."""
         return self.phase in (Phase.OPEN, Phase.CLOSED)
+
+    @property
+    def counts_for_quota(self) -> bool:
+        """Whether it is neither a draft, nor replaced by a compacted copy."""
+        return self.is_in_use or not (self.is_draft or self.garbage_ms)
 
     @property
     def is_draft(self) -> bool:
@@ -274,12 +279,14 @@ class LogTable:
             before = (it.pin for it in old.images) if old else ()
             self._catalogue.keep_for_history(log.owner, (it.pin for it in log.images), before)
         if old is not None:
-            self.complete_bytes[log.owner] -= old.is_complete * old.is_in_use * old.size_bytes
+            self.complete_bytes[log.owner] -= (
+                old.is_complete * old.counts_for_quota * old.size_bytes
+            )
             for place in old.holders:
                 self._by_place[place].remove(log.id)
                 if not self._by_place[place]:
                     del self._by_place[place]
-        self.complete_bytes[log.owner] += log.is_complete * log.is_in_use * log.size_bytes
+        self.complete_bytes[log.owner] += log.is_complete * log.counts_for_quota * log.size_bytes
         for place in log.holders:
             self._by_place.setdefault(place, set()).add(log.id)
         (self.lagging.add if log.problem else self.lagging.discard)(log.id)

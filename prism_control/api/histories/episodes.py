@@ -124,8 +124,8 @@ class Searcher:
         reply = await self._api.index.ask(query)
         if missing := set(reply.parts):
             count = sum(it.remaining for it in parts if it.id in missing)
-            why = "cannot be read" if missing & self._api.index.unreadable else "are being indexed"
-            warnings.append(f"up to {count:,} archived histories of the project {why}")
+            why = ", and some could not be read" * bool(missing & self._api.index.unreadable)
+            warnings.append(f"up to {count:,} archived histories are not indexed yet{why}")
         if problem and _FROM_STEPS.search(getattr(request, "filter", "")):
             warnings.append(f"the filter did not see all steps of some histories: {problem}")
         return reply, "; ".join(warnings)

@@ -714,7 +714,7 @@ class SummarizeHistoriesResponse(_message.Message):
 
     @_builtins.property
     def score_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Up to 100 possible values of `score`."""
+        """Up to 100 possible values of `score`, from some thousand of the histories."""
 
     @_builtins.property
     def group_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -271,6 +271,7 @@ def _check_objects(machine: Machine, sandboxes: Iterable[SandboxRow]) -> None:
     histories = machine.histories
     pins |= {it for row in histories.rows.values() for it in (row.base, row.origin[1], *row.pins)}
     pins |= {it.pin for log in histories.logs.rows.values() for it in log.images}
+    pins |= {it.reference for it in histories.archive.pins.values()}
     needed = pins | {row.parent for row in catalogue.rows.values()}
     assert Status.TOMBSTONE not in map(catalogue.status, needed), "a needed object was removed"
     for row in catalogue.rows.values():

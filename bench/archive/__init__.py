@@ -1,0 +1,1 @@
+"""A cluster with millions of finished episodes, beside an empty one."""

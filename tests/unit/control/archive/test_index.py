@@ -1,0 +1,208 @@
+"""The index gives the answers that plain Python gives for the same episodes."""
+
+import asyncio
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from random import Random
+from statistics import fmean
+from typing import Any
+
+import psutil
+import pytest
+from msgspec.structs import replace
+from prism.agent.v1.steps_pb2 import StreamSummary
+from prism.history.v1 import history_pb2 as pb
+
+from prism_control.archive import index, parts
+from prism_control.archive.database import Database
+from prism_control.archive.parts import Episode, Facts, decode_episode, facts_of
+from prism_control.archive.protocol import Query, Reply, Update
+from prism_control.archive.worker import answer
+from prism_control.state.archive import PartRow
+from prism_control.state.histories import HistoryRow
+from prism_control.state.specs import Spec
+
+NOW_MS = 10**6
+TASKS = "HumanEval/0", "x'); DROP TABLE episodes; --", '"$p0\n\0é'
+PATHS = "/repo/tests/a.py", "/repo/tests2", "/repo/a.py", "/venv/lib/", "/a.(b)%\n"
+
+
+def episode(number: int, owner: str = "") -> Episode:
+    random = Random(number)
+    spec = Spec("", 0, 0, 0, 0, labels=(("run", random.choice(("7", "77"))),))
+    row = HistoryRow(
+        f"sb-{number}", f"name-{number % 10}", owner, spec, 1000 * (number // 2),
+        expire_ms=NOW_MS + (number != 27), metadata=(("task", random.choice(TASKS)),),
+        scores=(("reward", random.choice((-1, 0.1, 1))),) * (number % 4 > 0),
+        cluster_fault="NODE_LOST" * (number % 8 == 0),
+    )  # fmt: skip
+    summary = StreamSummary(
+        steps=1, commands=1, cpu_us=random.randrange(9) * 333_333,
+        changed_paths=random.sample(PATHS, 2), has_unknown_changes=number == 5,
+    )  # fmt: skip
+    return Episode(row, "host", (summary.SerializeToString(),))
+
+
+def part(first: int, owner: str = "") -> tuple[PartRow, bytes]:
+    episodes = [episode(it, owner) for it in range(first, first + 20)]
+    data, expire_ms = parts.encode_part(episodes), min(it.row.expire_ms for it in episodes)
+    return PartRow(f"log-{first}", owner, parts.digest_of(data), 20, 0, expire_ms), data
+
+
+#: 41 and 50 are removed, and 27 has expired. The part from 60 is newer than the manifest, so its
+#: episodes still have rows. Another project has the part from 80.
+MANIFEST = part(0)[0], part(20)[0], replace(part(40)[0], removed=b"\x02\x04")
+RECENT = [episode(it) for it in range(60, 80)]
+VISIBLE = [facts_of(episode(it)) for it in range(80) if it not in (27, 41, 50)]
+
+
+@pytest.fixture(scope="module")
+def database(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Database]:
+    made = Database(tmp_path_factory.mktemp("data") / "it's an index")
+    with made.connection:
+        made.update([part(40), part(80, "other"), part(100), part(0), part(60), part(20)], ())
+        made.update((), ["log-100"])
+        yield made
+
+
+def ask(database: Database, method: Any, request: Any) -> Reply:
+    labels = {*getattr(request, "label_selector", {}).items()}
+    recent = [parts.encode_episode(it) for it in RECENT if labels <= {*it.row.spec.labels}]
+    data = request.encode() if method == "find" else request.SerializeToString()
+    return answer(database, Query(method, data, "", NOW_MS, MANIFEST, recent))
+
+
+def found(reply: Reply) -> list[Facts]:
+    assert not reply.error
+    return [facts_of(decode_episode(data)) for _, _, data in reply.found]
+
+
+def ids(episodes: Any) -> list[str]:
+    return sorted(it.sandbox_id for it in episodes)
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, lambda it: True),
+        ({"label_selector": {"run": "7"}}, lambda it: it.labels["run"] == "7"),
+        ({"filter": "scores.reward<1"}, lambda it: it.scores.get("reward", 1) < 1),
+        ({"filter": "not scores.reward = -1"}, lambda it: it.scores.get("reward") != -1),
+        ({"filter": "cluster_fault:*"}, lambda it: it.cluster_fault),
+        ({"filter": f'metadata.task = "{TASKS[1]}"'}, lambda it: it.metadata["task"] == TASKS[1]),
+        ({"filter": r'metadata.task="\"$p0\n\u0000é"'}, lambda it: it.metadata["task"] == TASKS[2]),
+        ({"filter": 'create_time >= "1970-01-01T00:00:30Z"'}, lambda it: it.create_ms >= 30_000),
+        (
+            {"filter": "labels.run = 7 AND (cpu_s > 1.5 OR NOT scores.reward:*)"},
+            lambda it: it.labels["run"] == "7" and (it.cpu_us > 1.5e6 or not it.scores),
+        ),
+        ({"changed": "/repo/tests/*"}, lambda it: PATHS[0] in it.paths),
+        ({"changed": "/repo/tests"}, lambda it: PATHS[0] in it.paths),
+        ({"changed": "*/a.py"}, lambda it: {PATHS[0], PATHS[2]} & {*it.paths}),
+        ({"changed": "/venv/lib/*"}, lambda it: PATHS[3] in it.paths),
+        ({"changed": "/a.(b)%*"}, lambda it: PATHS[4] in it.paths),
+    ],
+)
+def test_a_list_has_each_matching_episode_once(
+    database: Database, fields: dict[str, Any], expected: Callable[[Facts], bool]
+) -> None:
+    reply = ask(database, "page", pb.ListHistoriesRequest(page_size=100, **fields))
+    assert ids(found(reply)) == ids(filter(expected, VISIBLE))
+    assert reply.total == len(reply.found) > 0
+
+
+@pytest.mark.parametrize(
+    ("order", "key"),
+    [
+        ("", lambda it: -it.create_ms),
+        ("cpu_s desc", lambda it: -it.cpu_us),
+        ("scores.reward", lambda it: it.scores.get("reward", 9)),
+        ("scores.reward desc", lambda it: -it.scores.get("reward", -9)),
+        ("metadata.task", lambda it: it.metadata["task"]),
+    ],
+)
+def test_pages_neither_skip_nor_repeat_equal_and_missing_values(
+    database: Database, order: str, key: Callable[[Facts], Any]
+) -> None:
+    request, episodes = pb.ListHistoriesRequest(page_size=13, order_by=order), list[Facts]()
+    while request.page_token or not episodes:
+        episodes += found(reply := ask(database, "page", request))
+        request.page_token = reply.next_page_token
+        assert reply.total == len(VISIBLE)
+    assert (ids(episodes), episodes) == (ids(VISIBLE), sorted(episodes, key=key))
+
+
+def test_a_directory_or_a_gap_that_may_hide_a_path_leaves_an_episode_undecided(
+    database: Database,
+) -> None:
+    def undecided(pattern: str) -> list[str]:
+        return ids(found(ask(database, "undecided", pb.ListHistoriesRequest(changed=pattern))))
+
+    hidden = ids(it for it in VISIBLE if "/venv/lib/" in it.paths or it.lacks_paths)
+    assert undecided("*.so") == undecided("/venv/lib/x/y") == undecided("/v*/x") == hidden
+    assert undecided("/etc/*") == ["sb-5"]
+
+
+def test_a_lookup_finds_no_removed_or_foreign_episode(database: Database) -> None:
+    names = "sb-3", "sb-42", "name-0", "sb-27", "sb-41", "sb-81", "sb-101"
+    results = [ids(found(ask(database, "find", it))) for it in names]
+    assert results == [["sb-3"], ["sb-42"], ["sb-40"], [], [], [], []]
+
+
+def test_statistics_count_the_same_episodes_as_lists(database: Database) -> None:
+    def mean(episodes: Any) -> Any:
+        return pytest.approx(fmean(it.scores["reward"] for it in episodes if it.scores))
+
+    run = [it for it in VISIBLE if it.labels["run"] == "7"]
+    expected = len(run), mean(run), sum(bool(it.cluster_fault) for it in run)
+    reply = ask(database, "summarize", pb.SummarizeHistoriesRequest(label_selector={"run": "7"}))
+    total = (summary := pb.SummarizeHistoriesResponse.FromString(reply.response)).total
+    assert (total.histories, total.mean_score, total.cluster_faults) == expected
+    assert sum(it.statistics.histories for it in summary.buckets) == len(run)
+    assert {it.name: it.statistics.mean_score for it in summary.groups} == {
+        task: mean(it for it in run if it.metadata["task"] == task) for task in TASKS
+    }
+    assert {it.path: it.statistics.histories for it in summary.paths} == {
+        path: sum(path in it.paths for it in run) for path in PATHS
+    }
+    for labels, episodes in (({}, VISIBLE), ({"run": "7"}, run)):
+        reply = ask(database, "count", pb.CountHistoriesRequest(label_selector=labels))
+        counts = pb.CountHistoriesResponse.FromString(reply.response)
+        (label,) = (it for it in counts.labels if it.value == "7")
+        assert (label.histories, label.mean_reward, label.cluster_faults) == expected
+        assert counts.total_size == len(episodes)
+
+
+@pytest.mark.parametrize(
+    ("field", "text"),
+    [
+        *(("filter", it) for it in ("owner = other", "cpu_s > x", "gaps = 1) OR (gaps = 0", "NOT")),
+        *(("filter", it) for it in ("gaps=1 AND gaps=1 OR gaps=1", "(" * 999, r'image="\ud800"')),
+        *(("order_by", it) for it in ("(SELECT 1)", "cpu_s desc, gaps", "cpu_s; FROM parts")),
+        ("changed", "tests/*"),
+        ("page_token", "kqFhAQ"),
+    ],
+)
+def test_an_invalid_request_names_its_field(database: Database, field: str, text: str) -> None:
+    assert ask(database, "page", pb.ListHistoriesRequest(**{field: text})).field == field
+
+
+@pytest.mark.parametrize("damaged", ["log-0", "*.duckdb"])
+async def test_an_idle_worker_ends_and_a_damaged_index_is_built_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damaged: str
+) -> None:
+    monkeypatch.setattr(index, "_IDLE_S", 0.1)
+    monkeypatch.setattr(index, "_CATCH_UP_S", 0)
+    own, query = index.Index(tmp_path / "index"), Query("find", b"sb-3", "", NOW_MS, MANIFEST[:1])
+    others = {*psutil.Process().children()}
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(own.run())
+        await own.update(Update([part(0)]))
+        while {*psutil.Process().children()} - others:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        next(own.directory.glob(damaged)).write_bytes(os.urandom(20_000))
+        assert ((await own.ask(query)).parts, own.parts) == (["log-0"], set())
+        await own.update(Update([part(0)]))
+        assert ids(found(await own.ask(query))) == ["sb-3"]
+        running.cancel()
