@@ -111,7 +111,7 @@ def test_all_space_is_freed_after_the_expiry_even_if_the_part_is_lost() -> None:
     assert (histories.logs.complete_bytes[""], len(world.machine.catalogue.rows)) == (2, 1)
     world.run(c.ExpireArchive(world.now_ms + 1001, (*histories.logs.rows,)))
     assert not any(it.holders for it in histories.logs.rows.values())
-    assert not (histories.logs.complete_bytes[""] or world.machine.catalogue.rows)
+    assert (histories.logs.complete_bytes[""], world.machine.catalogue.rows) == (0, {})
 
 
 def test_a_late_removal_does_not_release_the_snapshot_of_later_episodes() -> None:
