@@ -44,6 +44,9 @@ _DELETE: Final = "DELETE FROM records WHERE sandbox_id = ?"
 #: After this many transactions, `sync` runs a checkpoint, which copies them from `journal-wal` into
 #: the database. They need 16 to 32 MiB, which the next agent process reads in less than 0.1 s.
 _TRANSACTIONS_MAX: Final = 4096
+#: Checkpoints in a row that writes may overtake. If `journal-wal` then has more than this many
+#: pages (64 MiB), writes wait for one more.
+_CHECKPOINTS_MAX, _PAGES_MAX = 4, 16_384
 _SAFE_ID: Final = re.compile("[-_]*[A-Za-z0-9][A-Za-z0-9_-]*")
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -214,26 +217,36 @@ class Journal:
     def _copy_transactions(self) -> None:
         """Checkpoint: copy the transactions from `journal-wal` into the database, and sync it.
 
-        The next transaction then overwrites `journal-wal` from its beginning. If a write happens
-        during the checkpoint, or the disk is full, the file is reused only after a later
-        checkpoint.
+        The next transaction then overwrites `journal-wal` from its beginning, unless a write has
+        happened during the checkpoint. So a busy node needs several, or the file would only grow.
 
         Raises:
             OSError: An earlier sync has failed, and not all transactions were copied.
         """
-        position = self._copied = self.position
+        for _ in range(_CHECKPOINTS_MAX):
+            pages, is_complete = self._checkpoint()
+            with self._lock:
+                if self.position == self._copied:
+                    self._is_untrusted &= not is_complete
+                    break
+        else:
+            if pages > _PAGES_MAX:
+                with self._lock:
+                    self._checkpoint()
+        if self._is_untrusted:
+            raise OSError(errno.EIO, "the journal could not be synced")
+
+    def _checkpoint(self) -> tuple[int, bool]:
+        """Return the number of pages in `journal-wal`, and whether all of them were copied."""
+        self._copied = self.position
         # A separate connection, so that the checkpoint does not delay writes.
         with contextlib.closing(sqlite3.connect(self._file)) as connection:
             try:
                 _, written, copied = connection.execute("PRAGMA wal_checkpoint").fetchone()
             except sqlite3.Error as error:
-                written, copied = 1, 0
                 logger.warning("cannot shorten the journal", extra={"error": str(error)})
-        with self._lock:
-            if written == copied and self.position == position:
-                self._is_untrusted = False
-        if self._is_untrusted:
-            raise OSError(errno.EIO, "the journal could not be synced")
+                return 0, False
+        return written, written == copied
 
     # ── reading ──
 

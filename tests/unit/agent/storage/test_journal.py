@@ -222,6 +222,30 @@ def test_writes_during_a_sync_are_kept(path: Path, monkeypatch: pytest.MonkeyPat
     journal.close()
 
 
+def test_the_file_of_a_node_that_always_writes_does_not_grow_forever(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal_module, "_TRANSACTIONS_MAX", 10)
+    monkeypatch.setattr(journal_module, "_PAGES_MAX", 20)
+    journal, stop = Journal(path), threading.Event()
+    journal.write(record := make_record("sb-1"))
+
+    def write() -> None:
+        while not stop.wait(0.0001):
+            record.start_count += 1
+            journal.write(record)
+
+    (writing := threading.Thread(target=write)).start()
+    try:
+        while journal.position < 4000:
+            journal.sync()
+    finally:
+        stop.set()
+        writing.join()
+    assert path.with_name("journal-wal").stat().st_size < 4096 * journal.position / 2
+    journal.close()
+
+
 def test_records_that_a_full_disk_refuses_are_written_later(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
