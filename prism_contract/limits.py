@@ -51,6 +51,8 @@ NODE_IMAGES_BYTES_MAX: Final = 32 * KIB
 #: Number of objects that a node reports, and the length of each reference. The log entry that
 #: registers the node lists all objects; later entries have only the changes.
 INVENTORY_OBJECTS_MAX, INVENTORY_REFERENCE_LENGTH_MAX = 20_000, 200
+#: Maximum number of further entries that only give a size for quotas, such as pulled images.
+INVENTORY_SIZES_MAX: Final = 4000
 #: Maximum number of layers of a snapshot. Each layer is four times as large as the next, so ten
 #: layers are enough for all files.
 SNAPSHOT_LAYERS_MAX: Final = 16

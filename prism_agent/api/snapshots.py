@@ -132,13 +132,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         snapshots = [self._to_proto(each) for each in self._store.all()[:_LISTED_MAX]]
         for snapshot in snapshots:
             snapshot.ClearField("spec")
-        response = snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots)
-        if request.HasField("measured_owner"):
-            used = self._sandboxes.layers_of(request.measured_owner)
-            sizes, kept_bytes = await asyncio.to_thread(self._store.measure, request.measured, used)
-            response.new_bytes.update(sizes)
-            response.kept_bytes = kept_bytes
-        return response
+        return snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots)
 
     async def GetSnapshot(
         self, request: snapshot_pb2.GetSnapshotRequest, context: _Context

@@ -28,11 +28,21 @@ class NodeData(NamedTuple):
         images: The sorted image names, as in prism.agent.v1.NodeImages.
         objects: For each object's reference: whether this node has only a part of the object.
         unlisted: The number of further complete objects that are not listed.
+        sizes: By reference: what counts for quotas in bytes, and the digest of a pulled image.
     """
 
     images: Sequence[str] = ()
     objects: Mapping[str, bool] = MappingProxyType({})
     unlisted: int = 0
+    sizes: Mapping[str, tuple[int, str]] = MappingProxyType({})
+
+    def entry(self, reference: str) -> agent_pb2.ReportedObject:
+        """Return the entry of the inventory for a reference."""
+        size_bytes, digest = self.sizes.get(reference, (None, ""))
+        return agent_pb2.ReportedObject(
+            reference=reference, is_partial=self.objects.get(reference, False), digest=digest,
+            is_only_size=reference not in self.objects, size_bytes=size_bytes,
+        )  # fmt: skip
 
 
 class ReportedImages:
@@ -57,16 +67,18 @@ class ReportedImages:
 
     def _report(self, current: NodeData) -> agent_pb2.NodeImages:
         """Return the differences to the last report."""
-        before, self._reported, self._reported_s = self._reported.objects, current, time.monotonic()
+        before, self._reported, self._reported_s = self._reported, current, time.monotonic()
+        references = {**current.objects, **current.sizes}
         listed = [
-            agent_pb2.ReportedObject(reference=reference, is_partial=is_partial)
-            for reference, is_partial in current.objects.items()
-            if before.get(reference) is not is_partial
+            current.entry(each)
+            for each in references
+            if before.objects.get(each) is not current.objects.get(each)
+            or before.sizes.get(each) != current.sizes.get(each)
         ]
         return agent_pb2.NodeImages(
             images=current.images,
             inventory=agent_pb2.Inventory(listed=listed, unlisted=current.unlisted),
-            gone=before.keys() - current.objects.keys(),
+            gone={*before.objects, *before.sizes} - references.keys(),
         )
 
     def changes(self) -> agent_pb2.NodeImages | None:

@@ -43,9 +43,10 @@ from prism_agent.data.images.store import ImageStore
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.object_store.bucket import Bucket
 from prism_agent.data.replicas.cluster_images import ClusterImages
-from prism_agent.data.replicas.inventory import build_inventory
+from prism_agent.data.replicas.inventory import build_inventory, build_sizes
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
 from prism_agent.data.snapshots.layers import SnapshotLayers
+from prism_agent.data.snapshots.meter import SnapshotMeter
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.guest.ports.direct import DirectPorts
@@ -375,7 +376,10 @@ class AgentParts:
         yield machine.secret_proxy.run
         yield self.store.delete_unused
         if self.session is not None:
-            yield partial(self.session.run, node, partial(self._images_to_report, local.snapshots))
+            meter = SnapshotMeter(local.snapshots, local.sandboxes.access.layers_with_owners)
+            report = partial(self._images_to_report, local.snapshots, meter)
+            yield meter.run
+            yield partial(self.session.run, node, report)
             yield partial(AgentCertificate(self._settings, self._data).keep, self.session)
         if network_volumes is not None:
             yield partial(keep_releasing, network_volumes)
@@ -400,12 +404,13 @@ class AgentParts:
         users = (each for each in (self._sandboxes, self._snapshots) if each is not None)
         return {use for user in users for use in user.image_uses()}
 
-    def _images_to_report(self, snapshots: SnapshotStore) -> NodeData:
+    def _images_to_report(self, snapshots: SnapshotStore, meter: SnapshotMeter) -> NodeData:
         others = describe_rescued(self._settings.data_dir)
         if self._downloads is not None:
             others += self._downloads.describe_unsaved()
         names = sorted(names_to_report(self.store, snapshots.references))
-        return NodeData(names, *build_inventory(self.store, snapshots, others))
+        listed, unlisted = build_inventory(self.store, snapshots, others)
+        return NodeData(names, listed, unlisted, build_sizes(self.store, meter.sizes(), listed))
 
     def _report_images(self) -> None:
         if self.session is not None:

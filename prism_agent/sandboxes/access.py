@@ -334,13 +334,12 @@ class SandboxAccess:
         handle = self._state.handles.get(sandbox_id)
         return None if handle is None or handle.is_resizing else handle.spec.network
 
-    def layers_of(self, owner: str) -> list[str]:
-        """Return the layers below the disks of the sandboxes that use an owner's snapshots."""
+    def layers_with_owners(self) -> list[tuple[str, tuple[str, ...]]]:
+        """Return the owner and the layers of each sandbox that has started from a snapshot."""
         return [
-            blob_id
+            (split_owner(handle.spec.image)[0], handle.record.layers)
             for handle in self._state.handles.values()
-            if split_owner(handle.spec.image)[0] == owner
-            for blob_id in handle.record.layers
+            if handle.record.layers
         ]
 
     def live(self) -> list[tuple[Sandbox, sandbox_pb2.SandboxSpec]]:

@@ -2,7 +2,7 @@
 
 import asyncio
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from prism_control.scheduler.moves import MovePlanner
 
@@ -23,6 +23,8 @@ class LeaderMemory:
         self.has_garbage = asyncio.Event()
         #: Chooses the moves of volumes and stopped sandboxes, and knows why some have failed.
         self.moves = MovePlanner()
+        #: By owner: the size of its logs, also of the open ones, at the last pass of `LogKeeper`.
+        self.log_bytes: Mapping[str, int] = {}
 
     def mark_for_replication(self, references: Iterable[str]) -> None:
         """Wake the replica planner to examine new objects now."""

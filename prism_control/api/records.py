@@ -113,7 +113,9 @@ def snapshot_save(
         object_reference(owner, lease, is_snapshot=True), name, kind,
         snapshot.id, snapshot.content_digest, snapshot.data_bytes, now_ms, node.id,
         origin=snapshot.origin, expire_ms=snapshot.expire_time.ToMilliseconds(),
-        details=details.SerializeToString(),
+        details=details.SerializeToString(), save_ms=snapshot.create_time.ToMilliseconds(),
+        layers=tuple((it.blob, it.size_bytes) for it in snapshot.layers if not snapshot.has_disk),
+        added_to=snapshot.added_to, added_bytes=snapshot.added_bytes,
     )  # fmt: skip
     base = SavedRow(
         object_reference(owner, lease, 1), details.image, Kind.BASE, *digests,

@@ -1,11 +1,19 @@
 """Tracks the inventory of a node, so that only the differences get into the log."""
 
 from collections.abc import Iterable
+from typing import Final
 
 from prism.agent.v1 import agent_pb2
 
-from prism_contract.limits import INVENTORY_OBJECTS_MAX, INVENTORY_REFERENCE_LENGTH_MAX
+from prism_contract.limits import (
+    INVENTORY_OBJECTS_MAX,
+    INVENTORY_REFERENCE_LENGTH_MAX,
+    INVENTORY_SIZES_MAX,
+)
 from prism_control.state.nodes import Inventory, ReportedObject
+
+_ENTRIES_MAX: Final = INVENTORY_OBJECTS_MAX + INVENTORY_SIZES_MAX
+_DIGEST_LENGTH_MAX: Final = 140
 
 
 class InventoryTracker:
@@ -24,19 +32,23 @@ class InventoryTracker:
             if self._objects.pop(reference, None) is not None:
                 self._changed[reference] = None
         self._unlisted = message.unlisted
-        self._refused += len(message.listed[INVENTORY_OBJECTS_MAX:])
-        for each in message.listed[:INVENTORY_OBJECTS_MAX]:
+        self._refused += len(message.listed[_ENTRIES_MAX:])
+        for each in message.listed[:_ENTRIES_MAX]:
             reference = each.reference
-            has_room = len(self._objects) < INVENTORY_OBJECTS_MAX or reference in self._objects
+            has_room = len(self._objects) < _ENTRIES_MAX or reference in self._objects
             if (
                 has_room
                 and len(reference) <= INVENTORY_REFERENCE_LENGTH_MAX
                 and reference.isprintable()
             ):
-                self._objects[reference] = ReportedObject(reference, each.is_partial)
+                size_bytes = max(0, each.size_bytes) if each.HasField("size_bytes") else None
+                digest = each.digest[:_DIGEST_LENGTH_MAX] if each.digest.isascii() else ""
+                self._objects[reference] = ReportedObject(
+                    reference, each.is_partial, size_bytes, each.is_only_size, digest
+                )
                 self._changed[reference] = None
             else:
-                self._refused += not each.is_partial
+                self._refused += not (each.is_partial or each.is_only_size)
 
     def take_changes(self) -> tuple[Inventory, tuple[str, ...]]:
         """Return the objects added and removed since the last call, for `SetNodeImages`."""

@@ -24,7 +24,7 @@ from prism_control.api.agent_calls import AGENT_TIMEOUT_S, call_agent, call_opti
 from prism_control.api.context import ApiContext, commit
 from prism_control.api.copies.sources import find_by_digest
 from prism_control.api.histories.readers import ask_readers, steps_of, summarize_on
-from prism_control.api.projects.quota import StoredQuota
+from prism_control.api.projects.quota import stored_amounts
 from prism_control.encoding.logs import peer_proto
 from prism_control.encoding.rows import sanitize_agent_text
 from prism_control.metrics import LeaderMetrics
@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 
 #: The longest and the shortest time between two passes.
 _INTERVAL_S, _PAUSE_S = 0.5, 0.05
-#: How often a node is asked about its open logs, and a quota is measured.
+#: How often a node is asked about its open logs.
 _POLL_S: Final = 5.0
 #: A longer lag is shown to users, and a node that causes it is replaced and avoided for a while.
 _LAG_MS_MAX, _AVOIDED_S = 10_000, 30.0
@@ -79,11 +79,7 @@ class LogKeeper:
         self, api: ApiContext, short_nodes: Callable[[], Collection[str]], metrics: LeaderMetrics
     ) -> None:
         self._api, self._short_nodes, self._metrics = api, short_nodes, metrics
-        self._quota, self._wake, self._group = (
-            StoredQuota(api),
-            asyncio.Event(),
-            asyncio.TaskGroup(),
-        )
+        self._wake, self._group = asyncio.Event(), asyncio.TaskGroup()
         #: The ids of the logs for the next pass, and for one of the next passes.
         self._watched, self._unchecked = (
             set[str](),
@@ -98,8 +94,8 @@ class LogKeeper:
         self._avoided: dict[tuple[str, str], float] = {}
         #: By node id: a summary of the orders that the node has, and until when that is enough.
         self._delivered: dict[str, tuple[object, float]] = {}
-        #: By project: the bytes that count for its quota of snapshots.
-        self._used_bytes: dict[str, int] = {}
+        #: By the id of an incomplete log: its size, as a node has last reported it.
+        self._open_bytes: dict[str, int] = {}
         #: The keys of the jobs that `_start` runs now.
         self._jobs: set[object] = set()
 
@@ -111,8 +107,10 @@ class LogKeeper:
                 self._wake.clear()
                 if self._api.machine().histories.logs.rows:
                     await self._plan()
+                    self._count_bytes()
                     self._send_orders()
                 else:
+                    self._count_bytes()
                     self._metrics.history_lag.set(0)
                 await asyncio.sleep(_PAUSE_S)
                 with contextlib.suppress(TimeoutError):
@@ -263,7 +261,8 @@ class LogKeeper:
         written = [it for it in orders.sent if it.writer == node.id and not it.is_complete]
         room = self._room_bytes({project_of_owner(it.owner) for it in written})
         epochs = [[(it.id, it.epoch) for it in each] for each in (orders.received, orders.sent)]
-        summary = node.incarnation, epochs, room
+        # The room changes all the time. Nodes get it early only if it has doubled or halved.
+        summary = node.incarnation, epochs, {key: it.bit_length() for key, it in room.items()}
         delivered, until_s = self._delivered.get(node.id, (None, 0.0))
         is_awaited = any(it.joining for it in orders.sent) or not all(
             machine.histories.is_written(it.id) for it in written
@@ -300,6 +299,7 @@ class LogKeeper:
         for log in (it for it in orders.sent if it.id in answer.logs):
             news = self._news_of(log)
             news.status, news.is_final = answer.logs[log.id], log.id in final
+            self._open_bytes[log.id] = news.status.size_bytes
         for number, (log, place) in enumerate(removals):
             if number in answer.removed:
                 self._news_of(log).removed.append(place)
@@ -334,19 +334,22 @@ class LogKeeper:
                 await commit(api, PinLogImage(log.id, lease, base), base.row_bytes)
             api.memory.mark_for_replication([base.reference])
 
+    def _count_bytes(self) -> None:
+        logs, reported = self._api.machine().histories.logs, self._open_bytes
+        self._open_bytes, totals = {}, logs.complete_bytes.copy()
+        for log in map(logs.rows.__getitem__, logs.busy):
+            if log.holders and log.counts_for_quota and not log.is_complete:
+                self._open_bytes[log.id] = max(log.size_bytes, reported.get(log.id, 0))
+                totals[log.owner] += self._open_bytes[log.id]
+        self._api.memory.log_bytes = totals
+
     def _room_bytes(self, projects: set[str]) -> dict[str, int]:
         """Return the remaining snapshot quota of each of these projects that has such a quota."""
-
-        async def measure(project: str) -> None:
-            used = await self._quota.measure(self._api.machine(), project, images=False)
-            self._used_bytes[project] = used.snapshot_bytes
-            self._wake.set()
-
         room = {}
         for project in sorted(projects):
             if (row := self._api.machine().project(project)) and row.quota.snapshot_bytes:
-                self._start(("quota", project), partial(measure, project), _POLL_S)
-                room[project] = max(0, row.quota.snapshot_bytes - self._used_bytes.get(project, 0))
+                used_bytes = stored_amounts(self._api, project).snapshot_bytes
+                room[project] = max(0, row.quota.snapshot_bytes - used_bytes)
         return room
 
 

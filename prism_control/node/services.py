@@ -78,7 +78,7 @@ def add_services(
     copies = CopyTable(context, quota, OtherRegions(context, peers))
     images = ImageServicer(context, quota, copies)
     sandboxes = SandboxServicer(context, quota, copies, placer)
-    projects = ProjectServicer(context, quota, login.has_roles_in)
+    projects = ProjectServicer(context, login.has_roles_in)
     for register, servicer in (
         (sandbox_pb2_grpc.add_SandboxServiceServicer_to_server, sandboxes),
         (node_pb2_grpc.add_NodeServiceServicer_to_server, nodes),

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from prism_contract.image_names import SHARED, add_owner, short_name, split_owner, without_owner
 from prism_contract.limits import MIB
+from prism_control.state.amounts import AmountCounters
 from prism_control.state.nodes import Inventory, ReportedObject
 from prism_control.state.objects import (
     SANDBOX_OWNED_KINDS,
@@ -67,6 +68,8 @@ class Catalogue:
         self.series: dict[str, Series] = {}
         #: By node id and reference.
         self._reports: dict[str, dict[str, ReportedObject]] = {}
+        #: The same for the entries that only have a size.
+        self._size_reports: dict[str, dict[str, ReportedObject]] = {}
         #: By node id: the number of objects that did not fit into the node's inventory.
         self._unlisted: dict[str, int] = {}
         #: References of the objects, except caches, of which no node has ever reported a replica.
@@ -74,6 +77,7 @@ class Catalogue:
         self.stored = StoredCopies()
 
         # Derived.
+        self.amounts = AmountCounters(self)
         #: The references by the names that point to them.
         self._names: dict[str, str] = {}
         #: By reference: the number of sandboxes, leases and mounts of snapshots that refer to it.
@@ -310,6 +314,7 @@ class Catalogue:
             series = self.series[key]
             self.series[key] = replace(series, undecided=(*series.undecided, number))
             self.end_lease(lease_id)
+        self.amounts.recount(self._without_rows.union(*self._size_reports.values()))
 
     def add(self, row: SavedRow) -> None:
         """Add an object. If an older object has the same name, the older one loses the name."""
@@ -332,6 +337,7 @@ class Catalogue:
         if row.is_named:
             self.remove_name(self._names.get(row.name, ""))
             self._names[row.name] = row.reference
+            self.amounts.count_name(row, 1)
 
     def remove_name(self, reference: str) -> bool:
         """Remove the name of an object. Return whether the object had a name."""
@@ -340,6 +346,7 @@ class Catalogue:
             return False
         del self._names[row.name]
         self._put(replace(row, is_named=False))
+        self.amounts.count_name(row, -1)
         self._collect(reference)
         return True
 
@@ -398,7 +405,9 @@ class Catalogue:
 
     def set_content_digest(self, row: SavedRow, content_digest: str) -> None:
         """Give a snapshot its digest."""
-        self._put(replace(row, content_digest=content_digest))
+        self._count(row, -1)
+        self._put(row := replace(row, content_digest=content_digest))
+        self._count(row, 1)
 
     def _put(self, row: SavedRow) -> None:
         self.rows[row.reference] = self._by_owner.setdefault(row.owner, {})[row.reference] = row
@@ -406,21 +415,30 @@ class Catalogue:
     def _count(self, row: SavedRow, sign: int) -> None:
         self._bytes[row.owner] += sign * row.row_bytes
         self._all_bytes += sign * row.row_bytes
+        self.amounts.count_row(row, sign)
 
     def set_report(
         self, node_id: str, inventory: Inventory, gone: Iterable[str] | None = None
     ) -> None:
         """Update the inventory of a node; see `SetNodeImages`."""
         report = self._reports.setdefault(node_id, {})
+        sizes = self._size_reports.setdefault(node_id, {})
         if gone is None:
-            gone = report.keys() - {item.reference for item in inventory.listed}
-        for reference in gone:
+            gone = {*report, *sizes} - {item.reference for item in inventory.listed}
+        for reference in (*gone, *(it.reference for it in inventory.listed if it.is_only_size)):
+            self.amounts.count_report(node_id, ReportedObject(reference))
+            sizes.pop(reference, None)
             if report.pop(reference, None) is not None:
                 self._reporters[reference].remove(node_id)
                 if not self._reporters[reference]:
                     del self._reporters[reference]
                     self._without_rows.discard(reference)
         for item in inventory.listed:
+            self.amounts.count_report(node_id, item)
+            if item.is_only_size:
+                sizes[item.reference] = item
+                continue
+            sizes.pop(item.reference, None)
             report[item.reference] = item
             self._reporters.setdefault(item.reference, set()).add(node_id)
             if item.reference not in self.rows and is_object(item.reference):
@@ -428,16 +446,22 @@ class Catalogue:
             if not item.is_partial:
                 self.awaited.discard(item.reference)
         self._unlisted[node_id] = inventory.unlisted
-        if not (report or inventory.unlisted):
-            del self._reports[node_id], self._unlisted[node_id]
+        if not (report or sizes or inventory.unlisted):
+            del self._reports[node_id], self._size_reports[node_id], self._unlisted[node_id]
+
+    def forget_sizes(self, node_id: str) -> None:
+        """Stop counting the sizes of a lost node, because nobody can free its space."""
+        listed = tuple(replace(it, size_bytes=None) for it in self.reported(node_id).values())
+        self.set_report(node_id, Inventory(listed, self.unlisted(node_id)))
 
     # ── Snapshots of the state ───────────────────────────────────────────────────────────────
 
     def node_reports(self) -> tuple[NodeReport, ...]:
         """Return the reports of all nodes."""
         return tuple(
-            NodeReport(node_id, Inventory(tuple(items.values()), self._unlisted[node_id]))
-            for node_id, items in self._reports.items()
+            NodeReport(key, Inventory((*items.values(), *sizes.values()), self._unlisted[key]))
+            for key, items in self._reports.items()
+            for sizes in [self._size_reports[key]]
         )
 
     def load(

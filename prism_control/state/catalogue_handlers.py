@@ -89,7 +89,7 @@ def _check_save(tables: Tables, command: FinishSave) -> Refused | None:
             return Refused(RefusalKind.ALREADY_EXISTS, text, "name")
         if known is not None and row.is_snapshot:
             return snapshot_exists(row.plain_name)
-        if not tables.catalogue.has_room(row.owner, size_bytes):
+        if not (command.is_recovery or tables.catalogue.has_room(row.owner, size_bytes)):
             text = "the cluster cannot record more images and snapshots: remove some"
             return Refused(RefusalKind.QUOTA_EXCEEDED, text)
     return None

@@ -153,8 +153,8 @@ def pin_image(tables: Tables, command: PinLogImage) -> Applied:
     catalogue, log = tables.catalogue, tables.histories.logs.rows.get(command.log_id)
     base = catalogue.find_base(command.base, "") or command.base
     is_known = base.reference in catalogue.rows
-    may_add = command.lease in catalogue.leases and catalogue.has_room(base.owner, base.row_bytes)
-    if log is not None and (is_known or may_add):
+    # Even a full catalogue takes it. That is limited, because no history begins in such a state.
+    if log is not None and (is_known or command.lease in catalogue.leases):
         if not is_known:
             catalogue.add(base)
         images = (

@@ -193,6 +193,7 @@ def lose(tables: Tables, command: LoseNode) -> Applied:
         return Applied()
     seen_ms = max(command.last_seen_ms, node.last_seen_ms)
     tables.put_node(replace(node, state=NodeState.LOST, last_seen_ms=seen_ms))
+    tables.catalogue.forget_sizes(node.id)
     for row in tables.placed_on(node.id):
         lose_sandbox(tables, row, NODE_LOST, f"its node {row.node_name!r} was lost", seen_ms)
     return Applied()

@@ -78,6 +78,9 @@ class ReportedObject(Struct, frozen=True, array_like=True, gc=False):
 
     reference: str
     is_partial: bool = False
+    size_bytes: int | None = None
+    is_only_size: bool = False
+    digest: str = ""
 
 
 class Inventory(Struct, frozen=True, array_like=True, gc=False):

@@ -13,7 +13,7 @@ from msgspec import Struct
 from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
 from prism_control.state.nodes import Inventory
 
-_ROW_BYTES: Final = 1024
+_ROW_BYTES, _LAYER_BYTES = 1024, 256
 
 
 class Kind(enum.IntEnum):
@@ -69,6 +69,9 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
         stream: For a step: the id of its stream.
         mounted: For a snapshot: the references of the objects that its sandbox had mounted.
         log_id: For a step of a finished history: the log that its stream names.
+        layers: For a snapshot that has only layers: the id and the size of each.
+        save_ms: For a snapshot: when its node has saved it.
+        added_to: As in prism.snapshot.v1.Snapshot, and so is `added_bytes`.
     """
 
     reference: str
@@ -91,6 +94,10 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     stream: str = ""
     mounted: tuple[str, ...] = ()
     log_id: str = ""
+    layers: tuple[tuple[str, int], ...] = ()
+    save_ms: int = 0
+    added_to: str = ""
+    added_bytes: int = 0
 
     @property
     def owner(self) -> str:
@@ -130,7 +137,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     @property
     def row_bytes(self) -> int:
         """About how much memory the row takes."""
-        return _ROW_BYTES + len(self.details)
+        return _ROW_BYTES + len(self.details) + _LAYER_BYTES * len(self.layers)
 
 
 class Lease(Struct, frozen=True, array_like=True, gc=False):
@@ -199,11 +206,13 @@ class FinishSave(Struct, frozen=True, array_like=True, gc=False, tag=131):
     Attributes:
         base: The image of the snapshot in `rows`. It is added unless an object with the same
             content exists.
+        is_recovery: A sandbox is restored from this step, so a full catalogue must not refuse it.
     """
 
     lease: str
     rows: tuple[SavedRow, ...]
     base: SavedRow | None = None
+    is_recovery: bool = False
 
 
 class EndLeases(Struct, frozen=True, array_like=True, gc=False, tag=132):

@@ -70,13 +70,10 @@ def superseded(
     ]
 
 
-def uncounted(rows: Iterable[SavedRow]) -> set[str]:
-    """Return the references of the versions that a quota ignores, because they are removed soon.
-
-    All heads count. Users can give any image the name of a version, and then nothing replaces it.
-    """
-    recordings = by_recording(rows).values()
-    return {row.reference for versions in recordings for row in {*versions} - {*heads(versions)}}
+def contained_names(row: SavedRow) -> list[str]:
+    """Return the names of the versions that a version contains; none for other objects."""
+    tags = row.details.partition(b"\n")[0].split() if row.kind is Kind.RECORDING else ()
+    return [f"{row.name.rpartition(':')[0]}:{tag.decode()}" for tag in tags]
 
 
 def _tag(row: SavedRow) -> bytes:

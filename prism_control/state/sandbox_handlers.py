@@ -56,6 +56,7 @@ from prism_control.state.specs import (
     NO_RESOURCES,
     KeptRoom,
     ResourceAmounts,
+    Spec,
     needed_resources,
 )
 from prism_control.state.tables import Tables
@@ -64,6 +65,8 @@ from prism_control.state.volume_handlers import check_start, resolve
 
 TTL_EXPIRED: Final = "TTL_EXPIRED"
 GRACE_MS_DEFAULT: Final = int(GRACE_S_DEFAULT * 1000)
+#: About what the snapshot of a step and its image take in the catalogue, without the spec.
+_STEP_ROWS_BYTES: Final = 4096
 
 
 def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
@@ -91,9 +94,8 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
             return refused
     if (refused := check_row_bytes(tables, project, ROW_BYTES + spec_bytes(spec))) is not None:
         return refused
-    if spec.history_ms and not tables.histories.has_room(tables.image_owner(project), spec):
-        text = "the cluster cannot record more histories: remove some with `prismctl history rm`"
-        return Refused(RefusalKind.QUOTA_EXCEEDED, text, "spec.history")
+    if spec.history_ms and (refused := _check_history(tables, project, spec)):
+        return refused
     if spec.secrets:
         refused = check_secrets(tables, spec)
         if refused is not None:
@@ -112,6 +114,20 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
         project,
     )
     return Ok(tables.create_sandbox(row, index))
+
+
+def _check_history(tables: Tables, project: str, spec: Spec) -> Refused | None:
+    owner = tables.image_owner(project)
+    if not tables.histories.has_room(owner, spec):
+        text = "the cluster cannot record more histories: remove some with `prismctl history rm`"
+    elif not tables.catalogue.has_room(owner, _STEP_ROWS_BYTES + spec_bytes(spec)):
+        text = (
+            "the cluster cannot record more images and snapshots, which a history needs: remove "
+            "some, or create the sandbox without `history` and `on_node_loss=restore`"
+        )
+    else:
+        return None
+    return Refused(RefusalKind.QUOTA_EXCEEDED, text, "spec.history")
 
 
 def delete(tables: Tables, command: DeleteSandbox) -> Ok | Refused:

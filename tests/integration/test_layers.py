@@ -223,16 +223,16 @@ async def test_the_quota_counts_data_once_after_restores_forks_and_removals(tmp_
             sandboxes += await sandboxes[-1].fork(1, node_selector={"n": node})
         for name in "bda":
             await cluster.prism.snapshots.delete(name)
-        size_bytes = cluster.control.call("GetProject", name="default").usage.snapshot_bytes
+
+        def used_bytes() -> int:
+            size_bytes: int = cluster.control.call("GetProject").usage.snapshot_bytes
+            assert size_bytes > 10 * MIB
+            return size_bytes
+
         # A node that has no replica cannot tell that the snapshots have the data of its forks.
-        assert 10 * MIB < size_bytes < 22 * MIB
+        wait_for("the nodes have measured", lambda: used_bytes() < 22 * MIB)
         await cluster.prism.delete_many(sandboxes)
-        wait_for(
-            "only snapshots count",
-            lambda: (
-                cluster.control.call("GetProject", name="default").usage.snapshot_bytes < 12 * MIB
-            ),
-        )
+        wait_for("only snapshots count", lambda: used_bytes() < 12 * MIB)
 
 
 async def test_the_layers_that_only_forks_keep_count_for_the_quota(tmp_path: Path) -> None:

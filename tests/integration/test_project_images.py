@@ -240,3 +240,10 @@ async def test_quotas_of_images_and_snapshots(
     for call in (commit, partial(green.call, "CreateSnapshot", sandbox="other-web")):
         assert re.match("QUOTA_EXCEEDED: .*the quota of the project for", refusal(call))
     assert green.references() == [own]
+    # Only the inventory of its node has a pulled image.
+    boss.call("UpdateProject", name="green", quota={"images": 2, "image_bytes": 0})
+    green.call("PullImage", image=pulled)
+    assert green.call("GetProject").usage.image_bytes > 1.9 * usage.image_bytes
+    assert "2 of 2 images in use" in refusal(commit)
+    green.call("DeleteImage", image=pulled)
+    commit()

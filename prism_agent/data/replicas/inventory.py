@@ -1,12 +1,16 @@
 """Tells the leader which objects this node has (docs/data.md)."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Mapping
 
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_contract.image_names import OTHER_DATA, split_owner
-from prism_contract.limits import INVENTORY_OBJECTS_MAX, INVENTORY_REFERENCE_LENGTH_MAX
+from prism_contract.image_names import OTHER_DATA, short_name, split_owner
+from prism_contract.limits import (
+    INVENTORY_OBJECTS_MAX,
+    INVENTORY_REFERENCE_LENGTH_MAX,
+    INVENTORY_SIZES_MAX,
+)
 from prism_daemon_base.objects import is_object
 
 
@@ -38,6 +42,31 @@ def build_inventory(
     )
     listed = {each: is_partial_by_reference[each] for each in order[:INVENTORY_OBJECTS_MAX]}
     return listed, sum(each not in caches for each in order[INVENTORY_OBJECTS_MAX:])
+
+
+def build_sizes(
+    images: ImageStore, snapshot_sizes: Mapping[str, int], listed: Container[str]
+) -> dict[str, tuple[int, str]]:
+    """Return `NodeData.sizes`, given the objects that `build_inventory` has listed."""
+    sizes = {reference: (size, "") for reference, size in snapshot_sizes.items()}
+    aliases = set[str]()
+    for record in images.records():
+        size_bytes, owners = record.size_bytes, set[str]()
+        for name in record.names:
+            if is_object(name):
+                sizes[name] = size_bytes, ""
+                continue
+            if len(tag := short_name(name)) > INVENTORY_REFERENCE_LENGTH_MAX:
+                tag = f"{tag[: INVENTORY_REFERENCE_LENGTH_MAX - 65]}-{record.digest[-64:]}"
+            sizes[tag] = size_bytes, record.digest
+            if (owner := split_owner(name)[0]) in owners:
+                aliases.add(tag)
+            owners.add(owner)
+    # If the list is too long, cut further names of the same images, and then the smallest entries.
+    others = (each for each in sizes if each not in listed)
+    for each in sorted(others, key=lambda it: (it in aliases, -sizes[it][0]))[INVENTORY_SIZES_MAX:]:
+        del sizes[each]
+    return sizes
 
 
 def _snapshots(images: ImageStore, snapshots: SnapshotStore) -> dict[str, bool]:

@@ -254,6 +254,7 @@ class SnapshotLayers:
             with contextlib.suppress(FileNotFoundError):
                 index = self.chunks.open(blob_id).index
                 counted.add(blob_id)
+                size_bytes += len(index.data)
                 for number in range(index.count):
                     if (name := index.name(number)) not in counted:
                         counted.add(name)

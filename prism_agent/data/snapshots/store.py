@@ -10,7 +10,7 @@ import contextlib
 import functools
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -138,25 +138,6 @@ class SnapshotStore:
     def disk(self, snapshot: Snapshot) -> Path:
         """Return the path of a snapshot's disk. Nothing may change the file."""
         return self._directory / snapshot.id / DISK
-
-    def measure(self, names: Iterable[str], used: Iterable[str]) -> tuple[dict[str, int], int]:
-        """Count each chunk of a project once, for the first snapshot that has it. Blocking.
-
-        Args:
-            names: Its snapshots, the oldest first.
-            used: The layers of its sandboxes.
-
-        Returns:
-            The size for each snapshot that is here as layers, and the size of the remaining chunks.
-        """
-        sizes, counted = dict[str, int](), set[str]()
-        for name in names:
-            with contextlib.suppress(KeyError):
-                snapshot = self._snapshots[name]
-                size_bytes = self.layers.new_bytes(snapshot.blobs, counted)
-                if not snapshot.has_disk and counted.issuperset(snapshot.blobs):
-                    sizes[name] = size_bytes
-        return sizes, self.layers.new_bytes(used, counted)
 
     # ── add ──
 

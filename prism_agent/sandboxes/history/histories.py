@@ -43,7 +43,7 @@ class Histories:
         self.images, self.secrets = images, secrets
         self.quota_left: dict[str, int] = {}
         self.is_shutting_down = False
-        #: The remaining quotas as the leader last sent them.
+        #: The remaining quotas after the last message of the leader.
         self._reported_quota_left: dict[str, int] = {}
         #: By sandbox ID.
         self._recorders: dict[str, Recorder] = {}
@@ -116,10 +116,7 @@ class Histories:
 
     def set_quota_left(self, quota_left: Mapping[str, int]) -> None:
         """Replace the remaining quota of all projects. One that is not listed has no limit."""
-        # If the leader repeats a value, keep the local value, because this node may have used some
-        # of the quota in the meantime.
-        self.quota_left = {
-            key: self.quota_left[key] if self._reported_quota_left.get(key) == room else room
-            for key, room in quota_left.items()
-        }
-        self._reported_quota_left = dict(quota_left)
+        # The leader learns only from the answer what this node has stored since the last message.
+        used = {key: it - self.quota_left[key] for key, it in self._reported_quota_left.items()}
+        self.quota_left = {key: max(0, room - used.get(key, 0)) for key, room in quota_left.items()}
+        self._reported_quota_left = dict(self.quota_left)

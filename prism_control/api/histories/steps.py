@@ -198,7 +198,7 @@ async def make_snapshot(
             files.log.node.CopyFrom(peer_proto(node))
             await summarize_on(api, node, step.log, (), ticket=files.log.ticket)
             node = target
-        await _save(api, step, files, node, pulling)
+        await _save(api, step, files, node, pulling, is_recovery=target is not None)
 
     await ask_readers(machine, step.log, save, nodes)
     if (saved := api.machine().catalogue.named(step.name)) is None:
@@ -207,7 +207,13 @@ async def make_snapshot(
 
 
 async def _save(
-    api: ApiContext, step: Step, files: steps_pb2.StepFiles, node: NodeRow, pulling: Pulling
+    api: ApiContext,
+    step: Step,
+    files: steps_pb2.StepFiles,
+    node: NodeRow,
+    pulling: Pulling,
+    *,
+    is_recovery: bool,
 ) -> None:
     machine, history = api.machine(), step.history
     async with records.leased(api) as lease:
@@ -237,10 +243,10 @@ async def _save(
         row = replace(
             command.rows[0], kind=Kind.STEP, sandbox_id=history.id, stream=step.stream.id,
             log_id=step.stream.log_id if history.expire_ms else "",
-            parent=image.reference if image else "",
+            parent=image.reference if image else "", save_ms=saved.create_time.ToMilliseconds(),
             mounted=tuple(it.pin for it in history.spec.image_mounts if it.pin),
         )  # fmt: skip
         command = replace(command, rows=(row,), base=None if image else command.base)
         # A concurrent call may have created the snapshot already.
         with contextlib.suppress(AlreadyExistsError):
-            await commit(api, command, row.row_bytes)
+            await commit(api, replace(command, is_recovery=is_recovery), row.row_bytes)

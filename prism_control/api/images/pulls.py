@@ -282,7 +282,7 @@ class PullHandler:
                 async for response in pass_on(call, node.name):
                     await check_answer(response, node.name)
                     if response.HasField("image"):
-                        remaining_quota.pulled.add(response.image.digest)
+                        remaining_quota.pulled[response.image.digest] = response.image.size_bytes
                         pulled[node.id] = response.image, node
                         confirm(self._api.machine(), response.image)
                         response.image.references[:] = {*response.image.references, shown}

@@ -25,7 +25,7 @@ from prism_control.api.context import (
     latest_machine,
 )
 from prism_control.api.forward import Context, accept_missing
-from prism_control.api.projects.quota import StoredQuota
+from prism_control.api.projects.quota import stored_amounts
 from prism_control.api.projects.usage import list_usage
 from prism_control.api.records import unknown_snapshots
 from prism_control.api.waiter import wait_for_pending_deletes
@@ -59,16 +59,12 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
 
     Args:
         api: The replicated state and the leader.
-        quota: Measures the images and snapshots of projects.
         has_logins: Returns whether the identity provider's groups get roles in a project.
     """
 
-    def __init__(
-        self, api: ApiContext, quota: StoredQuota, has_logins: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, api: ApiContext, has_logins: Callable[[str], bool]) -> None:
         self._has_logins = has_logins
         self._api = api
-        self._quota = quota
 
     async def CreateProject(self, request: pb.CreateProjectRequest, context: Context) -> pb.Project:
         """Create a project."""
@@ -151,19 +147,24 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
         return await self._api.forwarder.call(request, context, propose, accept_missing)
 
     async def GetProject(self, request: pb.GetProjectRequest, context: Context) -> pb.Project:
-        """Return a project with its usage."""
+        """Return a project with its usage. Only the leader knows the sizes of open logs."""
+        return await self._api.forwarder.call(
+            request, context, lambda request, _left_s: self._get(request, context)
+        )
+
+    async def _get(self, request: pb.GetProjectRequest, context: Context) -> pb.Project:
         name = _state_name(request.name) if request.name else current_project()
         machine = await latest_machine(self._api, context)
         if not _is_operator() and name != current_project():
             # The same error as for a project that does not exist.
             raise NotFoundError(f"no project {request.name!r}", field="project")
         check_project(machine, name)
-        stored = await self._quota.measure(machine, name)
+        stored = stored_amounts(self._api, name)
         project = _proto(machine, machine.project(name) or _DEFAULT)
         project.independent_regions.extend(machine.regions_with_project_settings(name))
-        project.usage.images = len(stored.images)
+        project.usage.images = stored.images
         project.usage.image_bytes = min(stored.image_bytes, _LIMIT_MAX)
-        project.usage.snapshots = len(stored.snapshots)
+        project.usage.snapshots = stored.snapshots
         project.usage.snapshot_bytes = min(stored.snapshot_bytes, _LIMIT_MAX)
         return project
 

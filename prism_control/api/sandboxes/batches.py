@@ -81,7 +81,7 @@ class BatchHandler:
         create = functools.partial(
             _create_commands, machine=self._api.machine(), region=self._api.region()
         )
-        commands = await self._quota.check_creates(await _in_chunks(create, requests))
+        commands = self._quota.check_creates(await _in_chunks(create, requests))
         valid = [
             each[0]
             for each in commands

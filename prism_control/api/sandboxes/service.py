@@ -128,7 +128,7 @@ class SandboxServicer(DataPath):
 
     async def _create_here(self, request: sandbox_pb2.CreateSandboxRequest, left_s: float) -> bytes:
         command, size = create_command(request, self._api.machine(), self._api.region())
-        (checked,) = await self._stored_quota.check_creates([(command, size)])
+        (checked,) = self._stored_quota.check_creates([(command, size)])
         if isinstance(checked, PrismError):
             raise checked
         tracing.remember(command.sandbox_id)

@@ -1017,23 +1017,42 @@ class ReportedObject(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    IS_ONLY_SIZE_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """Its reference, as in NodeImages. Or "/" and a description of other data that only this node has,
     such as a rescued disk.
     """
     is_partial: _builtins.bool
     """The node still lacks some of its data, or of the image of a snapshot."""
+    size_bytes: _builtins.int
+    """What it counts for quotas, in bytes. For a snapshot: the chunks that no older snapshot of its
+    owner on this node has.
+    """
+    is_only_size: _builtins.bool
+    """The entry is no replica, and only has a size. It is a pulled image, a snapshot that was removed
+    after the last measurement, or "snapshot://OWNER/" for the chunks that only sandboxes keep. A
+    node lists up to 4,000 such entries in addition to its objects.
+    """
+    digest: _builtins.str
+    """The digest of a pulled image."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
         is_partial: _builtins.bool = ...,
+        size_bytes: _builtins.int | None = ...,
+        is_only_size: _builtins.bool = ...,
+        digest: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_partial", b"is_partial", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "digest", b"digest", "is_only_size", b"is_only_size", "is_partial", b"is_partial", "reference", b"reference", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
+    _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__size_bytes) -> _WhichOneofReturnType__size_bytes | None: ...
 
 Global___ReportedObject: _TypeAlias = ReportedObject  # noqa: Y015
 

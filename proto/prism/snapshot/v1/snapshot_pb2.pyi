@@ -423,19 +423,11 @@ class ListSnapshotsRequest(_message.Message):
 
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
-    MEASURED_OWNER_FIELD_NUMBER: _builtins.int
-    MEASURED_FIELD_NUMBER: _builtins.int
     LABEL_SELECTOR_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """Maximum number of snapshots to return. Default: 50. Maximum: 1,000."""
     page_token: _builtins.str
     """The `next_page_token` of the previous page."""
-    measured_owner: _builtins.str
-    """Internal, set by control nodes: the owner whose data the node must measure for the quota."""
-    @_builtins.property
-    def measured(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Internal: the snapshots of `measured_owner` that count towards the quota, the oldest first."""
-
     @_builtins.property
     def label_selector(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Only snapshots with all of these labels."""
@@ -445,17 +437,13 @@ class ListSnapshotsRequest(_message.Message):
         *,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
-        measured_owner: _builtins.str | None = ...,
-        measured: _abc.Iterable[_builtins.str] | None = ...,
         label_selector: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_measured_owner", b"_measured_owner", "measured_owner", b"measured_owner"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_measured_owner", b"_measured_owner", "label_selector", b"label_selector", "measured", b"measured", "measured_owner", b"measured_owner", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["label_selector", b"label_selector", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__measured_owner: _TypeAlias = _typing.Literal["measured_owner"]  # noqa: Y015
-    _WhichOneofArgType__measured_owner: _TypeAlias = _typing.Literal["_measured_owner", b"_measured_owner"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__measured_owner) -> _WhichOneofReturnType__measured_owner | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListSnapshotsRequest: _TypeAlias = ListSnapshotsRequest  # noqa: Y015
 
@@ -465,35 +453,11 @@ class ListSnapshotsResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    @_typing.final
-    class NewBytesEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
-    NEW_BYTES_FIELD_NUMBER: _builtins.int
-    KEPT_BYTES_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Token for the next page. Empty on the last page."""
-    kept_bytes: _builtins.int
-    """The size of the chunks that only the sandboxes of `measured_owner` keep on this node, in bytes."""
     @_builtins.property
     def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___Snapshot]:
         """The snapshots, in order of their names."""
@@ -502,24 +466,16 @@ class ListSnapshotsResponse(_message.Message):
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[_image_pb2.NodeFailure]:
         """The nodes that were asked for snapshots outside the catalogue, and failed."""
 
-    @_builtins.property
-    def new_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """Internal: for each snapshot in `measured` that the node stores as layers, the size of the
-        chunks that no earlier snapshot has, in bytes.
-        """
-
     def __init__(
         self,
         *,
         snapshots: _abc.Iterable[Global___Snapshot] | None = ...,
         next_page_token: _builtins.str = ...,
         failures: _abc.Iterable[_image_pb2.NodeFailure] | None = ...,
-        new_bytes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        kept_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "kept_bytes", b"kept_bytes", "new_bytes", b"new_bytes", "next_page_token", b"next_page_token", "snapshots", b"snapshots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "next_page_token", b"next_page_token", "snapshots", b"snapshots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

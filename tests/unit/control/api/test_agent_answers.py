@@ -11,6 +11,8 @@ from prism_contract.limits import AMOUNT_MAX, MIB
 from prism_control.api.agent_answers import check_answer
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.projects.service import ProjectServicer
+from prism_control.state.commands import SetNodeImages
+from prism_control.state.nodes import Inventory, ReportedObject
 from tests.unit.control.api.leader import CALL, Leader
 from tests.unit.control.state.builders import register
 
@@ -53,9 +55,10 @@ async def test_lists_go_on_without_the_node(images: list[dict[str, Any]] | None)
 
 
 async def test_the_sum_of_many_large_images_does_not_overflow() -> None:
-    large = {**GOOD, "size_bytes": AMOUNT_MAX}
-    leader = with_liar([{**large, "digest": str(number)} for number in range(300)])
-    service = ProjectServicer(leader.api, leader.quota, lambda _: False)
+    leader = with_liar([])
+    large = (ReportedObject(f"app:{it}", False, AMOUNT_MAX, True, str(it)) for it in range(301))
+    leader.run(SetNodeImages("n2", "i1", (), Inventory(tuple(large))))
+    service = ProjectServicer(leader.api, lambda _: False)
     assert (await service.GetProject(project_pb2.GetProjectRequest(), CALL)).usage.images == 301
 
 

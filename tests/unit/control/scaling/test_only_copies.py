@@ -175,7 +175,7 @@ def test_a_group_returns_to_zero_when_the_object_store_has_a_copy():
 
 
 def test_a_node_with_more_than_it_can_report_stays(monkeypatch):
-    monkeypatch.setattr("prism_control.dispatch.inventory.INVENTORY_OBJECTS_MAX", 2000)
+    monkeypatch.setattr("prism_control.dispatch.inventory._ENTRIES_MAX", 2000)
     fleet = fleet_with(a=(), b=())
     lease = fleet.driver.begin_save("app:1").lease
     rows = [

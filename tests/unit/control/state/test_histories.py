@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from prism_control.scheduler.logs import LogPlanner, Progress
+from prism_control.state import catalogue, histories
 from prism_control.state import commands as c
-from prism_control.state import histories
 from prism_control.state.archive_commands import RemoveHistories
 from prism_control.state.histories import ResumeHistory
-from prism_control.state.logs import ChangeLog, LogRow
+from prism_control.state.logs import ChangeLog, LogRow, PinLogImage
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.objects import Kind
 from prism_control.state.results import Applied, RefusalKind
@@ -120,6 +120,17 @@ def test_a_history_without_room_is_refused_at_the_create(
     state: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(histories, "OWNER_HISTORIES_BYTES_MAX", 1000)
+    assert state.run_one(create("sb-2", history_ms=1)).kind is RefusalKind.QUOTA_EXCEEDED
+
+
+def test_a_full_catalogue_still_keeps_the_pulled_image_of_a_history(
+    state: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state.machine.histories.note_image(state.sandbox("sb-1"), "sha256:a", state.now_ms)
+    monkeypatch.setattr(catalogue, "OWNER_BYTES_MAX", 0)
+    save = state.begin_save("snapshot://unused", base="sha256:a")
+    state.run(PinLogImage(first_log(state).id, save.lease, save.base))
+    assert first_log(state).images[0].pin in state.machine.catalogue.rows
     assert state.run_one(create("sb-2", history_ms=1)).kind is RefusalKind.QUOTA_EXCEEDED
 
 

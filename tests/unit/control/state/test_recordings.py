@@ -2,7 +2,7 @@
 
 from prism_contract.downloads import version_name
 from prism_control.state.objects import Kind, SavedRow
-from prism_control.state.recordings import by_recording, details_for, heads, superseded, uncounted
+from prism_control.state.recordings import by_recording, details_for, heads, superseded
 
 
 def version(number: int, bases: list[SavedRow], existing: list[SavedRow]) -> SavedRow:
@@ -31,10 +31,3 @@ def test_a_version_that_was_away_with_its_node_is_not_replaced() -> None:
     assert superseded(versions, lambda _: 2, lambda _: False) == [first]
     joined = version(4, heads(versions), versions)
     assert superseded([*versions, joined], lambda _: 2, lambda _: False) == versions
-
-
-def test_the_name_of_a_version_does_not_hide_an_image_from_the_quota() -> None:
-    first, imported = version(1, [], []), version(2, [], [])
-    rows = [first, imported, version(3, [first], [first, imported])]
-    rows.append(SavedRow("@0", "localhost/app:1", Kind.IMAGE, first.id))
-    assert uncounted(rows) == {first.reference}

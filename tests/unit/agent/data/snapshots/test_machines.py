@@ -8,6 +8,7 @@ from array import array
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from prism_agent.data.chunks.blob import Index, blake3_digest
 from prism_agent.data.disks import rescue, saved_machine
@@ -15,6 +16,7 @@ from prism_agent.data.disks.block_map import BLOCK_BYTES, map_of, prepare_map
 from prism_agent.data.disks.disk import GUEST_HEADER
 from prism_agent.data.disks.saved_machine import SavedMachine, find_saved, ticket_of
 from prism_agent.data.snapshots import machines
+from prism_agent.data.snapshots.meter import SnapshotMeter
 from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotQuotaError, SourceDisk
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.linux import loop_device
@@ -44,6 +46,7 @@ class Node:
     ) -> Snapshot:
         source = SourceDisk(disk, None, threading.Event(), True, base.blobs if base else ())
         record = snapshot(f"s{len(self.store.all())}", len(self.store.all()))
+        record = replace(record, create_time_s=len(self.store.all()))
         return await self.store.save(record, source, quota, with_memory=with_memory)
 
     def copy(self, blob_id: str) -> Path:
@@ -79,6 +82,26 @@ async def test_a_second_snapshot_stores_only_the_blocks_that_differ(node: Node) 
     added_bytes = node.store.layers.chunks.used_bytes - used_bytes
     assert BLOCK_BYTES < added_bytes == second.added_bytes < 2 * BLOCK_BYTES
     assert node.read(second).rstrip(b"\0") == node.disk.read_bytes()
+
+
+async def test_blocks_count_once_for_the_quota_as_long_as_anything_keeps_them(node: Node) -> None:
+    first, used = await node.save(node.disk), list[tuple[str, tuple[str, ...]]]()
+    with node.disk.open("r+b") as file:
+        os.pwrite(file.fileno(), b"changed", MIB)
+    second, meter = await node.save(node.disk), SnapshotMeter(node.store, lambda: used)
+    estimates = meter.sizes()
+    assert estimates == {first.reference: first.data_bytes, second.reference: second.added_bytes}
+    node.store.remove(first)
+    assert meter.sizes() == estimates
+    await meter.measure()
+    assert meter.sizes() == {second.reference: pytest.approx(second.data_bytes, rel=0.01)}
+    used.append(("", second.blobs))
+    node.store.remove(second)
+    await meter.measure()
+    assert meter.sizes() == {"snapshot://": pytest.approx(second.data_bytes, rel=0.01)}
+    used.clear()
+    await meter.measure()
+    assert not meter.sizes()
 
 
 async def test_a_copy_gets_neither_the_blocks_nor_the_memory_of_its_snapshot(node: Node) -> None:

@@ -1,0 +1,113 @@
+"""Measures in the background what the snapshots on this node count for quotas (docs/adr/0181)."""
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_PAUSED
+
+from prism_agent.data.snapshots.snapshot import Snapshot, layers_digest
+from prism_agent.data.snapshots.store import SnapshotStore
+from prism_contract.image_names import SNAPSHOT, add_owner
+
+logger = logging.getLogger(__name__)
+
+#: The shortest time between two measurements, and the share of a core that they may take.
+_INTERVAL_S, _CPU_SHARE = 0.5, 0.05
+#: The ids of the layers below a disk.
+_Stack: TypeAlias = tuple[str, ...]
+
+
+@dataclass(slots=True)
+class _Data:
+    """The snapshots of an owner, the oldest first, and the layers of its sandboxes."""
+
+    snapshots: list[Snapshot] = field(default_factory=list)
+    stacks: set[_Stack] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class _Measurement:
+    """The sizes of an owner's snapshots by reference, and the digests of what they cover."""
+
+    #: What was measured; None if some sizes are estimates.
+    data: _Data | None = None
+    sizes: dict[str, int] = field(default_factory=dict)
+    contents: set[str] = field(default_factory=set)
+
+
+class SnapshotMeter:
+    """Counts each chunk of an owner once, for the oldest snapshot that has it.
+
+    Args:
+        store: The snapshots.
+        used: Returns the owner and the layers of each sandbox that has started from a snapshot.
+    """
+
+    def __init__(
+        self, store: SnapshotStore, used: Callable[[], Iterable[tuple[str, _Stack]]]
+    ) -> None:
+        self._store, self._used = store, used
+        self._by_owner = defaultdict[str, _Measurement](_Measurement)
+
+    def sizes(self) -> dict[str, int]:
+        """Return the sizes for prism.agent.v1.ReportedObject, by reference.
+
+        Until the next measurement, a new snapshot has an estimate, and a removed one keeps its
+        size, because later snapshots may have its chunks.
+        """
+        for snapshot in self._snapshots():
+            if snapshot.reference not in (known := self._by_owner[snapshot.owner]).sizes:
+                has_base = snapshot.added_to in known.contents and not snapshot.is_copy
+                size_bytes = snapshot.added_bytes if has_base else snapshot.data_bytes
+                known.data, known.sizes[snapshot.reference] = None, size_bytes
+                known.contents.add(layers_digest(snapshot.blobs))
+        return {key: size for it in self._by_owner.values() for key, size in it.sizes.items()}
+
+    async def run(self) -> None:
+        """Measure after each change, until cancelled."""
+        while True:
+            cpu_s = await self.measure()
+            await asyncio.sleep(max(_INTERVAL_S, cpu_s / _CPU_SHARE))
+
+    async def measure(self) -> float:
+        """Measure the owners whose data has changed. Return the CPU time that this took."""
+        current, cpu_s = defaultdict[str, _Data](_Data), 0.0
+        for snapshot in self._snapshots():
+            current[snapshot.owner].snapshots.append(snapshot)
+        for owner, stack in self._used():
+            current[owner].stacks.add(stack)
+        for owner in self._by_owner.keys() - current.keys():
+            del self._by_owner[owner]
+            self._store.on_change()
+        for owner, data in current.items():
+            if data != (old := self._by_owner[owner]).data:
+                try:
+                    new, took_s = await asyncio.to_thread(self._measure, owner, data)
+                except OSError as error:
+                    logger.warning("cannot measure snapshots", extra={"error": str(error)})
+                    continue
+                self._by_owner[owner], cpu_s = new, cpu_s + took_s
+                if new.sizes != old.sizes:
+                    self._store.on_change()
+        return cpu_s
+
+    def _snapshots(self) -> list[Snapshot]:
+        return [it for it in reversed(self._store.all()) if it.kind != SNAPSHOT_KIND_PAUSED]
+
+    def _measure(self, owner: str, data: _Data) -> tuple[_Measurement, float]:
+        layers, began_s = self._store.layers, time.thread_time()
+        sizes, counted = dict[str, int](), set[str]()
+        for each in data.snapshots:
+            size_bytes = layers.new_bytes(each.blobs, counted)
+            if each.has_disk:
+                size_bytes += each.data_bytes - sum(size for _, size in each.layers)
+            sizes[each.reference] = size_bytes if counted >= {*each.blobs} else each.data_bytes
+        if kept_bytes := sum(layers.new_bytes(stack, counted) for stack in data.stacks):
+            sizes[add_owner(owner, SNAPSHOT)] = kept_bytes
+        contents = {*map(layers_digest, (*data.stacks, *(it.blobs for it in data.snapshots)))}
+        return _Measurement(data, sizes, contents), time.thread_time() - began_s
