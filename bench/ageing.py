@@ -1,0 +1,147 @@
+"""Measures whether finished episodes make a cluster slower or larger. Needs root.
+
+    python -m bench.ageing --episodes 20000
+
+An episode creates a sandbox with a history, runs one command that writes a file, deletes the
+sandbox, and gives the history a score. The exit status is 1 if a bar is missed.
+"""
+
+import asyncio
+import contextlib
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Annotated, Final
+
+import psutil
+import typer
+
+from bench.clusters import LocalTarget
+from prism_cli.bench.report import describe
+from prism_client.sync.event_loop import run
+from tests.integration import harness
+from tests.integration.agent.process import AgentProcess
+
+Figures = dict[str, float]
+
+_NODES: Final = ("first", "second")
+#: Episodes that are not measured. They pay for imports, threads and the first disks.
+_WARM_UP: Final = 50
+#: Nodes remove the files of deleted sandboxes, and replicate their last steps, in the background.
+_SETTLE_S: Final = 3.0
+#: The bars: CPU time of the last round over that of the first, with room for noise; and what an
+#: episode keeps on the nodes and the control node together.
+_CPU_RATIO_MAX, _KEPT_KB_MAX, _KEPT_INODES_MAX = 1.1, 10, 1
+
+
+@contextlib.contextmanager
+def _cluster(directory: Path) -> Iterator[tuple[LocalTarget, dict[str, int]]]:
+    """Run a cluster. Yield its client, and the pid of each daemon."""
+    with contextlib.ExitStack() as stack:
+        control = stack.enter_context(harness.cluster(directory / "control", 1, harness.CLOSED))
+        leader = control.leader()
+        pids = {"control": leader.process.pid}
+        (directory / "nodes").mkdir()
+        for name in _NODES:
+            flags = f"--name={name}", "--runtime=namespaces", "--on-exit=delete"
+            agent = AgentProcess(directory / "nodes" / name, leader.api, *flags)
+            run(agent.start())
+            stack.callback(run, agent.clear())
+            stack.callback(run, agent.end())
+            pids[name] = agent.pid
+        leader.wait_for_nodes(len(_NODES))
+        yield stack.enter_context(contextlib.closing(LocalTarget(control))), pids
+
+
+async def _run_episodes(target: LocalTarget, numbers: range, parallel: int) -> None:
+    waiting, leader = iter(numbers), target.cluster.leader()
+
+    async def work() -> None:
+        for number in waiting:
+            labels = {**target.labels, "task": str(number // 16)}
+            sandbox = await target.async_prism.create(history="7d", labels=labels)
+            await sandbox.exec(f"echo {number} >answer", check=True)
+            await sandbox.delete()
+            scores = {"reward": number % 3 / 2}
+            await asyncio.to_thread(
+                leader.call, "AnnotateHistory", sandbox=sandbox.id, scores=scores
+            )
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(parallel):
+            group.create_task(work())
+
+
+def _usage(directory: Path, pids: Mapping[str, int]) -> Figures:
+    """Return the totals of the daemons with their children, and of their directories."""
+    time.sleep(_SETTLE_S)
+    figures = {f"{name}_{unit}": 0.0 for unit in ("cpu_ms", "rss_mb") for name in pids}
+    for name, pid in pids.items():
+        for process in (daemon := psutil.Process(pid), *daemon.children(recursive=True)):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                figures[f"{name}_cpu_ms"] += 1e3 * sum(process.cpu_times()[:4])
+                figures[f"{name}_rss_mb"] += process.memory_info().rss / 1e6
+    for name in ("nodes", "control"):
+        blocks = {}
+        for path in (directory / name).glob("*/**/*"):  # without the daemons' standard output
+            with contextlib.suppress(FileNotFoundError):
+                status = path.lstat()
+                blocks[status.st_dev, status.st_ino] = status.st_blocks
+        figures |= {f"{name}_kb": 0.512 * sum(blocks.values()), f"{name}_inodes": len(blocks)}
+    return figures
+
+
+def _measure(directory: Path, rounds: int, size: int, parallel: int) -> list[Figures]:
+    """Print and return the figures of each round. All but the memory are for one episode."""
+    rows: list[Figures] = []
+    with _cluster(directory) as (target, pids):
+        run(_run_episodes(target, range(_WARM_UP), parallel))
+        before = _usage(directory, pids)
+        print("episodes", "episodes_per_s", *before, sep="  ")
+        for done in range(0, rounds * size, size):
+            began_s = time.monotonic()
+            run(_run_episodes(target, range(done, done + size), parallel))
+            row = {"episodes_per_s": size / (time.monotonic() - began_s)}
+            for name, total in (after := _usage(directory, pids)).items():
+                row[name] = total if name.endswith("_mb") else (total - before[name]) / size
+            cells = (f"{value:{len(name)}.2f}" for name, value in row.items())
+            print(f"{done + size:8}", *cells, sep="  ", flush=True)
+            rows.append(row)
+            before = after
+    return rows
+
+
+def _mean(rows: list[Figures], unit: str) -> float:
+    return sum(row[name] for row in rows for name in row if name.endswith(unit)) / len(rows)
+
+
+def main(
+    episodes: Annotated[int, typer.Option(min=1, help="Number of episodes.")] = 20_000,
+    every: Annotated[int, typer.Option(min=1, help="Episodes in a round.")] = 1000,
+    parallel: Annotated[int, typer.Option(min=1, help="Episodes at the same time.")] = 8,
+) -> None:
+    """Run short episodes on two nodes, and print what an episode of each round costs and keeps."""
+    if os.geteuid():
+        sys.exit("bench.ageing: sandboxes with disks need root; run it with sudo")
+    if episodes % every:
+        sys.exit("--episodes: use a multiple of --every")
+    print("; ".join(f"{key}: {value}" for key, value in describe().items()), flush=True)
+    with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
+        os.environ["XDG_CONFIG_HOME"] = directory
+        rows = _measure(Path(directory), episodes // every, every, parallel)
+    ratio = _mean(rows[-1:], "_cpu_ms") / _mean(rows[:1], "_cpu_ms")
+    bars = (
+        ("CPU time, last round / first round", ratio, _CPU_RATIO_MAX),
+        ("kB that an episode keeps", _mean(rows, "_kb"), _KEPT_KB_MAX),
+        ("inodes that an episode keeps", _mean(rows, "_inodes"), _KEPT_INODES_MAX),
+    )
+    for name, value, limit in bars:
+        print(f"{name}: {value:.2f} (bar: {limit}){' MISSED' * (value >= limit)}")
+    sys.exit(any(value >= limit for _, value, limit in bars))
+
+
+if __name__ == "__main__":
+    typer.run(main)
