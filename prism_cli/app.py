@@ -89,9 +89,10 @@ _HISTORY: Final = CommandGroup(
     {
         "Commands": {
             "steps": Entry("List the steps of a sandbox, or show one", "history.commands"),
-            "ls": Entry("List the histories", "history.commands"),
+            "ls": Entry("List and search the histories", "history.commands"),
             "info": Entry("Show the details of a history", "history.commands"),
-            "export": Entry("Write steps as JSON Lines", "history.commands"),
+            "annotate": Entry("Set scores and metadata of a history", "history.commands"),
+            "export": Entry("Write histories as Parquet or JSON Lines", "history.export"),
             "sync": Entry("Wait until the steps survive the loss of a node", "history.commands"),
             "rm": Entry("Remove the histories of deleted sandboxes", "history.commands"),
         }

@@ -24,12 +24,14 @@ if TYPE_CHECKING:
     from prism_client.aio.grading import SubmissionError as SubmissionError
     from prism_client.aio.histories import AsyncHistories as AsyncHistories
     from prism_client.aio.histories import AsyncStep as AsyncStep
+    from prism_client.aio.history_models import HistoryInfo as HistoryInfo
+    from prism_client.aio.history_models import HistoryList as HistoryList
+    from prism_client.aio.history_models import StepReference as StepReference
     from prism_client.aio.models import ConnectionInfo as ConnectionInfo
     from prism_client.aio.models import ConnectionLog as ConnectionLog
     from prism_client.aio.models import ExecInfo as ExecInfo
     from prism_client.aio.models import FileEvent as FileEvent
     from prism_client.aio.models import FileInfo as FileInfo
-    from prism_client.aio.models import HistoryInfo as HistoryInfo
     from prism_client.aio.models import ImageInfo as ImageInfo
     from prism_client.aio.models import ProtectionLag as ProtectionLag
     from prism_client.aio.models import RecordingInfo as RecordingInfo
@@ -93,7 +95,7 @@ _MODULES = {
     "prism_client.aio.file_watch": "AsyncFileWatch",
     "prism_client.aio.files": "AsyncFiles",
     "prism_client.aio.models": (
-        "ConnectionInfo ConnectionLog ExecInfo FileEvent FileInfo HistoryInfo ImageInfo "
+        "ConnectionInfo ConnectionLog ExecInfo FileEvent FileInfo ImageInfo "
         "ProtectionLag RecordingInfo RegionInfo SandboxInfo SecretInfo SnapshotInfo VolumeInfo "
         "WarmedImage"
     ),
@@ -102,6 +104,7 @@ _MODULES = {
     ),
     "prism_client.aio.grading": "Submission SubmissionError",
     "prism_client.aio.histories": "AsyncHistories AsyncStep",
+    "prism_client.aio.history_models": "HistoryInfo HistoryList StepReference",
     "prism_client.sync.histories": "Histories Step",
     "prism_client.aio.options": "SandboxOptions",
     "prism_client.aio.prism": "AsyncPrism",

@@ -165,3 +165,6 @@ DATA_SET_BYTES_MAX: Final = 500 * GIB
 #: the client receives.
 IMPORT_BASES_MAX: Final = 2
 IMPORT_HEAD_BYTES: Final = 1000 * KIB
+
+#: The highest step of a parent. JavaScript would round higher numbers.
+STEP_MAX: Final = 2**53

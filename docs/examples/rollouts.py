@@ -33,8 +33,8 @@ HIDDEN_TESTS = "snapshot://hidden-1:/repo/tests:subpath=/tests"
 PYTEST = "python3 -m pytest -q --junitxml=/tmp/report.xml tests"
 
 
-async def rollout(prism: AsyncPrism, commands: str) -> dict:
-    async with prism.create(snapshot="task-1", mounts=[DATA], priority="batch") as sandbox:
+async def rollout(prism: AsyncPrism, sandbox: AsyncSandbox, commands: str) -> dict:
+    async with sandbox:  # deletes it at the end
         # Your model works here.
         await sandbox.exec('eval "$(cat)"', input=commands, bash=True, cwd="/repo", timeout=60)
         usage = await sandbox.usage()
@@ -64,13 +64,19 @@ async def gives_right_answers(grader: AsyncSandbox) -> bool:
 async def score(prism: AsyncPrism, commands: str, retries: int = 2) -> dict:
     """What the model has caused is a reward of 0. A fault of the cluster never is."""
     try:
-        return await rollout(prism, commands)
+        sandbox = await prism.create(
+            snapshot="task-1", mounts=[DATA], priority="batch", history="7d", labels={"run": "7"}
+        )
+        result = await rollout(prism, sandbox, commands)
     except (ExecTimeoutError, SubmissionError):
-        return {"reward": 0, "usage": None, "ignored": []}
+        result = {"reward": 0, "usage": None, "ignored": []}
     except PrismError as error:
         if error.retry is None or retries == 0:
             raise
         return await score(prism, commands, retries - 1)
+    scores = {"reward": result["reward"]}
+    await prism.histories.annotate(sandbox.id, scores=scores, metadata={"task": "idna/1"})
+    return result
 
 
 async def main() -> None:

@@ -117,13 +117,17 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         """Save the files of a sandbox."""
         async with hold_files(self._sandboxes, self._store, request.sandbox) as (record, disk):
             snapshot = new_snapshot(self._images, request, record)
+            history = self._sandboxes.histories.find(request.sandbox)
+            last_step = 0 if history is None else history.next_number - 1
             saved = await self._store.save(
                 snapshot,
                 disk,
                 request.data_bytes_max,
                 with_memory=not request.without_memory,
             )
-            return self._to_proto(saved)
+            proto = self._to_proto(saved)
+            proto.spec.parent.step = last_step  # the leader adds the sandbox
+            return proto
 
     async def ListSnapshots(
         self, request: snapshot_pb2.ListSnapshotsRequest, context: _Context

@@ -13,33 +13,34 @@ from prism.snapshot.v1 import files_pb2
 from prism_cli.calls import call, remove_each
 from prism_cli.command import command
 from prism_cli.history import views
+from prism_cli.history.search import Changed, Filter, Limit, OrderBy, Search
 from prism_cli.option_kinds import time_option
 from prism_cli.sandbox import options
 from prism_cli.sandbox.protection import describe_lag, list_warnings
 from prism_cli.settings import Format, Settings
-from prism_cli.terminal.errors import CliError, fail_if_any, print_message
+from prism_cli.terminal.errors import CliError, print_message
 from prism_cli.terminal.output import (
-    message_to_dict,
     spinner,
     write_change,
     write_details,
     write_fields,
     write_list,
-    write_record,
+    write_pages,
 )
-from prism_cli.terminal.quantities import format_bytes, parse_selector
+from prism_cli.terminal.quantities import format_bytes, parse_pairs
 from prism_client.aio.connection import Connection
 from prism_client.aio.histories import list_steps
 from prism_client.aio.snapshot_files import read_changes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
-from prism_contract.errors import PrismError
 from prism_contract.image_names import step_name
 from prism_contract.limits import KIB
 
 #: Limit for a patch in a terminal. A sandbox can produce a patch of any size.
 _PATCH_BYTES_MAX: Final = 256 * KIB
 _PAGE_SIZE: Final = 1000
+#: Default length of a table of histories. A run can have millions.
+_TABLE_ROWS: Final = 100
 #: The timeout is long, because the first replication of a history also copies the whole image.
 _SYNC_TIMEOUT_S: Final = 600.0
 
@@ -168,71 +169,97 @@ async def _read_patch(connection: Connection, step: pb.Step) -> bytes:
     return patch
 
 
-def _list(client: Client, label: list[str] | None) -> list[pb.History]:
-    request = pb.ListHistoriesRequest(page_size=_PAGE_SIZE, label_selector=parse_selector(label))
-    pages = client.pages(lambda stubs: stubs.histories.ListHistories, request)
-    return [history for page in pages for history in page.histories]
+@command(
+    "ls",
+    examples=[
+        "prismctl history ls --label run=7",
+        "prismctl history ls --filter 'scores.reward < 1' --order-by 'cpu_s desc'",
+        "prismctl history ls --label run=7 --changed '/repo/tests/*'",
+    ],
+)
+def ls(
+    settings: Settings,
+    label: options.Selector = None,
+    condition: Filter = "",
+    changed: Changed = "",
+    order_by: OrderBy = "",
+    limit: Limit = None,
+) -> None:
+    """List and search the histories. Entries of running sandboxes can be 30 seconds behind.
 
-
-@command("ls", examples=["prismctl history ls", "prismctl history ls --label run=7"])
-def ls(settings: Settings, label: options.Selector = None) -> None:
-    """List the histories, newest first. Entries of running sandboxes can be 30 seconds behind."""
+    Without --limit, a table has the first 100 histories, and the other formats have all. If the
+    search is incomplete, the command says why, and exits with status 1.
+    """
+    search, is_table = Search(label, condition, changed, order_by), settings.format is Format.TABLE
     with Client(settings.client_config()) as client:
-        histories = _list(client, label)
-    hint = "has these labels" if label else "exists; to record one: prismctl create --history 7d"
-    write_list(
-        settings.format,
-        histories,
-        views.HISTORY_COLUMNS,
-        lambda history: history.sandbox_id,
-        empty=f"no history {hint}",
-    )
-    if settings.format is Format.TABLE:
-        sys.stdout.flush()
-        for line in list_warnings(histories):
-            print_message(line)
+        limit = limit or (_TABLE_ROWS if is_table else None)
+        pages = iterate(search.pages(client.connection, limit))
+        if is_table:
+            _write_table([history for page in pages for history in page], search)
+        else:
+            write_pages(settings.format, pages, lambda history: history.sandbox_id)
+    if search.warning:
+        raise CliError(f"the search is incomplete: {search.warning}")
+
+
+def _write_table(histories: list[pb.History], search: Search) -> None:
+    hint = "matches" if search.selects else "exists; to record one: prismctl create --history 7d"
+    empty = "" if search.warning else f"no history {hint}"
+    write_list(Format.TABLE, histories, views.HISTORY_COLUMNS, str, empty)
+    sys.stdout.flush()
+    for line in list_warnings(histories):
+        print_message(line)
+    if search.total_size > len(histories):
+        print_message(f"the first {len(histories):,} of {search.total_size:,}; for more: --limit")
 
 
 @command("info", examples=["prismctl history info rollout-7"])
 def info(settings: Settings, name: options.Name) -> None:
-    """Show the size of a history, whether it is replicated, and when it expires."""
+    """Show the scores and the size of a history, whether it is replicated, and when it expires."""
     request = pb.GetHistoryRequest(sandbox=name)
     history = call(settings, lambda stubs: stubs.histories.GetHistory, request)
     write_details(settings.format, history, history.sandbox_id, views.history_facts(history))
 
 
 @command(
-    "export",
+    "annotate",
     examples=[
-        "prismctl history export rollout-7 > rollout-7.jsonl",
-        "prismctl history export --label run=7 > run-7.jsonl",
+        "prismctl history annotate rollout-7 --score reward=0.5",
+        "prismctl history annotate rollout-7 --metadata task=HumanEval/0",
+        "prismctl history annotate rollout-7 --remove scores.reward",
     ],
 )
-def export(
+def annotate(
     settings: Settings,
-    names: Annotated[
-        list[str] | None, typer.Argument(metavar="[NAME]...", help="Names or ids of sandboxes.")
+    name: options.Name,
+    score: Annotated[
+        list[str] | None,
+        typer.Option("--score", metavar="KEY=NUMBER", help="Set a score. Can be repeated."),
     ] = None,
-    label: options.Selector = None,
+    metadata: Annotated[
+        list[str] | None,
+        typer.Option("--metadata", metavar="KEY=TEXT", help="Set a text. Can be repeated."),
+    ] = None,
+    remove: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--remove", metavar="FIELD", help="Remove scores.KEY or metadata.KEY. Can be repeated."
+        ),
+    ] = None,
 ) -> None:
-    """Write the steps of sandboxes as JSON Lines.
-
-    Each line is a step with its output, and with the id, the name and the labels of its sandbox.
-    """
-    if bool(names) == bool(label):
-        raise typer.BadParameter("give either names of sandboxes, or --label")
-    failures: list[tuple[str, PrismError]] = []
-    with Client(settings.client_config()) as client:
-        for history in [_get(client, name) for name in names] if names else _list(client, label):
-            fields = message_to_dict(history)
-            sandbox = {key: fields[key] for key in ("sandbox_id", "sandbox_name", "labels")}
-            try:
-                for step in _read_steps(client, history, pb.ListStepsRequest(page_size=_PAGE_SIZE)):
-                    write_record(Format.JSON, sandbox | message_to_dict(step), "")
-            # Continue, because the other histories may be on reachable nodes.
-            except PrismError as error:
-                failures.append((history.sandbox_name, error))
-    fail_if_any(settings, failures)
+    """Set scores and metadata of a history, also after its sandbox was deleted."""
+    if not (score or metadata or remove):
+        raise typer.BadParameter("give --score, --metadata or --remove")
+    texts = parse_pairs(metadata, "--metadata", "task=HumanEval/0")
+    request = pb.AnnotateHistoryRequest(sandbox=name, metadata=texts, remove=remove)
+    for key, text in parse_pairs(score, "--score", "reward=0.5").items():
+        try:
+            request.scores[key] = float(text)
+        except ValueError:
+            problem = f"{text!r} is not a number; for a text, use --metadata"
+            raise typer.BadParameter(problem, param_hint="'--score'") from None
+    call(settings, lambda stubs: stubs.histories.AnnotateHistory, request)
+    write_change(settings.format, {"name": name}, name)
 
 
 @command("sync", examples=["prismctl history sync rollout-7"])

@@ -2,7 +2,7 @@
 
 import posixpath
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC
 from typing import Final
 
@@ -14,8 +14,8 @@ from prism_cli.terminal.output import Column, format_age, format_time, titled_li
 from prism_cli.terminal.quantities import format_bytes, format_duration
 from prism_client.aio.histories import command_of
 
-#: Maximum lengths of a command and of a file name in a list of steps.
-_COMMAND_LENGTH, _FILE_LENGTH = 100, 20
+#: Maximum lengths of a command, a file name and a task in a list.
+_COMMAND_LENGTH, _FILE_LENGTH, _TASK_LENGTH = 100, 20, 40
 #: ANSI color sequences. They are removed, because in escaped form they make the text hard to read.
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 
@@ -27,34 +27,54 @@ def _last_status(history: pb.History) -> str:
     return str(history.last_exit_code) if history.HasField("last_exit_code") else ""
 
 
-def _labels(history: pb.History) -> list[str]:
-    return [f"{key}={history.labels[key]}" for key in sorted(history.labels)]
+def _pairs(texts: Mapping[str, str]) -> list[str]:
+    return [f"{key}={texts[key]}" for key in sorted(texts)]
+
+
+def _scores(history: pb.History) -> list[str]:
+    keys = sorted(history.scores, key=lambda key: (key != "reward", key))
+    return [f"{key}={history.scores[key]:g}" for key in keys]
+
+
+def _first_scores(history: pb.History) -> str:
+    scores = _scores(history)
+    return ",".join(scores[:2] + ["…"] * (len(scores) > 2))
 
 
 HISTORY_COLUMNS: Final = (
     Column("NAME", lambda history: history.sandbox_name),
-    Column("ID", lambda history: history.sandbox_id),
-    Column("COMMANDS", lambda history: str(history.commands)),
-    Column("FAILED", lambda history: str(history.failed_commands)),
-    Column("LAST EXIT", _last_status),
+    Column("ID", lambda history: history.sandbox_id, is_minor=True),
+    Column("TASK", lambda history: _truncate(history.metadata.get("task", ""), _TASK_LENGTH)),
+    Column("SCORES", _first_scores),
+    Column("FAULT", lambda history: history.cluster_fault),
+    Column("COMMANDS", lambda history: str(history.commands), is_minor=True),
+    Column("CPU", lambda history: format_duration(history.cpu_s), is_minor=True),
     Column("AGE", lambda history: format_age(history.create_time)),
     Column("GAPS", lambda history: str(history.gaps or ""), is_minor=True),
     Column("SIZE", lambda history: format_bytes(history.data_bytes), is_minor=True),
-    Column("LABELS", lambda history: ",".join(_labels(history)), is_minor=True),
+    Column("LABELS", lambda history: ",".join(_pairs(history.labels)), is_minor=True),
 )
 
 
 def history_facts(history: pb.History) -> list[tuple[str, str]]:
     """Return the lines of `history info` as titles and texts."""
-    expires = history.HasField("expire_time")
+    expires, parent = history.HasField("expire_time"), history.parent
     return [
         *([("Warning", f"the numbers may be too low: {history.warning}")] * bool(history.warning)),
         ("Sandbox", f"{history.sandbox_name} ({history.sandbox_id})"),
         ("Image", history.image or "host"),
-        *titled_lines("Labels", _labels(history)),
+        *titled_lines("Labels", _pairs(history.labels)),
+        *titled_lines("Scores", _scores(history)),
+        *titled_lines("Metadata", _pairs(history.metadata)),
+        *([("Parent", f"step {parent.step} of {parent.sandbox_id}")] * bool(parent.sandbox_id)),
+        *([("Cluster fault", history.cluster_fault)] * bool(history.cluster_fault)),
+        *([("Recoveries", str(history.recoveries))] * bool(history.recoveries)),
         ("Last step", str(history.last_step)),
         ("Commands", f"{history.commands}, of which {history.failed_commands} failed"),
         ("Last exit", _last_status(history) or "-"),
+        ("Duration", format_duration(history.duration_s)),
+        ("CPU time", format_duration(history.cpu_s)),
+        ("Peak memory", format_bytes(history.peak_memory_bytes)),
         ("Gaps", str(history.gaps)),
         ("Size", format_bytes(history.data_bytes)),
         ("Protection", describe_protection(history)),

@@ -164,6 +164,23 @@ def write_list(
         write_data(output, [as_data(item) for item in items])
 
 
+def write_pages(output: Format, pages: Iterable[Sequence[Any]], name: Callable[[Any], str]) -> None:
+    """Write the same JSON, YAML or names as `write_list`, with only one page in memory."""
+    is_empty = True
+    for page in filter(None, pages):
+        if output is Format.JSON:
+            items = _as_json([*map(as_data, page)], indent=2).removeprefix("[").removesuffix("\n]")
+            sys.stdout.write(("[" if is_empty else ",") + items)
+        else:
+            write_list(output, page, (), name)
+        is_empty = False
+    if is_empty:
+        write_list(output, [], (), name)
+    elif output is Format.JSON:
+        sys.stdout.write("\n]\n")
+    sys.stdout.flush()
+
+
 def name_order(name: str) -> list[tuple[int, str]]:
     """Return a key for natural sort order: `w-2` before `w-10`."""
     parts = re.split(r"(\d+)", name, flags=re.ASCII)

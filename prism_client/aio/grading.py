@@ -19,6 +19,8 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.files import AsyncFiles
+from prism_client.aio.histories import AsyncHistories
+from prism_client.aio.history_models import StepReference
 from prism_client.aio.images import apply_snapshot, get_snapshot
 from prism_client.aio.lifecycle import delete_quietly, start_sandbox
 from prism_client.aio.options import SandboxOptions, check_text, make_request, start_timeout_s
@@ -74,6 +76,8 @@ class Submission:
         removed: The paths that were removed, or replaced by a file of another type.
         ignored: All other changes: those outside the allowed paths, excluded ones, symbolic links
             and special files. A grader does not get them.
+        parent: The last step of the model's sandbox, which becomes the parent of the grader. None
+            if that sandbox has no history.
     """
 
     snapshot: str
@@ -82,6 +86,7 @@ class Submission:
     directories: Sequence[str]
     removed: Sequence[str]
     ignored: Sequence[str]
+    parent: StepReference | None = None
 
 
 # ── out of the model's sandbox ──
@@ -94,6 +99,7 @@ async def take_submission(
     paths: Sequence[str],
     exclude: Sequence[str],
     limit: int,
+    has_history: bool,
 ) -> Submission:
     """Implement `AsyncSandbox.submission`."""
     if not check_text("since", since):
@@ -119,6 +125,9 @@ async def take_submission(
     # A program that still runs can have replaced a file since the list was made.
     accepted = [it for it in accepted if it.path in reader.files or it.path not in wanted]
     accepted_paths = {it.path for it in accepted}
+    parent = None
+    if has_history:
+        parent = StepReference(sandbox, (await AsyncHistories(connection).get(sandbox)).last_step)
     return Submission(
         snapshot=str(since),
         snapshot_id=snapshot.id,
@@ -128,6 +137,7 @@ async def take_submission(
             it.path for it in accepted if it.type == pb.CHANGE_TYPE_REMOVED or it.replaced_type
         ],
         ignored=[path for path in map(path_of, changes) if path not in accepted_paths],
+        parent=parent,
     )
 
 
@@ -306,6 +316,8 @@ async def start_grader(
     for name in _NOT_INHERITED:
         snapshot.spec.ClearField(name)
     apply_snapshot(snapshot, request)
+    if (parent := submission.parent) is not None:
+        request.spec.parent.sandbox_id, request.spec.parent.step = parent.sandbox_id, parent.step
     connection, sandbox = await start_sandbox(connection, request, start_timeout_s(options))
     regional = connection.to(sandbox)
     try:

@@ -1,20 +1,24 @@
 """The histories of sandboxes: their steps, each with its command, its output and its files."""
 
+import copy
 import logging
 import shlex
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime
-from typing import Final, Literal, cast
+from typing import Final, Literal, SupportsFloat, cast
 
 from prism.history.v1 import history_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.history_models import HistoryInfo, HistoryList
 from prism_client.aio.images import COPY_TIMEOUT_S
-from prism_client.aio.models import HistoryInfo, to_datetime
+from prism_client.aio.models import to_datetime
 from prism_client.aio.options import check_text, check_texts
 from prism_client.aio.results import Usage
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
+from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import step_name
+from prism_contract.limits import PAGE_SIZE_MAX
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +37,24 @@ def command_of(step: pb.Step) -> str:
     argv = step.argv
     is_script = tuple(argv[1:-1]) in _SCRIPT_OPTIONS and argv[0].endswith("sh")
     return argv[-1] if is_script else shlex.join(argv)
+
+
+async def list_histories(
+    connection: Connection, request: pb.ListHistoriesRequest, limit: int | None
+) -> AsyncIterator[pb.ListHistoriesResponse]:
+    """Yield the pages of a search, with at most `limit` histories in all."""
+    request, count = copy.copy(request), 0
+    # For a changed path, the nodes may have to read many histories.
+    timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S) if request.changed else None
+    while limit is None or count < limit:
+        request.page_size = PAGE_SIZE_MAX if limit is None else min(PAGE_SIZE_MAX, limit - count)
+        page = await connection.call(
+            lambda stubs: stubs.histories.ListHistories, request, timeout_s
+        )
+        yield page
+        if not page.next_page_token:
+            return
+        request.page_token, count = page.next_page_token, count + len(page.histories)
 
 
 async def list_steps(
@@ -180,15 +202,78 @@ class AsyncHistories:
     def __repr__(self) -> str:
         return f"<{type(self).__name__}>"
 
-    async def list(self, *, labels: Mapping[str, str] | None = None) -> list[HistoryInfo]:
-        """Return the histories, newest first. The entry of a running sandbox can be out of date.
+    async def list(
+        self,
+        *,
+        labels: Mapping[str, str] | None = None,
+        filter: str = "",
+        order_by: str = "",
+        changed: str = "",
+        limit: int | None = None,
+    ) -> HistoryList:
+        """Return the histories that match. The entry of a running sandbox can be out of date.
+
+        If histories may be missing, the result's `warning` says why. The warning is also logged.
 
         Args:
-            labels: Return only the histories of sandboxes that had all of these labels.
+            labels: Only the histories of sandboxes that had all of these labels.
+            filter: A condition, such as `scores.reward < 1 AND metadata.task = "HumanEval/0"`.
+            order_by: A field, and optionally "desc", such as "cpu_s desc". Default: newest first.
+            changed: Only histories in which a step has written or removed a path that matches this
+                pattern, such as "/repo/tests/*".
+            limit: Return at most this many. Default: all.
+
+        Raises:
+            InvalidArgumentError: The filter, the order, the pattern or the limit is invalid.
         """
-        request = pb.ListHistoriesRequest(label_selector=check_texts("labels", labels))
-        pages = self._connection.pages(lambda stubs: stubs.histories.ListHistories, request)
-        return [HistoryInfo.from_proto(each) async for page in pages for each in page.histories]
+        if limit is not None and limit < 1:
+            raise InvalidArgumentError("limit: must be at least 1, or None for all", field="limit")
+        request = pb.ListHistoriesRequest(
+            label_selector=check_texts("labels", labels),
+            filter=check_text("filter", filter),
+            order_by=check_text("order_by", order_by),
+            changed=check_text("changed", changed),
+        )
+        found = HistoryList()
+        async for page in list_histories(self._connection, request, limit):
+            found.extend(map(HistoryInfo.from_proto, page.histories))
+            found.total_size = found.total_size or page.total_size
+            found.warning = found.warning or page.warning
+        if found.warning:
+            logger.warning("the search is incomplete: %s", found.warning)
+        return found
+
+    async def annotate(
+        self,
+        sandbox: str,
+        *,
+        scores: Mapping[str, float] | None = None,
+        metadata: Mapping[str, str] | None = None,
+        remove: Sequence[str] = (),
+    ) -> None:
+        """Set scores and metadata of a history, also after its sandbox was deleted.
+
+        Other keys keep their values. Copies of the sandbox inherit neither scores nor metadata.
+
+        Args:
+            sandbox: Id or name of the sandbox.
+            scores: Finite numbers, such as `{"reward": 0.5}`.
+            metadata: Any texts, such as `{"task": "HumanEval/0"}`.
+            remove: What to remove, such as `["scores.reward", "metadata.task"]`.
+
+        Raises:
+            NotFoundError: The sandbox has no history, or its history has expired.
+            InvalidArgumentError: A key or a number is invalid, or there are too many.
+        """
+        if isinstance(remove, str):
+            raise TypeError(f"remove: {remove!r} must be in a list: [{remove!r}]")
+        request = pb.AnnotateHistoryRequest(
+            sandbox=check_text("sandbox", sandbox),
+            scores=_check_scores({} if scores is None else scores),
+            metadata=check_texts("metadata", metadata),
+            remove=[check_text("remove", each) for each in remove],
+        )
+        await self._connection.call(lambda stubs: stubs.histories.AnnotateHistory, request)
 
     async def get(self, sandbox: str) -> HistoryInfo:
         """Return the history of the sandbox with an id or a name.
@@ -209,3 +294,10 @@ class AsyncHistories:
         """
         request = pb.DeleteHistoryRequest(sandbox=check_text("sandbox", sandbox))
         await self._connection.call(lambda stubs: stubs.histories.DeleteHistory, request)
+
+
+def _check_scores(scores: object) -> dict[str, float]:
+    """Convert scores to floats. Trainers often have the numbers of NumPy or PyTorch."""
+    if isinstance(scores, Mapping) and all(isinstance(it, SupportsFloat) for it in scores.values()):
+        return {check_text("scores", key): float(value) for key, value in scores.items()}
+    raise TypeError(f'scores: {scores!r} must be a dictionary of numbers, such as {{"reward": 1}}')

@@ -12,7 +12,6 @@ from prism_client.enums import enum_name, state_name
 
 if TYPE_CHECKING:
     from google.protobuf.timestamp_pb2 import Timestamp
-    from prism.history.v1 import history_pb2
     from prism.image.v1 import image_pb2
     from prism.node.v1 import node_pb2
     from prism.recording.v1 import recording_pb2
@@ -289,69 +288,6 @@ class ProtectionLag:
         """Return the description of a lag."""
         since_time = to_datetime(lag.since_time) if lag.HasField("since_time") else None
         return cls(steps=lag.steps, since_time=since_time, reason=lag.reason)
-
-
-@dataclass(frozen=True)
-class HistoryInfo:
-    """The history of a sandbox, without its steps.
-
-    Attributes:
-        sandbox_id: Id of the sandbox.
-        sandbox_name: The sandbox's name.
-        labels: The sandbox's labels.
-        image: The sandbox's image.
-        create_time: When it was created.
-        expire_time: When the history is removed; None while the sandbox exists.
-        last_step: Number of the last step.
-        commands: How many steps are commands.
-        failed_commands: How many commands did not exit with status 0.
-        last_exit_code: Exit status of the last command, if it has one.
-        gaps: How many steps have no files, or are lost.
-        size_bytes: Size of the history's data. Much of it can be shared with other histories and
-            snapshots.
-        is_replicated: Whether the whole history is replicated, so that it survives the loss of a
-            node.
-        protection_lag: Which steps are not replicated, and why; None if `is_replicated`.
-        warning: Why the numbers may be too low, such as an unreachable node. Otherwise empty.
-    """
-
-    sandbox_id: str
-    sandbox_name: str
-    labels: Mapping[str, str]
-    image: str
-    create_time: datetime
-    expire_time: datetime | None
-    last_step: int
-    commands: int
-    failed_commands: int
-    last_exit_code: int | None
-    gaps: int
-    size_bytes: int
-    is_replicated: bool
-    protection_lag: ProtectionLag | None
-    warning: str
-
-    @classmethod
-    def from_proto(cls, history: "history_pb2.History") -> "HistoryInfo":
-        """Return the description of a history."""
-        expires, lags = history.HasField("expire_time"), history.HasField("protection_lag")
-        return cls(
-            sandbox_id=history.sandbox_id,
-            sandbox_name=history.sandbox_name,
-            labels=dict(history.labels),
-            image=history.image,
-            create_time=to_datetime(history.create_time),
-            expire_time=to_datetime(history.expire_time) if expires else None,
-            last_step=history.last_step,
-            commands=history.commands,
-            failed_commands=history.failed_commands,
-            last_exit_code=history.last_exit_code if history.HasField("last_exit_code") else None,
-            gaps=history.gaps,
-            size_bytes=history.data_bytes,
-            is_replicated=history.is_replicated,
-            protection_lag=ProtectionLag.from_proto(history.protection_lag) if lags else None,
-            warning=history.warning,
-        )
 
 
 @dataclass(frozen=True)

@@ -103,6 +103,11 @@ class AsyncSandbox(HintsMixin):
         """The sandbox's region, if you named one or the cluster chose a remote one; else empty."""
         return self._connection.region
 
+    @property
+    def has_history(self) -> bool:
+        """Whether Prism records the sandbox's steps. This can be the default of its project."""
+        return self._sandbox.spec.history.ToNanoseconds() > 0
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} ({self.id})>"
 
@@ -631,8 +636,9 @@ class AsyncSandbox(HintsMixin):
         size_bytes = to_bytes("limit", limit)
         with send_known_recoveries(self._known_recoveries()):
             return await take_submission(
-                self._connection, self.id, self._snapshot_name(since), paths, exclude, size_bytes
-            )
+                self._connection, self.id, self._snapshot_name(since), paths, exclude, size_bytes,
+                self.has_history,
+            )  # fmt: skip
 
     async def history(self, *, first: int = 0, search: str = "") -> list[AsyncStep]:
         """Return the steps of the sandbox so far, as `Prism.history` does."""

@@ -61,6 +61,11 @@ class Sandbox(HintsMixin):
         """The sandbox's region, if you named one or the cluster chose a remote one; else empty."""
         return self._async.region
 
+    @property
+    def has_history(self) -> bool:
+        """Whether Prism records the sandbox's steps. This can be the default of its project."""
+        return self._async.has_history
+
     @classmethod
     def create(cls, image: str = "host", **options: Unpack[SandboxOptions]) -> "Sandbox":
         """Create a sandbox, and wait until it accepts commands.

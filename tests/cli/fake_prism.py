@@ -78,6 +78,9 @@ class FakePrism(FakeFiles, grpc.GenericRpcHandler):
         self.logs_end = True
         #: The history of each sandbox.
         self.steps: list[history_pb2.Step] = []
+        #: The result of each search, and the warning of its first page.
+        self.histories: list[history_pb2.History] = []
+        self.search_warning = ""
         self._by_request: dict[str, Any] = {}
         self._exec_numbers = itertools.count(1)
         self._current = threading.local()
@@ -300,6 +303,14 @@ class FakePrism(FakeFiles, grpc.GenericRpcHandler):
         return history_pb2.History(sandbox_id=f"sb-{name}", sandbox_name=name, last_step=last_step)
 
     SyncHistory = GetHistory
+
+    def ListHistories(self, request: Any) -> history_pb2.ListHistoriesResponse:
+        first, total = int(request.page_token or 0), len(self.histories)
+        end = first + request.page_size
+        return history_pb2.ListHistoriesResponse(
+            histories=self.histories[first:end], next_page_token=str(end) if end < total else "",
+            total_size=total, warning="" if first else self.search_warning,
+        )  # fmt: skip
 
     def ListSteps(self, request: Any) -> history_pb2.ListStepsResponse:
         first = int(request.page_token or request.first_step)

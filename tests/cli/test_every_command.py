@@ -45,7 +45,7 @@ ARGUMENTS = {
     "volume create": "a", "volume ls": "", "volume info": "a", "volume rm": "a",
     "recording ls": "", "recording export": "a a.tar", "recording rm": "a",
     "history steps": "web", "history ls": "", "history info": "web", "history sync": "web",
-    "history rm": "web",
+    "history rm": "web", "history annotate": "web --score a=1",
     "secret create": "A", "secret ls": "", "secret rm": "A",
     "ssh setup": "", "login": "", "whoami": "", "logout": "",
     "project create": "a", "project ls": "", "project info": "a", "project update": "a --cpu 0",

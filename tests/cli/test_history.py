@@ -41,7 +41,7 @@ def test_the_list_shows_gaps_overlaps_lost_steps_and_recoveries(
     assert b"has no step 5: the last is 4" in inline("history", "web", "5").stderr
     assert inline("history", "web", "1", "-o", "name").stdout == b"sb-web-step-1\n"
     lines = [*map(json.loads, inline("history", "export", "web").stdout.splitlines())]
-    assert [(it["sandbox_id"], it["number"]) for it in lines] == [("sb-web", n) for n in (0, 1, 4)]
+    assert [(it["sandbox_id"], it["step"]) for it in lines] == [("sb-web", n) for n in (0, 1, 4)]
 
 
 @pytest.mark.parametrize("line", ["web", "web 0", "export web", "web -o json", "web -o yaml"])

@@ -37,13 +37,14 @@ def test_a_sandbox_without_a_history_has_no_protection_line(inline: Run, fake: F
 
 
 def test_a_list_warns_once_for_each_reason(inline: Run, fake: FakePrism) -> None:
-    answer = fake.answers["ListHistories"] = pb.ListHistoriesResponse()
+    answer = pb.ListHistoriesResponse()
     answer.histories.add(sandbox_name="busy", protection_lag={"steps": 1})
     for steps in range(1, 100):
         lag = {"steps": steps, "reason": "the store is full"}
         answer.histories.add(sandbox_name=f"web-{steps}", protection_lag=lag)
     answer.histories.add(sandbox_name="old", warning="node one is LOST")
-    assert inline("history", "ls").stderr.decode().splitlines() == [
+    fake.histories = [*answer.histories]
+    assert inline("history", "ls", "--limit=200").stderr.decode().splitlines() == [
         "prismctl: web-99 (and 98 more): protection lags by 99 steps: the store is full",
         "prismctl: old: the numbers may be too low: node one is LOST",
     ]

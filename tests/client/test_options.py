@@ -36,7 +36,7 @@ def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path:
         "node": "worker1", "history": "7d",
     }  # fmt: skip
     spec = options.make_request("a", every | {"ttl": 1, "volumes": {"a": "/b"}}).spec
-    assert len(spec.ListFields()) == len(spec.DESCRIPTOR.fields)
+    assert len(spec.ListFields()) == len(spec.DESCRIPTOR.fields) - 1  # Prism sets `parent`
     # Its default fits all programs, and nobody has asked for another value.
     spec.limits.open_files_max = 1
     assert len(spec.limits.ListFields()) == len(spec.limits.DESCRIPTOR.fields)

@@ -207,6 +207,8 @@ async def test_each_cheat_gets_the_rewards_that_the_guide_lists(
     for commands in ("echo \0", "echo " + "x" * 200_000):
         assert (await example["score"](prism, commands))["reward"] == 0
     assert (await example["score"](prism, "cat\n" + models["fixes the bug"]))["reward"] == 1
+    episodes = await prism.histories.list(labels={"run": "7"}, order_by="scores.reward")
+    assert [each.scores["reward"] for each in episodes] == [0, 0, 1]
     async with prism.create(env=task.ENV, memory="256Mi") as sandbox:
         await task.install(sandbox)
         await sandbox.snapshot("careless")

@@ -60,7 +60,7 @@ async def test_prismctl_shows_exports_and_removes_the_steps_of_a_project(tmp_pat
         found = run("history rollout --search main.py -o name").split()
         assert run(f"snapshot cat {found[0]} /workspace/main.py") == "one\n"
         exported = [*map(json.loads, run("history export --label run=7").splitlines())]
-        assert [it["exit"]["exit_code"] for it in exported if it["kind"] == "COMMAND"] == [3, 0]
+        assert [it["exit_code"] for it in exported if it["kind"] == "command"] == [3, 0]
         print(run("history ls"), run("history info rollout"))
         assert run("history ls -o name").partition("prismctl:")[0] == f"{sandbox.id}\n"
         run("history rm rollout")

@@ -46,6 +46,7 @@ from prism_client.integrations.inspect_ai.compose import (
     read_services,
     uses_metadata,
 )
+from prism_client.integrations.inspect_ai.hooks import note_sandbox
 from prism_client.integrations.leases import KEPT_S, LEASE_S, Leases
 from prism_client.integrations.results import with_usage
 from prism_client.integrations.task_volumes import own_volumes, remove_volumes
@@ -158,6 +159,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
             for sandbox_id in created:
                 _leases.remove(sandbox_id)
             raise
+        note_sandbox(task_name, sandboxes[default])
         return environments
 
     @classmethod

@@ -153,6 +153,7 @@ def describe_step(machine: Machine, step: Step) -> snapshot_pb2.Snapshot:
         create_time=timestamp(history.create_ms), spec=_spec_of(history),
     )  # fmt: skip
     snapshot.spec.image = step.name
+    snapshot.spec.parent.sandbox_id, snapshot.spec.parent.step = history.id, step.number
     return snapshot
 
 

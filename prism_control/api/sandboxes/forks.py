@@ -23,6 +23,7 @@ from prism_control.api.forward import Context, time_left_s
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.name_holders import free_names
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command, with_memory_of
+from prism_control.api.sandboxes.specs import with_parent
 from prism_control.api.snapshots.saving import find_source_sandbox, save_disk
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.encoding.rows import sandbox_proto, spec_proto
@@ -94,6 +95,8 @@ class ForkHandler:
         snapshot_name = fork_name(original.name)
         inherited = pb.SandboxSpec() if request.only_disk else spec_proto(original.spec)
         spec = inherit(inherited, request.spec, is_near=bool(request.near))
+        if not request.spec.HasField("parent"):
+            spec.ClearField("parent")  # that of the original
         spec.image = f"{SNAPSHOT}{snapshot_name}"
         # Validate the request before the disk is saved, which can take a long time.
         creates, size = self._commands(request, spec)
@@ -125,6 +128,8 @@ class ForkHandler:
                 Member(it.request_id, it.fingerprint, it.sandbox_id, it.name) for it in creates
             ]
             shared_spec = with_memory_of(creates[0].spec, saved, api.machine())
+            parent = saved.spec.parent
+            shared_spec = with_parent(shared_spec, parent.sandbox_id, parent.step)
             shared_spec = replace(shared_spec, image_object=reference)
             # The forks can restart on other nodes, so the snapshot must survive the loss of this
             # node.

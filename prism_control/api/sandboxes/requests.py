@@ -15,7 +15,7 @@ from prism_contract.errors import (
     NotFoundError,
     WrongStateError,
 )
-from prism_contract.image_names import SNAPSHOT, add_owner
+from prism_contract.image_names import SNAPSHOT, add_owner, parse_step_name
 from prism_contract.regions import add_tag
 from prism_control.api import validation
 from prism_control.api.context import current_project, full_name, image_owner
@@ -103,10 +103,15 @@ def create_command(
     if machine is not None and not spec.runtime and (isolation := machine.isolation(project)):
         # A privileged sandbox needs the strongest isolation anyway.
         spec = replace(spec, runtime=ISOLATIONS[-1] if spec.privileged else isolation)
-    if machine is not None and spec.image.startswith(SNAPSHOT) and not request.spec.without_memory:
+    if machine is not None and spec.image.startswith(SNAPSHOT):
         saved = machine.catalogue.named(spec.image)
         snapshot = snapshot_pb2.Snapshot.FromString(saved.details if saved else b"")
-        spec = with_memory_of(spec, snapshot, machine)
+        # A step is in the catalogue only after a sandbox has started from it.
+        step = parse_step_name(request.spec.image.removeprefix(SNAPSHOT))
+        parent = snapshot.spec.parent
+        spec = specs.with_parent(spec, *(step or (parent.sandbox_id, parent.step)))
+        if not request.spec.without_memory:
+            spec = with_memory_of(spec, snapshot, machine)
     if machine is not None and spec.image != names.HOST_IMAGE:
         spec = _with_image_object(spec, machine.catalogue.reference_of(spec.image))
     if request.near:

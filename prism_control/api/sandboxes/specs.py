@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from google.protobuf import duration_pb2
+from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract import limits, names
@@ -220,6 +221,7 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
         env=names.validate_env(dict(proto.env), "spec.env"),
         idle_timeout=duration(_lifetime_ms(idle_timeout, "spec.idle_timeout")),
         start_command=_check_start_command(proto, image),
+        parent=_check_parent(proto.parent) if proto.HasField("parent") else None,
         mounts=_check_mounts(proto, "spec.mounts"),
         without_memory=proto.without_memory,
     )
@@ -278,6 +280,27 @@ def _parse_image_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> tuple[Ima
             raise InvalidArgumentError(f"{field}: {path}: {problem}", field=field)
         mounts.append(ImageMount(each.image, path, each.subpath, each.digest))
     return tuple(mounts)
+
+
+def _check_parent(parent: sandbox_pb2.StepReference) -> sandbox_pb2.StepReference:
+    """Check only the form. The history may have expired, or be in another region."""
+    names.validate_id(parent.sandbox_id, "sb", "spec.parent.sandbox_id")
+    step = _amount("step", parent.step, 0, 0, limits.STEP_MAX, "spec.parent.")
+    return sandbox_pb2.StepReference(sandbox_id=parent.sandbox_id, step=step)
+
+
+@functools.lru_cache(maxsize=_SPECS_MAX)
+def with_parent(spec: Spec, sandbox_id: str, step: int) -> Spec:
+    """Return a spec with this parent, unless the spec has a parent or the new one is invalid."""
+    proto = sandbox_pb2.SandboxSpec.FromString(spec.for_agent)
+    if proto.HasField("parent"):
+        return spec
+    parent = sandbox_pb2.StepReference(sandbox_id=sandbox_id, step=step)
+    try:
+        proto.parent.CopyFrom(_check_parent(parent))
+    except InvalidArgumentError:
+        return spec
+    return replace(spec, for_agent=proto.SerializeToString(deterministic=True))
 
 
 def _parse_devices(proto: sandbox_pb2.SandboxSpec) -> Counts:

@@ -5,6 +5,7 @@ from prism.snapshot.v1 import snapshot_pb2 as pb
 
 from prism_contract.errors import WrongStateError
 from prism_contract.image_names import SNAPSHOT, add_owner
+from prism_contract.limits import STEP_MAX
 from prism_contract.names import generate_id
 from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
@@ -97,6 +98,10 @@ def _set_origin(machine: Machine, sandbox: SandboxRow, snapshot: pb.Snapshot) ->
     """Overwrite the image, parent and labels of a new snapshot, because the node is not trusted."""
     snapshot.origin = snapshot.parent = snapshot.previous = ""
     snapshot.labels.clear()
+    step = min(max(0, snapshot.spec.parent.step), STEP_MAX)
+    snapshot.spec.ClearField("parent")
+    if sandbox.spec.history_ms:
+        snapshot.spec.parent.sandbox_id, snapshot.spec.parent.step = sandbox.id, step
     if sandbox.spec.image.startswith(SNAPSHOT):
         image = machine.catalogue.rows.get(machine.catalogue.image_of(sandbox.pin))
         snapshot.parent = sandbox.spec.image.removeprefix(SNAPSHOT)

@@ -240,4 +240,5 @@ def _as_unknown(snapshot: pb.Snapshot) -> pb.Snapshot:
     snapshot.name, snapshot.parent, snapshot.spec.image = name.removeprefix(SNAPSHOT), "", name
     snapshot.ClearField("redundancy")
     snapshot.ClearField("labels")
+    snapshot.spec.ClearField("parent")  # the node has stored that of the original
     return without_owners(snapshot)

@@ -12,6 +12,7 @@ import pytest
 from harbor.models.task.config import NetworkMode, NetworkPolicy
 from harbor_jobs import FETCH, OFFLINE, SERVER, prismctl, reward, run_job, write_task
 
+from prism_client import Prism
 from prism_client.integrations.harbor.networks import network_options
 
 
@@ -201,3 +202,20 @@ def test_a_job_records_the_steps_of_its_trials(tmp_path: Path) -> None:
     assert "solve.sh" in listed
     assert not re.search(r"^\d+\*", listed, re.M)  # no step overlaps
     assert "sleep infinity" not in listed
+
+
+def test_the_plugin_gives_each_reward_to_the_sandbox_of_the_agent(tmp_path: Path) -> None:
+    tasks, job = tmp_path / "tasks", f"job-{uuid.uuid4().hex}"
+    separate = '[verifier]\nenvironment_mode = "separate"'
+    write_task(tasks / "wrong", "host", solution="true", test="false")
+    write_task(tasks / "separate", "host", solution="true", test="true", more=separate)
+    write_task(tasks / "broken", "host", solution="true", test="kill $$")
+    run_job(tasks, "--ek", "history=1h", "--plugin", "prism", "--job-name", job)
+    with Prism() as prism:
+        found = prism.histories.list(labels={"harbor-job": job}, filter="metadata.task:*")
+        assert all(prism.history(each.sandbox_id, search="solve.sh") for each in found)
+    assert {each.metadata["task"]: (each.scores, each.metadata.get("error")) for each in found} == {
+        "wrong": ({"reward": 0}, None),
+        "separate": ({"reward": 1}, None),
+        "broken": ({}, "RewardFileNotFoundError"),
+    }

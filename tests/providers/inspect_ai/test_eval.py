@@ -289,3 +289,38 @@ def test_the_history_of_a_sample_has_its_commands_and_written_files(
         name = log.samples[0].metadata["name"]
         steps = [each.command for each in prism.history(name) if each.command]
     assert steps[-2:] == ["write /tmp/a", "rm /tmp/a"]  # Inspect first runs a command of its own
+
+
+def test_each_sample_gives_its_scores_to_its_own_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @solver
+    def note_name() -> Solver:
+        async def solve(state: TaskState, _: Generate) -> TaskState:
+            state.metadata["name"] = (await sandbox().connection()).container
+            state.output = answer("yes")
+            return state
+
+        return solve
+
+    @scorer(metrics=[])
+    def more():
+        async def score(state: TaskState, _: Target) -> Score:
+            return Score(value={"the epoch": state.epoch, "text": "fine", "nan": float("nan")})
+
+        return score
+
+    monkeypatch.setenv("PRISM_HISTORY", "1h")
+    samples = [Sample(input="a", target=each, id=each) for each in ("yes", "no")]
+    task = Task(samples, solver=note_name(), scorer=[includes(), more()], sandbox="prism", name="t")
+    (log,) = eval(task, model="mockllm/model", log_dir=str(tmp_path), display="none", epochs=2)
+    assert len(log.samples) == 4
+    with Prism() as prism:
+        for each in log.samples:
+            found, reward = prism.histories.get(each.metadata["name"]), each.id == "yes"
+            assert found.metadata["task"] == f"t/{each.id}"
+            assert found.scores == {
+                "reward": reward,
+                "includes": reward,
+                "more.the_epoch": each.epoch,
+            }

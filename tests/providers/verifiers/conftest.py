@@ -73,7 +73,7 @@ def address(layout: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         subprocess.run((*cluster, "up"), env=os.environ | settings, check=True)
         with (
             mock.patch.dict(os.environ, PRISM_API="127.0.0.1:15010"),
-            run_gateway("--e2b-internet"),
+            run_gateway("--e2b-internet", "--e2b-history=1h"),
         ):
             yield "10.0.0.1"
     finally:

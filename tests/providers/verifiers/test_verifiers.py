@@ -11,6 +11,8 @@ from chat_model import Message, call_tool, serve_model
 from e2b_gateway import count_sandboxes
 from verifiers.v1.runtimes.e2b import E2BConfig, E2BRuntime
 
+from prism_client import Prism
+
 #: The first run builds an image.
 pytestmark = pytest.mark.timeout(900)
 HERE = Path(__file__).parent
@@ -45,6 +47,14 @@ def test_the_example_of_the_documentation(tmp_path: Path, address: str, image: s
     rewards = {each["task"]["data"]["last"]: each["rewards"]["has_sum"]["score"] for each in traces}
     assert rewards == {100: 1, 13: 0}
     assert count_sandboxes("metadata.e2b/runtime=verifiers") == 0
+
+    subprocess.run(
+        ["sh", "-c", re.search(r"^python -m .*", page, re.M)[0]], cwd=tmp_path, check=True
+    )
+    with Prism() as prism:
+        found = prism.histories.list(filter=f'metadata.run = "{file.parent.name}"')
+    scores = {it.metadata["task"]: (it.scores["reward"], it.scores["has_sum"]) for it in found}
+    assert scores == {"SumTask/0": (1, 1), "SumTask/1": (0, 0)}
 
 
 async def test_a_process_gets_input_and_signals(image: str) -> None:

@@ -39,6 +39,9 @@ _SERVICES: Final[Mapping[str, str]] = {
 }
 #: Valid values of fields that name nothing of a team.
 _SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
+    "filter": ("", "scores.reward > 0 OR commands >= 0"),
+    "changed": ("", "*"),
+    "remove": ("scores.reward",),
     "argv": ("true",),
     "path": ("/etc/hostname",),
     "volumes.path": ("/mnt",),
@@ -65,6 +68,7 @@ _OPTIONAL: Final = frozenset(
     {
         "args", "changes", "cidr", "cwd", "exclude", "hostnames", "names.name", "page_token",
         "downloads", "runtime", "segments", "settings_json", "user",
+        "group_by", "group_order_by", "order_by", "score",
     }
 )  # fmt: skip
 #: Requests for one thing with one of these fields are also sent for a sandbox of red.

@@ -140,6 +140,9 @@ def furnish(team: Team, directory: Path) -> Names:
     )  # fmt: skip
     saved = team.call("CreateSnapshot", sandbox=sandbox.id, name="blue-saved")
     step = team.call("ListSteps", sandbox=sandbox.id).steps[1].snapshot
+    team.call(
+        "AnnotateHistory", sandbox=sandbox.id, scores={"reward": 1}, metadata={"task": SECRET}
+    )
     (token,) = team.call("ListTokens").tokens
     return Names(
         sandbox=(sandbox.name, sandbox.id),
@@ -182,7 +185,8 @@ def inventory(team: Team, names: Names) -> str:
         *volumes,
         project,
     )
-    return "\n".join(map(text_format.MessageToString, messages))
+    scores = team.call("GetHistory", sandbox=sandbox).scores
+    return "\n".join((*map(text_format.MessageToString, messages), str(scores)))
 
 
 def channel(address: str, credentials: grpc.ChannelCredentials, role: str) -> grpc.Channel:

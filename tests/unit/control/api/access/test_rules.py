@@ -15,6 +15,7 @@ _ADDED = {
         ListConnections
         WatchExecs GetExec StreamLogs GetProject ListProjects ListUsage ListSnapshots GetSnapshot
         ListRecordings GetRecording ListHistories CountHistories GetHistory ListSteps
+        SummarizeHistories
         ListVolumes GetVolume ListImages GetImage ListNodes GetNode WatchNodes GetResources
         GetHealth ListRegions GetCluster WatchCluster ListControlNodes
     """,
@@ -23,7 +24,7 @@ _ADDED = {
         PauseSandbox ResumeSandbox DeleteSandbox BatchDeleteSandboxes Exec AttachExec KillExec
         ForwardPort ReadFile WriteFile ListFiles WatchFiles StatFile MakeDirectory MoveFile
         RemoveFile MakeLink ReadArchive WriteArchive CreateSnapshot DeleteSnapshot CreateVolume
-        DeleteRecording SyncHistory DeleteHistory
+        DeleteRecording SyncHistory DeleteHistory AnnotateHistory
         DeleteVolume ListSecrets PullImage ImportImage ExportImage CommitSandbox ListLogins
         PrepareImport
         ForkSandbox RestoreSandbox

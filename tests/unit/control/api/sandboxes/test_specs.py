@@ -52,6 +52,8 @@ def volumes(*texts: str) -> Spec:
     [
         *((Spec(image=name), "spec.image") for name in ("../etc", "a//b", "-x", "é", "x" * 99_999)),
         (Spec(runtime="no name"), "spec.runtime"),
+        (Spec(parent={"sandbox_id": "web"}), "spec.parent.sandbox_id"),
+        (Spec(parent={"sandbox_id": "sb-" + "0" * 20, "step": -1}), "spec.parent.step"),
         (Spec(priority=-1001), "spec.priority"),
         (Spec(on_node_loss=9), "spec.on_node_loss"),  # type: ignore[arg-type]
         (limit(cpu_millicores=-1), "spec.limits.cpu_millicores"),
@@ -157,6 +159,7 @@ def test_every_field_of_a_spec_is_stored() -> None:
         idle_timeout=seconds(2), runtime="namespaces", on_node_loss="ON_NODE_LOSS_RESCHEDULE",
         priority=1, node_selector={"c": "d"}, network=egress().network, start_command={},
         volumes=[{"name": "v", "path": "/v", "size_bytes": limits.VOLUME_BYTES_DEFAULT}],
+        parent={"sandbox_id": "sb-" + "0" * 20, "step": 1},
         mounts=[{"path": "/m", "seal": True, "no_copy": True, "file": True}],
         secrets=[{"name": "S", "env": "S"}], on_preemption="ON_PREEMPTION_DELETE",
         devices={"a.b/c": 1}, downloads="record:a", privileged=True, without_memory=True,

@@ -1,0 +1,130 @@
+"""Searches, scores and exports of histories, in prismctl and in the SDK."""
+
+import json
+import threading
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+import yaml
+from prism.history.v1 import history_pb2 as pb
+
+from prism_client import Prism
+from prism_contract.errors import InvalidArgumentError, NotFoundError
+from tests.cli.conftest import Run
+from tests.cli.fake_prism import FakePrism
+from tests.cli.test_history import command
+
+
+def add_histories(fake: FakePrism, count: int) -> None:
+    fake.histories = [
+        pb.History(sandbox_id=f"sb-{it}", sandbox_name=f"n{it}", scores={"a": 2, "reward": 0.5})
+        for it in range(count)
+    ]
+
+
+def export(inline: Run, directory: Path, kind: str = "parquet") -> Any:
+    return inline("history", "export", "-l", "run=7", "--format", kind, str(directory))
+
+
+def select(columns: str, table: Path) -> list[tuple[Any, ...]]:
+    with duckdb.connect() as database:
+        return database.read_parquet(f"{table}/*.parquet").select(columns).fetchall()
+
+
+def test_a_table_reads_one_page_and_other_formats_have_all(inline: Run, fake: FakePrism) -> None:
+    add_histories(fake, 1001)
+    done = inline("history", "ls", "--filter", "a", "--order-by", "b", "--changed", "c")
+    assert fake.requests("ListHistories") == [
+        pb.ListHistoriesRequest(page_size=100, filter="a", order_by="b", changed="c")
+    ]
+    assert done.stdout.count(b"reward=0.5,a=2") == 100
+    assert b"the first 100 of 1,001" in done.stderr
+    assert len(json.loads(inline("history", "ls", "-o", "json").stdout)) == 1001
+    assert len(inline("history", "ls", "-o", "name").stdout.split()) == 1001
+    assert len(yaml.safe_load(inline("history", "ls", "-o", "yaml", "--limit", "3").stdout)) == 3
+
+
+@pytest.mark.parametrize("line", ["ls", "ls -o json", "ls -o name", "export -l a=b"])
+def test_an_incomplete_search_fails_after_its_results(
+    inline: Run, fake: FakePrism, line: str
+) -> None:
+    add_histories(fake, 1)
+    fake.steps, fake.search_warning = [command(0, "make")], "a node is down"
+    done = inline("history", *line.split())
+    assert (done.returncode, b"sb-0" in done.stdout) == (1, True)
+    assert b"is incomplete: a node is down" in done.stderr
+
+
+def test_the_sdk_keeps_and_logs_the_warning_of_any_page(
+    fake: FakePrism, caplog: pytest.LogCaptureFixture
+) -> None:
+    add_histories(fake, 1005)
+    fake.search_warning = "a node is down"
+    with Prism(fake.address) as prism:
+        found = prism.histories.list(limit=1002)
+    assert (len(found), found.total_size, found.warning) == (1002, 1005, "a node is down")
+    assert "a node is down" in caplog.text
+
+
+def test_scores_are_numbers(inline: Run, fake: FakePrism) -> None:
+    assert inline("history", "annotate", "web", "--score", "a=good").returncode == 2
+    inline("history", "annotate", "web", "--score=a=-1", "--metadata=b=c/=", "--remove=scores.d")
+    given: Any = {"scores": {"a": -1}, "metadata": {"b": "c/="}, "remove": ["scores.d"]}
+    with Prism(fake.address) as prism:
+        prism.histories.annotate("web", **given)
+        with pytest.raises(TypeError, match="scores: "):
+            prism.histories.annotate("web", scores=given["metadata"])
+    assert (
+        fake.requests("AnnotateHistory") == [pb.AnnotateHistoryRequest(sandbox="web", **given)] * 2
+    )
+
+
+def test_both_formats_have_typed_columns(inline: Run, fake: FakePrism, tmp_path: Path) -> None:
+    add_histories(fake, 1)
+    ended, time = {"usage": {"cpu_time": {"nanos": 18_600_000}}}, datetime(2030, 1, 2, tzinfo=UTC)
+    fake.steps = [pb.Step(), command(1, "make", exit=ended, output=b"\0\xff", start_time=time)]
+    assert not export(inline, tmp_path / "a'[*").returncode
+    out = (tmp_path / "a'[*").rename(tmp_path / "a")
+    assert select("exit_code, cpu_s, output, epoch(start_time)", out / "steps") == [
+        (None, None, "", None),
+        (0, 0.0186, "\0\ufffd", time.timestamp()),
+    ]
+    assert select("reward, scores['a'], parent_step", out / "episodes") == [(0.5, 2, None)]
+    assert select("path", out / "changes") == []
+    assert b"is not empty" in export(inline, out).stderr
+    assert not export(inline, tmp_path / "b", "jsonl").returncode
+    assert json.loads((tmp_path / "b/steps.jsonl").read_text().splitlines()[1])["cpu_s"] == 0.0186
+
+
+def test_a_large_export_is_read_concurrently_and_written_in_order_and_in_parts(
+    inline: Run, fake: FakePrism, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_steps(request: Any) -> Any:
+        if request.sandbox in ("sb-0", "sb-1") and not request.page_token:
+            both.wait(20)
+        return FakePrism.ListSteps(fake, request)
+
+    both = threading.Barrier(2)
+    monkeypatch.setattr(fake, "ListSteps", list_steps)
+    add_histories(fake, 25)
+    fake.steps = [command(it, "make", output=b"x" * 500_000) for it in range(3)]
+    assert not export(inline, tmp_path / "a").returncode
+    expected = [(f"sb-{history}", step) for history in range(25) for step in range(3)]
+    assert select("sandbox_id, step", tmp_path / "a/steps") == expected
+    assert len([*(tmp_path / "a/steps").iterdir()]) == 2
+
+
+def test_an_export_says_what_is_missing(inline: Run, fake: FakePrism, tmp_path: Path) -> None:
+    add_histories(fake, 2)
+    fake.fail("ListHistories", InvalidArgumentError("filter: wrong"))
+    assert export(inline, tmp_path / "a").returncode
+    fake.steps = [command(0, "make", changed_paths=["/a"], changed_count=2)]
+    fake.fail("ListSteps", NotFoundError("expired"))
+    done = export(inline, tmp_path / "a")
+    assert (done.returncode, b"2 of the episodes" in done.stderr) == (1, True)
+    warnings = sorted(select("warning", tmp_path / "a/episodes"))
+    assert warnings == [("expired",), ("step 0 lists 1 of 2 changed paths",)]
+    assert not json.loads((tmp_path / "a/export.json").read_text())["is_complete"]
