@@ -2,7 +2,7 @@
 import type { ComponentChildren, JSX } from "preact";
 import { useEffect, useId, useRef, useState } from "preact/hooks";
 import { ApiError, type Pages } from "./api";
-import { enumLabel } from "./format";
+import { enumLabel, escapeControls } from "./format";
 import { attempt, notify } from "./notices";
 import { useRole } from "./roles";
 import { toApiError } from "./state";
@@ -65,6 +65,10 @@ export function Problem({ error, retry }: { error: unknown; retry?: () => void }
     </div>
   );
 }
+
+/** A warning, if there is a reason. */
+export const Warning = ({ title, reason }: { title: string; reason?: string }) =>
+  reason ? <div class="problem warn" role="status"><p>{title}: {escapeControls(reason)}</p></div> : null;
 
 /** The placeholder of an empty page, with a first step. The command line is not shown to viewers. */
 export function Empty(props: { title: string; line?: string; children?: ComponentChildren }) {

@@ -1,6 +1,5 @@
 // Reads histories and their steps from the REST API.
 import { get, encodeSegment, type Query } from "../api";
-import { labelQuery } from "../labels";
 import type { ExecInfo, Labels, ProtectionLag } from "../types";
 
 export interface History {
@@ -14,9 +13,15 @@ export interface History {
   expireTime?: string;
   lastStep?: number;
   commands?: number;
-  failedCommands?: number;
   gaps?: number;
-  lastExitCode?: number;
+  scores?: Record<string, number>;
+  metadata?: Labels;
+  cpuS?: number;
+  durationS?: number;
+  peakMemoryBytes?: number;
+  parent?: { sandboxId: string; step?: number };
+  clusterFault?: string;
+  recoveries?: number;
   dataBytes?: number;
   protectionLag?: ProtectionLag;
   /** Why the numbers may be too low. */
@@ -51,13 +56,18 @@ export interface StepPage {
   warning?: string;
 }
 
-/** The filter that selects histories. */
-export interface Selection {
-  /** "KEY=VALUE, …" */
-  label: string;
-  onlyFailed: boolean;
+export interface HistoryPage {
+  histories?: History[];
+  nextPageToken?: string;
+  totalSize?: number;
+  /** Why histories may be missing. */
+  warning?: string;
 }
 
+export type ReadHistories = (signal: AbortSignal) => Promise<HistoryPage>;
+
+/** A search of steps and an export make a request for each history, so they take only this many. */
+export const HISTORIES_MAX = 1000;
 const PAGE_SIZE = 1000;
 /** Number of concurrent requests. A browser has six connections to the gateway, and the rest of the page needs some. */
 const READERS = 4;
@@ -67,21 +77,17 @@ export const numberOf = (step: Step): number => step.number ?? 0;
 export const secondsOf = ({ startTime = "", endTime = "" }: Step): number =>
   Math.max(0, Date.parse(endTime) - Date.parse(startTime)) / 1000 || 0;
 
-/** Whether the last command has failed, by the same rule as CountHistories. */
-export const hasFailed = (history: History): boolean => Boolean(history.commands) && history.lastExitCode !== 0;
-
-/** Yields the selected histories, the latest first. `pageSize` is the number that the caller expects to need. */
-export async function* readHistories(
-  { label, onlyFailed }: Selection, signal: AbortSignal, pageSize = PAGE_SIZE,
-): AsyncGenerator<History> {
-  const query = { ...labelQuery(label), pageSize: onlyFailed ? PAGE_SIZE : Math.min(pageSize, PAGE_SIZE) };
-  let pageToken: string | undefined;
+/** Returns the first `HISTORIES_MAX` histories of a list. `nextPageToken` is set if there are more. */
+export async function readHistories(query: Query, signal: AbortSignal): Promise<HistoryPage> {
+  const histories: History[] = [];
+  let page: HistoryPage = {};
+  let warning: string | undefined;
   do {
-    const page: { histories?: History[]; nextPageToken?: string } =
-      await get("/v1/histories", { ...query, pageToken }, signal);
-    yield* (page.histories ?? []).filter((each) => !onlyFailed || hasFailed(each));
-    pageToken = page.nextPageToken;
-  } while (pageToken);
+    page = await get("/v1/histories", { ...query, pageSize: HISTORIES_MAX - histories.length, pageToken: page.nextPageToken }, signal);
+    histories.push(...(page.histories ?? []));
+    warning ||= page.warning;
+  } while (page.nextPageToken && histories.length < HISTORIES_MAX);
+  return { ...page, histories, warning };
 }
 
 /** Yields the pages with the steps of a sandbox. A page can be empty although others follow. */
@@ -96,11 +102,11 @@ export async function* readSteps(sandboxId: string, query: Query, signal: AbortS
 }
 
 /** Calls `visit` for each history, for a few at a time. After a failure, it begins no further calls. */
-export async function visitAll(
-  histories: AsyncGenerator<History>, visit: (history: History) => Promise<void>,
-): Promise<void> {
+export async function visitAll(histories: History[], visit: (history: History) => Promise<void>): Promise<void> {
+  // A loop that fails closes the generator for all readers.
+  const queue = (function* () { yield* histories; })();
   const reader = async () => {
-    for await (const history of histories) await visit(history);
+    for (const history of queue) await visit(history);
   };
   await Promise.all(Array.from({ length: READERS }, reader));
 }

@@ -1,9 +1,9 @@
 // Saves steps as a JSON Lines file.
 import { useEffect, useState } from "preact/hooks";
-import { bytes, plural } from "../format";
+import { bytes, count, escapeControls, plural } from "../format";
 import { notify } from "../notices";
 import { toApiError } from "../state";
-import { type History, numberOf, readSteps, type Step, visitAll } from "./data";
+import { HISTORIES_MAX, type History, numberOf, type ReadHistories, readSteps, type Step, visitAll } from "./data";
 import { decodeOutput } from "./texts";
 
 /** Maximum size of an export. The browser holds the whole file in memory before it saves it. */
@@ -56,27 +56,25 @@ function record(history: History, step: Step): object {
 }
 
 /** Returns a line for each step. The lines of a sandbox are adjacent, in the order of its steps. */
-async function collect(
-  histories: AsyncGenerator<History>, signal: AbortSignal, onProgress: (done: number) => void,
-): Promise<Blob> {
+async function collect(read: ReadHistories, signal: AbortSignal, onProgress: (done: number) => void) {
+  let { histories = [], nextPageToken, warning } = await read(signal);
+  if (nextPageToken) throw new Error(`The console exports up to ${count(HISTORIES_MAX)} episodes. Add a filter, or use prismctl history export.`);
   const done: Blob[] = [];
   let size = 0;
   await visitAll(histories, async (history) => {
     const parts: Blob[] = [];
-    let warning: string | undefined;
-    for await (const page of readSteps(history.sandboxId, {}, signal)) {
+    for await (const page of readSteps(history.sandboxId, { allPaths: true }, signal)) {
       parts.push(new Blob((page.steps ?? []).map((step) => `${JSON.stringify(record(history, step))}\n`)));
-      warning = page.warning;
+      warning ||= page.warning && `${history.sandboxName}: ${page.warning}`;
       size += parts.at(-1)!.size;
       if (size > BYTES_MAX) throw new Error(`The file would have more than ${bytes(BYTES_MAX)}. Use prismctl history export.`);
     }
-    if (warning) notify(`The last steps of ${history.sandboxName} may be missing: ${warning}`, true);
     onProgress(done.push(new Blob(parts)));
   });
-  return new Blob(done, { type: "application/jsonl" });
+  return { file: new Blob(done, { type: "application/jsonl" }), warning };
 }
 
-export function Export({ name, histories }: { name: string; histories: (signal: AbortSignal) => AsyncGenerator<History> }) {
+export function Export({ name, histories }: { name: string; histories: ReadHistories }) {
   const [isBusy, setBusy] = useState(false);
   const [done, setDone] = useState(0);
   useEffect(() => {
@@ -84,10 +82,11 @@ export function Export({ name, histories }: { name: string; histories: (signal: 
     const controller = new AbortController();
     const { signal } = controller;
     setDone(0);
-    collect(histories(signal), signal, setDone)
-      .then((file) => {
+    collect(histories, signal, setDone)
+      .then(({ file, warning }) => {
+        if (warning) notify(`The export may be incomplete: ${escapeControls(warning)}`, true);
         const href = URL.createObjectURL(file);
-        Object.assign(document.createElement("a"), { href, download: `${name}.jsonl` }).click();
+        Object.assign(document.createElement("a"), { href, download: `${name}${warning ? "-incomplete" : ""}.jsonl` }).click();
         setTimeout(() => URL.revokeObjectURL(href), OBJECT_URL_LIFETIME_MS);
       })
       .catch((error) => signal.aborted || notify(`The export has failed: ${toApiError(error).message}`, true))
@@ -96,7 +95,7 @@ export function Export({ name, histories }: { name: string; histories: (signal: 
   }, [isBusy]);
   return (
     <>
-      {isBusy && <small role="status">{plural(done, "sandbox")} read</small>}
+      {isBusy && <small role="status">{plural(done, "episode")} read</small>}
       <button type="button" onClick={() => setBusy(!isBusy)}>{isBusy ? "Cancel the export" : "Export JSON Lines"}</button>
     </>
   );

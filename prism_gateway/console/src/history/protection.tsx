@@ -21,7 +21,7 @@ export function ProtectionWarning({ sandboxId, shown }: { sandboxId: string; sho
   const { data, error, reload } = useData((signal) => get<History>(`/v1/histories/${encodeSegment(sandboxId)}`, {}, signal), sandboxId);
   // The pause begins after each answer. A fixed interval would cancel every request that waits for a silent node.
   useEffect(() => {
-    if (!data && !error) return;
+    if ((!data && !error) || data?.expireTime) return;
     const timer = setTimeout(reload, POLL_MS);
     return () => clearTimeout(timer);
   }, [data, error]);

@@ -3,8 +3,9 @@ import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { type ApiError, link } from "../api";
 import { count, plural } from "../format";
 import { toApiError } from "../state";
-import { Empty, Problem } from "../ui";
-import { hasFailed, type History, readHistories, readSteps, type Selection, type Step, visitAll } from "./data";
+import { Empty, Problem, Warning } from "../ui";
+import { type History, type ReadHistories, readSteps, type Step, visitAll } from "./data";
+import { Outcome } from "./facts";
 import { FullRow, StepRow, StepTable } from "./step";
 
 /** The search stops when this many sandboxes match. */
@@ -22,6 +23,9 @@ interface Match {
 interface Progress {
   matches: Match[];
   searched: number;
+  /** Number of the selected histories, and why some may be missing. */
+  total?: number;
+  warning?: string;
   /** Number of histories that could not be read completely. `reason` is the first error. */
   unread: number;
   reason?: string;
@@ -30,11 +34,9 @@ interface Progress {
 }
 
 interface SearchProps {
-  selection: Selection;
+  histories: ReadHistories;
   search: string;
   onlyPaths: boolean;
-  /** The number of the selected histories, if that is known. */
-  total?: number;
 }
 
 async function searchOne(history: History, { search, onlyPaths }: SearchProps, signal: AbortSignal) {
@@ -43,7 +45,7 @@ async function searchOne(history: History, { search, onlyPaths }: SearchProps, s
   const query = { search, brief: true, ...(!onlyPaths && { pageSize: ROWS_MAX + 1 }) };
   for await (const page of readSteps(history.sandboxId, query, signal)) {
     steps.push(...(page.steps ?? []).filter((it) => !onlyPaths || it.changedPaths?.some((path) => path.includes(search))));
-    warning = page.warning;
+    warning ||= page.warning;
     if (steps.length > ROWS_MAX) break;
   }
   return { history, steps: steps.slice(0, ROWS_MAX), hasMore: steps.length > ROWS_MAX, warning };
@@ -57,8 +59,7 @@ function useSearch(props: SearchProps): [Progress, stop: () => void] {
     const controller = new AbortController();
     const { signal } = controller;
     const found: Progress = { matches: [], searched: 0, unread: 0 };
-    const failedFirst = (a: Match, b: Match) => Number(hasFailed(b.history)) - Number(hasFailed(a.history));
-    const show = () => setProgress({ ...found, matches: [...found.matches].sort(failedFirst) });
+    const show = () => setProgress({ ...found, matches: [...found.matches] });
     const timer = setInterval(show, PROGRESS_MS);
     const end = (why: Progress["end"], error?: ApiError) => {
       if (signal.aborted) return;
@@ -71,7 +72,7 @@ function useSearch(props: SearchProps): [Progress, stop: () => void] {
       found.unread += 1;
       found.reason ??= `${history.sandboxName}: ${why}`;
     };
-    visitAll(readHistories(props.selection, signal), async (history) => {
+    const visit = async (history: History) => {
       try {
         const match = await searchOne(history, props, signal);
         if (match.warning) recordUnread(history, match.warning);
@@ -82,7 +83,12 @@ function useSearch(props: SearchProps): [Progress, stop: () => void] {
       }
       found.searched += 1;
       if (found.matches.length >= SANDBOXES_MAX) end("full");
-    }).then(() => end("complete"), (error) => end("stopped", toApiError(error)));
+    };
+    props.histories(signal).then(async ({ histories = [], totalSize, nextPageToken, warning }) => {
+      Object.assign(found, { total: totalSize, warning });
+      await visitAll(histories, visit);
+      end(nextPageToken ? "full" : "complete");
+    }).catch((error) => end("stopped", toApiError(error)));
     stop.current = () => end("stopped");
     return stop.current;
   }, []);
@@ -91,24 +97,24 @@ function useSearch(props: SearchProps): [Progress, stop: () => void] {
 
 /** Runs one search and shows its results. The caller must pass a new `key` for each search. */
 export function Search(props: SearchProps & { onRetry: () => void }) {
-  const [{ matches, searched, unread, reason, error, end }, stop] = useSearch(props);
-  const total = Math.max(props.total ?? 0, searched);
+  const [{ matches, searched, total, warning, unread, reason, error, end }, stop] = useSearch(props);
   return (
     <>
       <div class="progress">
         {!end && <progress aria-label="Search" value={searched} max={total || 1} />}
         <span class="quiet" role="status">
-          Searched {count(searched)}{end !== "complete" && ` of ${count(total)}`}, found in {plural(matches.length, "sandbox")}.
-          {end === "full" && " The page cannot show more results: search for a longer text, or add a label."}
+          Searched {count(searched)}{end !== "complete" && ` of ${count(total)}`}, found in {plural(matches.length, "episode")}.
           {end === "stopped" && " The search has stopped."}
         </span>
         {!end && <button type="button" class="plain" onClick={stop}>Stop</button>}
       </div>
+      {end === "full" && <Warning title="The search is incomplete" reason="it has reached its limit. Add a filter or a changed path." />}
+      <Warning title="The search may have missed episodes" reason={warning} />
       {error && <Problem error={new Error(error.message)} retry={props.onRetry} />}
       {unread > 0 && (
-        <Problem error={new Error(`Steps of ${plural(unread, "sandbox")} could not be read. ${reason}`)} retry={props.onRetry} />
+        <Problem error={new Error(`Steps of ${plural(unread, "episode")} could not be searched completely. ${reason}`)} retry={props.onRetry} />
       )}
-      {end === "complete" && !matches.length && <Empty title="No step matches" />}
+      {end === "complete" && !matches.length && !unread && !warning && <Empty title="No step matches" />}
       {matches.length > 0 && (
         <StepTable>{matches.map((each) => <Found key={each.history.sandboxId} match={each} search={props.search} />)}</StepTable>
       )}
@@ -124,7 +130,7 @@ function Found({ match, search }: { match: Match; search: string }) {
     <tbody>
       <FullRow kind="group">
         <a href={link(path)}>{history.sandboxName}</a>
-        {hasFailed(history) && <span class="state bad">Last command failed</span>}
+        <Outcome history={history} />
       </FullRow>
       {steps.map((step) => <StepRow key={step.number} history={history} step={step} search={search} />)}
       {hasMore && <FullRow kind="rest"><a href={link(path, { search })}>More steps of {history.sandboxName} match</a></FullRow>}

@@ -26,6 +26,13 @@ export function elapsed(seconds: number): string {
   return seconds < 7200 ? `${(seconds / 60).toFixed(1)} min` : `${(seconds / 3600).toFixed(1)} h`;
 }
 
+/** Formats a score with three decimals, so that the scores of a column line up. */
+export function scoreText(value: number | undefined): string {
+  if (value === undefined) return "–";
+  const size = Math.abs(value);
+  return size >= 1e9 || (size && size < 1e-3) ? Number(value).toExponential(2) : Number(value).toFixed(3);
+}
+
 /** Returns the label and the colour for the result of a step. */
 export function resultOf({ kind, exit, message = "" }: Step): [text: string, colour: string] {
   if (kind === "STEP_KIND_START") return message.startsWith("went back") ? ["Recovery", "warn"] : ["Start", "still"];

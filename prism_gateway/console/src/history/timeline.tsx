@@ -1,13 +1,14 @@
 // The history of one sandbox: a summary, two charts, and its steps.
 import { Fragment } from "preact";
-import { useState } from "preact/hooks";
+import { useRef, useState } from "preact/hooks";
 import { get, link, encodeSegment } from "../api";
-import { bytes, count, dateTime, plural, shortImage, until, escapeControls } from "../format";
-import { userLabels } from "../labels";
+import { bytes, count, escapeControls } from "../format";
 import { type Route, replaceRoute, useData } from "../state";
 import { Empty, Heading, Loading, Problem, TextFilter } from "../ui";
+import { Chart, INTERVALS_MAX, percent, roundStep, valueAxis } from "./chart";
 import { type History, numberOf, readSteps, secondsOf, type Step } from "./data";
 import { Export } from "./export";
+import { Facts } from "./facts";
 import { ProtectionWarning } from "./protection";
 import { FullRow, StepRow, StepTable } from "./step";
 import { elapsed, resultOf } from "./texts";
@@ -26,7 +27,7 @@ async function loadSteps(id: string, firstStep: number, search: string, signal: 
   let warning: string | undefined;
   for await (const page of readSteps(id, { firstStep, search, brief: true }, signal)) {
     steps.push(...(page.steps ?? []));
-    warning = page.warning;
+    warning ||= page.warning;
     if (steps.length > ROWS_MAX) break;
   }
   return { steps: steps.slice(0, ROWS_MAX), hasMore: steps.length > ROWS_MAX, warning };
@@ -43,6 +44,8 @@ export function Timeline({ route }: { route: Route }) {
     async (signal) => history && loadSteps(history.sandboxId, from, search, signal),
     JSON.stringify([history?.sandboxId, from, search]),
   );
+  const hasSteps = useRef(false);
+  hasSteps.current ||= Boolean(loaded.data ?? loaded.error);
   const crumbs = <p class="crumbs"><a href={link("histories")}>Histories</a></p>;
   if (!history) return <>{crumbs}{found.error ? <Problem error={found.error} retry={found.reload} /> : <Loading />}</>;
   const path = `histories/${history.sandboxId}`;
@@ -65,16 +68,18 @@ export function Timeline({ route }: { route: Route }) {
       <Heading title={history.sandboxName}>
         {!history.expireTime && <a class="button" href={link(`sandboxes/${history.sandboxId}`)}>Open the sandbox</a>}
         {!history.expireTime && <button type="button" onClick={reload}>Load new steps</button>}
-        <Export name={history.sandboxName} histories={async function* () { yield history; }} />
+        <Export name={history.sandboxName} histories={async () => ({ histories: [history] })} />
       </Heading>
-      <Facts history={history} />
+      <Facts history={history} hasSteps={hasSteps.current} />
       {error && <Problem error={error} retry={reload} />}
-      {warning && <Problem error={new Error(`The last steps may be missing: ${escapeControls(warning)}`)} retry={reload} />}
-      <ProtectionWarning sandboxId={history.sandboxId} shown={error?.message ?? warning} />
+      {warning && <Problem error={new Error(`Steps may be missing: ${escapeControls(warning)}`)} retry={reload} />}
+      {(!history.expireTime || history.protectionLag?.reason || history.warning) && (
+        <ProtectionWarning sandboxId={history.sandboxId} shown={error?.message ?? warning} />
+      )}
       {!search && steps.length > 1 && (
-        <section class="graphs">
-          <Bars title="Time" steps={steps} value={secondsOf} format={elapsed} address={address} />
-          <Bars title="Memory" steps={steps} value={(it) => it.exit?.usage?.peakMemoryBytes ?? 0} format={bytes} address={address} />
+        <section class="charts low">
+          <Bars title="Time" unit={["Seconds", 1]} steps={steps} value={secondsOf} format={elapsed} address={address} />
+          <Bars title="Memory" unit={["MiB", 1024 ** 2]} steps={steps} value={(it) => it.exit?.usage?.peakMemoryBytes ?? 0} format={bytes} address={address} />
         </section>
       )}
       <search class="filters">
@@ -112,27 +117,6 @@ export function Timeline({ route }: { route: Route }) {
   );
 }
 
-function Facts({ history }: { history: History }) {
-  const facts = [
-    `Image ${shortImage(history.image || "host")}`,
-    `${plural(history.commands, "command")}, ${count(history.failedCommands)} failed`,
-    history.gaps && plural(history.gaps, "gap"),
-    bytes(history.dataBytes),
-    `created ${dateTime(history.createTime)}`,
-    history.expireTime && `expires ${until(history.expireTime)}`,
-  ];
-  return (
-    <p class="summary quiet">
-      {facts.filter(Boolean).join(" · ")}
-      <span class="labels">
-        {userLabels(history.labels).map((pair) => (
-          <a class="label" key={pair[0]} href={link("histories", { label: pair.join("=") })}>{pair.join("=")}</a>
-        ))}
-      </span>
-    </p>
-  );
-}
-
 function Missing({ first, last }: { first: number; last: number }) {
   return (
     <FullRow kind="missing">
@@ -143,6 +127,7 @@ function Missing({ first, last }: { first: number; last: number }) {
 
 interface BarsProps {
   title: string;
+  unit: [name: string, size: number];
   steps: Step[];
   value: (step: Step) => number;
   format: (value: number) => string;
@@ -153,26 +138,28 @@ interface BarsProps {
 const BARS_MAX = 120;
 
 /** A bar chart. A click on a bar opens its step. The table has the same figures for the keyboard and screen readers. */
-function Bars({ title, steps, value, format, address }: BarsProps) {
+function Bars({ title, unit: [unitName, unitSize], steps, value, format, address }: BarsProps) {
   const [hovered, setHovered] = useState<Step>();
   const largest = (some: Step[]) => some.reduce((best, each) => (value(each) > value(best) ? each : best));
   const size = Math.ceil(steps.length / BARS_MAX);
   const bars = Array.from({ length: Math.ceil(steps.length / size) }, (_, at) => largest(steps.slice(at * size, (at + 1) * size)));
   const top = largest(bars);
   const named = hovered ?? top;
+  const every = Math.ceil(roundStep(bars.length / INTERVALS_MAX));
+  const ticks = bars.map((_, at): [number, string] => [at + 0.5, count(numberOf(steps[at * size]))]).filter((_, at) => at % every === 0);
+  const x = { title: "Step", low: 0, high: bars.length, ticks };
+  const y = valueAxis(unitName, [value(top) / unitSize]);
   return (
-    <figure class="graph">
-      <figcaption>
-        <span>{title}</span><b>{format(value(named))}</b>
-        <span class="quiet">{hovered ? "in" : "at most, in"} step {numberOf(named)}</span>
-      </figcaption>
-      <div class="bars" aria-hidden="true" onPointerLeave={() => setHovered(undefined)}>
-        {bars.map((step) => (
-          <div key={numberOf(step)} onPointerEnter={() => setHovered(step)} onClick={() => replaceRoute(address(numberOf(step)))}>
-            <span class={resultOf(step)[1]} style={{ height: `${(100 * value(step)) / (value(top) || 1)}%` }} />
-          </div>
-        ))}
-      </div>
-    </figure>
+    <Chart title={title} x={x} y={y} reading={<><b>{format(value(named))}</b> {hovered ? "in" : "at most, in"} step {numberOf(named)}</>}>
+      {bars.map((step, at) => (
+        <div
+          key={numberOf(step)} class="column" style={{ left: `${percent(x, at)}%`, width: `${percent(x, 1)}%` }}
+          onPointerEnter={() => setHovered(step)} onPointerLeave={() => setHovered(undefined)}
+          onClick={() => replaceRoute(address(numberOf(step)))}
+        >
+          <span class={resultOf(step)[1]} style={{ height: `${percent(y, value(step) / unitSize)}%` }} />
+        </div>
+      ))}
+    </Chart>
   );
 }

@@ -1,49 +1,41 @@
-// The histories of sandboxes: runs by label, and the sandboxes of a run.
-import { useState } from "preact/hooks";
+// The histories of sandboxes: the list of runs, and the page of a run or of another selection of episodes.
+import { useRef, useState } from "preact/hooks";
 import { get, link } from "../api";
-import { ago, bytes, count, dateTime, plural } from "../format";
-import { hasFailed, type History, readHistories, type Selection } from "../history/data";
+import { count } from "../format";
+import { type HistoryPage, readHistories } from "../history/data";
 import { Export } from "../history/export";
-import { describeLag } from "../history/protection";
 import { Search } from "../history/search";
 import { Timeline } from "../history/timeline";
-import { isSelector, labelQuery, userLabels } from "../labels";
-import { type Route, replaceRoute, useData } from "../state";
-import { Empty, Heading, Loading, Problem, TextFilter } from "../ui";
-
-const PAGE_SIZE = 50;
-/** Number of runs that are shown until the user expands the list. */
-const RUNS_SHOWN = 8;
-
-interface LabelCount {
-  key: string;
-  value?: string;
-  histories?: number;
-  failed?: number;
-  updateTime?: string;
-}
+import { Episodes } from "../run/episodes";
+import { Runs } from "../run/runs";
+import { Paths, type Summary, Tasks, Totals, Trends } from "../run/summary";
+import { changeView, Choice, Filters, readView, selectionOf, type View, viewLink } from "../run/view";
+import { type Route, useData } from "../state";
+import { Empty, Heading, Loading, Problem, Warning } from "../ui";
 
 export function HistoriesPage({ route }: { route: Route }) {
-  return route.path[1] ? <Timeline key={route.path[1]} route={route} /> : <Overview route={route} />;
+  if (route.path[1]) return <Timeline key={route.path[1]} route={route} />;
+  const view = readView(route);
+  return view.label || view.filter || view.changed || view.search ? <Run view={view} /> : <Overview view={view} />;
 }
 
-function Overview({ route }: { route: Route }) {
-  const [label, search, failed, paths] = ["label", "search", "failed", "paths"].map((name) => route.query.get(name) ?? "");
-  const [attempts, setAttempts] = useState(0);
-  const apply = (change: Record<string, string>) => {
-    const pairs = Object.entries({ label, search, failed, paths, ...change }).filter(([, value]) => value);
-    replaceRoute(link("histories", Object.fromEntries(pairs)));
-  };
+/** Queries the episodes of a view. The previous answer stays until the next one arrives, so the page keeps its layout and focus. */
+function useQuery<T>(path: string, view: View, query: Record<string, string>) {
   const { data, error, reload } = useData(
-    async (signal) => get<{ labels?: LabelCount[]; totalSize?: number }>("/v1/histories:count", labelQuery(label), signal),
-    label,
+    (signal) => get<T>(path, { ...selectionOf(view), ...query }, signal),
+    JSON.stringify([view.label, view.filter, view.changed, query]),
   );
-  const selection = { label, onlyFailed: Boolean(failed) };
-  const key = JSON.stringify(selection);
-  // All selected histories have the labels of the selector, so the count of such a label covers all failures.
-  const whole = label ? data?.labels?.find((each) => each.histories === data.totalSize) : undefined;
-  const total = data?.totalSize ?? 0;
-  if (data && !total && !label) {
+  const isLoading = !data && !error;
+  const kept = useRef(data);
+  if (!isLoading) kept.current = data;
+  return { data: kept.current, error, reload, isLoading };
+}
+
+const useEpisodes = (view: View) => useQuery<HistoryPage>("/v1/histories", view, { orderBy: view.order, pageToken: view.page });
+
+function Overview({ view }: { view: View }) {
+  const { data, error, reload, isLoading } = useEpisodes(view);
+  if (data && !data.totalSize && !data.warning) {
     return (
       <>
         <Heading title="Histories" />
@@ -55,152 +47,89 @@ function Overview({ route }: { route: Route }) {
   }
   return (
     <>
-      {label && <p class="crumbs"><a href={link("histories")}>Histories</a></p>}
-      <Heading title={label || "Histories"}>
-        <Export key={key} name={label.replace(/[^\w.]+/g, "-") || "histories"} histories={(signal) => readHistories(selection, signal)} />
-      </Heading>
-      {whole && <p class="summary quiet">{plural(total, "sandbox")} · the last command failed in {count(whole.failed)}</p>}
-      <search class="filters">
-        <TextFilter
-          label="Search the steps" example="a path, a command or output" isLong value={search}
-          onChange={(text) => apply({ search: text })}
-        />
-        <TextFilter label="Label" example="run=7" value={label} onChange={(text) => isSelector(text) && apply({ label: text })} />
-        <label class="check">
-          <input type="checkbox" checked={Boolean(failed)} onChange={() => apply({ failed: failed ? "" : "1" })} />
-          Last command failed
-        </label>
-        {search && (
-          <label class="check">
-            <input type="checkbox" checked={Boolean(paths)} onChange={() => apply({ paths: paths ? "" : "1" })} />
-            Only in changed paths
-          </label>
-        )}
-      </search>
-      {error ? <Problem error={error} retry={reload} /> : search ? (
-        <Search
-          key={JSON.stringify([key, search, paths, attempts])} selection={selection} search={search} onlyPaths={Boolean(paths)}
-          total={failed && whole ? whole.failed : total} onRetry={() => setAttempts(attempts + 1)}
-        />
-      ) : !label && !data ? <Loading /> : (
-        <>
-          {!label && <Runs counts={data?.labels ?? []} />}
-          {!label && <h2>Sandboxes</h2>}
-          <Sandboxes key={key} selection={selection} />
-        </>
+      <Heading title="Histories" />
+      <Filters view={view} reload={reload} />
+      {error ? <Problem error={error} retry={reload} /> : <Runs view={view} />}
+      {data && (
+        <section aria-busy={isLoading}>
+          <h2>Episodes</h2>
+          <Warning title="Episodes may be missing" reason={data.warning} />
+          <Episodes view={view} page={data} score="reward" task="metadata.task" />
+        </section>
       )}
     </>
   );
 }
 
-function Runs({ counts }: { counts: LabelCount[] }) {
-  const [chosen, choose] = useState("");
-  const [isComplete, setComplete] = useState(false);
-  const of = (key: string) => counts.filter((each) => each.key === key);
-  // Prefer the label "run", and then labels with few values, which most likely identify runs.
-  const keys = userLabels(Object.fromEntries(counts.map(({ key }) => [key, ""]))).map(([key]) => key)
-    .sort((a, b) => Number(b === "run") - Number(a === "run") || of(a).length - of(b).length);
-  if (!keys.length) return null;
-  const key = keys.includes(chosen) ? chosen : keys[0];
-  const runs = of(key);
+/** Makes two requests, however large the run is. */
+function Run({ view }: { view: View }) {
+  const list = useEpisodes(view);
+  const statistics = useQuery<Summary>("/v1/histories:summarize", view, { score: view.score, groupBy: view.group, groupOrderBy: view.groupOrder });
+  const summary = statistics.data;
+  const error = list.error ?? statistics.error;
+  const warnings = [...new Set([list.data?.warning, summary?.warning])].filter(Boolean);
+  const reload = () => [list, statistics].forEach((each) => each.reload());
   return (
-    <section aria-label="Runs">
-      <div class="runs">
-        <h2>Runs</h2>
-        <label>
-          by the label
-          <select value={key} onChange={(event) => choose(event.currentTarget.value)}>
-            {keys.map((each) => <option key={each} value={each}>{each}</option>)}
-          </select>
-        </label>
+    <div class="run">
+      <p class="crumbs"><a href={link("histories")}>Histories</a></p>
+      <Heading title={view.label || "All runs"}>
+        {summary?.scoreKeys?.some((each) => each !== summary.score) && (
+          <Choice label="Score" value={view.score || summary.score} options={summary.scoreKeys} onChange={(score) => changeView(view, { score })} />
+        )}
+        <button type="button" onClick={reload}>Refresh</button>
+        <Export name={view.label.replace(/[^\w.]+/g, "-") || "histories"} histories={async (signal) => readHistories(selectionOf(view), signal)} />
+      </Heading>
+      <Filters view={view} reload={reload} />
+      {error && <Problem error={error} retry={reload} />}
+      {warnings.map((each) => <Warning key={each} title="The results may be incomplete" reason={each} />)}
+      <div class="results" aria-busy={list.isLoading || statistics.isLoading}>
+        {list.data && !list.data.totalSize ? <Empty title="No episode was found" /> : (
+          <>
+            {!summary && !error && <div class="placeholder"><Loading /></div>}
+            {summary && <><Totals view={view} summary={summary} /><Trends view={view} summary={summary} /></>}
+            {list.data && <Tabs view={view} page={list.data} summary={summary} />}
+          </>
+        )}
       </div>
-      <table class="list">
-        <thead><tr><th>Label</th><th>Sandboxes</th><th>Last command failed</th><th class="wide">Last step</th></tr></thead>
-        <tbody>
-          {runs.slice(0, isComplete ? undefined : RUNS_SHOWN).map((each) => {
-            const label = `${key}=${each.value ?? ""}`;
-            return (
-              <tr key={label}>
-                <td><a href={link("histories", { label })}>{label}</a></td>
-                <td>{count(each.histories)}</td>
-                <td>{each.failed ? <a class="state bad" href={link("histories", { label, failed: "1" })}>{plural(each.failed, "sandbox")}</a> : "–"}</td>
-                <td class="time wide" title={dateTime(each.updateTime)}>{ago(each.updateTime)}</td>
-              </tr>
-            );
-          })}
-        </tbody>
-      </table>
-      {!isComplete && runs.length > RUNS_SHOWN && (
-        <p class="pager"><button type="button" class="plain" onClick={() => setComplete(true)}>Show the latest {count(runs.length)}</button></p>
-      )}
-    </section>
+    </div>
   );
 }
 
-function Sandboxes({ selection }: { selection: Selection }) {
-  const [page, setPage] = useState(0);
-  // The API cannot filter by failure, so its page tokens do not match the pages of this list.
-  const { data, error, reload } = useData(async (signal) => {
-    const rows: History[] = [];
-    const needed = (page + 1) * PAGE_SIZE + 1;
-    for await (const each of readHistories(selection, signal, needed)) if (rows.push(each) === needed) break;
-    return { rows: rows.slice(page * PAGE_SIZE, needed - 1), hasMore: rows.length === needed };
-  }, String(page));
-  const goToPage = (next: number) => {
-    setPage(next);
-    scrollTo(0, 0);
-  };
+function Tabs({ view, page, summary }: { view: View; page: HistoryPage; summary?: Summary }) {
+  const tab = (name: string, title: string, size?: number) => (
+    <a href={viewLink(view, { tab: name, page: view.page })} aria-current={view.tab === name ? "page" : undefined}>
+      {title}{!!size && <small> {count(size)}</small>}
+    </a>
+  );
   return (
     <>
-      {error && <Problem error={error} retry={reload} />}
-      {!data && !error && <Loading />}
-      {data && !data.rows.length && <Empty title="No history matches" />}
-      {data && data.rows.length > 0 && (
-        <table class="list">
-          <thead>
-            <tr>
-              <th>Name</th><th>Last command</th><th>Commands</th><th class="wide">Failed</th><th class="wide">Data</th>
-              <th class="wide">Created</th>
-            </tr>
-          </thead>
-          <tbody>{data.rows.map((each) => <Row key={each.sandboxId} history={each} />)}</tbody>
-        </table>
-      )}
-      {data && (page > 0 || data.hasMore) && (
-        <nav class="pager" aria-label="Pages of the list">
-          <button type="button" disabled={!page} onClick={() => goToPage(page - 1)}>Newer</button>
-          <span class="quiet">Page {count(page + 1)}</span>
-          <button type="button" disabled={!data.hasMore} onClick={() => goToPage(page + 1)}>Older</button>
-        </nav>
-      )}
+      <nav class="tabs" aria-label="Views of the run">
+        {view.search ? tab("", "Steps") : tab("", "Episodes", page.totalSize)}
+        {tab("tasks", "Tasks", summary?.groupCount)}
+        {tab("paths", "Changed paths")}
+      </nav>
+      {view.tab === "tasks" && summary && <Tasks view={view} summary={summary} />}
+      {view.tab === "paths" && summary && <Paths view={view} summary={summary} />}
+      {!view.tab && (view.search
+        ? <Steps view={view} />
+        : <Episodes view={view} page={page} score={summary ? summary.score ?? "" : "reward"} task={summary?.groupBy ?? "metadata.task"} />)}
     </>
   );
 }
 
-function Row({ history }: { history: History }) {
-  const { lastExitCode, protectionLag, warning } = history;
+function Steps({ view }: { view: View }) {
+  const [attempts, setAttempts] = useState(0);
+  const { label, filter, changed, order, search, paths } = view;
   return (
-    <tr>
-      <td>
-        <a href={link(`histories/${history.sandboxId}`)}>{history.sandboxName}</a>
-        <span class="labels">
-          {!history.expireTime && <span class="label live">not deleted</span>}
-          {!!history.gaps && <span class="label warn">{plural(history.gaps, "gap")}</span>}
-          {warning
-            ? <span class="label warn" title={warning}>steps may be missing</span>
-            : protectionLag?.reason && <span class="label warn" title={describeLag(protectionLag)}>protection lags</span>}
-          {userLabels(history.labels).slice(0, 3).map((pair) => <span class="label" key={pair[0]}>{pair.join("=")}</span>)}
-        </span>
-      </td>
-      <td>
-        {history.commands
-          ? <span class={`state ${hasFailed(history) ? "bad" : "good"}`}>{lastExitCode === undefined ? "No status" : `Exit ${lastExitCode}`}</span>
-          : "–"}
-      </td>
-      <td>{count(history.commands)}</td>
-      <td class="wide">{history.failedCommands ? count(history.failedCommands) : "–"}</td>
-      <td class="wide time">{bytes(history.dataBytes)}</td>
-      <td class="wide time" title={dateTime(history.createTime)}>{ago(history.createTime)}</td>
-    </tr>
+    <>
+      <label class="check">
+        <input type="checkbox" checked={Boolean(paths)} onChange={() => changeView(view, { paths: paths ? "" : "1" })} />
+        Only in changed paths
+      </label>
+      <Search
+        key={JSON.stringify([label, filter, changed, order, search, paths, attempts])} search={search} onlyPaths={Boolean(paths)}
+        histories={async (signal) => readHistories({ ...selectionOf(view), orderBy: order }, signal)} onRetry={() => setAttempts(attempts + 1)}
+      />
+    </>
   );
 }

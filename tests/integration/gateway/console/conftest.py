@@ -126,6 +126,13 @@ def click(page: Page, name: str, role: Any = "button") -> None:
     page.get_by_role(role, name=name, exact=True).click()
 
 
+def search(page: Page, field: str, text: str) -> None:
+    """Submit a text in a field of the page of a run."""
+    control = page.get_by_role("textbox", name=field, exact=True)
+    control.fill(text)
+    control.press("Enter")
+
+
 def open_terminal(page: Page, sandbox: Sandbox) -> None:
     page.goto(f"/#/sandboxes/{sandbox.id}/terminal")
     see(page, f"{sandbox.name}:")

@@ -15,7 +15,14 @@ from prism.history.v1 import history_pb2
 
 from prism_cli.terminal.output import message_to_dict
 from prism_client import Prism
-from tests.integration.gateway.console.conftest import Gateway, check_accessible, click, row, see
+from tests.integration.gateway.console.conftest import (
+    Gateway,
+    check_accessible,
+    click,
+    row,
+    search,
+    see,
+)
 from tests.integration.harness import wait_for
 
 HOSTILE = "<img src=x onerror=alert(1)>"
@@ -51,14 +58,11 @@ def test_step_that_broke_a_file_is_found_and_a_shell_opens_before_it(
             sandbox.exec("grep whole plan.txt")
     page.goto("/")
     click(page, "Histories", "link")
-    expect(row(page, "run=7")).to_contain_text("1 sandbox")
     click(page, "run=7", "link")
-    expect(row(page, "bad")).to_contain_text("Exit 1")
-    check_accessible(page)
-    page.get_by_label("Search the steps").fill("plan.txt")
-    page.get_by_text("Searched 3, found in 3 sandboxes").wait_for()
-    expect(page.locator(".group").first).to_contain_text("badLast command failed")
-    page.get_by_label("Last command failed").check()
+    page.get_by_text("These episodes have no score").wait_for()
+    search(page, "Search the steps", "plan.txt")
+    page.get_by_text("Searched 3, found in 3 episodes").wait_for()
+    search(page, "Filter", "last_exit_code != 0")
     page.get_by_label("Only in changed paths").check()
     expect(page.locator("tr.step")).to_have_count(2)
     step(page, "broken").click()
@@ -114,7 +118,7 @@ class LargeRun:
         self.histories = [
             {
                 "sandboxId": f"sb-{number}", "sandboxName": f"rollout-{number}", "commands": 999,
-                "labels": {"run": "big"}, "lastExitCode": int(number % 2500 == 2499),
+                "labels": {"run": "big"}, "createTime": "2030-01-01T00:00:00Z",
                 "expireTime": "2100-01-01T00:00:00Z",
             }
             for number in range(10_000)
@@ -136,6 +140,7 @@ class LargeRun:
         self.steps[8] = {"number": 8, "kind": "STEP_KIND_START", "message": back}
         #: The number of histories and steps that the page has got.
         self.sent = 0
+        self.warning = ""
         #: Searches get no answer while this is a list.
         self.held: list[Route] | None = None
         page.route(re.compile("/v1/histories"), lambda route: self.answer(route))
@@ -145,11 +150,12 @@ class LargeRun:
         query = dict(parse_qsl(url.query))
         if "search" in query and self.held is not None:
             self.held.append(route)
-        elif url.path.endswith(":count"):
-            label = {"key": "run", "value": "big", "histories": 10000, "failed": 4}
-            route.fulfill(json={"labels": [label], "totalSize": 10000})
+        elif url.path.endswith(":summarize"):
+            route.fulfill(json={"total": {"histories": 10000}})
         elif url.path == "/v1/histories":
-            route.fulfill(json=self._page("histories", self.histories, query))
+            found = self.histories[2499::2500] if "filter" in query else self.histories
+            about = {"totalSize": len(found), "warning": self.warning}
+            route.fulfill(json=self._page("histories", found, query) | about)
         elif url.path.endswith("/sb-2499/steps"):
             route.fulfill(status=404, json={"error": {"message": "its node is away"}})
         elif url.path.endswith("/steps"):
@@ -161,7 +167,7 @@ class LargeRun:
 
     def _page(self, name: str, items: list[Any], query: dict[str, str]) -> dict[str, Any]:
         begin = int(query.get("pageToken", 0))
-        end = min(begin + int(query["pageSize"]), len(items))
+        end = min(begin + int(query.get("pageSize", 50)), len(items))
         self.sent += end - begin
         return {name: items[begin:end], "nextPageToken": str(end) if end < len(items) else ""}
 
@@ -171,10 +177,12 @@ def test_large_run_is_read_in_pages_and_searched_with_few_requests_at_once(page:
     page.goto("/#/histories?label=run%3Dbig")
     row(page, "rollout-49").wait_for()
     assert run.sent < 100
-    click(page, "Older")
+    click(page, "Next")
     row(page, "rollout-99").wait_for()
+    click(page, "Previous")
+    row(page, "rollout-49").wait_for()
     run.held = held = []
-    page.get_by_label("Search the steps").fill("part-777")
+    search(page, "Search the steps", "part-777")
     page.get_by_text("Searched 0 of 10,000").wait_for()
     # Playwright notices requests only during its calls.
     wait_for("four requests", lambda: page.title() and len(held) >= 4)
@@ -182,11 +190,28 @@ def test_large_run_is_read_in_pages_and_searched_with_few_requests_at_once(page:
     page.get_by_text("The search has stopped").wait_for()
     assert len(held) == 4
     run.held = None
-    page.get_by_label("Last command failed").check()
-    page.get_by_text("Searched 4, found in 3 sandboxes").wait_for()
-    page.get_by_text("could not be read. rollout-2499: its node is away").wait_for()
-    page.get_by_label("Last command failed").uncheck()
-    page.get_by_text("The page cannot show more results").wait_for()
+    search(page, "Filter", "gaps > 0")
+    page.get_by_text("Searched 4, found in 3 episodes").wait_for()
+    page.get_by_text("searched completely. rollout-2499: its node is away").wait_for()
+    search(page, "Filter", "")
+    page.get_by_text("The search is incomplete").wait_for()
+
+
+def test_lists_searches_and_exports_are_complete_or_say_that_they_are_not(page: Page) -> None:
+    run = LargeRun(page)
+    run.steps.clear()
+    page.goto("/#/histories?label=run%3Dbig&search=nothing")
+    page.get_by_text("The search is incomplete").wait_for(timeout=120_000)
+    page.get_by_text("Searched 1,000 of 10,000").wait_for()
+    click(page, "Export JSON Lines")
+    page.get_by_text("The console exports up to 1,000 episodes").wait_for()
+    run.histories, run.warning = run.histories[:2], "a node is away"
+    page.reload()
+    page.get_by_text("The results may be incomplete: a node is away").wait_for()
+    page.get_by_text("The search may have missed episodes: a node is away").wait_for()
+    with page.expect_download() as download:
+        click(page, "Export JSON Lines")
+    assert download.value.suggested_filename == "run-big-incomplete.jsonl"
 
 
 def test_long_timeline_shows_gaps_overlaps_recoveries_and_missing_steps(page: Page) -> None:
@@ -199,7 +224,7 @@ def test_long_timeline_shows_gaps_overlaps_recoveries_and_missing_steps(page: Pa
     expect(step(page, "overlaps")).to_contain_text("part-3")
     step(page, "gap").click()
     page.get_by_text("were not saved: the quota is full").wait_for()
-    page.locator(".bars").last.locator("div").last.click()
+    page.locator(".chart .column").last.click()
     expect(page.get_by_text("made 1002")).to_be_in_viewport()
     page.get_by_label("Search the steps").fill("part-77")
     expect(page.locator("tr.step")).to_have_count(11)

@@ -1,0 +1,107 @@
+// The facts of an episode: its totals, scores, metadata, parent and branches.
+import { get, link, encodeSegment } from "../api";
+import { bytes, count, dateTime, enumLabel, escapeControls, plural, shortImage, until } from "../format";
+import { userLabels } from "../labels";
+import { useData } from "../state";
+import type { History, HistoryPage } from "./data";
+import { elapsed, scoreText } from "./texts";
+
+/** A link leads to the other branches. */
+const BRANCHES_SHOWN = 5;
+
+const sorted = <T,>(map: Record<string, T> = {}): [string, T][] =>
+  Object.entries(map).sort(([a], [b]) => Number(b === "reward") - Number(a === "reward") || a.localeCompare(b));
+
+export const Fault = ({ history: { clusterFault } }: { history: History }) =>
+  clusterFault ? <span class="label bad" title="A fault of the cluster">{escapeControls(enumLabel(clusterFault, "").toLowerCase())}</span> : null;
+
+/** The first score and the cluster fault of an episode, for the place after its name. */
+export function Outcome({ history }: { history: History }) {
+  return (
+    <span class="labels">
+      {sorted(history.scores).slice(0, 1).map(([key, value]) => <span class="label" key={key}>{key} {scoreText(value)}</span>)}
+      <Fault history={history} />
+    </span>
+  );
+}
+
+/** The search for branches waits for `hasSteps`, because the server would make the steps wait for it. */
+export function Facts({ history, hasSteps }: { history: History; hasSteps: boolean }) {
+  const { parent, clusterFault } = history;
+  return (
+    <>
+      <Totals history={history} />
+      {parent && (
+        <p class="summary quiet">
+          Its parent is{" "}
+          <a href={link(`histories/${encodeSegment(parent.sandboxId)}`, { step: String(parent.step ?? 0) })}>
+            step {parent.step ?? 0} of {escapeControls(parent.sandboxId)}
+          </a>.
+        </p>
+      )}
+      {clusterFault && <div class="problem"><p>A fault of the cluster has ended this episode or one of its commands: {escapeControls(clusterFault)}.</p></div>}
+      <div class="about">
+        <Pairs title="Scores" pairs={sorted(history.scores)} />
+        <Pairs title="Metadata" pairs={sorted(history.metadata)} />
+        <Branches history={history} maySearch={hasSteps} />
+      </div>
+    </>
+  );
+}
+
+function Totals({ history }: { history: History }) {
+  const facts = [
+    `Image ${shortImage(history.image || "host")}`,
+    plural(history.commands, "command"),
+    `CPU ${elapsed(history.cpuS ?? 0)}`,
+    history.gaps && plural(history.gaps, "gap"),
+    history.recoveries && `restored ${plural(history.recoveries, "time")}`,
+    bytes(history.dataBytes),
+    `created ${dateTime(history.createTime)}`,
+    history.expireTime && `expires ${until(history.expireTime)}`,
+  ];
+  return (
+    <p class="summary quiet">
+      {facts.filter(Boolean).join(" · ")}
+      <span class="labels">
+        {userLabels(history.labels).map((pair) => (
+          <a class="label" key={pair[0]} href={link("histories", { label: pair.join("=") })}>{pair.join("=")}</a>
+        ))}
+      </span>
+    </p>
+  );
+}
+
+function Pairs({ title, pairs }: { title: string; pairs: [string, string | number][] }) {
+  return (
+    <section aria-label={title} tabIndex={0}>
+      <h2>{title}</h2>
+      {pairs.length
+        ? <dl>{pairs.map(([key, value]) => <div key={key}><dt>{key}</dt><dd>{escapeControls(String(value))}</dd></div>)}</dl>
+        : <span class="quiet">None</span>}
+    </section>
+  );
+}
+
+function Branches({ history, maySearch }: { history: History; maySearch: boolean }) {
+  // The time lets the server skip all older episodes.
+  const filter = `parent.sandbox_id = "${history.sandboxId}" AND create_time >= "${history.createTime}"`;
+  const { data, error } = useData(
+    async (signal) => (maySearch ? get<HistoryPage>("/v1/histories", { filter, orderBy: "create_time", pageSize: BRANCHES_SHOWN }, signal) : undefined),
+    String(maySearch),
+  );
+  const warning = error?.message ?? data?.warning;
+  return (
+    <section class="branches" aria-label="Branches and graders" aria-busy={!data && !error}>
+      <h2>Branches and graders</h2>
+      {data?.histories?.map((each) => (
+        <div key={each.sandboxId}>
+          <a href={link(`histories/${each.sandboxId}`)}>{each.sandboxName}</a> <span class="quiet">from step {each.parent?.step ?? 0}</span>
+          <Outcome history={each} />
+        </div>
+      ))}
+      {data?.nextPageToken && <a href={link("histories", { filter })}>Show all {count(data.totalSize)}</a>}
+      {warning ? <p class="note">Some may be missing: {escapeControls(warning)}</p> : data && !data.totalSize && <span class="quiet">None</span>}
+    </section>
+  );
+}

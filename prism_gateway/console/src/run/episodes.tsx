@@ -1,0 +1,101 @@
+// One page of episodes. The server filters and sorts them.
+import { useRef } from "preact/hooks";
+import { link } from "../api";
+import { ago, bytes, count, dateTime, escapeControls, plural } from "../format";
+import type { History, HistoryPage } from "../history/data";
+import { Fault } from "../history/facts";
+import { describeLag } from "../history/protection";
+import { elapsed, scoreText } from "../history/texts";
+import { userLabels } from "../labels";
+import { changeView, equals, narrowLink, sortableHeaders, type View } from "./view";
+
+interface Columns {
+  view: View;
+  /** The key of the score. Empty if there is none. */
+  score: string;
+  /** The field that names the task, such as "metadata.task". Empty if there is none. */
+  task: string;
+}
+
+/** Users choose the keys, and every object inherits some, such as "constructor". */
+const own = <T,>(map: Record<string, T> = {}, key: string): T | undefined => (Object.hasOwn(map, key) ? map[key] : undefined);
+
+function textOf(history: History, field: string): string | undefined {
+  const [, map, key] = /^(metadata|labels)\.(.+)/.exec(field) ?? [];
+  return map ? own(history[map as "metadata" | "labels"], key) : undefined;
+}
+
+export function Episodes({ page, ...columns }: Columns & { page: HistoryPage }) {
+  const { view, score } = columns;
+  const { histories = [], nextPageToken = "", totalSize } = page;
+  const task = histories.some((each) => textOf(each, columns.task)) ? columns.task : "";
+  const header = sortableHeaders(view.order || "create_time desc", (order) => changeView(view, { order }));
+  const table = useRef<HTMLTableElement>(null);
+  // The API has no token for the previous page, so it is unknown after a reload.
+  const previous = useRef(new Map<string, string>()).current;
+  const goTo = (token = "") => {
+    changeView(view, { page: token });
+    table.current?.scrollIntoView();
+  };
+  const goOn = () => {
+    if (nextPageToken !== view.page) previous.set(nextPageToken, view.page);
+    goTo(nextPageToken);
+  };
+  return (
+    <>
+      <table ref={table} class="list episodes">
+        <thead>
+          <tr>
+            {header("Episode", "sandbox_name")}
+            {task && header(task.replace(/^\w+\./, ""), task, "wide")}
+            {score && header(score, `scores.${score}`, "end")}
+            {header("Commands", "commands", "end wider")}{header("Duration", "duration_s", "end wide")}
+            {header("CPU time", "cpu_s", "end")}{header("Memory", "peak_memory_bytes", "end wider")}
+            {header("Started", "create_time", "end wide")}
+          </tr>
+        </thead>
+        <tbody>{histories.map((each) => <Row key={each.sandboxId} history={each} {...columns} task={task} />)}</tbody>
+      </table>
+      {(view.page || nextPageToken) && (
+        <nav class="pager" aria-label="Pages of the list">
+          <button type="button" disabled={!view.page} onClick={() => goTo(previous.get(view.page))}>
+            {view.page && !previous.has(view.page) ? "First" : "Previous"}
+          </button>
+          <span class="quiet">{count(histories.length)} of {count(totalSize)}</span>
+          <button type="button" disabled={!nextPageToken} onClick={goOn}>Next</button>
+        </nav>
+      )}
+    </>
+  );
+}
+
+function Row({ history, view, score, task }: Columns & { history: History }) {
+  const { protectionLag, warning } = history;
+  const taskName = textOf(history, task);
+  return (
+    <tr>
+      <td>
+        <a href={link(`histories/${history.sandboxId}`)}>{history.sandboxName}</a>
+        <span class="labels">
+          <Fault history={history} />
+          {!history.expireTime && <span class="label live">not deleted</span>}
+          {!!history.recoveries && <span class="label">restored</span>}
+          {!!history.gaps && <span class="label warn">{plural(history.gaps, "gap")}</span>}
+          {warning
+            ? <span class="label warn" title={warning}>steps may be missing</span>
+            : protectionLag?.reason && <span class="label warn" title={describeLag(protectionLag)}>protection lags</span>}
+          {!view.label && userLabels(history.labels).slice(0, 2).map((pair) => <span class="label" key={pair[0]}>{pair.join("=")}</span>)}
+        </span>
+      </td>
+      {task && (
+        <td class="wide">{taskName ? <a class="clamp" href={narrowLink(view, equals(task, taskName))}>{escapeControls(taskName)}</a> : "–"}</td>
+      )}
+      {score && <td class="end">{scoreText(own(history.scores, score))}</td>}
+      <td class="end wider">{count(history.commands)}</td>
+      <td class="end wide">{elapsed(history.durationS ?? 0)}</td>
+      <td class="end">{elapsed(history.cpuS ?? 0)}</td>
+      <td class="end wider">{history.peakMemoryBytes ? bytes(history.peakMemoryBytes) : "–"}</td>
+      <td class="end wide" title={dateTime(history.createTime)}>{ago(history.createTime)}</td>
+    </tr>
+  );
+}
