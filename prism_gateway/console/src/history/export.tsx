@@ -3,15 +3,18 @@ import { useEffect, useState } from "preact/hooks";
 import { bytes, count, escapeControls, plural } from "../format";
 import { notify } from "../notices";
 import { toApiError } from "../state";
-import { HISTORIES_MAX, type History, numberOf, type ReadHistories, readSteps, type Step, visitAll } from "./data";
-import { decodeOutput } from "./texts";
+import { HISTORIES_MAX, type History, numberOf, type ReadHistories, readSteps, secondsOf, type Step, visitAll } from "./data";
+import { decodeOutput, rawCommandOf } from "./texts";
 
 /** Maximum size of an export. The browser holds the whole file in memory before it saves it. */
 const BYTES_MAX = 1024 ** 3;
 /** How long the object URL stays valid. The browser needs it until the download has started. */
 const OBJECT_URL_LIFETIME_MS = 60_000;
 
-/** Returns a step as `prismctl history export` writes it: with all fields, under their names in the proto. */
+/** Gives every time six decimals, so that readers find one format in a column. */
+const timeOf = (time?: string) => time?.replace(/(?:\.(\d+))?Z$/, (_, digits = "") => `.${digits.padEnd(6, "0").slice(0, 6)}Z`) ?? null;
+
+/** Returns a step as `prismctl history export` writes it. */
 function record(history: History, step: Step): object {
   const { exit } = step;
   const usage = exit?.usage;
@@ -19,29 +22,23 @@ function record(history: History, step: Step): object {
     sandbox_id: history.sandboxId,
     sandbox_name: history.sandboxName,
     labels: history.labels ?? {},
-    number: numberOf(step),
-    kind: step.kind?.replace("STEP_KIND_", ""),
+    scores: history.scores ?? {},
+    metadata: history.metadata ?? {},
+    step: numberOf(step),
+    kind: step.kind?.replace("STEP_KIND_", "").toLowerCase(),
+    command: rawCommandOf(step),
     argv: step.argv ?? [],
     message: step.message ?? "",
-    start_time: step.startTime ?? null,
-    end_time: step.endTime ?? null,
-    exit: exit
-      ? {
-        exit_code: exit.exitCode ?? 0,
-        signal: exit.signal ?? 0,
-        reason: exit.reason ?? "",
-        step: exit.step ?? 0,
-        usage: usage
-          ? {
-            cpu_time: usage.cpuTime ?? null,
-            peak_memory_bytes: usage.peakMemoryBytes ?? 0,
-            written_bytes: usage.writtenBytes ?? 0,
-            oom_kills: usage.oomKills ?? 0,
-            overlaps: usage.overlaps ?? false,
-          }
-          : null,
-      }
-      : null,
+    start_time: timeOf(step.startTime),
+    end_time: timeOf(step.endTime),
+    duration_s: step.endTime ? secondsOf(step) : null,
+    exit_code: exit ? exit.exitCode ?? 0 : null,
+    signal: exit ? exit.signal ?? 0 : null,
+    reason: exit?.reason ?? "",
+    cpu_s: usage ? parseFloat(usage.cpuTime ?? "0") : null,
+    peak_memory_bytes: usage ? usage.peakMemoryBytes ?? 0 : null,
+    written_bytes: usage ? usage.writtenBytes ?? 0 : null,
+    oom_kills: usage ? usage.oomKills ?? 0 : null,
     exec_id: step.execId ?? "",
     output: decodeOutput(step),
     output_bytes: step.outputBytes ?? 0,
@@ -65,7 +62,9 @@ async function collect(read: ReadHistories, signal: AbortSignal, onProgress: (do
     const parts: Blob[] = [];
     for await (const page of readSteps(history.sandboxId, { allPaths: true }, signal)) {
       parts.push(new Blob((page.steps ?? []).map((step) => `${JSON.stringify(record(history, step))}\n`)));
-      warning ||= page.warning && `${history.sandboxName}: ${page.warning}`;
+      const cut = page.steps?.find((step) => (step.changedPaths?.length ?? 0) < (step.changedCount ?? 0));
+      const missing = page.warning || (cut && `step ${numberOf(cut)} lists only some of its changed paths`);
+      warning ||= missing && `${history.sandboxName}: ${missing}`;
       size += parts.at(-1)!.size;
       if (size > BYTES_MAX) throw new Error(`The file would have more than ${bytes(BYTES_MAX)}. Use prismctl history export.`);
     }

@@ -2,15 +2,17 @@
 import { escapeControls } from "../format";
 import type { Step } from "./data";
 
-const quote = (text: string): string => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
+const quote = (text: string): string => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", `'"'"'`)}'`);
 
 const SCRIPT_OPTIONS = ["-c", "-lc", "-l -c", "--login -c"];
 
 /** Returns the command of a step as one string. For `sh -c`, returns only the script. */
-export function commandOf({ argv = [] }: Step): string {
+export function rawCommandOf({ argv = [] }: Step): string {
   const isScript = SCRIPT_OPTIONS.includes(argv.slice(1, -1).join(" ")) && argv[0].endsWith("sh");
-  return escapeControls(isScript ? argv[argv.length - 1] : argv.map(quote).join(" "));
+  return isScript ? argv[argv.length - 1] : argv.map(quote).join(" ");
 }
+
+export const commandOf = (step: Step): string => escapeControls(rawCommandOf(step));
 
 export const decodeOutput = ({ output = "" }: Step): string =>
   new TextDecoder().decode(Uint8Array.from(atob(output), (each) => each.charCodeAt(0)));

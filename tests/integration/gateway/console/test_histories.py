@@ -9,11 +9,8 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
-from google.protobuf.json_format import ParseDict
 from playwright.sync_api import Locator, Page, Route, expect
-from prism.history.v1 import history_pb2
 
-from prism_cli.terminal.output import message_to_dict
 from prism_client import Prism
 from tests.integration.gateway.console.conftest import (
     Gateway,
@@ -23,7 +20,7 @@ from tests.integration.gateway.console.conftest import (
     search,
     see,
 )
-from tests.integration.harness import wait_for
+from tests.integration.harness import run_prismctl, wait_for
 
 HOSTILE = "<img src=x onerror=alert(1)>"
 
@@ -54,7 +51,7 @@ def test_step_that_broke_a_file_is_found_and_a_shell_opens_before_it(
         ) as sandbox:
             sandbox.exec("echo whole > plan.txt")
             if name == "bad":  # a list shows only some paths of a step
-                sandbox.exec("touch a b c d e f; echo broken > plan.t''xt")
+                sandbox.exec("touch $(seq 150); echo broken > plan.t''xt")
             sandbox.exec("grep whole plan.txt")
     page.goto("/")
     click(page, "Histories", "link")
@@ -69,15 +66,11 @@ def test_step_that_broke_a_file_is_found_and_a_shell_opens_before_it(
     expect(page.locator(".changes pre")).to_contain_text("-whole\n+broken")
     check_accessible(page)
     # The lines are those of prismctl.
-    steps = served.call("GET", "histories/bad/steps").json["steps"]
-    about = {
-        "sandbox_id": prism.histories.get("bad").sandbox_id,
-        "sandbox_name": "bad",
-        "labels": {"run": "7"},
-    }
-    assert len(steps) == 5
+    lines = run_prismctl("history", "export", "bad", PRISM_API=served.api).stdout.splitlines()
+    assert len(lines) == 5
     assert export(page) == [
-        about | message_to_dict(ParseDict(it, history_pb2.Step())) for it in steps
+        it | {"duration_s": pytest.approx(it["duration_s"], abs=0.001)}
+        for it in map(json.loads, lines)
     ]
 
     click(page, "Shell before this step")
