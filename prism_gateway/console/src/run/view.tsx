@@ -21,7 +21,7 @@ export function changeView(view: View, change: Partial<View>): void {
 
 /** Returns the URL of the episodes of a view that also meet these conditions. */
 export function narrowLink(view: View, ...conditions: string[]): string {
-  const before = /\bOR\b/.test(view.filter) ? [`(${view.filter})`] : view.filter.split(" AND ").filter(Boolean);
+  const before = /\bOR\b/i.test(view.filter) ? [`(${view.filter})`] : view.filter.split(" AND ").filter(Boolean);
   return viewLink(view, { tab: "", filter: [...before, ...conditions.filter((each) => !before.includes(each))].join(" AND ") });
 }
 

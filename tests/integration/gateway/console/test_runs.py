@@ -151,3 +151,25 @@ def test_episode_has_scores_and_relatives_and_does_not_wait_for_them(
     click(page, "grader", "link")
     click(page, f"step 1 of {parent}", "link")
     expect(page.locator("tr.step.open")).to_contain_text("mkdir tests")
+
+
+def test_episodes_that_the_cluster_has_ended_are_red_and_have_a_list(
+    page: Page, served: Gateway
+) -> None:
+    with Prism(served.api) as prism:
+        with prism.create(name="spared", history="1d", labels={"run": "8"}) as spared:
+            served.call("POST", f"histories/{spared.id}:annotate", {"scores": {"reward": 0}})
+        prism.create(name="drained", history="1d", labels={"run": "8"}).exec("true")
+    served.call("POST", "nodes/test-node:drain", {})
+    wait_for("the drain", lambda: served.call("GET", "histories/drained").json.get("clusterFault"))
+    served.call("POST", "nodes/test-node:uncordon", {})
+    for tile in ("1 Cluster faults", "1 Not scored"):
+        page.goto("/#/histories?label=run%3D8")
+        expect_episodes(page, "drained", "spared")
+        click(page, tile, "link")
+        expect_episodes(page, "drained")
+    expect(page.locator(".episodes .bad")).to_have_text("node drained")
+    expect(page.locator(".chart .column .bad")).to_be_visible()
+    check_accessible(page)
+    click(page, "drained", "link")
+    page.get_by_text("one of its commands: NODE_DRAINED").wait_for()
