@@ -39,7 +39,8 @@ const TIME_STEPS_S = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7
 
 /** Returns an axis of local times. `low` and `high` are seconds since 1970. */
 export function timeAxis(title: string, low: number, high: number): Axis {
-  const least = (high - low) / INTERVALS_MAX;
+  // Times are longer than other labels.
+  const least = (high - low) / (INTERVALS_MAX - 1);
   const step = TIME_STEPS_S.find((each) => each >= least) ?? DAY_S * roundStep(least / DAY_S);
   const offset = new Date(low * 1000).getTimezoneOffset() * 60;
   const day = new Intl.DateTimeFormat("en-US", { month: "short", day: "numeric", timeZone: "UTC" });

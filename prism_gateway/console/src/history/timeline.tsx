@@ -11,7 +11,7 @@ import { Export } from "./export";
 import { Facts } from "./facts";
 import { ProtectionWarning } from "./protection";
 import { FullRow, StepRow, StepTable } from "./step";
-import { elapsed, resultOf } from "./texts";
+import { elapsed } from "./texts";
 
 /** Maximum number of steps per page. More rows would make the page slow. */
 const ROWS_MAX = 2000;
@@ -157,7 +157,7 @@ function Bars({ title, unit: [unitName, unitSize], steps, value, format, address
           onPointerEnter={() => setHovered(step)} onPointerLeave={() => setHovered(undefined)}
           onClick={() => replaceRoute(address(numberOf(step)))}
         >
-          <span class={resultOf(step)[1]} style={{ height: `${percent(y, value(step) / unitSize)}%` }} />
+          <span style={{ height: `${percent(y, value(step) / unitSize)}%` }} />
         </div>
       ))}
     </Chart>
