@@ -86,6 +86,11 @@ def parse_bytes(text: str, least: int = MIB) -> int:
     return size
 
 
+def parse_small_bytes(text: str) -> int:
+    """Return bytes like `parse_bytes`, for a size that needs no unit and may be 0."""
+    return 0 if text == "0" else parse_bytes(text, least=1)
+
+
 def parse_byte_rate(text: str) -> int:
     """Return bytes per second, as `parse_bytes` does."""
     return parse_bytes(text, OUTPUT_BYTES_PER_SECOND_MIN)

@@ -44,6 +44,9 @@ ARGUMENT_BYTES_MAX: Final = 128 * KIB - 1
 #: Size of the arguments for an image's own command. They are a part of the replicated state.
 MAIN_ARGS_BYTES_MAX: Final = 32 * KIB
 PATH_LENGTH_MAX: Final = 4096
+#: Output that a history keeps of one command. The default has room for any 30,000 characters, which
+#: is what a model sees. With the maximum, the record of a step still fits into 1 MiB.
+HISTORY_OUTPUT_BYTES_DEFAULT, HISTORY_OUTPUT_BYTES_MAX = 128 * KIB, 512 * KIB
 #: Number of images that the control plane tracks for one node, and the total size of their
 #: references. They are stored in the node's row.
 NODE_IMAGES_MAX: Final = 256

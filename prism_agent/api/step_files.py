@@ -27,8 +27,6 @@ from prism_daemon_base.objects import no_step
 _CACHED_MAX, _CACHED_BYTES_MAX = 16, 256 * MIB
 #: For how many snapshots of steps the layers are remembered.
 _SAVED_MAX: Final = 256
-#: Chunks that a reader keeps decompressed. Many small files share one.
-_CHUNKS_MAX: Final = 16
 
 
 class OpenStep(NamedTuple):
@@ -142,17 +140,8 @@ class StepOpener:
 
     def piece_reader(self, step: OpenStep) -> Callable[[Piece], bytes]:
         """Return a blocking function that reads the data of a step's files."""
-
-        @functools.lru_cache(_CHUNKS_MAX)
-        def read_chunk(digest: bytes) -> bytes:
-            return b"".join(step.files.read(step.log, [digest]))
-
-        def read(piece: Piece) -> bytes:
-            if piece.chunk not in step.files.places:
-                return self._layers.read(step.files.checkpoint.layers, piece)
-            return read_chunk(piece.chunk)[piece.start : piece.start + piece.size]
-
-        return read
+        read_lower = functools.partial(self._layers.read, step.files.checkpoint.layers)
+        return steps.piece_reader(step.log, step.files.places, read_lower)
 
     async def save(self, step: OpenStep, owner: str, hold: Callable[[str], None]) -> Saved:
         """Store the files of a step as layers, which `hold` pins."""

@@ -4,9 +4,8 @@ import asyncio
 import contextlib
 import copy
 import errno
-import os
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, TypeVar
@@ -16,21 +15,17 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.snapshots import hold_files
 from prism_agent.api.step_files import OpenStep, StepOpener
-from prism_agent.data.disks.volumes import private_mount_name
-from prism_agent.data.images.changes import MOUNT_POINTS, SANDBOX_SPECIFIC_PATHS
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.worker.process import FairWorkerPool, on_stop
 from prism_agent.data.snapshots.snapshot import SnapshotNotFoundError, key_of, plain_name
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.data.snapshots.tree import MOUNTS, join
 from prism_agent.data.views.diff import Comparison
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
-from prism_agent.network.proxy.trust import TRUST_DIRECTORY
-from prism_agent.runtime.base import MOUNT_POINTS as OF_RUNTIMES
 from prism_agent.sandboxes.access import SandboxAccess
+from prism_agent.sandboxes.file_layout import FileLayout, find_layout
 from prism_agent.sandboxes.handle import parse_spec
 from prism_agent.storage.record import Record
 from prism_contract.errors import (
@@ -40,7 +35,6 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.image_names import split_owner
-from prism_contract.names import SECRETS_DIRECTORY
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.objects import STEP_SEPARATOR, files_in_disk
 
@@ -48,12 +42,6 @@ from prism_daemon_base.objects import STEP_SEPARATOR, files_in_disk
 _CALLS_MAX: Final = 32
 #: Threads that read views. More would mostly wait for each other, and delay the event loop.
 _THREADS_MAX: Final = 4
-_DEFAULT_MODES: Final = {os.fsencode(name): mode for name, mode in OF_RUNTIMES.items()}
-#: Paths that Prism writes or mounts in each sandbox. Symbolic links in them are not resolved,
-#: because a sandbox could hide other changes behind a link.
-_PRISM_PATHS: Final = SANDBOX_SPECIFIC_PATHS | MOUNT_POINTS | {
-    os.fsencode(each.strip("/")) for each in (TRUST_DIRECTORY, SECRETS_DIRECTORY)
-}  # fmt: skip
 _Result = TypeVar("_Result")
 
 
@@ -211,35 +199,16 @@ class ViewReader:
 
     def view(self, state: FileState) -> View:
         """Return a view of all files of a state."""
-        own_mounts = [each for each in state.spec.mounts if not (each.file or each.image)]
-        mount_points = self._real_paths(state, (each.path for each in own_mounts))
-        keys = [
-            (join(MOUNTS, private_mount_name(each.path).encode()), each.no_copy)
-            for each in own_mounts
-        ]
-        return self._view(state, Layout(_DEFAULT_MODES, dict(zip(mount_points, keys, strict=True))))
+        return self._view(state, self._layout(state).layout)
 
     def compare(self, old: FileState, new: FileState) -> Comparison:
         """Return a comparison of two states."""
-        ignored, prepared = {*_PRISM_PATHS}, set[bytes]()
-        for state in (old, new):
-            spec, config = state.spec, state.image.config
-            image_mounts = (each.path for each in spec.mounts if each.image)
-            ignored.update(
-                self._real_paths(state, (*(it.path for it in spec.volumes), *image_mounts))
-            )
-            created = (
-                *(each.path for each in spec.mounts),
-                config.working_directory,
-                *config.volumes,
-            )
-            prepared.update(self._real_paths(state, created))
-        return Comparison(self.view(old), self.view(new), ignored, prepared)
+        first, second = self._layout(old), self._layout(new)
+        views = self._view(old, first.layout), self._view(new, second.layout)
+        return Comparison(*views, first.ignored | second.ignored, first.prepared | second.prepared)
 
-    def _real_paths(self, state: FileState, paths: Iterable[str]) -> list[bytes]:
-        """Resolve paths in the image only, because the sandbox cannot change the image's links."""
-        image = self._view(FileState(state.image, (), state.spec), Layout(_DEFAULT_MODES))
-        return [image.real_path(os.fsencode(each)) for each in paths]
+    def _layout(self, state: FileState) -> FileLayout:
+        return find_layout(self._files, state.image, state.spec, self._check_stop)
 
     def _view(self, state: FileState, layout: Layout) -> View:
         if state.step is not None:

@@ -32,6 +32,7 @@ def _for_options(parse: Callable[[Any], Value]) -> Callable[[Any], Value]:
 parse_cpu: Final = _for_options(quantities.parse_cpu)
 parse_priority: Final = _for_options(quantities.parse_priority)
 parse_bytes: Final = _for_options(quantities.parse_bytes)
+parse_small_bytes: Final = _for_options(quantities.parse_small_bytes)
 parse_byte_rate: Final = _for_options(quantities.parse_byte_rate)
 parse_duration: Final = _for_options(quantities.parse_duration)
 

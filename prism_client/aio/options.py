@@ -17,6 +17,7 @@ from prism_client.quantities import (
     parse_cpu,
     parse_duration,
     parse_priority,
+    parse_small_bytes,
 )
 from prism_client.spec_texts import parse_mount, parse_network, parse_secret, parse_volumes
 from prism_contract.errors import InvalidArgumentError
@@ -74,6 +75,7 @@ class StageOptions(TypedDict, total=False):
     on_preemption: Literal["keep", "requeue", "delete"]
     on_node_loss: Literal["lost", "reschedule", "restore"]
     history: float | str
+    history_output: int | str
     start_command: bool | Sequence[str]
     public_ports: Sequence[int]
     wake_on_request: bool
@@ -153,6 +155,8 @@ class SandboxOptions(StageOptions, total=False):
             resulting files. The value says how long the history is kept after the sandbox is
             deleted, such as "7d"; see `Prism.history`. 0 records nothing. Default: PRISM_HISTORY,
             then the project's setting.
+        history_output: How much of the end of each command's output the history keeps, in bytes or
+            such as "16Ki". From 0 to 512 KiB. Default: 128 KiB.
         start_command: True starts the image's own command, such as a database; a sequence replaces
             its arguments.
         public_ports: Ports that everybody can reach through the gateway. Other ports need a signed
@@ -174,6 +178,7 @@ _OPTION_OF_FIELD: Final = {
     "limits.output_bytes_per_second": "output_rate",
     "limits.reserved_cpu_millicores": "reserved_cpu",
     "limits.reserved_memory_bytes": "reserved_memory",
+    "history_output_bytes": "history_output",
     "network.allow": "allow",
     "network.allow_dns": "allow_dns",
     "start_command.args": "start_command",
@@ -353,6 +358,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         on_preemption=_ON_PREEMPTION[options.get("on_preemption", "keep")],
         on_node_loss=_ON_NODE_LOSS[options.get("on_node_loss", "lost")],
         history=history_option(options.get("history")),
+        history_output_bytes=_history_output(options.get("history_output")),
         node_selector=check_texts("node_selector", options.get("node_selector")),
         volumes=parse_volumes(check_texts("volumes", options.get("volumes")) or {}),
         mounts=[parse_mount(text) for text in options.get("mounts", ())],
@@ -375,6 +381,12 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         wait_for_node=options.get("wait_for_node", False),
         near=options.get("near", ""),
     )
+
+
+def _history_output(size: int | str | None) -> int | None:
+    if isinstance(size, str):
+        return _parse("history_output", parse_small_bytes, size)
+    return None if size is None else to_bytes("history_output", size)
 
 
 def history_option(retention: float | str | None = None) -> Duration | None:

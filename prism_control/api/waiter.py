@@ -50,6 +50,9 @@ _NEVER_READY: Final = frozenset(
     }
 )
 
+#: How long the read of a history waits for a deletion. The node may be down.
+_DELETE_WAIT_S: Final = 5.0
+
 
 class SandboxWaiter:
     """Waits until a sandbox reaches a state.
@@ -224,6 +227,13 @@ class SandboxWaiter:
             return latest is None or not is_placed(latest)
 
         return await self._wait_until(row.id, is_removed, deadline_s) or row
+
+    async def wait_if_deleting(self, sandbox_id: str) -> None:
+        """Wait some seconds for a deletion, which returns before the node records the last step."""
+        machine = self._api.machine()
+        if (row := machine.sandbox_by_id(sandbox_id)) and row.state is SandboxState.DELETING:
+            with contextlib.suppress(DeadlineError):
+                await self.wait_deleted(row, asyncio.get_running_loop().time() + _DELETE_WAIT_S)
 
     async def _wait_until(
         self, sandbox_id: str, done: Callable[[SandboxRow | None], bool], deadline_s: float

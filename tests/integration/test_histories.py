@@ -159,7 +159,7 @@ async def test_no_record_has_a_secret_and_overlaps_are_marked(tmp_path: Path) ->
     async with start(tmp_path, "one") as cluster:
         prism = cluster.prism
         await prism.secrets.create("KEY", value)
-        sandbox = await prism.create(history="1h", secrets=["KEY"])
+        sandbox = await prism.create(history="1h", history_output="8Ki", secrets=["KEY"])
         await sandbox.exec(f'printf %s "$KEY"; touch "$(echo "$KEY" | tail -1)" # {value[:21]}')
         # The kept end of this output would begin in the middle of the value.
         await sandbox.exec('printf %s "$KEY"; head -c 8180 /dev/zero')

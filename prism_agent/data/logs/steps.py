@@ -4,8 +4,9 @@ A record has the changes since the step before it. A *checkpoint* has instead th
 some layers of the history's base snapshot, whose data the log does not repeat.
 """
 
+import functools
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -17,12 +18,14 @@ from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.segment import CHECKPOINT, HAS_CHANGES, Entry, Place, damaged
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX
 from prism_agent.data.snapshots.layer import MANIFEST_BYTES_MAX, decode_manifest
-from prism_agent.data.snapshots.tree import Tree, apply, memory_bytes_of
+from prism_agent.data.snapshots.tree import Piece, Tree, apply, memory_bytes_of
 
 #: The digest of a chunk, and its `Place`.
 _CHUNK: Final = struct.Struct("<32sIII")
 #: Maximum size of an encoded `Delta`, and maximum chunks that the steps of a checkpoint name.
 DELTA_BYTES_MAX, _CHUNKS_MAX = 2 * MANIFEST_BYTES_MAX, 8_000_000
+#: Chunks that a reader keeps decompressed. Many small files share one.
+_CACHED_CHUNKS_MAX: Final = 16
 _Decoded = TypeVar("_Decoded")
 
 
@@ -88,6 +91,23 @@ class StepFiles(NamedTuple):
         if not self.places.keys() >= {*digests}:
             raise damaged("it lacks a chunk")
         return log.chunks([(it, self.places[it]) for it in digests])
+
+
+def piece_reader(
+    log: LogReader, places: Mapping[bytes, Place], read_lower: Callable[[Piece], bytes]
+) -> Callable[[Piece], bytes]:
+    """Return a blocking function that reads pieces. `read_lower` reads those without a place."""
+
+    @functools.lru_cache(_CACHED_CHUNKS_MAX)
+    def read_chunk(digest: bytes) -> bytes:
+        return b"".join(log.chunks([(digest, places[digest])]))
+
+    def read(piece: Piece) -> bytes:
+        if piece.chunk not in places:
+            return read_lower(piece)
+        return read_chunk(piece.chunk)[piece.start : piece.start + piece.size]
+
+    return read
 
 
 def encode_places(places: Iterable[tuple[bytes, Place]]) -> bytes:

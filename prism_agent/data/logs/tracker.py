@@ -4,7 +4,9 @@ import contextlib
 import errno
 import os
 import tempfile
+from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import IO, Final, NamedTuple
 
 import msgspec
@@ -25,7 +27,6 @@ from prism_agent.data.snapshots.tree import (
     Change,
     Piece,
     Tree,
-    changed_files,
     changes_between,
     memory_bytes_of,
 )
@@ -40,13 +41,25 @@ _SPOOL_BYTES: Final = 8 * MIB
 _DELTAS_MAX: Final = 128
 
 
+class Trees(NamedTuple):
+    """The files before and after a step, on the same image, and a function that reads both."""
+
+    old: Tree
+    new: Tree
+    read: Callable[[Piece], bytes]
+
+
 class Changes(NamedTuple):
-    """What a step has changed: its record without a message, and the paths in the tree."""
+    """What a step has changed.
+
+    Attributes:
+        record: Its record, without a message.
+        trees: None if nothing has changed, or if the earlier files are unknown.
+    """
 
     record: StepRecord = StepRecord()
-    paths: Sequence[bytes] = ()
+    trees: Trees | None = None
     added_bytes: int = 0
-    lacks_paths: bool = False
 
 
 class FileTracker:
@@ -68,6 +81,7 @@ class FileTracker:
         self._levels: list[Level] = []
         #: The files of the last step that has files; None if this tracker has stored none yet.
         self._tree: Tree | None = None
+        self._below = Checkpoint("", "", (), ())
         #: The places of the chunks that the steps since the last checkpoint have named.
         self._places: dict[bytes, Place] = {}
         #: The next checkpoint is due when both have run out.
@@ -101,7 +115,8 @@ class FileTracker:
         """
         if self._reader is None or self._disk_key != source.key:
             self._levels = self._layers.levels(source.layers)
-            self._disk_key, self._reader = source.key, DiskReader(source.key, self.shared_tree)
+            self._disk_key = source.key
+            self._reader = DiskReader(source.key, self.shared_tree, deduplicates=True)
             self.shared_bytes = memory_bytes_of(self.shared_tree)
             self._deltas_left = self._delta_bytes_left = 0
         elif self._reader.is_unchanged(source):
@@ -137,13 +152,12 @@ class FileTracker:
         absent = b"\0".join(_absent_paths(changes, tree))
         delta = msgspec.msgpack.encode(Delta(manifest, encode_places(places.items()), absent))
         record = draft.record_of(checkpoint, delta)
-        before = self._replay_last() if self._tree is None else self._tree
-        paths = [] if before is None else [*changed_files(before, tree)]
+        trees = self._trees(tree, below, places)
         named.update(places)
-        self._tree, self._places = tree, named
+        self._tree, self._places, self._below = tree, named, below
         self._deltas_left = _DELTAS_MAX if checkpoint else self._deltas_left - 1
         self._delta_bytes_left = len(delta) if checkpoint else self._delta_bytes_left - len(delta)
-        return Changes(record, paths, draft.appended_bytes)
+        return Changes(record, trees, draft.appended_bytes)
 
     def _compare(self, tree: Tree, below: Checkpoint) -> tuple[Checkpoint | None, list[Change]]:
         is_due = max(self._deltas_left, self._delta_bytes_left) <= 0
@@ -154,7 +168,18 @@ class FileTracker:
             return below, changes
         return replace(below, lists_all=True), changes_between({}, tree) or []
 
-    def _replay_last(self) -> Tree | None:
+    def _trees(self, tree: Tree, below: Checkpoint, places: dict[bytes, Place]) -> Trees | None:
+        if self._tree is None:
+            last = self._replay_last()
+        else:
+            last = steps.StepFiles((), self._below, self._tree, self._places)
+        if last is None or last.checkpoint.image_digest != below.image_digest:
+            return None
+        read_lower = partial(self._layers.read, [it.blob for it in self._levels])
+        read = steps.piece_reader(self._log, ChainMap(places, last.places), read_lower)
+        return Trees(last.tree, tree, read)
+
+    def _replay_last(self) -> steps.StepFiles | None:
         """Return the last files that an earlier tracker has stored, if their layers are here."""
         entries = [it for it in self._log.entries(self._stream) if it.flags & HAS_FILES]
         with contextlib.suppress(OSError):
@@ -162,7 +187,7 @@ class FileTracker:
                 needed = steps.steps_to_replay(entries, entries[-1].number)
                 checkpoint = steps.read_checkpoint(self._log, needed[0])
                 start = steps.before_checkpoint(checkpoint, self._layers.tree)
-                return steps.replay(self._log, start, needed).tree
+                return steps.replay(self._log, start, needed)
         return None
 
 
@@ -212,6 +237,7 @@ class _Draft:
         self._waiting[digest] = offset, len(compressed)
 
     def append(self, digest: bytes) -> Place:
+        self.has(digest)  # another sandbox may have appended the chunk meanwhile
         if digest not in self._found:
             offset, size = self._waiting[digest]
             check_reserve(self._log.replica.directory.parent, self.appended_bytes)

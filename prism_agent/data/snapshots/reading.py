@@ -30,6 +30,7 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.disks.disk_copy import data_ranges
 from prism_agent.data.images.merged import overlay_attribute
 from prism_agent.data.snapshots.budget import Budget
+from prism_agent.data.snapshots.packing import Packer
 from prism_agent.data.snapshots.scan import Listing, Scanner, Status
 from prism_agent.data.snapshots.tree import (
     MOUNTS,
@@ -56,8 +57,9 @@ LINK_ATTRIBUTE: Final = b"trusted.prism.link"
 _NO_ATTRIBUTE: Final = "trusted.prism.none"
 #: Maximum wait for a loop device to become idle. After it, earlier writes are assumed complete.
 _DEVICE_WAIT_S, _LOOP_MAJOR = 1.0, 7
-#: Smaller pieces share a chunk with their neighbours.
-_OWN_CHUNK_BYTES: Final = 64 * 1024
+#: The header of a .pyc file has the time at which its source was installed (PEP 552). The rest is
+#: the same for each installation.
+_PYC_HEADER_BYTES: Final = 16
 #: The clock with which the kernel stamps files.
 _CLOCK_REALTIME_COARSE: Final = 5
 #: A file with a ctime further in the future was written before the clock was set back.
@@ -80,7 +82,7 @@ _CHANGED_ERRNOS: Final = frozenset(
         errno.EINVAL,
     }
 )
-_OFFSET: Final = operator.attrgetter("offset")
+_OFFSET, _PATH = operator.attrgetter("offset"), operator.attrgetter("path")
 #: Times of files, which must fit into 64 bits.
 _TIME_NS_MIN, _TIME_NS_MAX = -(2**63), 2**64 - 1
 
@@ -125,6 +127,7 @@ class ScanPass:
         is_frozen: Whether the disk is frozen.
         is_volume: Whether the disk is a volume, which has no special overlayfs paths.
         is_kept: Chooses extended attributes by their names.
+        deduplicates: Make the same chunks of the same files on any disk, although they are more.
     """
 
     def __init__(
@@ -138,18 +141,24 @@ class ScanPass:
         is_frozen: bool = False,
         is_volume: bool = False,
         is_kept: Callable[[bytes], bool] = is_copied,
+        deduplicates: bool = False,
     ) -> None:
         self._is_kept = is_kept
         self._saved, self._indexes = (
             ((b"",), frozenset[bytes]()) if is_volume else (_SAVED_PREFIXES, _INDEXES)
         )
         self._budget, self._is_frozen = budget, is_frozen
-        self._disk, self._salt, self._store, self._on_part = disk, salt, store, on_part
+        self._disk, self._salt, self._on_part = disk, salt, on_part
         self._uid_offset = owner_in_sandboxes(0)
         self._began_ns = 0
-        #: A buffer that packs small pieces into one chunk, and the destination list of each piece.
-        self._pack = bytearray()
-        self._packed: list[tuple[list[Piece], int, int, int]] = []
+
+        def store_chunk(data: bytes) -> bytes:
+            on_part()
+            return store(data)
+
+        self._deduplicates = deduplicates
+        self._packer = Packer(store_chunk, is_content_defined=deduplicates)
+        self._headers = Packer(store_chunk, is_content_defined=False)
         #: The result of `_read_file` for each file, and the names that the file has.
         self._files: dict[
             Status, tuple[Attributes, bytes, list[Piece], list[tuple[_ScannedDirectory, bytes]]]
@@ -168,7 +177,7 @@ class ScanPass:
         _wait_for_device(self._disk)
         listings, self.is_consistent = scanner.scan(self._disk, self._began_ns, self._budget)
         found: DirectoriesByInode = {}
-        for listing in listings:
+        for listing in sorted(listings, key=_PATH) if self._deduplicates else listings:
             read = known.get(listing.inode)
             if read is not None and read.listing is listing and read.is_whole:
                 self.is_consistent &= listing.inode not in found
@@ -182,7 +191,8 @@ class ScanPass:
                 read = self._read_directory(listing, read)
             self.is_consistent &= read.is_whole and listing.inode not in found
             found[listing.inode] = read
-        self._close_pack()
+        self._packer.flush()
+        self._headers.flush()
         for status, (attributes, target, pieces, names) in self._files.items():
             link = 0
             if status.links > 1 or names[0][0].listing.path in self._indexes:
@@ -211,6 +221,8 @@ class ScanPass:
                 read.files[name] = WHITEOUT
             elif not status.is_device:  # no sandbox can create or open a device
                 unread.append((name, status))
+        if self._deduplicates:
+            unread.sort()
         self._on_part()
         self._budget.charge(NAME_BYTES * len(unread))
         with _unless_changed():
@@ -272,40 +284,30 @@ class ScanPass:
                 _wait_for_writers(source)
             # A file that is changing is read too: a later pass then stores only the differences.
             if status.size and os.lseek(source, 0, os.SEEK_HOLE) >= status.size:
-                self._read_range(source, 0, status.size, pieces)
+                has_header = self._deduplicates and name.endswith(b".pyc")
+                start = min(status.size, _PYC_HEADER_BYTES) if has_header else 0
+                self._read_range(source, 0, start, pieces, self._headers)
+                self._read_range(source, start, status.size, pieces, self._packer)
             elif status.size:
                 for start, end in data_ranges(source, 0, status.size):
-                    self._read_range(source, start, end, pieces)
+                    self._read_range(source, start, end, pieces, self._packer)
             attributes = self._attributes(source)
             self._check_unchanged(status, os.fstat(source))
         finally:
             os.close(source)
         return attributes, b"", pieces
 
-    def _read_range(self, source: int, offset: int, end: int, pieces: list[Piece]) -> None:
+    def _read_range(
+        self, source: int, offset: int, end: int, pieces: list[Piece], packer: Packer
+    ) -> None:
         """Store a range of a file. Chunk boundaries are fixed, so a write changes few chunks."""
         while offset < end:
             size = min(end - offset, CHUNK_BYTES - offset % CHUNK_BYTES)
             if len(data := os.pread(source, size, offset)) != size:
                 raise OSError(errno.ESTALE, "it has changed")
             self._budget.charge(PART_BYTES)
-            if size >= _OWN_CHUNK_BYTES:
-                self._on_part()
-                pieces.append(Piece(offset, size, self._store(data), size))
-            else:
-                if len(self._pack) + size > CHUNK_BYTES:
-                    self._close_pack()
-                self._packed.append((pieces, offset, size, len(self._pack)))
-                self._pack += data
+            packer.add(pieces, offset, data)
             offset += size
-
-    def _close_pack(self) -> None:
-        if self._pack:
-            self._on_part()
-            chunk = self._store(bytes(self._pack))
-            for pieces, offset, size, start in self._packed:
-                pieces.append(Piece(offset, size, chunk, len(self._pack), start))
-            self._pack, self._packed = bytearray(), []
 
     def _check_unchanged(self, scanned: Status, found: os.stat_result) -> None:
         changed_during_scan = (

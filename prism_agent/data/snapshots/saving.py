@@ -193,10 +193,11 @@ class DiskReader:
     Args:
         key: The `SourceDisk.key`.
         base: The tree of the layers below the disk.
+        deduplicates: As for `ScanPass`.
     """
 
-    def __init__(self, key: str, base: Tree) -> None:
-        self._key, self._base = key, base
+    def __init__(self, key: str, base: Tree, *, deduplicates: bool = False) -> None:
+        self._key, self._base, self._deduplicates = key, base, deduplicates
         self._known: DirectoriesByInode = {}
         self._scanner = Scanner()
         #: Whether `_known` is the result of the last scan.
@@ -253,7 +254,10 @@ class DiskReader:
         def is_consistent(*, is_frozen: bool = False) -> bool:
             nonlocal known
             check_stop()
-            scan_pass = ScanPass(disk, self._key, store, check_stop, budget, is_frozen=is_frozen)
+            scan_pass = ScanPass(
+                disk, self._key, store, check_stop, budget,
+                is_frozen=is_frozen, deduplicates=self._deduplicates,
+            )  # fmt: skip
             known, budget.used_bytes = scan_pass.read(known, self._scanner), 0
             return scan_pass.is_consistent
 

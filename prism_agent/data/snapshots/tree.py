@@ -203,14 +203,6 @@ def changes_between(old: Tree, new: Tree) -> list[Change] | None:
     return _with_parents(new, changed, fresh)
 
 
-def changed_files(old: Tree, new: Tree) -> Iterator[bytes]:
-    """Yield the paths of the files that were written or removed between two trees."""
-    empty = Directory(WHITEOUT, None, {})
-    for path, directory in new.items():
-        if (earlier := old.get(path, empty)) is not directory:
-            yield from (path + b"/" + name for name in _changed_files(earlier, directory))
-
-
 def _changed_files(old: Directory, new: Directory) -> dict[bytes, File]:
     before = old.files
     files = {

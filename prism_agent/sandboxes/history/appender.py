@@ -1,21 +1,25 @@
 """Appends the steps of one sandbox to its log, with their texts and their changes."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 from prism.history.v1 import history_pb2 as pb
+from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.data.logs import paths, segment
+from prism_agent.data.logs import segment
 from prism_agent.data.logs.log import LogWriter
+from prism_agent.data.logs.paths import LIST_BYTES_MAX, append_paths
 from prism_agent.data.logs.steps import StepRecord
 from prism_agent.data.logs.tracker import Changes
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.history import texts
+from prism_agent.sandboxes.history.changed_paths import ChangedPaths
 from prism_contract.causes import DATA_UNAVAILABLE
 from prism_contract.image_names import step_name
+from prism_contract.limits import HISTORY_OUTPUT_BYTES_DEFAULT
 
 #: At most this many steps wait in memory while the node's disk is full. The oldest are dropped.
 _UNSTORED_STEPS_MAX: Final = 1000
@@ -42,11 +46,12 @@ class StepAppender:
 
     Args:
         sandbox_id: The sandbox.
-        show_paths: Turns paths of its tree into those that its programs see.
+        spec: Its spec.
     """
 
-    def __init__(self, sandbox_id: str, show_paths: Callable[[Sequence[bytes]], list[str]]) -> None:
-        self._sandbox_id, self._show_paths = sandbox_id, show_paths
+    def __init__(self, sandbox_id: str, spec: sandbox_pb2.SandboxSpec) -> None:
+        self._sandbox_id, is_set = sandbox_id, spec.HasField("history_output_bytes")
+        self._output_bytes = spec.history_output_bytes if is_set else HISTORY_OUTPUT_BYTES_DEFAULT
         self.redactor = texts.Redactor()
         #: A restarted agent that lacks the value of a secret cannot redact it, and stores no texts.
         self.can_redact = True
@@ -56,7 +61,13 @@ class StepAppender:
         self.unstored: list[pb.Step] = []
 
     def append(
-        self, log: LogWriter, stream: str, steps: Sequence[PendingStep], changes: Changes, gap: str
+        self,
+        log: LogWriter,
+        stream: str,
+        steps: Sequence[PendingStep],
+        changes: Changes,
+        gap: str = "",
+        paths: ChangedPaths | None = None,
     ) -> str:
         """Append steps that share their files. Return why they have none, if so. Blocking."""
         done = 0
@@ -65,13 +76,17 @@ class StepAppender:
                 _append(log, stream, self.unstored[0], StepRecord(), segment.LACKS_TEXT)
                 del self.unstored[0]
             for each in steps:
-                step, own = each.step, Changes() if done else changes
-                if each.exec_ is not None and step.output_bytes and self.can_redact:
-                    step.output = texts.last_output(each.exec_, self.redactor)
+                step, record, flags = each.step, StepRecord(), 0
                 if not gap:
-                    own = self._describe_files(log, step, own)
-                self._finish_texts(step, gap)
-                _append(log, stream, step, own.record, segment.LACKS_PATHS * own.lacks_paths)
+                    self._name_files(step)
+                if not (gap or done):
+                    step.added_bytes = changes.added_bytes
+                    chunks, has_all = self._add_paths(log, step, paths) if paths else (b"", False)
+                    record = msgspec.structs.replace(changes.record, path_chunks=chunks)
+                    last = log.last_entry(stream)
+                    flags = segment.LACKS_PATHS * _lacks_paths(steps, last, record, has_all=has_all)
+                has_texts = self._add_output(each) & self._finish_texts(step, gap)
+                _append(log, stream, step, record, flags | segment.LACKS_TEXT * (not has_texts))
                 self.files_number, done = self.files_number if gap else step.number, done + 1
         except OSError as error:
             self.keep(steps[done:], gap := f"it could not be stored: {error.strerror or error}")
@@ -87,35 +102,59 @@ class StepAppender:
             self.unstored.append(step)
         del self.unstored[:-_UNSTORED_STEPS_MAX]
 
-    def _finish_texts(self, step: pb.Step, gap: str) -> None:
+    def _add_output(self, pending: PendingStep) -> bool:
+        """Give a step the end of its output. Return whether that is all of the output."""
+        step, exec_ = pending.step, pending.exec_
+        if exec_ is None or not (step.output_bytes and self.can_redact and self._output_bytes):
+            return not step.output_bytes
+        step.output, is_whole = texts.last_output(exec_, self.redactor, self._output_bytes)
+        return is_whole
+
+    def _finish_texts(self, step: pb.Step, gap: str) -> bool:
+        """Redact and truncate the texts of a step. Return whether they are still whole."""
         step.gap = gap
         if not self.can_redact:
             del step.argv[:]
         self.redactor.step(step)
         if gap == QUOTA_IS_FULL:
             texts.shorten(step)
+            return False
+        return self.can_redact and not (step.argv and step.argv[-1].endswith("…"))
 
-    def _describe_files(self, log: LogWriter, step: pb.Step, changes: Changes) -> Changes:
-        """Complete a step that has files. Append its paths, unless the step has room for all."""
+    def _name_files(self, step: pb.Step) -> None:
         step.snapshot = step_name(self._sandbox_id, step.number)
-        step.added_bytes = changes.added_bytes
         if self.files_number >= 0:
             step.previous_snapshot = step_name(self._sandbox_id, self.files_number)
-        shown = self._show_paths(changes.paths)
-        step.changed_count = len(shown)
-        if not (shown and self.can_redact):
-            return changes._replace(lacks_paths=changes.lacks_paths or bool(shown))
-        text = self.redactor.text("\0".join(shown) + "\0")
+
+    def _add_paths(
+        self, log: LogWriter, step: pb.Step, changed: ChangedPaths
+    ) -> tuple[bytes, bool]:
+        """Store changed paths. Return `StepRecord.path_chunks`, and whether no path is missing."""
+        step.changed_count = len(changed.paths)
+        if not (changed.paths and self.can_redact):
+            return b"", changed.is_complete and not changed.paths
+        text = self.redactor.data(b"\0".join(changed.paths)).decode(errors="replace") + "\0"
         *first, rest = text.split("\0", texts.PATHS_MAX)
         step.changed_paths[:] = [it[: texts.PATH_LENGTH_MAX] for it in first]
         if not rest and step.changed_paths == first:
-            return changes
+            return b"", changed.is_complete
         data = text.encode()
-        size = data.rfind(b"\0", 0, paths.LIST_BYTES_MAX) + 1
-        chunks, added_bytes = paths.append_paths(log, data[:size])
+        size = data.rfind(b"\0", 0, LIST_BYTES_MAX) + 1
+        chunks, added_bytes = append_paths(log, data[:size])
         step.added_bytes += added_bytes
-        record = msgspec.structs.replace(changes.record, path_chunks=chunks)
-        return changes._replace(record=record, lacks_paths=changes.lacks_paths or size < len(data))
+        return chunks, changed.is_complete and size == len(data)
+
+
+def _lacks_paths(
+    steps: Sequence[PendingStep], last: segment.Entry | None, record: StepRecord, *, has_all: bool
+) -> bool:
+    """Return whether the sandbox may have changed paths since `last` that a record lacks."""
+    is_start = steps[0].step.kind == pb.STEP_KIND_START
+    if is_start and last is None:  # the files with which a stream begins are no change
+        return any(it.step.kind in (pb.STEP_KIND_COMMAND, pb.STEP_KIND_FILE_CALL) for it in steps)
+    if is_start and last is not None and not last.flags & segment.HAS_FILES:
+        return True  # a restore discards the changes of a gap
+    return bool(record.delta or record.delta_chunks) and not has_all
 
 
 def _append(log: LogWriter, stream: str, step: pb.Step, record: StepRecord, flags: int) -> None:

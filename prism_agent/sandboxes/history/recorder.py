@@ -7,33 +7,29 @@ task then reads the files and stores the step. The next command waits until the 
 import asyncio
 import contextlib
 import logging
-import threading
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import takewhile
 from typing import Final, Protocol
 
 from prism.history.v1 import history_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.data.disks.disk import DISK
-from prism_agent.data.images.image import Image
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs import segment
 from prism_agent.data.logs.log import LogWriter
-from prism_agent.data.logs.steps import Checkpoint
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.logs.tracker import Changes, FileTracker
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SnapshotQuotaError, SourceDisk
-from prism_agent.reconciler.model import LEASE_EXPIRED, UP, Stream
+from prism_agent.reconciler.model import LEASE_EXPIRED, Stream
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
-from prism_agent.sandboxes.history import texts
 from prism_agent.sandboxes.history.activity import RunningCalls
 from prism_agent.sandboxes.history.appender import QUOTA_IS_FULL, PendingStep, StepAppender
+from prism_agent.sandboxes.history.changed_paths import list_changed_paths
+from prism_agent.sandboxes.history.disk import RecordedDisk
 from prism_agent.sandboxes.history.head import (
     Head,
     last_file_call,
@@ -44,8 +40,8 @@ from prism_agent.sandboxes.history.head import (
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.secret_store import SecretStore
 from prism_contract.causes import restored
-from prism_contract.errors import NotFoundError, PrismError, SandboxGoneError, WrongStateError
-from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
+from prism_contract.errors import NotFoundError, PrismError, SandboxGoneError
+from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_daemon_base import caller
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.notifier import Notifier
@@ -55,8 +51,6 @@ logger = logging.getLogger(__name__)
 #: The longest time that a command waits for the files of the previous step to be read. After this
 #: time, the two steps overlap.
 _FILES_WAIT_S: Final = 10.0
-#: Polling interval for a sandbox whose processes are ending.
-_POLL_INTERVAL_S: Final = 0.01
 #: How long a drain or a preemption waits until the last step has its replica.
 _LEAVE_WAIT_S: Final = 5.0
 #: The reasons of a sandbox whose programs were cut off, and which the leader restores.
@@ -95,15 +89,14 @@ class Recorder:
         self.tracker: FileTracker | None = None
         self._log: LogWriter | None = None
         self.next_number = max(handle.record.wanted.next_step, handle.record.next_step)
-        self._appender = StepAppender(handle.record.sandbox_id, self._show_paths)
+        self._appender = StepAppender(handle.record.sandbox_id, handle.spec)
         #: Whether the last step is an end.
         self._has_ended = True
         if handle.record.boot_id:
             self._continue_stream()
         #: The number of the last step that was processed, and a notifier for its changes.
         self._processed_number, self._progress = self.next_number - 1, Notifier()
-        #: A `Record.disk_key`, and what lies below that disk.
-        self._checkpoint = "", Checkpoint("", "", (), ())
+        self._disk = RecordedDisk(handle, node.state, node.layers, node.images)
         self._running = RunningCalls()
         #: Steps whose files are not read yet.
         self._unread: list[PendingStep] = []
@@ -393,7 +386,7 @@ class Recorder:
         try:
             log = self._open_log()
             self._check_quota(1)
-            async with self._disk(ended[0]) as source:
+            async with self._disk.hold(ended[0]) as source:
                 ended = self._unread[: max(1, self._count_steps_sharing_files(ended[0]))]
                 self.gap = await self._store_with_files(log, ended, source)
         except SandboxGoneError:  # a stop interrupted the read; retry after the processes end
@@ -415,31 +408,19 @@ class Recorder:
     ) -> str:
         node, project, stream = self._node, self.handle.record.wanted.project, self.stream.id
         tracker = self.tracker = self.tracker or FileTracker(node.layers, log, stream)
-        below, is_new = self._below(source), ended[0].layers is not None
+        image, below = self._disk.below(source, self.stream.base_layers)
+        is_new, spec = ended[0].layers is not None, self.handle.spec
 
         # One function does both, because handing work to a thread costs as much as a small step.
         def store() -> str:
             changes = tracker.read(source, below, self._check_quota, is_new=is_new)
-            return self._appender.append(log, stream, ended, changes, "")
+            paths = list_changed_paths(image, spec, changes.trees) if changes.trees else None
+            return self._appender.append(log, stream, ended, changes, paths=paths)
 
         gap = await node.layers.run_save(project, store, source.stop)
         if project in node.quota_left:
             node.quota_left[project] -= ended[0].step.added_bytes
         return gap
-
-    def _image(self) -> Image:
-        owner, name = split_owner(self.handle.spec.image)
-        if (image := self._node.images.load(self.handle.record.image, owner)) is None:
-            raise WrongStateError(f"image {name} of the sandbox was removed from its node")
-        return image
-
-    def _below(self, source: SourceDisk) -> Checkpoint:
-        if self._checkpoint[0] != source.key:
-            image, pairs = self._image(), zip(source.layers, self.stream.base_layers, strict=False)
-            kept = tuple(own for own, _ in takewhile(lambda it: it[0] == it[1], pairs))
-            below = Checkpoint(image.digest, image.content_digest, (*image.directories,), kept)
-            self._checkpoint = source.key, below
-        return self._checkpoint[1]
 
     def _count_steps_sharing_files(self, first: PendingStep) -> int:
         """Return how many of the next steps share the files that are read now."""
@@ -454,42 +435,6 @@ class Recorder:
         room_bytes = self._node.quota_left.get(self.handle.record.wanted.project, size_bytes)
         if size_bytes > room_bytes and not self.stream.is_leaving:
             raise SnapshotQuotaError(QUOTA_IS_FULL)
-
-    @contextlib.asynccontextmanager
-    async def _disk(self, step: PendingStep) -> AsyncIterator[SourceDisk]:
-        """Hold the disk at a time when the sandbox runs, or has no processes.
-
-        Raises:
-            PrismError: The sandbox has another disk by now, or it cannot be read.
-        """
-        state, handle, record = self._node.state, self.handle, self.handle.record
-        key = step.disk_key
-        while True:
-            await self._node.layers.complete(record.layers, record.wanted.project)
-            if step.layers is not None:
-                yield SourceDisk(self._directory, None, threading.Event(), False, step.layers, key)
-                return
-            async with handle.disk:
-                path, sandbox = (
-                    self._directory / DISK,
-                    state.reconciler.sandboxes[record.sandbox_id],
-                )
-                if record.disk_key != key or not path.exists():
-                    raise WrongStateError("the sandbox has lost these files before they were read")
-                running = handle.running
-                if sandbox.phase in UP if running is not None else not handle.has_processes:
-                    runtime = state.runtimes.get(record.runtime)
-                    if runtime is not None and await runtime.check_and_mark_guest_disk(record):
-                        raise WrongStateError("the files of a virtual machine are not recorded")
-                    with handle.disk.copying() as stop:
-                        guest = None if running is None else running.guest
-                        yield SourceDisk(path, guest, stop, False, record.layers, key)
-                    return
-            await asyncio.sleep(_POLL_INTERVAL_S)
-
-    def _show_paths(self, paths: Sequence[bytes]) -> list[str]:
-        mounts = [it.path for it in self.handle.spec.mounts if not it.file]
-        return sorted(texts.shown_paths(paths, self._checkpoint[1].host_directories, mounts))
 
 
 def _describe_gap(error: PrismError | OSError) -> str:

@@ -1,29 +1,25 @@
-"""The texts of steps: the end of the output and the changed paths, without values of secrets."""
+"""The texts of steps: the command and the end of the output, without values of secrets."""
 
 import contextlib
-import os
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection
 from typing import Final
 
 from prism.history.v1 import history_pb2 as pb
 
-from prism_agent.data.disks.volumes import private_mount_name
-from prism_agent.data.images.changes import SANDBOX_SPECIFIC_PATHS
-from prism_agent.data.snapshots.tree import MOUNTS, UPPERS, join
-from prism_agent.guest.supervisor.protocol import ProtocolError
+from prism_agent.guest.supervisor.output_ring import Ring
+from prism_agent.guest.supervisor.protocol import RECORD_DATA_MAX, ProtocolError
 from prism_agent.sandboxes.execs.exec import Exec, truncate_argv
-from prism_contract.limits import KIB
+from prism_contract.limits import KIB, MIB
 
-OUTPUT_BYTES_MAX: Final = 8 * KIB
 #: The changed paths in the message of a step. The log has the whole list elsewhere.
 PATHS_MAX, PATH_LENGTH_MAX = 100, 300
 _ARGV_LENGTH_MAX: Final = 16 * KIB
 #: Shorter limits, for lists on a screen and for a project whose quota is full.
 _BRIEF_ARGV_LENGTH, _BRIEF_PATHS = 300, 5
-#: How many bytes are read from the end of a ring. This is more than `OUTPUT_BYTES_MAX`, because
-#: each write has a record header.
-_READ_BYTES: Final = 128 * KIB
+#: The most that is read from the end of a ring. Each write has a header there, so the default size
+#: of the output needs this much if a program writes single bytes.
+_READ_BYTES_MAX: Final = 4 * MIB
 #: Each line of a secret is also redacted on its own if it has at least this length, because a
 #: terminal changes line endings.
 _LINE_BYTES_MIN: Final = 8
@@ -96,38 +92,25 @@ def shorten(step: pb.Step) -> None:
     step.output = b""
 
 
-def last_output(exec_: Exec, redactor: Redactor) -> bytes:
-    """Return the end of an exec's output, or nothing if the output was deleted. Blocking."""
-    parts: list[bytes] = []
+def last_output(exec_: Exec, redactor: Redactor, size_max: int) -> tuple[bytes, bool]:
+    """Return the end of an exec's output, and whether that is all of it. Blocking."""
     with contextlib.suppress(OSError, ProtocolError):
         if (ring := exec_.open_ring()) is not None:
             with contextlib.closing(ring):
                 header = ring.header()
-                offset = ring.find_record(max(0, header.head - _READ_BYTES))
-                # Stop at the head that was read first: a background process may write without end.
-                while offset < header.head and (read := ring.read(offset))[0]:
-                    parts += (bytes(each.data) for each in read[0])
-                    offset = read[1]
-                data = b"".join(parts)
-                data = redactor.data(data, lacks_begin=len(data) < header.sequence)
-                return data[-OUTPUT_BYTES_MAX:]
-    return b""
+                data = _read_end(ring, header.head, 2 * size_max + RECORD_DATA_MAX)
+                if len(data) < min(size_max, header.sequence):
+                    data = _read_end(ring, header.head, _READ_BYTES_MAX)
+                lacks_begin = len(data) < header.sequence
+                data = redactor.data(data, lacks_begin=lacks_begin)
+                return data[-size_max:], not lacks_begin and len(data) <= size_max
+    return b"", False
 
 
-def shown_paths(
-    changed: Sequence[bytes], system_directories: Sequence[str], mounts: Collection[str]
-) -> Iterator[str]:
-    """Yield the paths of a tree as its sandbox sees them, except the files that Prism writes."""
-    names = ("", *system_directories)
-    prefixes: Mapping[bytes, bytes] = {
-        **{key: os.fsencode(name.strip("/")) for key, name in zip(UPPERS, names, strict=False)},
-        **{
-            join(MOUNTS, private_mount_name(it).encode()): os.fsencode(it.strip("/"))
-            for it in mounts
-        },
-    }
-    for path in changed:
-        first, second, rest = (*path.split(b"/", 2), b"", b"")[:3]
-        top = prefixes.get(first + b"/" + second)
-        if top is not None and rest and (shown := join(top, rest)) not in SANDBOX_SPECIFIC_PATHS:
-            yield "/" + shown.decode(errors="replace")
+def _read_end(ring: Ring, head: int, size: int) -> bytes:
+    parts, offset = list[bytes](), ring.find_record(max(0, head - size))
+    # Stop at the head that was read first: a background process may write without end.
+    while offset < head and (read := ring.read(offset))[0]:
+        parts += (bytes(each.data) for each in read[0])
+        offset = read[1]
+    return b"".join(parts)

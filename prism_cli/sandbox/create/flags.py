@@ -397,6 +397,20 @@ FLAGS: Final = (
         ],
     ),
     Flag(
+        "history_output",
+        "spec.history_output_bytes",
+        Annotated[
+            int | None,
+            typer.Option(
+                "--history-output",
+                metavar="SIZE",
+                parser=quantities.parse_small_bytes,
+                help="How much of the end of each command's output the history keeps, from 0 to "
+                "512Ki.  [default: 128Ki]",
+            ),
+        ],
+    ),
+    Flag(
         "on_node_loss",
         "spec.on_node_loss",
         Annotated[

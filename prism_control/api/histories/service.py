@@ -219,6 +219,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
             return history
         if (row := self._api.machine().sandbox_by_id(history.id)) and not row.awaits_history:
             await SandboxWaiter(self._api).wait_if_starting(row, time_left_s(context))
+        await SandboxWaiter(self._api).wait_if_deleting(history.id)
         return (await self._resolve(history.owner, history.id)).row
 
     async def _owner(self, context: Context) -> str:

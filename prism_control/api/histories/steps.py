@@ -29,6 +29,7 @@ from prism_control.api.histories.readers import (
     summarize,
     summarize_on,
 )
+from prism_control.api.waiter import SandboxWaiter
 from prism_control.encoding.logs import log_proto, peer_proto
 from prism_control.encoding.rows import assignment_proto, timestamp
 from prism_control.state.histories import HistoryRow, Stream
@@ -130,6 +131,8 @@ async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> 
     if (parsed := parse_step_name(plain.removeprefix(SNAPSHOT))) is None:
         return None
     (sandbox_id, number), note = parsed, ""
+    if sandbox_id in api.machine().histories.of_owner(owner):
+        await SandboxWaiter(api).wait_if_deleting(sandbox_id)
     found = await find_history(api, owner, sandbox_id)
     if found is None or (history := found.row).id != sandbox_id:
         raise no_step(sandbox_id, number)

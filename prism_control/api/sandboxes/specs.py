@@ -222,9 +222,17 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
         idle_timeout=duration(_lifetime_ms(idle_timeout, "spec.idle_timeout")),
         start_command=_check_start_command(proto, image),
         parent=_check_parent(proto.parent) if proto.HasField("parent") else None,
+        history_output_bytes=_check_history_output(proto),
         mounts=_check_mounts(proto, "spec.mounts"),
         without_memory=proto.without_memory,
     )
+
+
+def _check_history_output(proto: sandbox_pb2.SandboxSpec) -> int | None:
+    if not proto.HasField("history_output_bytes"):
+        return None
+    size = proto.history_output_bytes
+    return _amount("history_output_bytes", size, 0, 0, limits.HISTORY_OUTPUT_BYTES_MAX, "spec.")
 
 
 def _check_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> list[sandbox_pb2.Mount]:

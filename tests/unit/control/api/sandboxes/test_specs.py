@@ -164,6 +164,7 @@ def test_every_field_of_a_spec_is_stored() -> None:
         secrets=[{"name": "S", "env": "S"}], on_preemption="ON_PREEMPTION_DELETE",
         devices={"a.b/c": 1}, downloads="record:a", privileged=True, without_memory=True,
         history=seconds(3),
+        history_output_bytes=0,
     )  # fmt: skip
     assert len(given.ListFields()) == len(Spec.DESCRIPTOR.fields)
     assert spec_proto(parse(given)) == given

@@ -1,0 +1,84 @@
+"""Gives the recorder of a sandbox the sandbox's disk, and tells it what lies below the disk."""
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import AsyncIterator, Sequence
+from itertools import takewhile
+from typing import Final
+
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.images.image import Image
+from prism_agent.data.images.source import ImageSource
+from prism_agent.data.logs.steps import Checkpoint
+from prism_agent.data.snapshots.layers import SnapshotLayers
+from prism_agent.data.snapshots.snapshot import SourceDisk
+from prism_agent.reconciler.model import UP
+from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.history.appender import PendingStep
+from prism_agent.sandboxes.state import AgentState
+from prism_contract.errors import WrongStateError
+from prism_contract.image_names import split_owner
+
+#: Polling interval for a sandbox whose processes are ending.
+_POLL_INTERVAL_S: Final = 0.01
+
+
+class RecordedDisk:
+    """The disk of a sandbox with a history. All methods run on the event loop."""
+
+    def __init__(
+        self, handle: SandboxHandle, state: AgentState, layers: SnapshotLayers, images: ImageSource
+    ) -> None:
+        self._handle, self._state, self._layers, self._images = handle, state, layers, images
+        self._directory = state.journal.directory(handle.record.sandbox_id)
+        #: A `Record.disk_key`, and the result of `below` for that disk.
+        self._below: tuple[str, Image, Checkpoint] | None = None
+
+    def below(self, source: SourceDisk, base_layers: Sequence[str]) -> tuple[Image, Checkpoint]:
+        """Return the image, and a checkpoint with the disk's layers that the cluster keeps.
+
+        Raises:
+            WrongStateError: The image is gone.
+        """
+        if self._below is None or self._below[0] != source.key:
+            owner, name = split_owner(self._handle.spec.image)
+            if (image := self._images.load(self._handle.record.image, owner)) is None:
+                raise WrongStateError(f"image {name} of the sandbox was removed from its node")
+            pairs = zip(source.layers, base_layers, strict=False)
+            kept = tuple(own for own, _ in takewhile(lambda it: it[0] == it[1], pairs))
+            below = Checkpoint(image.digest, image.content_digest, (*image.directories,), kept)
+            self._below = source.key, image, below
+        return self._below[1:]
+
+    @contextlib.asynccontextmanager
+    async def hold(self, step: PendingStep) -> AsyncIterator[SourceDisk]:
+        """Hold the disk at a time when the sandbox runs, or has no processes.
+
+        Raises:
+            PrismError: The sandbox has another disk by now, or it cannot be read.
+        """
+        state, handle, record = self._state, self._handle, self._handle.record
+        key = step.disk_key
+        while True:
+            await self._layers.complete(record.layers, record.wanted.project)
+            if step.layers is not None:
+                yield SourceDisk(self._directory, None, threading.Event(), False, step.layers, key)
+                return
+            async with handle.disk:
+                path, sandbox = (
+                    self._directory / DISK,
+                    state.reconciler.sandboxes[record.sandbox_id],
+                )
+                if record.disk_key != key or not path.exists():
+                    raise WrongStateError("the sandbox has lost these files before they were read")
+                running = handle.running
+                if sandbox.phase in UP if running is not None else not handle.has_processes:
+                    runtime = state.runtimes.get(record.runtime)
+                    if runtime is not None and await runtime.check_and_mark_guest_disk(record):
+                        raise WrongStateError("the files of a virtual machine are not recorded")
+                    with handle.disk.copying() as stop:
+                        guest = None if running is None else running.guest
+                        yield SourceDisk(path, guest, stop, False, record.layers, key)
+                    return
+            await asyncio.sleep(_POLL_INTERVAL_S)
