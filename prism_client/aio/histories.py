@@ -137,7 +137,7 @@ class AsyncStep:
 
     @property
     def output(self) -> str:
-        """The last 8 KiB of standard output and standard error, without the values of secrets."""
+        """The end of standard output and standard error, without the values of secrets."""
         return self._step.output.decode(errors="replace")
 
     @property

@@ -65,7 +65,7 @@ class Step:
 
     @property
     def output(self) -> str:
-        """The last 8 KiB of standard output and standard error, without the values of secrets."""
+        """The end of standard output and standard error, without the values of secrets."""
         return self._async.output
 
     @property

@@ -5,13 +5,17 @@ import tempfile
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from prism.agent.v1 import steps_pb2
+from prism.history.v1 import history_pb2
 
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.replica import LocalReplica
-from prism_agent.data.logs.segment import CHECKPOINT, Entry
+from prism_agent.data.logs.segment import CHECKPOINT, HAS_PATHS, Entry
+from prism_agent.data.logs.summaries import summarize
 from prism_agent.data.snapshots.saving import read_level, save_tree
+from prism_agent.sandboxes.history.pages import read_page
 
 _KEY = Ed25519PrivateKey.from_private_bytes(bytes(32))
 
@@ -21,10 +25,14 @@ def run(data: bytes) -> None:
         log, levels = LogWriter("log", _KEY, LocalReplica(Path(name, "log"))), []
         chunks = ChunkStore(Path(name, "chunks"))
         with contextlib.suppress(OSError):
-            log.append_step("s", Entry(0, CHECKPOINT, 0, 0, 0), data)
+            log.append_step("s", Entry(0, CHECKPOINT | HAS_PATHS, 0, 0, 0), data)
             entries = log.entries("s")
             start = steps.before_checkpoint(steps.read_checkpoint(log, entries[0]), lambda _: {})
             files = steps.replay(log, start, entries)
             levels = save_tree(chunks, files.tree, [], [], lambda it: files.read(log, it), id)
+        with contextlib.suppress(OSError):
+            streams = [steps_pb2.StreamRange(id="s")]
+            summarize(log, steps_pb2.SummarizeLogRequest(streams=streams, with_paths=True))
+            read_page(log, log.entries("s"), history_pb2.ListStepsRequest(page_size=1, search="/"))
         for level in levels:  # other nodes accept the layer
             read_level(chunks, level.blob, {})

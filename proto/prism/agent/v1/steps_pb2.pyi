@@ -566,7 +566,8 @@ class StreamSummary(_message.Message):
     @_builtins.property
     def changed_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With `with_paths`: all paths that steps have changed, in at most 128 items with 8 KiB. An item
-        that ends with "/" stands for one or more changed paths below that directory.
+        that ends with "/" stands for one or more changed paths below that directory. A directory above
+        an item is left out. The lists of one response share 3 MiB.
         """
 
     def __init__(

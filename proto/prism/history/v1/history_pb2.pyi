@@ -285,7 +285,7 @@ class Step(_message.Message):
     exec_id: _builtins.str
     """Id of the command."""
     output: _builtins.bytes
-    """The last 8 KiB of standard output and standard error."""
+    """The end of standard output and standard error; see `SandboxSpec.history_output_bytes`."""
     output_bytes: _builtins.int
     """Size of all output, in bytes."""
     snapshot: _builtins.str
@@ -303,7 +303,7 @@ class Step(_message.Message):
     If so, its files can include their changes.
     """
     changed_count: _builtins.int
-    """Total number of files that were written or removed since `previous_snapshot`."""
+    """Total number of these paths."""
     added_bytes: _builtins.int
     """Size of the data that this step added, in compressed bytes."""
     @_builtins.property
@@ -326,7 +326,7 @@ class Step(_message.Message):
 
     @_builtins.property
     def changed_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Up to 100 of the files that were written or removed since `previous_snapshot`."""
+        """Up to 100 of the paths that a diff with `previous_snapshot` shows; see `all_paths`."""
 
     def __init__(
         self,
@@ -1004,7 +1004,7 @@ class ListStepsRequest(_message.Message):
     first_step: _builtins.int
     """Only steps with this number or a higher one."""
     search: _builtins.str
-    """Only steps with this text in `argv`, `changed_paths` or `output`."""
+    """Only steps with this text in `argv`, `output` or any changed path."""
     brief: _builtins.bool
     """Omit `output`, and shorten `argv` and `changed_paths`. Use this to display a list of steps."""
     all_paths: _builtins.bool
@@ -1040,8 +1040,8 @@ class ListStepsResponse(_message.Message):
     next_page_token: _builtins.str
     """Token for the next page. Empty on the last page."""
     warning: _builtins.str
-    """Why the latest steps may be missing, for example because the node is unreachable. Empty if no
-    steps are missing.
+    """Why steps may be missing, for example because the node is unreachable; or what `search` or
+    `all_paths` could not see. Empty if the result is complete.
     """
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___Step]:
