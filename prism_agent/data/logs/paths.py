@@ -108,11 +108,11 @@ def _cover(item: bytes, paths: list[bytes], room: int) -> list[bytes]:
         it.startswith(paths[first] + b"/") for it in (paths[-1], *paths[first + 1 : first + 2])
     ):
         first += 1
-    common = os.path.commonprefix((paths[first], paths[-1]))  # noqa: RUF071 - cut at a "/"
+    common = os.path.commonprefix((paths[first], paths[-1])) or b""  # noqa: RUF071 - cut at a "/"
     top = common[: common.rfind(b"/") + 1]
     children, spare = dict[bytes, list[bytes]](), room
     for child, below in _children(top, paths[first:]):
-        if child.endswith(b"/") and children.pop(child[:-1], None):
+        if child.endswith(b"/") and children.pop(child[:-1], None) is not None:
             spare += _cost(child[:-1])
         children[child], spare = below, spare - _cost(child)
         if spare < 0:
