@@ -88,6 +88,7 @@ In a checkout, `make up` installs Prism and then runs this command.
 | environment | default | meaning |
 |---|---|---|
 | `PRISM_AGENTS` | 2, or as before | number of nodes (`prism-agent` processes) on this machine |
+| `PRISM_ARCHIVE_DELAY`, `PRISM_CLEANUP_DELAY` | as for `prismd` | seconds, for control nodes that do not run yet |
 | `PRISM_AUTOSCALE` | 0 | 1: the cluster starts up to six more nodes when it needs them ([Node groups](operations/node-groups.md)) |
 | `PRISM_EGRESS` | 0, or as before | 1: sandboxes can get access to other machines (`--allow`, `--allow-dns`); needs `iproute2` and `nftables` |
 | `PRISM_PORT_BASE` | none | lowest port B: Raft uses B, the API B+10, nodes B+20, metrics B+30 and B+40, the gateway B+50 |

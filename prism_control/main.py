@@ -214,6 +214,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "--archive-delay",
     type=click.IntRange(min=0),
     default=1800,
+    show_default=True,
     metavar="SECONDS",
     help="The longest time for which a finished history stays in the memory of control nodes.",
 )
@@ -221,6 +222,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "--cleanup-delay",
     type=click.IntRange(min=1),
     default=3600,
+    show_default=True,
     metavar="SECONDS",
     help="Time until a log is copied without its removed histories, and then until the old log is "
     "deleted. An older backup cannot read the histories of that log.",

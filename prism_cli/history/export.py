@@ -85,7 +85,12 @@ def export(
     if file_format and not names:
         raise typer.BadParameter("needs a directory, such as run-7/", param_hint="'--format'")
     directory = Path(names.pop()) if file_format else None
-    if bool(names) == bool(search.selects or order_by or limit):
+    has_options = bool(search.selects or order_by or limit)
+    if not names and not has_options:
+        raise typer.BadParameter(
+            "give names of sandboxes, or options such as --label; for all: --order-by create_time"
+        )
+    if names and has_options:
         raise typer.BadParameter(
             "give either names of sandboxes, or options such as --label; a directory needs --format"
         )

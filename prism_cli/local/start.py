@@ -98,6 +98,15 @@ def vm_variable(default: str) -> str:
     return text
 
 
+def delay_flags() -> list[str]:
+    """Return the flags of prismd for PRISM_ARCHIVE_DELAY and PRISM_CLEANUP_DELAY."""
+    delays = {
+        kind: integer_variable(f"PRISM_{kind.upper()}_DELAY", None, 0, 10**9)
+        for kind in ("archive", "cleanup")
+    }
+    return [f"--{kind}-delay={it}" for kind, it in delays.items() if it is not None]
+
+
 def daemons(ports: Ports, agents: int, egress: int, vm: str) -> list[Daemon]:
     """Return all processes of the cluster, control nodes first."""
     join = ",".join(f"127.0.0.1:{ports.raft(i)}" for i in range(CONTROL_NODES))
@@ -118,6 +127,7 @@ def daemons(ports: Ports, agents: int, egress: int, vm: str) -> list[Daemon]:
             f"--join={join}",
             f"--secrets-key={RUN / SECRETS_KEY}",
             "--agent=false",
+            *delay_flags(),
         )
         used_ports = (
             ("Raft", ports.raft(i)),

@@ -234,6 +234,8 @@ def check_text(name: str, value: object) -> str:
     """
     if not isinstance(value, str):
         hint = "its `snapshot`" if name == "snapshot" and hasattr(value, "gap") else "str()"
+        if name == "sandbox":
+            hint = "its `sandbox_id`" if hasattr(value, "sandbox_id") else "its `id`"
         raise TypeError(f"{name}: {value!r} must be text; use {hint}")
     encode_text(name, value)
     return value

@@ -128,3 +128,20 @@ def test_an_export_says_what_is_missing(inline: Run, fake: FakePrism, tmp_path: 
     warnings = sorted(select("warning", tmp_path / "a/episodes"))
     assert warnings == [("expired",), ("step 0 lists 1 of 2 changed paths",)]
     assert not json.loads((tmp_path / "a/export.json").read_text())["is_complete"]
+
+
+def test_an_export_without_a_selection_says_how_to_get_all(
+    inline: Run, fake: FakePrism, tmp_path: Path
+) -> None:
+    add_histories(fake, 2)
+    line = ("history", "export", "--format", "parquet", str(tmp_path / "all"))
+    assert b"for all: --order-by create_time" in inline(*line).stderr
+    assert b"wrote 2 episodes" in inline(*line, "--order-by", "create_time").stderr
+
+
+def test_an_object_in_place_of_an_id_names_the_attribute(fake: FakePrism) -> None:
+    add_histories(fake, 1)
+    with Prism(fake.address) as prism:
+        episode: Any = prism.histories.list()[0]
+        with pytest.raises(TypeError, match="use its `sandbox_id`"):
+            prism.history(episode)
