@@ -83,6 +83,11 @@ def split_part(data: bytes) -> Sequence[bytes]:
     return msgspec.msgpack.decode(zstandard.decompress(data), type=list[bytes])
 
 
+def content_bytes_of(data: bytes) -> int:
+    """Return the size of a part without compression."""
+    return zstandard.frame_content_size(data)
+
+
 def digest_of(data: bytes) -> bytes:
     """Return the `PartRow.digest` of a part."""
     return hashlib.sha256(data).digest()

@@ -21,6 +21,7 @@ from prism_control.archive.queries import Search
 _DAMAGE: Final = (
     FileNotFoundError, duckdb.IOException, duckdb.SerializationException, duckdb.FatalException,
 )  # fmt: skip
+_INTERRUPT_INTERVAL_S: Final = 0.05
 
 
 def answer(database: Database, request: Update | Query) -> Reply:
@@ -37,8 +38,13 @@ def answer(database: Database, request: Update | Query) -> Reply:
 
 
 def _search(database: Database, query: Query) -> Reply:
+    def interrupt() -> None:
+        # DuckDB forgets an interrupt that comes between two statements.
+        while not timer.finished.wait(_INTERRUPT_INTERVAL_S):
+            database.connection.interrupt()
+
     search = Search(database, query)
-    timer = threading.Timer(protocol.QUERY_TIMEOUT_S, database.connection.interrupt)
+    timer = threading.Timer(protocol.QUERY_TIMEOUT_S, interrupt)
     timer.start()
     try:
         reply: Reply = getattr(search, query.method)()

@@ -39,6 +39,10 @@ _RETRY_MIN_S, _RETRY_MAX_S = 1.0, 60.0
 #: Maximum memory of the rows of a part. The leader writes a part when rows for two are waiting, so
 #: most rewards arrive while their history still has a row.
 _ROWS_BYTES_MAX: Final = 8 * MIB
+#: Maximum streams of these rows. Each has a summary of up to 14 kB.
+_STREAMS_MAX: Final = 2 * PART_HISTORIES_MAX
+#: Failed reads before a history is archived without its steps. A late score brings an old one back.
+_READS_MIN: Final = 10
 #: Jobs of each kind that run at the same time, of which an owner gets half; and that may wait.
 _JOBS_MAX, _WAITING_MAX = 8, 256
 #: Maximum items in a command that removes histories or logs.
@@ -69,6 +73,8 @@ class Archiver:
         self._waiting_since_s: dict[str, float] = {}
         #: By id: the loop time until which a history stays, because its steps cannot be read.
         self._postponed: dict[str, float] = {}
+        #: By id: how often that has happened.
+        self._failed_reads: dict[str, int] = {}
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -143,8 +149,10 @@ class Archiver:
         machine, old_ms = self._api.machine(), time.time_ns() // 1_000_000 - self._cleanup_ms
         again_s, ready = asyncio.get_running_loop().time() + self._delays.cleanup_s / 60, []
         for row in rows:
-            if row.end_ms > old_ms and any(found[it].problem for it in row.streams):
-                self._postponed[row.id] = again_s
+            failures = self._failed_reads.get(row.id, 0)
+            may_wait = row.end_ms > old_ms or failures < _READS_MIN
+            if may_wait and any(found[it].problem for it in row.streams):
+                self._postponed[row.id], self._failed_reads[row.id] = again_s, failures + 1
             else:
                 ready.append(machine.histories.as_archived(row))
         for summary in found.values():
@@ -162,11 +170,13 @@ class Archiver:
             for (kind, key), it in self._pauses_s.items()
             if key in logs or key in histories.finished
         }
+        for key in [it for it in self._failed_reads if it not in histories.rows]:
+            del self._failed_reads[key]
         expired = (it for it in archive.parts.values() if it.next_expire_ms <= now_ms)
         due = (
             it for it in expired if it.next_expire_ms < before_ms or logs[it.id].expire_ms <= now_ms
         )
-        for part in islice(due, _WAITING_MAX):
+        for part in sorted(due, key=lambda it: ("expire", it.id) in self._pauses_s)[:_WAITING_MAX]:
             self._start("expire", part.id, part.owner, partial(self._expire, part))
         garbage, retired_bytes = [it for it in logs.values() if it.garbage_ms], Counter[str]()
         for log in garbage:
@@ -227,10 +237,11 @@ class Archiver:
 
 
 def _rows_for_part(rows: Iterable[HistoryRow]) -> list[HistoryRow]:
-    chosen, size_bytes = [], 0
+    chosen, size_bytes, streams = [], 0, 0
     for row in islice(rows, PART_HISTORIES_MAX):
         chosen.append(row)
-        if (size_bytes := size_bytes + row.row_bytes) > _ROWS_BYTES_MAX:
+        size_bytes, streams = size_bytes + row.row_bytes, streams + len(row.streams)
+        if size_bytes > _ROWS_BYTES_MAX or streams > _STREAMS_MAX:
             break
     return chosen
 

@@ -2,11 +2,12 @@
 
 import asyncio
 import logging
-from typing import Final
 
 from prism_contract.errors import PrismError
+from prism_contract.limits import MIB
 from prism_control.api.context import ApiContext
 from prism_control.api.histories.readers import read_part
+from prism_control.archive.parts import content_bytes_of
 from prism_control.archive.protocol import Update
 from prism_control.state.archive import PartRow
 
@@ -14,8 +15,8 @@ logger = logging.getLogger(__name__)
 
 #: Interval between two looks at the state, and the pause before unreadable parts are tried again.
 _INTERVAL_S, _RETRY_S = 0.25, 2.0
-#: Parts that are added at once. Queries wait meanwhile, about a second.
-_PARTS_MAX: Final = 8
+#: Parts that are added at once, and their size. Queries wait meanwhile, about a second.
+_PARTS_MAX, _CONTENT_BYTES_MAX = 8, 24 * MIB
 
 
 class Indexer:
@@ -23,6 +24,8 @@ class Indexer:
 
     def __init__(self, api: ApiContext) -> None:
         self._api, self._index, self._problem = api, api.index, ""
+        #: By the id of a missing part: how often the index has failed to add it.
+        self._failures: dict[str, int] = {}
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -55,17 +58,30 @@ class Indexer:
             unwanted = index.parts.difference(wanted)
             if dropped := [it for it in unwanted if it not in logs or not logs[it].holders]:
                 await index.update(Update(dropped=sorted(dropped)))
-            missing.sort(key=lambda it: it.id in index.unreadable)
+            self._failures = {it.id: self._failures.get(it.id, 0) for it in missing}
+            missing.sort(key=lambda it: (self._failures[it.id], it.id in index.unreadable))
             for start in range(0, len(missing), _PARTS_MAX):
                 read = await asyncio.gather(*map(self._read, missing[start : start + _PARTS_MAX]))
                 if added := [it for it in read if it is not None]:
-                    await index.update(Update(added))
+                    await self._add(added)
                     if histories.archive.version is not version:
                         return True  # the new parts come first
         except PrismError as error:
             self._log(error)
             return False
         return not index.unreadable
+
+    async def _add(self, added: list[tuple[PartRow, bytes]]) -> None:
+        """Add parts; one by one if they are large or have failed, so that none blocks others."""
+        is_large = sum(content_bytes_of(data) for _, data in added) > _CONTENT_BYTES_MAX
+        has_failed = any(self._failures[row.id] for row, _ in added)
+        for batch in [[it] for it in added] if is_large or has_failed else [added]:
+            try:
+                await self._index.update(Update(batch))
+            except PrismError:
+                for row, _ in batch:
+                    self._failures[row.id] += 1
+                raise
 
     async def _read(self, part: PartRow) -> tuple[PartRow, bytes] | None:
         try:

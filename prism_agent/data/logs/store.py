@@ -302,8 +302,9 @@ class LogStore:
             if found.order is None or found.users > 1 or log.size_bytes:
                 raise WrongStateError("the leader has not told it of an empty log")
             await asyncio.get_running_loop().run_in_executor(_DRAFT_WRITERS, write, log)
-            found.is_urgent.set()
-            self.commit_soon(log)
+            # Otherwise a crash of the machine could leave a shorter copy, which looks complete.
+            await asyncio.get_running_loop().run_in_executor(_DRAFT_WRITERS, log.commit)
+            found.changed.notify()
         finally:
             self.detach(log)
 

@@ -5,6 +5,7 @@ import re
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 from prism.agent.v1.steps_pb2 import StreamSummary
@@ -12,7 +13,7 @@ from prism.history.v1 import history_pb2 as pb
 
 from prism_contract.errors import NodeUnreachableError
 from prism_contract.image_names import SNAPSHOT, add_owner, without_owner
-from prism_contract.limits import MIB
+from prism_contract.limits import KIB, MIB
 from prism_contract.names import HOST_IMAGE, validate_labels
 from prism_control.api.context import ApiContext
 from prism_control.api.histories import readers
@@ -26,8 +27,12 @@ from prism_control.state.machine import Machine
 _CACHE_BYTES_MAX, _CACHE_ITEM_BYTES = 16 * MIB, 600
 #: How long a search waits for nodes. It then answers with a warning.
 _NODES_TIMEOUT_S: Final = 10.0
-#: Finds the fields in a filter whose values come from nodes.
-_FROM_STEPS: Final = re.compile(r"update_time|last_|commands|gaps|_bytes|cpu_s|duration_s")
+#: Searches of one owner that run at the same time. Each has a copy of the owner's rows.
+_SEARCHES_MAX: Final = 4
+#: After summaries of this size, "/" stands for the paths of the further streams of a history.
+_SUMMARIES_BYTES_MAX: Final = 32 * KIB
+#: Finds the fields in a request whose values come from nodes.
+_FROM_STEPS: Final = re.compile(r"update_time|last_|commands|gaps|_bytes|cpu_s|duration_s|_fault")
 _Request = pb.ListHistoriesRequest | pb.SummarizeHistoriesRequest | pb.CountHistoriesRequest
 
 
@@ -81,7 +86,17 @@ def image_name(machine: Machine, history: HistoryRow) -> str:
 def episode_of(machine: Machine, row: HistoryRow, summaries: Mapping[Stream, bytes]) -> Episode:
     """Join a history with the encoded summaries of its streams. Thread-safe."""
     image = without_owner(image_name(machine, row))
-    return Episode(row, image, tuple(summaries[it] for it in row.streams))
+    own, size_bytes = [], 0
+    for data in (summaries[it] for it in row.streams):
+        size_bytes += len(data)
+        own.append(data if size_bytes <= _SUMMARIES_BYTES_MAX else _shortened(data))
+    return Episode(row, image, tuple(own))
+
+
+def _shortened(data: bytes) -> bytes:
+    summary = StreamSummary.FromString(data)
+    summary.changed_paths[:] = ["/"] * bool(summary.changed_paths)
+    return summary.SerializeToString()
 
 
 def encoded(summaries: Mapping[Stream, StreamSummary]) -> dict[Stream, bytes]:
@@ -101,9 +116,14 @@ class Searcher:
         self._api = api
         #: The encoded summaries of streams that cannot change any more, and their size.
         self._finished, self._finished_bytes = dict[Stream, bytes](), 0
+        self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
 
     async def search(self, method: Method, owner: str, request: _Request) -> tuple[Reply, str]:
         """Return the reply of the index, and why it may be incomplete. Raises a PrismError."""
+        async with self._turns.setdefault(owner, asyncio.Semaphore(_SEARCHES_MAX)):
+            return await self._search(method, owner, request)
+
+    async def _search(self, method: Method, owner: str, request: _Request) -> tuple[Reply, str]:
         labels = set(validate_labels(dict(request.label_selector), "label_selector").items())
         machine, now_ms = self._api.machine(), time.time_ns() // 1_000_000
         # Both are read at one moment, so each history is in exactly one of them.
@@ -126,8 +146,9 @@ class Searcher:
             count = sum(it.remaining for it in parts if it.id in missing)
             why = ", and some could not be read" * bool(missing & self._api.index.unreadable)
             warnings.append(f"up to {count:,} archived histories are not indexed yet{why}")
-        if problem and _FROM_STEPS.search(getattr(request, "filter", "")):
-            warnings.append(f"the filter did not see all steps of some histories: {problem}")
+        fields = (getattr(request, it, "") for it in ("filter", "order_by", "group_by"))
+        if problem and any(map(_FROM_STEPS.search, fields)):
+            warnings.append(f"the search did not see all steps of some histories: {problem}")
         return reply, "; ".join(warnings)
 
     async def _summarize(

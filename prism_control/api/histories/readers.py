@@ -30,6 +30,8 @@ _STORE_READERS_MAX: Final = 2
 _LOGS_MAX: Final = 16
 #: Maximum streams in one call, and maximum size of a summary. An answer fits into one message.
 _STREAMS_MAX, _SUMMARY_BYTES_MAX = 256, 14_000
+#: Maximum changed paths in a summary.
+_PATHS_MAX: Final = 128
 #: The numbers of a summary. Larger ones fit neither into a timestamp, nor into sums.
 _NUMBERS: Final = [it.name for it in StreamSummary.DESCRIPTOR.fields if it.type == it.TYPE_INT64]
 _NUMBER_MAX: Final = 2**47
@@ -122,6 +124,7 @@ async def summarize_on(
             min(numbers) < 0
             or max(numbers) > _NUMBER_MAX
             or summary.ByteSize() > _SUMMARY_BYTES_MAX
+            or len(summary.changed_paths) > _PATHS_MAX
         ):
             raise WrongAnswerError(f"node {node.name} has sent an invalid summary")
     return answer

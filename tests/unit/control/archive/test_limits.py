@@ -1,0 +1,165 @@
+"""No project and no node can stall the archiver or the index, or spoil what they store."""
+# ruff: noqa: SLF001 - the tests run single passes of endless tasks
+
+import asyncio
+import secrets
+import time
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+from prism.agent.v1.steps_pb2 import StreamSummary, SummarizeLogResponse
+from prism.history.v1 import history_pb2 as pb
+
+from prism_contract.errors import WrongStateError
+from prism_contract.limits import MIB
+from prism_control.api.histories import readers
+from prism_control.api.histories.episodes import Searcher, encoded, episode_of, streams_of
+from prism_control.archive import parts, protocol
+from prism_control.archive.database import Database
+from prism_control.archive.protocol import Query, Reply, Update
+from prism_control.archive.queries import Search
+from prism_control.archive.worker import answer
+from prism_control.node import archiver, indexer
+from prism_control.state.archive_commands import BeginDraft
+from prism_control.state.histories import HistoryRow, Stream
+from tests.unit.control.api.leader import Leader
+from tests.unit.control.archive.test_index import NOW_MS, episode, part
+from tests.unit.control.state.builders import register
+from tests.unit.control.state.test_histories import delete, start
+
+
+def leader_with(summary: StreamSummary) -> Any:
+    """The history sb-1 has ended long ago, and nodes answer with this summary."""
+    leader: Any = Leader()
+    leader.run(register("n1"), register("n2"))
+    start(leader, "sb-1")
+    delete(leader, "sb-1")
+    leader.agents["SummarizeLog"] = lambda *_: SummarizeLogResponse(streams=[summary])
+    leader.api.index.configure_mock(
+        parts=set(), unreadable=set(), ask=AsyncMock(return_value=Reply())
+    )
+    return leader
+
+
+def with_streams(count: int) -> HistoryRow:
+    return replace(episode(1).row, streams=tuple(Stream(f"s.{it}", "", it) for it in range(count)))
+
+
+def test_a_history_with_many_streams_fits_into_a_part() -> None:
+    row = with_streams(900)
+    paths = ([f"/{secrets.token_urlsafe(45)}" for _ in range(128)] for _ in row.streams)
+    found = {
+        it: StreamSummary(steps=1, commands=1, changed_paths=next(paths)) for it in row.streams
+    }
+    joined = episode_of(Leader().machine, row, encoded(found))
+    assert len(parts.encode_part([joined])) < parts.PART_BYTES_MAX / 10
+    facts = parts.facts_of(joined)
+    assert (facts.commands, facts.paths[-1]) == (900, "/")
+
+
+def test_a_part_has_a_limited_number_of_streams() -> None:
+    assert len(streams_of(archiver._rows_for_part([with_streams(100)] * 2048))) < 5000
+
+
+async def test_a_node_cannot_fill_the_index_with_short_paths() -> None:
+    leader = leader_with(StreamSummary(steps=1, changed_paths=map(str, range(1500))))
+    found = await readers.summarize(leader.api, leader.machine.histories.rows["sb-1"].streams)
+    assert ["invalid summary" in it.problem for it in found.values()] == [True]
+
+
+async def test_one_failed_read_does_not_archive_an_old_history_without_its_steps() -> None:
+    leader = leader_with(StreamSummary(problem="the node restarts"))
+    own = archiver.Archiver(leader.api, tuple, archiver.ArchiveDelays(0, 1))
+    rows = [replace(leader.machine.histories.rows["sb-1"], expire_ms=2000)]
+    counts = [len(await own._read_episodes(rows)) for _ in range(20)]
+    assert (counts[:3], counts[-1]) == ([0, 0, 0], 1)
+
+
+async def test_a_part_that_the_index_refuses_does_not_keep_others_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def update(request: Update) -> None:
+        if "log-5" in (ids := {row.id for row, _ in request.added}):
+            raise WrongStateError("too much memory")
+        leader.api.index.parts |= ids
+
+    leader = leader_with(StreamSummary())
+    leader.api.index.update = update
+    leader.machine.histories.archive.load([part(it)[0] for it in range(10)], ())
+    monkeypatch.setattr(indexer, "read_part", AsyncMock(return_value=part(0)[1]))
+    own = indexer.Indexer(leader.api)
+    for _ in range(3):
+        assert not await own._try_update(is_first=False)
+    assert len(leader.api.index.parts) == 9
+
+
+async def test_queries_get_a_turn_between_large_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = leader_with(StreamSummary())
+    update = leader.api.index.update = AsyncMock()
+    leader.machine.histories.archive.load([part(it)[0] for it in range(3)], ())
+    data = parts.encode_part([replace(episode(1), summaries=(bytes(16 * MIB),))])
+    monkeypatch.setattr(indexer, "read_part", AsyncMock(return_value=data))
+    assert await indexer.Indexer(leader.api)._try_update(is_first=False)
+    assert [len(it.args[0].added) for it in update.call_args_list] == [1, 1, 1]
+
+
+def test_a_query_ends_if_its_time_is_over_between_two_statements(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def count(_: Search) -> Reply:
+        time.sleep(0.3)
+        database.run("SELECT max(md5(range::TEXT)) FROM range(20_000_000)")
+        return Reply()
+
+    monkeypatch.setattr(protocol, "QUERY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(Search, "count", count)
+    with (database := Database(tmp_path / "index")).connection:
+        assert "too much time" in answer(database, Query("count", b"", "", NOW_MS, ())).error
+        assert not answer(database, Update([part(0)])).error
+
+
+async def test_waiting_searches_have_no_copy_of_the_rows() -> None:
+    leader, is_free = leader_with(StreamSummary()), asyncio.Event()
+
+    async def ask(_: Query) -> Reply:
+        await is_free.wait()
+        return Reply()
+
+    searcher, leader.api.index.ask = Searcher(leader.api), Mock(side_effect=ask)
+    async with asyncio.TaskGroup() as group:
+        for _ in range(50):
+            group.create_task(searcher.search("page", "", pb.ListHistoriesRequest()))
+        await asyncio.sleep(0.5)
+        assert leader.api.index.ask.call_count <= 4
+        is_free.set()
+
+
+@pytest.mark.parametrize(
+    ("method", "asked"),
+    [
+        ("page", pb.ListHistoriesRequest(filter="NOT cluster_fault:*")),
+        ("page", pb.ListHistoriesRequest(order_by="cpu_s desc")),
+        ("summarize", pb.SummarizeHistoriesRequest(group_by="last_exit_code")),
+    ],
+)
+async def test_a_search_that_needs_unreachable_steps_has_a_warning(method: Any, asked: Any) -> None:
+    leader = leader_with(StreamSummary(problem="the node restarts"))
+    _, warning = await Searcher(leader.api).search(method, "", asked)
+    assert "the node restarts" in warning
+
+
+async def test_unreadable_parts_do_not_keep_later_ones_from_expiring(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    leader = leader_with(StreamSummary())
+    own = archiver.Archiver(leader.api, tuple, archiver.ArchiveDelays(0, 1))
+    leader.run(BeginDraft("log-0", "", "n1"), BeginDraft("log-1", "", "n1"))
+    leader.machine.histories.archive.load([part(0)[0], part(1)[0]], ())
+    monkeypatch.setattr(archiver, "_WAITING_MAX", 1)
+    monkeypatch.setattr(own, "_start", begin := Mock())
+    own._pauses_s["expire", "log-0"] = 1
+    own._clean_up(2 * NOW_MS)
+    assert ("expire", "log-1") in [it.args[:2] for it in begin.call_args_list]
