@@ -258,7 +258,7 @@ class DiskReader:
 
     memory_bytes = 1
 
-    def __init__(self, key: str, lower: Tree) -> None:
+    def __init__(self, key: str, lower: Tree, *, deduplicates: bool = False) -> None:
         self._lower, self._text = lower, None
 
     def is_unchanged(self, source: Any) -> bool:

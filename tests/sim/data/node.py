@@ -187,7 +187,7 @@ class Agent(Process):
 
     async def _run(self) -> None:
         node, snapshots, me = self.node, self.snapshots, (self.node.id, self.name)
-        histories = self.recording.histories
+        histories = self.histories = self.recording.histories
         snapshots.layers.open()
         snapshots.recover()
         snapshots.users = lambda: (

@@ -11,6 +11,7 @@ from types import SimpleNamespace as Fake
 from typing import Any
 
 from prism_agent.data.chunks.fetcher import Fetcher
+from prism_agent.sandboxes.history.changed_paths import ChangedPaths
 from tests.sim.data import channels, disk, outside, processes, system_calls
 from tests.sim.plane.loop import VirtualSecrets, VirtualTime
 
@@ -72,7 +73,8 @@ def _replacements(
         "prism_agent.data.logs.log": {"os": system_calls},
         "prism_agent.data.logs.replica": {"os": system_calls},
         "prism_agent.sandboxes.history.recorder": {
-            "logger": Fake(exception=lambda *_, **__: loop.fail(sys.exception()))
+            "logger": Fake(exception=lambda *_, **__: loop.fail(sys.exception())),
+            "list_changed_paths": lambda *_: ChangedPaths([], is_complete=False),
         },
         "prism_agent.": {
             "ThreadPoolExecutor": processes.Threads,
