@@ -13,7 +13,7 @@ logger = logging.getLogger(__name__)
 
 #: The limits of AnnotateHistory. One value beyond them would make it refuse all values.
 _SCORES_MAX, _KEY_LENGTH_MAX, _TEXT_LENGTH_MAX = 64, 63, 500
-_NOT_IN_KEYS: Final = re.compile(r"[^A-Za-z0-9_./-]")
+_NOT_IN_KEYS: Final = re.compile(r"[^A-Za-z0-9_./@-]")
 
 
 async def record_scores(

@@ -17,7 +17,7 @@ from prism_contract.names import shorten
 
 #: Limits that keep a query cheap to plan.
 _LENGTH_MAX, _COMPARISONS_MAX, _DEPTH_MAX = 20_000, 50, 16
-_TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'|<=|>=|!=|==|:\*|[-+\w./]+|\S""")
+_TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'|<=|>=|!=|==|:\*|[-+\w./@]+|\S""")
 _OPERATORS: Final = {it: it for it in ("=", "<", "<=", ">", ">=", "!=")} | {"==": "="}
 _Kind = Literal["number", "text", "time"]
 
@@ -81,6 +81,10 @@ def parse_pattern(pattern: str, parameters: Parameters) -> tuple[str, str]:
     """Return the conditions that an episode has changed a matching path, and that it may have."""
     if not pattern.startswith(("/", "*")) or len(pattern) > 1000:
         text = "use a pattern that begins with / or *, such as '/repo/tests/*' or '*/conftest.py'"
+        raise _invalid("changed", text)
+    # Whoever writes these expects another meaning, and would silently miss episodes.
+    if other := re.search(r"\*\*/|[?[{]|//|/\.\.?(/|$)", pattern):
+        text = f"{other[0]!r} is not supported: use *, which matches any characters, including /"
         raise _invalid("changed", text)
     first, *others = pattern.rstrip("/").split("*")
     literals = ("".join(f"\\x{{{ord(it):x}}}" for it in each) for each in (first, *others))

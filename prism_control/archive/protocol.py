@@ -51,6 +51,7 @@ class Reply(msgspec.Struct):
         found: For each episode: the id of its part if any, its position, and the encoded episode.
         total: The number of all episodes that match.
         response: The encoded response for the client.
+        warning: Why the answer may be incomplete, apart from the missing parts.
         error: Why the request has failed. With a `field`, the client's request is invalid.
     """
 
@@ -59,6 +60,7 @@ class Reply(msgspec.Struct):
     total: int = 0
     next_page_token: str = ""
     response: bytes = b""
+    warning: str = ""
     error: str = ""
     field: str = ""
 

@@ -3,9 +3,12 @@
 import base64
 import hashlib
 import math
+import re
+import time
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final
 
+import duckdb
 import msgspec
 from prism.history.v1 import history_pb2 as pb
 
@@ -13,7 +16,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
 from prism_control.archive import filters
 from prism_control.archive.database import LABEL_COUNTS, Database, number_list
-from prism_control.archive.protocol import Query, Reply
+from prism_control.archive.protocol import QUERY_TIMEOUT_S, Query, Reply
 
 #: Maximum size of the episodes of a page, and of the undecided ones; and the number of the latter.
 _PAGE_BYTES, _UNDECIDED_BYTES, _UNDECIDED_MAX = 2 * MIB, 32 * MIB, 2000
@@ -28,6 +31,8 @@ _STATISTICS: Final = {
     "mean_cpu_s": "avg(cpu_us) / 1e6",
 }  # fmt: skip
 _AGGREGATES: Final = ", ".join(f"{sql} AS {name}" for name, sql in _STATISTICS.items())
+#: Finds the fields in a request whose values come from nodes.
+_FROM_STEPS: Final = re.compile(r"update_time|last_|commands|gaps|_bytes|cpu_s|duration_s|_fault")
 _Selection = pb.ListHistoriesRequest | pb.SummarizeHistoriesRequest
 
 
@@ -36,6 +41,7 @@ class Search:
 
     def __init__(self, database: Database, query: Query) -> None:
         self._database, self._query, self._values = database, query, filters.Parameters()
+        self._end_s = time.monotonic() + QUERY_TIMEOUT_S
         self.view = database.view(query.owner, query.parts)
         if query.method != "find":
             database.set_recent(query.recent)
@@ -72,13 +78,30 @@ class Search:
 
     def _episodes(self, rows: Sequence[Any], left_bytes: int) -> list[tuple[str, int, bytes]]:
         """Return the episodes of the first rows, which begin with a part and a position."""
-        by_place = {at: self._database.episode(*at) for at in sorted(it[:2] for it in rows)}
-        found = []
+        by_place, found = {}, []
+        for place in sorted(it[:2] for it in rows):
+            if time.monotonic() > self._end_s:
+                raise duckdb.InterruptException
+            by_place[place] = self._database.episode(*place)
         for row in rows:
             if left_bytes > 0:
                 found.append(by_place[row[:2]])
                 left_bytes -= len(found[-1][2])
         return found
+
+    def _warning(self, request: _Selection, field: str) -> str:
+        """Return a warning if a request uses numbers that some episodes may lack."""
+        if not _FROM_STEPS.search(f"{request.filter} {field}"):
+            return ""
+        table = self._with_labels(request.label_selector)
+        ((count, why),) = self._run(
+            f"SELECT count(*), min(warning) FROM {table} WHERE warning > ''"
+        )
+        return (
+            f"the search did not see all steps of {count:,} of the histories: {why}"
+            if count
+            else ""
+        )
 
     def find(self) -> Reply:
         """Return the archived episode with an id, or else the latest one with a name."""
@@ -117,6 +140,7 @@ class Search:
             reply.next_page_token = base64.urlsafe_b64encode(token).decode().rstrip("=")
         if request.page_token or reply.next_page_token:
             ((reply.total,),) = self._run(f"SELECT count(*) FROM {table}")
+        reply.warning = self._warning(request, name)
         return reply
 
     def undecided(self) -> Reply:
@@ -152,7 +176,8 @@ class Search:
             response.groups.add(name=value, statistics=_statistics(numbers))
         self._run("DROP TABLE hits")
         self._add_paths(response, columns, table)
-        return Reply(response=response.SerializeToString())
+        warning = self._warning(request, response.group_by)
+        return Reply(response=response.SerializeToString(), warning=warning)
 
     def _choose_keys(
         self, request: pb.SummarizeHistoriesRequest, table: str

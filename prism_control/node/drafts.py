@@ -22,6 +22,7 @@ from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 #: The time to write and replicate a draft: a minimum, and more for a copy of a large log.
 #: Small steps in an object store need a request each.
 _TIMEOUT_S, _BYTES_PER_S_MIN = 30.0, 10_000
+_TIMEOUT_MAX_S: Final = 6 * 3600.0
 _POLL_S: Final = 0.1
 
 
@@ -76,7 +77,7 @@ class Drafts:
             request.source.CopyFrom(log_proto(content, node.id))
             begin = BeginDraft(key, owner, node.id, content.id, content.streams)
             request.removed = content.removed
-            timeout_s += content.size_bytes / _BYTES_PER_S_MIN
+            timeout_s = min(timeout_s + content.size_bytes / _BYTES_PER_S_MIN, _TIMEOUT_MAX_S)
         self.active.add(key)
         try:
             await commit(api, begin, 256)

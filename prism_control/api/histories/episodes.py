@@ -1,7 +1,6 @@
 """Finds histories in the replicated state and in the archive, and searches both."""
 
 import asyncio
-import re
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -31,8 +30,6 @@ _NODES_TIMEOUT_S: Final = 10.0
 _SEARCHES_MAX: Final = 4
 #: After summaries of this size, "/" stands for the paths of the further streams of a history.
 _SUMMARIES_BYTES_MAX: Final = 32 * KIB
-#: Finds the fields in a request whose values come from nodes.
-_FROM_STEPS: Final = re.compile(r"update_time|last_|commands|gaps|_bytes|cpu_s|duration_s|_fault")
 _Request = pb.ListHistoriesRequest | pb.SummarizeHistoriesRequest | pb.CountHistoriesRequest
 
 
@@ -64,8 +61,10 @@ async def find_history(api: ApiContext, owner: str, reference: str) -> Found | N
                 return found[-1]
         missing, since_ms = set(reply.parts), max((it.row.create_ms for it in found), default=0)
         later = (it.id for it in parts if it.id in missing and it.create_ms >= since_ms)
-        if missing and not all(_is_lost(api.machine(), it) for it in later):
+        # Even a lost part may have the sandbox that a name means, so an older one must not answer.
+        if missing and any(found or not _is_lost(api.machine(), it) for it in later):
             text = "the history may be in a part of the archive that is not indexed yet: try again"
+            text += ", or use the id of the sandbox" * bool(found)
             raise NodeUnreachableError(text, reason="INDEX_INCOMPLETE", retry_after_s=1.0)
     return max(found, key=lambda it: it.row.create_ms, default=None)
 
@@ -134,7 +133,7 @@ class Searcher:
         selected = (it for it in rows if it.streams or it.expire_ms)
         rows = await asyncio.to_thread(list, (it for it in selected if labels <= {*it.spec.labels}))
         pattern = getattr(request, "changed", "")
-        summaries, problem = await self._summarize(rows, with_paths=bool(pattern))
+        summaries = await self._summarize(rows, with_paths=bool(pattern))
         episodes = (encode_episode(episode_of(machine, it, summaries)) for it in rows)
         recent: list[bytes] = await asyncio.to_thread(list, episodes)
         query = Query(method, request.SerializeToString(), owner, now_ms, parts, recent)
@@ -146,15 +145,14 @@ class Searcher:
             count = sum(it.remaining for it in parts if it.id in missing)
             why = ", and some could not be read" * bool(missing & self._api.index.unreadable)
             warnings.append(f"up to {count:,} archived histories are not indexed yet{why}")
-        fields = (getattr(request, it, "") for it in ("filter", "order_by", "group_by"))
-        if problem and any(map(_FROM_STEPS.search, fields)):
-            warnings.append(f"the search did not see all steps of some histories: {problem}")
+        if reply.warning:
+            warnings.append(reply.warning)
         return reply, "; ".join(warnings)
 
     async def _summarize(
         self, rows: Sequence[HistoryRow], *, with_paths: bool
-    ) -> tuple[dict[Stream, bytes], str]:
-        """Return the summaries of all streams, and one of their problems."""
+    ) -> dict[Stream, bytes]:
+        """Return the summaries of all streams."""
         ended = streams_of(it for it in rows if it.expire_ms)
         summaries = {it: self._finished[it] for it in ended if it in self._finished}
         missing = [it for it in ended if it not in summaries]
@@ -163,14 +161,14 @@ class Searcher:
             readers.summarize(self._api, missing, _NODES_TIMEOUT_S, with_paths=True),
             readers.summarize(self._api, running, _NODES_TIMEOUT_S, with_paths=with_paths),
         )
-        summaries |= await asyncio.to_thread(encoded, found := final | others)
+        summaries |= await asyncio.to_thread(encoded, final | others)
         if self._finished_bytes > _CACHE_BYTES_MAX:
             self._finished, self._finished_bytes = {}, 0
         for stream, summary in final.items():
             if not (summary.problem or summary.unsent_steps):
                 self._finished[stream] = summaries[stream]
                 self._finished_bytes += _CACHE_ITEM_BYTES + len(summaries[stream])
-        return summaries, next((it.problem for it in found.values() if it.problem), "")
+        return summaries
 
     async def _ask_nodes(
         self, query: Query, request: pb.ListHistoriesRequest | pb.SummarizeHistoriesRequest

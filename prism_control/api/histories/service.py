@@ -45,7 +45,7 @@ from prism_control.state.specs import pairs
 _SEARCH_LENGTH_MAX: Final = 1000
 #: How long SyncHistory waits without a deadline. The first replica needs the whole image.
 _SYNC_MAX_S: Final = 3600.0
-_KEY: Final = re.compile(r"[-\w./]{1,63}", re.ASCII)
+_KEY: Final = re.compile(r"[-\w./@]{1,63}", re.ASCII)
 #: Larger scores could overflow in sums. The state checks the exact size of annotations.
 _SCORE_MAX, _ANNOTATE_BYTES_MAX = 1e100, 32_768
 #: Histories that are described between two turns of the event loop.
@@ -245,7 +245,7 @@ def _check_annotations(request: pb.AnnotateHistoryRequest) -> None:
     for field in ("scores", "metadata"):
         for key in getattr(request, field):
             if not _KEY.fullmatch(key):
-                text = f"{field}: the key {shorten(key)} must have 1 to 63 letters, digits or _./-"
+                text = f"{field}: the key {shorten(key)} must have 1 to 63 letters, digits or _./@-"
                 raise InvalidArgumentError(text, field=field)
     for key, score in request.scores.items():
         if not abs(score) <= _SCORE_MAX:

@@ -135,7 +135,7 @@ async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> 
         await SandboxWaiter(api).wait_if_deleting(sandbox_id)
     found = await find_history(api, owner, sandbox_id)
     if found is None or (history := found.row).id != sandbox_id:
-        raise no_step(sandbox_id, number)
+        raise no_step(sandbox_id, number, "it has no history, or that was removed or has expired")
     for stream in (it for it in history.streams if it.may_have(number)):
         if must_exist or (stream.last_step is None and stream is not history.streams[-1]):
             summary = (await summarize(api, [stream], waits=True))[stream]

@@ -408,6 +408,7 @@ class ListHistoriesRequest(_message.Message):
     changed: _builtins.str
     """Only histories in which a step has written or removed a path that matches this pattern, or a
     path below it. It begins with "/" or "*". "*" matches any characters, including "/".
+    Other wildcards are refused.
     """
     @_builtins.property
     def label_selector(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -759,7 +760,7 @@ Global___SummarizeHistoriesResponse: _TypeAlias = SummarizeHistoriesResponse  # 
 @_typing.final
 class AnnotateHistoryRequest(_message.Message):
     """Request for AnnotateHistory. Keys that it does not name keep their values. A key has up to 63
-    letters, digits and "_./-". A history has up to 64 scores and 64 texts, with 16 KiB in all.
+    letters, digits and "_./@-". A history has up to 64 scores and 64 texts, with 16 KiB in all.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

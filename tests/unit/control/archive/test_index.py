@@ -40,6 +40,7 @@ def episode(number: int, owner: str = "") -> Episode:
     summary = StreamSummary(
         steps=1, commands=1, cpu_us=random.randrange(9) * 333_333,
         changed_paths=random.sample(PATHS, 2), has_unknown_changes=number == 5,
+        problem="node one is LOST" * (number == 6),
     )  # fmt: skip
     return Episode(row, "host", (summary.SerializeToString(),))
 
@@ -141,7 +142,17 @@ def test_a_directory_or_a_gap_that_may_hide_a_path_leaves_an_episode_undecided(
 
     hidden = ids(it for it in VISIBLE if "/venv/lib/" in it.paths or it.lacks_paths)
     assert undecided("*.so") == undecided("/venv/lib/x/y") == undecided("/v*/x") == hidden
-    assert undecided("/etc/*") == ["sb-5"]
+    assert undecided("/etc/*") == ["sb-5", "sb-6"]
+
+
+def test_a_search_by_usage_warns_of_an_episode_that_was_archived_without_its_steps(
+    database: Database,
+) -> None:
+    def warning(**fields: Any) -> str:
+        return ask(database, "page", pb.ListHistoriesRequest(page_size=1, **fields)).warning
+
+    assert "node one is LOST" in warning(filter="cpu_s > 9") == warning(order_by="commands")
+    assert not warning(filter="scores.pass@1 < 1")
 
 
 def test_a_lookup_finds_no_removed_or_foreign_episode(database: Database) -> None:
@@ -180,7 +191,7 @@ def test_statistics_count_the_same_episodes_as_lists(database: Database) -> None
         *(("filter", it) for it in ("owner = other", "cpu_s > x", "gaps = 1) OR (gaps = 0", "NOT")),
         *(("filter", it) for it in ("gaps=1 AND gaps=1 OR gaps=1", "(" * 999, r'image="\ud800"')),
         *(("order_by", it) for it in ("(SELECT 1)", "cpu_s desc, gaps", "cpu_s; FROM parts")),
-        ("changed", "tests/*"),
+        *(("changed", it) for it in ("tests/*", "/repo/**/*.py", "/a.p?", "/{a,b}", "/a//b")),
         ("page_token", "kqFhAQ"),
     ],
 )

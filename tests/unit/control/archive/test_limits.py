@@ -140,14 +140,18 @@ async def test_waiting_searches_have_no_copy_of_the_rows() -> None:
 @pytest.mark.parametrize(
     ("method", "asked"),
     [
-        ("page", pb.ListHistoriesRequest(filter="NOT cluster_fault:*")),
-        ("page", pb.ListHistoriesRequest(order_by="cpu_s desc")),
+        ("page", pb.ListHistoriesRequest(page_size=1, filter="NOT cluster_fault:*")),
+        ("page", pb.ListHistoriesRequest(page_size=1, order_by="cpu_s desc")),
         ("summarize", pb.SummarizeHistoriesRequest(group_by="last_exit_code")),
     ],
 )
-async def test_a_search_that_needs_unreachable_steps_has_a_warning(method: Any, asked: Any) -> None:
+async def test_a_search_that_needs_unreachable_steps_has_a_warning(
+    tmp_path: Path, method: Any, asked: Any
+) -> None:
     leader = leader_with(StreamSummary(problem="the node restarts"))
-    _, warning = await Searcher(leader.api).search(method, "", asked)
+    with (database := Database(tmp_path / "index")).connection:
+        leader.api.index.ask.side_effect = lambda query: worker.answer(database, query)
+        _, warning = await Searcher(leader.api).search(method, "", asked)
     assert "the node restarts" in warning
 
 
