@@ -8,8 +8,8 @@ from typing import Any
 from msgspec.structs import replace
 from prism.agent.v1 import steps_pb2
 
-from prism_agent.api import steps
 from prism_agent.data.images.store import ImageStore
+from prism_agent.data.logs import summaries
 from prism_agent.sandboxes.pull import PullHandler
 from prism_contract.errors import PrismError
 from prism_control.api.copies.table import CopyTable
@@ -152,6 +152,6 @@ async def _unreachable_is_empty(original: Any, *arguments: Any) -> Any:
         return steps_pb2.StreamSummary()
 
 
-@history_bug("data: the late steps of a lost node count", 300, steps, "_entries")
+@history_bug("data: the late steps of a lost node count", 300, summaries, "entries_in")
 def _no_end(original: Any, log: Any, stream: Any) -> Any:
     return log.entries(stream.id)

@@ -150,7 +150,7 @@ async def test_a_search_that_needs_unreachable_steps_has_a_warning(
 ) -> None:
     leader = leader_with(StreamSummary(problem="the node restarts"))
     with (database := Database(tmp_path / "index")).connection:
-        leader.api.index.ask.side_effect = lambda query: worker.answer(database, query)
+        leader.api.index.ask.side_effect = lambda query: answer(database, query)
         _, warning = await Searcher(leader.api).search(method, "", asked)
     assert "the node restarts" in warning
 
