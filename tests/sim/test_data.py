@@ -13,7 +13,10 @@ OLD, NEW = frozenset({"old"}), frozenset({"new"})
 # 935 and 5277: two images share a layer, and one is removed on its way. 2538: a node has a
 # snapshot, but only a part of its image. 2946: an import ends on a node that was just drained.
 # 3945: a former leader lets a node copy a disk. 4940: an object is removed during its upload.
-@pytest.mark.parametrize("seed", [*range(20), 577, 935, 2538, 2946, 3945, 4940, 5277])
+# Each 27th seed from 22 has an archive.
+@pytest.mark.parametrize(
+    "seed", [*range(20), *range(22, 200, 27), 577, 935, 2538, 2946, 3945, 4940, 5277]
+)
 def test_saved_data_violates_no_invariant(seed: int) -> None:
     result = run_data(seed)
     assert not result.failure, f"python -m tests.sim.data --seed {seed} --trace\n{result.details}"

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from prism.agent.v1 import steps_pb2
 
 from prism_agent.data.images.store import ImageStore
-from prism_agent.data.logs import summaries
+from prism_agent.data.logs import drafts, summaries
 from prism_agent.sandboxes.pull import PullHandler
 from prism_contract.errors import PrismError
 from prism_control.api.copies.table import CopyTable
@@ -155,3 +155,8 @@ async def _unreachable_is_empty(original: Any, *arguments: Any) -> Any:
 @history_bug("data: the late steps of a lost node count", 300, summaries, "entries_in")
 def _no_end(original: Any, log: Any, stream: Any) -> Any:
     return log.entries(stream.id)
+
+
+@history_bug("data: a compacted log lacks a history that is kept", 300, drafts, "has_bit")
+def _wrong_stream(original: Any, removed: bytes, position: int) -> bool:
+    return original(removed, position + 1)
