@@ -92,10 +92,13 @@ def _reads(cluster: Running, rounds: int, pictures: Path) -> Figures:
                 began_s = time.monotonic()
                 found = cluster.prism.histories.list(labels={"run": run}, limit=50, **options)
                 yield f"{name} of a run, s", time.monotonic() - began_s
-            yield "page of an episode, s", _show(page, _EPISODE_PAGE + found[0].id, _EPISODE_SHOWN)
+            yield (
+                "page of an episode, s",
+                _show(page, _EPISODE_PAGE + found[0].sandbox_id, _EPISODE_SHOWN),
+            )
             page.screenshot(path=pictures / "episode.png", full_page=True)
             began_s = time.monotonic()
-            cluster.prism.history(found[-1].id)
+            cluster.prism.history(found[-1].sandbox_id)
             yield "steps of an episode, s", time.monotonic() - began_s
             yield "memory of the worker, MB", control.children()[0].memory_info().rss / 1e6
         page.goto("about:blank")

@@ -22,7 +22,8 @@ from prism_control.archive.protocol import QUERY_TIMEOUT_S, Query, Reply
 _PAGE_BYTES, _UNDECIDED_BYTES, _UNDECIDED_MAX = 2 * MIB, 32 * MIB, 2000
 #: The paths are counted in about this many episodes, and the keys are collected from this many.
 _PATH_SAMPLE, _KEY_SAMPLE = 20_000, 4096
-#: Lengths of the intervals of a chart, in seconds.
+_GROUPS_MAX: Final = 100
+#: Lengths of the intervals of a chart, in seconds. It has at most 100 of them.
 _BUCKETS_S: Final = 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200, 86_400
 #: The fields of prism.history.v1.Statistics.
 _STATISTICS: Final = {
@@ -48,6 +49,10 @@ class Search:
 
     def _run(self, sql: str) -> list[Any]:
         return self._database.run(sql, self._values)
+
+    def _count(self, table: str) -> int:
+        """Count episodes. With count(*), DuckDB would read the first column of a union: the ids."""
+        return int(self._run(f"SELECT count(part) FROM {table}")[0][0])
 
     def _archived(self, condition: str) -> str:
         """Return a query for the owner's archived episodes that are not removed or expired."""
@@ -139,7 +144,7 @@ class Search:
             token = msgspec.msgpack.encode(rows[len(reply.found) - 1][2:])
             reply.next_page_token = base64.urlsafe_b64encode(token).decode().rstrip("=")
         if request.page_token or reply.next_page_token:
-            ((reply.total,),) = self._run(f"SELECT count(*) FROM {table}")
+            reply.total = self._count(table)
         reply.warning = self._warning(request, name)
         return reply
 
@@ -166,15 +171,11 @@ class Search:
             group = filters.parse_field(response.group_by, self._values, "group_by").sql
         score = f"scores[{self._values.add(response.score)}]"
         columns = f"{score} AS score, cluster_fault != '' AS has_fault, cpu_us"
-        self._run(f"""CREATE OR REPLACE TEMP TABLE hits AS
-            SELECT {columns}, create_ms, {group}::TEXT AS name FROM {table}""")
-        self._add_buckets(response)
-        groups = self._run(f"""SELECT name, count(*) OVER (), {_AGGREGATES} FROM hits
-            WHERE name NOT NULL GROUP BY name
-            ORDER BY {name} {direction} NULLS LAST, name LIMIT 100""")
-        for value, response.group_count, *numbers in groups:
-            response.groups.add(name=value, statistics=_statistics(numbers))
-        self._run("DROP TABLE hits")
+        response.bucket_s = bucket_s = self._choose_bucket_s(table)
+        keys = f"create_ms // {1000 * bucket_s} AS bucket, {group}::TEXT AS name"
+        self._add_statistics(
+            response, f"(SELECT {columns}, {keys} FROM {table})", f"{name} {direction}"
+        )
         self._add_paths(response, columns, table)
         warning = self._warning(request, response.group_by)
         return Reply(response=response.SerializeToString(), warning=warning)
@@ -198,25 +199,36 @@ class Search:
             group_keys=[it for it in keys if not it.startswith("scores.")][:200],
         )
 
-    def _add_buckets(self, response: pb.SummarizeHistoriesResponse) -> None:
-        ((span_ms, *total),) = self._run(
-            f"SELECT max(create_ms) - min(create_ms), {_AGGREGATES} FROM hits"
-        )
-        response.total.CopyFrom(_statistics(total))
+    def _choose_bucket_s(self, table: str) -> int:
+        ((span_ms,),) = self._run(f"SELECT max(create_ms) - min(create_ms) FROM {table}")
         least_s = (span_ms or 0) / 1000 / 99
-        days_s = math.ceil(least_s / 86_400) * 86_400
-        response.bucket_s = bucket_s = next((it for it in _BUCKETS_S if it >= least_s), days_s)
-        number = f"create_ms // {bucket_s * 1000}"
-        for at, *row in self._run(
-            f"SELECT {number}, {_AGGREGATES} FROM hits GROUP BY 1 ORDER BY 1"
-        ):
-            response.buckets.add(statistics=_statistics(row)).start_time.FromSeconds(at * bucket_s)
+        return next(
+            (it for it in _BUCKETS_S if it >= least_s), math.ceil(least_s / 86_400) * 86_400
+        )
+
+    def _add_statistics(
+        self, response: pb.SummarizeHistoriesResponse, table: str, order: str
+    ) -> None:
+        """Compute the total, the buckets and the groups in one scan."""
+        rows = self._run(f"""SELECT bucket, name, {_AGGREGATES},
+            count(name) OVER () FROM {table}
+            GROUP BY GROUPING SETS (bucket, name, ()) HAVING grouping(name) OR name NOT NULL
+            ORDER BY name NOT NULL, bucket, {order} NULLS LAST, name LIMIT {101 + _GROUPS_MAX}""")
+        for bucket, name, *numbers, count in rows:
+            if bucket is not None:
+                start = response.buckets.add(statistics=_statistics(numbers)).start_time
+                start.FromSeconds(bucket * int(response.bucket_s))
+            elif name is None:
+                response.total.CopyFrom(_statistics(numbers))
+            elif len(response.groups) < _GROUPS_MAX:
+                response.groups.add(name=name, statistics=_statistics(numbers))
+                response.group_count = count
 
     def _add_paths(self, response: pb.SummarizeHistoriesResponse, columns: str, table: str) -> None:
         sample = f"{table} WHERE expire_ms NOT NULL"
         if response.total.histories > _PATH_SAMPLE:
             sample += f" AND id_hash < {2**64 * _PATH_SAMPLE // response.total.histories}::UBIGINT"
-            ((response.path_sample_size,),) = self._run(f"SELECT count(*) FROM {sample}")
+            response.path_sample_size = self._count(sample)
         paths = self._run(f"""SELECT path, {_AGGREGATES}
             FROM (SELECT unnest(paths) AS path, {columns} FROM {sample})
             GROUP BY path ORDER BY histories DESC, path LIMIT 50""")
@@ -232,7 +244,6 @@ class Search:
         }
         others = number_list([-1, *self.view.parts.keys() - whole.keys()])
         table = f"{self._with_labels(labels)} WHERE part IN {others}"
-        ((total,),) = self._run(f"SELECT count(*) FROM {table}")
         rows = self._run(f"""WITH changed AS MATERIALIZED ({LABEL_COUNTS.format(table)}),
             counts AS NOT MATERIALIZED (
                 FROM changed UNION ALL FROM label_counts WHERE part IN {number_list(whole)}),
@@ -242,7 +253,7 @@ class Search:
                 ORDER BY place, at_ms DESC LIMIT 1000)
             SELECT key, value, sum(histories), sum(faults), sum(rewards) / sum(scored), max(last_ms)
             FROM counts SEMI JOIN latest USING (label_hash) GROUP BY 1, 2 ORDER BY 6 DESC, 1, 2""")
-        total += sum(it.count for it in whole.values())
+        total = self._count(table) + sum(it.count for it in whole.values())
         response = pb.CountHistoriesResponse(total_size=total)
         for key, value, histories, faults, reward, last_ms in rows:
             response.labels.add(

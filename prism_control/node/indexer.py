@@ -43,7 +43,7 @@ class Indexer:
 
     async def _try_update(self, *, is_first: bool) -> bool:
         """Update the index. Return False if something has failed."""
-        index = self._index
+        index, has_all = self._index, True
         try:
             if is_first and not index.parts and index.directory.exists():
                 # A state that is still catching up lacks parts that the index should keep.
@@ -62,6 +62,7 @@ class Indexer:
             missing.sort(key=lambda it: (self._failures[it.id], it.id in index.unreadable))
             for start in range(0, len(missing), _PARTS_MAX):
                 read = await asyncio.gather(*map(self._read, missing[start : start + _PARTS_MAX]))
+                has_all &= all(read)
                 if added := [it for it in read if it is not None]:
                     await self._add(added)
                     if histories.archive.version is not version:
@@ -69,7 +70,7 @@ class Indexer:
         except PrismError as error:
             self._log(error)
             return False
-        return not index.unreadable
+        return has_all
 
     async def _add(self, added: list[tuple[PartRow, bytes]]) -> None:
         """Add parts; one by one if they are large or have failed, so that none blocks others."""
@@ -92,7 +93,8 @@ class Indexer:
             self._index.unreadable.add(part.id)
             self._index.changed.notify()
             return None
-        self._index.unreadable.discard(part.id)
+        if part.id in self._index.unreadable:  # a node is back, which may have the others too
+            self._index.unreadable.clear()
         return part, data
 
     def _log(self, error: PrismError) -> None:

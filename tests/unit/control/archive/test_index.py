@@ -155,6 +155,12 @@ def test_a_search_by_usage_warns_of_an_episode_that_was_archived_without_its_ste
     assert not warning(filter="scores.pass@1 < 1")
 
 
+def test_statistics_of_no_episodes_have_a_total(database: Database) -> None:
+    reply = ask(database, "summarize", pb.SummarizeHistoriesRequest(label_selector={"run": "0"}))
+    summary = pb.SummarizeHistoriesResponse.FromString(reply.response)
+    assert (summary.HasField("total"), summary.total.histories) == (True, 0)
+
+
 def test_a_lookup_finds_no_removed_or_foreign_episode(database: Database) -> None:
     names = "sb-3", "sb-42", "name-0", "sb-27", "sb-41", "sb-81", "sb-101"
     results = [ids(found(ask(database, "find", it))) for it in names]
@@ -171,6 +177,8 @@ def test_statistics_count_the_same_episodes_as_lists(database: Database) -> None
     total = (summary := pb.SummarizeHistoriesResponse.FromString(reply.response)).total
     assert (total.histories, total.mean_score, total.cluster_faults) == expected
     assert sum(it.statistics.histories for it in summary.buckets) == len(run)
+    means = [it.statistics.mean_score for it in summary.groups]
+    assert (summary.group_count, means) == (len(TASKS), sorted(means))
     assert {it.name: it.statistics.mean_score for it in summary.groups} == {
         task: mean(it for it in run if it.metadata["task"] == task) for task in TASKS
     }
