@@ -275,7 +275,7 @@ class LogTable:
         """Add or replace a log."""
         old, self.rows[log.id] = self.rows.get(log.id), log
         self._index_phase(old, log)
-        if old is None or old.images is not log.images:
+        if log.images is not (old.images if old else ()):
             before = (it.pin for it in old.images) if old else ()
             self._catalogue.keep_for_history(log.owner, (it.pin for it in log.images), before)
         if old is not None:
