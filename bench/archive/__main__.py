@@ -2,7 +2,7 @@
 
     python -m bench.archive /var/tmp/archive --episodes 10000000
 
-Ten million episodes take about 40 minutes and 6 GB. A later run uses the same directory again.
+Ten million episodes take about 50 minutes and 6 GB. A later run uses the same directory again.
 """
 
 import contextlib
