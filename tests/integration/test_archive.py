@@ -169,5 +169,6 @@ async def test_the_object_store_brings_back_episodes_with_their_scores(
             for number, key in enumerate(ids):
                 assert control.call("GetHistory", sandbox=key).scores == {"reward": number}
                 step = (await lab.prism.history(key))[1]
-                async with lab.prism.create(snapshot=step.snapshot, history=0) as copy:
+                # The nodes of a backup are READY until their leases end.
+                async with lab.prism.create(snapshot=step.snapshot, history=0, node="new") as copy:
                     assert await copy.files.read("/a") == f"task\n{number}\n"
