@@ -3,16 +3,19 @@
     python -m bench.ageing --episodes 20000
 
 An episode creates a sandbox with a history, runs one command that writes a file, deletes the
-sandbox, and gives the history a score. The exit status is 1 if a bar is missed.
+sandbox, and gives the history a score. The speed of a machine drifts, so the last round runs by
+turns with the first round of a new cluster. The exit status is 1 if a bar is missed.
 """
 
 import asyncio
 import contextlib
 import os
+import statistics
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -32,14 +35,35 @@ _NODES: Final = ("first", "second")
 _WARM_UP: Final = 50
 #: Nodes remove the files of deleted sandboxes, and replicate their last steps, in the background.
 _SETTLE_S: Final = 3.0
+#: Parts into which the comparison divides a round.
+_TURNS: Final = 10
 #: The bars: CPU time of the last round over that of the first, with room for noise; and what an
 #: episode keeps on the nodes and the control node together.
 _CPU_RATIO_MAX, _KEPT_KB_MAX, _KEPT_INODES_MAX = 1.1, 10, 1
 
 
+@dataclass(frozen=True)
+class _Cluster:
+    directory: Path
+    target: LocalTarget
+    #: The pid of each daemon, by its name.
+    pids: Mapping[str, int]
+
+    def measure(self, numbers: range, parallel: int) -> Figures:
+        """Run episodes. All figures but the memory and the rate are for one episode."""
+        before, began_s = _usage(self.directory, self.pids), time.monotonic()
+        run(_run_episodes(self.target, numbers, parallel))
+        row = {"episodes_per_s": len(numbers) / (time.monotonic() - began_s)}
+        time.sleep(_SETTLE_S)
+        for name, total in _usage(self.directory, self.pids).items():
+            row[name] = total if name.endswith("_mb") else (total - before[name]) / len(numbers)
+        return row
+
+
 @contextlib.contextmanager
-def _cluster(directory: Path) -> Iterator[tuple[LocalTarget, dict[str, int]]]:
-    """Run a cluster. Yield its client, and the pid of each daemon."""
+def _cluster(directory: Path, parallel: int) -> Iterator[_Cluster]:
+    """Run a cluster that has warmed up."""
+    directory.mkdir()
     with contextlib.ExitStack() as stack:
         control = stack.enter_context(harness.cluster(directory / "control", 1, harness.CLOSED))
         leader = control.leader()
@@ -53,7 +77,10 @@ def _cluster(directory: Path) -> Iterator[tuple[LocalTarget, dict[str, int]]]:
             stack.callback(run, agent.end())
             pids[name] = agent.pid
         leader.wait_for_nodes(len(_NODES))
-        yield stack.enter_context(contextlib.closing(LocalTarget(control))), pids
+        target = stack.enter_context(contextlib.closing(LocalTarget(control)))
+        cluster = _Cluster(directory, target, pids)
+        cluster.measure(range(_WARM_UP), parallel)
+        yield cluster
 
 
 async def _run_episodes(target: LocalTarget, numbers: range, parallel: int) -> None:
@@ -77,7 +104,6 @@ async def _run_episodes(target: LocalTarget, numbers: range, parallel: int) -> N
 
 def _usage(directory: Path, pids: Mapping[str, int]) -> Figures:
     """Return the totals of the daemons with their children, and of their directories."""
-    time.sleep(_SETTLE_S)
     figures = {f"{name}_{unit}": 0.0 for unit in ("cpu_ms", "rss_mb") for name in pids}
     for name, pid in pids.items():
         for process in (daemon := psutil.Process(pid), *daemon.children(recursive=True)):
@@ -94,24 +120,29 @@ def _usage(directory: Path, pids: Mapping[str, int]) -> Figures:
     return figures
 
 
-def _measure(directory: Path, rounds: int, size: int, parallel: int) -> list[Figures]:
-    """Print and return the figures of each round. All but the memory are for one episode."""
+def _age(cluster: _Cluster, episodes: int, size: int, parallel: int) -> list[Figures]:
+    """Print and return the figures of each round."""
     rows: list[Figures] = []
-    with _cluster(directory) as (target, pids):
-        run(_run_episodes(target, range(_WARM_UP), parallel))
-        before = _usage(directory, pids)
-        print("episodes", "episodes_per_s", *before, sep="  ")
-        for done in range(0, rounds * size, size):
-            began_s = time.monotonic()
-            run(_run_episodes(target, range(done, done + size), parallel))
-            row = {"episodes_per_s": size / (time.monotonic() - began_s)}
-            for name, total in (after := _usage(directory, pids)).items():
-                row[name] = total if name.endswith("_mb") else (total - before[name]) / size
-            cells = (f"{value:{len(name)}.2f}" for name, value in row.items())
-            print(f"{done + size:8}", *cells, sep="  ", flush=True)
-            rows.append(row)
-            before = after
+    for done in range(0, episodes, size):
+        rows.append(row := cluster.measure(range(done, done + size), parallel))
+        if not done:
+            print("episodes", *row, sep="  ")
+        cells = (f"{value:{len(name)}.2f}" for name, value in row.items())
+        print(f"{done + size:8}", *cells, sep="  ", flush=True)
     return rows
+
+
+def _compare(old: _Cluster, new: _Cluster, numbers: range, parallel: int) -> float:
+    """Return the CPU time of an episode in the old cluster over that in the new one."""
+    ratios = []
+    for turn in range(_TURNS):
+        cpu_ms = {
+            it.directory: _mean([it.measure(numbers[turn::_TURNS], parallel)], "_cpu_ms")
+            for it in ((old, new) if turn % 2 else (new, old))
+        }
+        ratios.append(cpu_ms[old.directory] / cpu_ms[new.directory])
+    print("old / new cluster, by turns:", *(f"{it:.2f}" for it in ratios))
+    return statistics.geometric_mean(ratios)
 
 
 def _mean(rows: list[Figures], unit: str) -> float:
@@ -120,19 +151,21 @@ def _mean(rows: list[Figures], unit: str) -> float:
 
 def main(
     episodes: Annotated[int, typer.Option(min=1, help="Number of episodes.")] = 20_000,
-    every: Annotated[int, typer.Option(min=1, help="Episodes in a round.")] = 1000,
+    every: Annotated[int, typer.Option(min=_TURNS, help="Episodes in a round.")] = 1000,
     parallel: Annotated[int, typer.Option(min=1, help="Episodes at the same time.")] = 8,
 ) -> None:
     """Run short episodes on two nodes, and print what an episode of each round costs and keeps."""
     if os.geteuid():
         sys.exit("bench.ageing: sandboxes with disks need root; run it with sudo")
-    if episodes % every:
-        sys.exit("--episodes: use a multiple of --every")
+    if episodes % every or episodes == every:
+        sys.exit("--episodes: use a multiple of --every, for two rounds or more")
     print("; ".join(f"{key}: {value}" for key, value in describe().items()), flush=True)
     with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
         os.environ["XDG_CONFIG_HOME"] = directory
-        rows = _measure(Path(directory), episodes // every, every, parallel)
-    ratio = _mean(rows[-1:], "_cpu_ms") / _mean(rows[:1], "_cpu_ms")
+        with _cluster(Path(directory, "old"), parallel) as old:
+            rows = _age(old, episodes - every, every, parallel)
+            with _cluster(Path(directory, "new"), parallel) as new:
+                ratio = _compare(old, new, range(episodes - every, episodes), parallel)
     bars = (
         ("CPU time, last round / first round", ratio, _CPU_RATIO_MAX),
         ("kB that an episode keeps", _mean(rows, "_kb"), _KEPT_KB_MAX),

@@ -110,7 +110,7 @@ def test_a_query_ends_if_its_time_is_over_between_two_statements(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def count(_: Search) -> Reply:
-        time.sleep(0.3)
+        time.sleep(0.3)  # a slow step between two statements
         database.run("SELECT max(md5(range::TEXT)) FROM range(20_000_000)")
         return Reply()
 
@@ -132,7 +132,7 @@ async def test_waiting_searches_have_no_copy_of_the_rows() -> None:
     async with asyncio.TaskGroup() as group:
         for _ in range(50):
             group.create_task(searcher.search("page", "", pb.ListHistoriesRequest()))
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(0.5)  # the time for which the index is busy
         assert leader.api.index.ask.call_count <= 4
         is_free.set()
 
