@@ -216,7 +216,8 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     default=1800,
     show_default=True,
     metavar="SECONDS",
-    help="The longest time for which a finished history stays in the memory of control nodes.",
+    help="The longest time for which a finished history stays in the memory of control nodes. It "
+    "stays longer if its steps are unreachable or have no replica.",
 )
 @click.option(
     "--cleanup-delay",
