@@ -54,7 +54,9 @@ async def test_signal_exec_reaches_the_programs_signal_handler(
         "import os,signal,time\n"
         # os.write, since the signal may interrupt the print of "up", and print is not reentrant.
         "def h(*a): os.write(1, b'got\\n'); os._exit(5)\n"
-        "signal.signal(signal.SIGUSR1, h); print('up', flush=True); time.sleep(1000)"
+        "signal.signal(signal.SIGUSR1, h); print('up', flush=True)\n"
+        # If the signal arrives just before a sleep begins, Python calls the handler only after it.
+        "while True: time.sleep(0.05)"
     )
     call = agent.start_exec(sandbox, ["python3", "-c", program])
     so_far = await call.read_until(b"up\n")
