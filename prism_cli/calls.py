@@ -10,7 +10,7 @@ from prism.project.v1 import project_pb2
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_removed
-from prism_client.aio.connection import Stubs
+from prism_client.aio.links import Stubs
 from prism_client.failures import error_of
 from prism_client.sync.client import Client, Request, Response
 from prism_contract.errors import PrismError

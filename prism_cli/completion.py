@@ -14,7 +14,7 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism.volume.v1 import volume_pb2
 
 from prism_cli.settings import Settings
-from prism_client.aio.connection import Stubs
+from prism_client.aio.links import Stubs
 from prism_client.sync.client import Client
 from prism_contract.errors import PrismError
 from prism_contract.image_names import short_name

@@ -9,7 +9,7 @@ from google.rpc import error_details_pb2, status_pb2
 from prism_contract import errors, limits
 from prism_contract.addresses import is_local
 from prism_contract.errors import PrismError
-from prism_contract.rpc.status import DOMAIN, RemoteError, from_rpc_error
+from prism_contract.rpc.status import DOMAIN, RemoteError, from_rpc_error, to_status
 
 # Reasons that the client assigns to gRPC's own errors, which carry no Prism reason.
 #: The server speaks another protocol, such as that of the metrics port.
@@ -194,6 +194,30 @@ def explain(
     elif error.reason == "DEADLINE_EXCEEDED":
         error.message = f"{address} gave no answer within {timeout_s:g} s"
     return error
+
+
+def node_unreachable(message: str) -> RemoteError:
+    """Return the error that a control node reports for a node that does not answer."""
+    error = errors.NodeUnreachableError(message, retry_after_s=limits.RECONNECT_MIN_S)
+    return to_typed(RemoteError(to_status(error)))
+
+
+def from_node(error: RemoteError, node_name: str) -> RemoteError:
+    """Return the error of a direct call as a control node would have passed it on."""
+    if error.reason not in ("UNAVAILABLE", NOT_CONNECTED, NOT_TRUSTED, NOT_AN_API):
+        return error
+    return node_unreachable(
+        f"prism-agent on node {node_name} does not answer: the connection failed"
+    )
+
+
+def needs_cause(error: RemoteError, method: str) -> bool:
+    """Return whether the control plane may know more about an error than the node."""
+    return (
+        isinstance(error, errors.SandboxGoneError | errors.NodeUnreachableError)
+        or "ended" in error.metadata
+        or (method, error.reason) == ("AttachExec", "NOT_FOUND")
+    )
 
 
 # ── Retries ──────────────────────────────────────────────────────────────────────────────────────

@@ -77,6 +77,8 @@ BATCH_ITEMS_MAX: Final = 1000
 CALLS_PER_CLIENT_MAX: Final = 10_240
 #: Calls in progress of all connections. A waiting call needs about 20 KiB of memory.
 CALLS_MAX: Final = 40_960
+#: Grants of one node. The leader checks their credentials with each renewal of the lease.
+GRANTS_MAX: Final = 4096
 #: Bytes of all requests in progress, per connection and in total.
 CALL_BYTES_PER_CLIENT_MAX: Final = 64 * MIB
 CALL_BYTES_MAX: Final = 256 * MIB

@@ -64,7 +64,7 @@ class AuditLog:
 
     def __init__(self, path: str, *, with_reads: bool = False) -> None:
         self._path = path
-        self._with_reads = with_reads
+        self.with_reads = with_reads
         self._file = 1 if path == "-" else _open(path)
         self._is_failing = False
         #: The current second, and how many refused calls there were in it.
@@ -93,7 +93,7 @@ class AuditLog:
             path: "/package.Service/Method".
             context: The call.
         """
-        return AuditRecord(self, path, context, is_wanted=self._with_reads or not is_read(path))
+        return AuditRecord(self, path, context, is_wanted=self.with_reads or not is_read(path))
 
     def write_refusal(self, fields: dict[str, object]) -> bool:
         """Write a line about a refused call, unless there were too many in this second."""
@@ -221,6 +221,11 @@ class AuditRecord:
             "duration_s": round(time.perf_counter() - self._began_s, 4),
         }
         return {name: value for name, value in fields.items() if value not in ("", {})}
+
+
+def level_of(log: AuditLog | None) -> int:
+    """Return what a daemon records: 0 nothing, 1 changes, 2 also reads."""
+    return 0 if log is None else 1 + log.with_reads
 
 
 @lru_cache(maxsize=1024)

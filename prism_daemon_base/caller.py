@@ -75,6 +75,7 @@ class Caller:
         only_port: The only sandbox id and port that the call may reach; None if there is no such
             restriction.
         token_id: Id of the token; empty if the call is made without one.
+        credential: Names the token or the ticket to nodes; see `tokens.credential`.
     """
 
     name: str = ""
@@ -82,6 +83,7 @@ class Caller:
     project: str = ""
     only_port: tuple[str, int] | None = None
     token_id: str = ""
+    credential: str = ""
 
     def check_port(self, sandbox_id: str, port: int) -> None:
         """Check that the call may reach a port of a sandbox of its project.

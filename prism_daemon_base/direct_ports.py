@@ -10,24 +10,18 @@ In a cluster with TLS, the gateway checks the certificate of the agent, as for c
 
 import asyncio
 import hashlib
-import re
 import secrets
 import ssl
 from typing import Final
 
-from prism_contract.rpc import tls
-from prism_contract.rpc.tls import PeerRole
-
-_SECRET_BYTES: Final = 32
+SECRET_BYTES: Final = 32
 GREETING_BYTES: Final = 32
 PROOF_BYTES: Final = 16
-_AGENT: Final = PeerRole.AGENT.certified_name
-_AGENT_NAME: Final = re.compile(rf"([a-z0-9][-a-z0-9]{{0,62}}\.)?{re.escape(_AGENT)}")
 
 
 def new_secret() -> bytes:
-    """Return a secret for the connections of one client to one port."""
-    return secrets.token_bytes(_SECRET_BYTES)
+    """Return the secret of a new grant."""
+    return secrets.token_bytes(SECRET_BYTES)
 
 
 def greet(secret: bytes) -> bytes:
@@ -46,24 +40,6 @@ def prove(secret: bytes) -> bytes:
     request to such a service, even if an agent names a wrong address.
     """
     return hashlib.sha256(b"prism-port:" + secret).digest()[:PROOF_BYTES]
-
-
-def agent_name(node: str) -> str:
-    """Return the name for which clients must check this agent's certificate; empty without TLS.
-
-    Args:
-        node: Name of this node. The result includes it if the certificate is valid for this node.
-    """
-    certificate = tls.current_certificate()
-    if certificate is None:
-        return ""
-    name = f"{node}.{_AGENT}"
-    return name if name in certificate.names else _AGENT
-
-
-def is_agent_name(name: str) -> bool:
-    """Return whether a name is one that `agent_name` returns with TLS."""
-    return _AGENT_NAME.fullmatch(name) is not None
 
 
 def is_cut_off(connection: asyncio.BaseTransport) -> bool:

@@ -1,6 +1,7 @@
 """The gateway's access to the cluster."""
 
 import asyncio
+import math
 import re
 import time
 from collections import Counter, OrderedDict
@@ -85,7 +86,8 @@ class Cluster:
             self._needs_tokens = True
         else:
             self._needs_tokens = me.tokens_required
-        self._asked_s = now_s
+        # A cluster that needs tokens never opens again. So requests need no control node for this.
+        self._asked_s = math.inf if self._needs_tokens else now_s
 
     @property
     def needs_tokens(self) -> bool:

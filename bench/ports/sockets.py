@@ -21,6 +21,8 @@ from typing import Any
 
 import grpc.aio
 from prism.access.v1 import access_pb2, access_pb2_grpc
+from prism.direct.v1 import direct_pb2_grpc
+from prism.direct.v1.direct_pb2 import Grant
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2_grpc
 
@@ -50,7 +52,7 @@ def accept(head: bytes) -> bytes:
     )
 
 
-class Sandboxes(sandbox_pb2_grpc.SandboxServiceServicer):
+class Sandboxes(sandbox_pb2_grpc.SandboxServiceServicer, direct_pb2_grpc.GrantServiceServicer):
     """One sandbox, with a program that accepts WebSockets on each port.
 
     Args:
@@ -66,18 +68,17 @@ class Sandboxes(sandbox_pb2_grpc.SandboxServiceServicer):
     async def GetSandbox(self, request: Any, context: Any) -> pb.Sandbox:
         return pb.Sandbox(id=SANDBOX, state=pb.SANDBOX_STATE_READY)
 
+    async def CreateGrant(self, request: Any, context: Any) -> Grant:
+        return Grant(address=self.agent, secret=SECRET) if self.agent else Grant()
+
     async def ForwardPort(
         self, request_iterator: AsyncIterator[pb.ForwardPortRequest], context: Any
     ) -> AsyncIterator[pb.ForwardPortResponse]:
-        start = (await anext(request_iterator)).start
-        if start.direct and self.agent:
-            port = pb.DirectPort(address=self.agent, secret=SECRET)
-            yield pb.ForwardPortResponse(direct=port)
-        else:
-            response = pb.ForwardPortResponse()
-            response.connected.SetInParent()
-            yield response
-            yield pb.ForwardPortResponse(data=accept((await anext(request_iterator)).data))
+        await anext(request_iterator)
+        response = pb.ForwardPortResponse()
+        response.connected.SetInParent()
+        yield response
+        yield pb.ForwardPortResponse(data=accept((await anext(request_iterator)).data))
         async for _ in request_iterator:
             pass
 
@@ -146,6 +147,7 @@ async def main(count: int, *, is_direct: bool) -> None:
     access_pb2_grpc.add_AccessServiceServicer_to_server(Access(), server)
     sandboxes = Sandboxes(address if is_direct else "")
     sandbox_pb2_grpc.add_SandboxServiceServicer_to_server(sandboxes, server)
+    direct_pb2_grpc.add_GrantServiceServicer_to_server(sandboxes, server)
     api = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     with socket.socket() as free:

@@ -13,7 +13,6 @@ from google.protobuf import empty_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.ports import BackgroundTask, PortService
-from prism_agent.guest.ports.direct import DirectPorts
 from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.execs import streams
@@ -132,12 +131,10 @@ def _validate_size(size: sandbox_pb2.WindowSize, field: str) -> sandbox_pb2.Wind
 
 
 class AgentService(PortService):
-    """Serves the sandboxes of this node to control nodes. Requests name a sandbox by its ID."""
+    """Serves the sandboxes of this node. Requests name a sandbox by its ID."""
 
-    def __init__(
-        self, sandboxes: SandboxAccess, direct: DirectPorts, connections: ConnectionLogs
-    ) -> None:
-        super().__init__(sandboxes, direct)
+    def __init__(self, sandboxes: SandboxAccess, connections: ConnectionLogs) -> None:
+        super().__init__(sandboxes)
         self._connections = connections
 
     async def Exec(

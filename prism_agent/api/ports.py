@@ -8,28 +8,16 @@ import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.archives import ArchiveService
-from prism_agent.guest.ports.direct import DirectPorts
 from prism_agent.guest.ports.forward import PortForward
-from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError
-from prism_daemon_base.direct_ports import agent_name
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 _PORT_MAX: Final = 65_535
 
 
 class PortService(ArchiveService):
-    """Serves `ForwardPort`. Requests name a sandbox by its ID.
-
-    Args:
-        sandboxes: The sandboxes of this node.
-        direct: Accepts connections from gateways that bypass the control nodes.
-    """
-
-    def __init__(self, sandboxes: SandboxAccess, direct: DirectPorts) -> None:
-        super().__init__(sandboxes)
-        self._direct = direct
+    """Serves `ForwardPort`. Requests name a sandbox by its ID."""
 
     async def ForwardPort(
         self, request_iterator: AsyncIterator[sandbox_pb2.ForwardPortRequest], context: _Context
@@ -45,17 +33,6 @@ class PortService(ArchiveService):
                 field="start.port",
             )
         async with self._sandboxes.open_forward(start.sandbox) as forward:
-            direct = self._direct
-            if start.direct:
-                with direct.allow(start.sandbox, start.port) as secret:
-                    direct_port = sandbox_pb2.DirectPort(
-                        address=direct.address,
-                        secret=secret,
-                        certified_name=agent_name(direct.node),
-                    )
-                    yield sandbox_pb2.ForwardPortResponse(direct=direct_port)
-                    await forward.wait_sent()  # until the client or the sandbox ends it
-                return
             try:
                 await forward.connect(start.port)
             except OSError as error:

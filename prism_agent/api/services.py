@@ -12,6 +12,7 @@ from prism.snapshot.v1 import files_pb2_grpc, snapshot_pb2_grpc
 from prism.volume.v1 import volume_pb2_grpc
 
 from prism_agent.api.copies import ImageTransferService
+from prism_agent.api.direct import DirectService
 from prism_agent.api.downloads import DownloadService
 from prism_agent.api.execs import AgentService
 from prism_agent.api.images import ImageService
@@ -40,6 +41,7 @@ _CONTROL_NODE: Final = Caller("(control node)")
 
 def add_services(
     server: RpcServer,
+    direct: DirectService,
     sandboxes: AgentService,
     node: NodeService,
     images: ImageService,
@@ -54,6 +56,7 @@ def add_services(
     downloads: DownloadService,
 ) -> None:
     """Register the services. Agents may only read chunks and responses, and send segments."""
+    direct.add_to(server, sandboxes, saved_files)
     server.add(image_pb2_grpc.add_ImageServiceServicer_to_server, images, PeerRole.CONTROL)
     server.add(
         image_pb2_grpc.add_ImageTransferServiceServicer_to_server, image_transfers, PeerRole.CONTROL

@@ -26,6 +26,11 @@ class NodeLease:
         """Whether the node had a lease, and it was not renewed in time."""
         return self._lease_until_s is not None and time.monotonic() >= self._lease_until_s
 
+    @property
+    def until_s(self) -> float:
+        """The monotonic time at which the lease expires; 0 without a lease."""
+        return self._lease_until_s or 0.0
+
     def begin(self, lease_s: float, sent_s: float) -> None:
         """Start the lease of a new session, whose registration was sent at `sent_s`."""
         self._lease_s, self._lease_until_s = lease_s, None

@@ -31,6 +31,7 @@ from prism_agent.cluster.rescue import Rescue
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.errors import first_exception
+from prism_agent.grants import Grants
 from prism_agent.metrics import AgentMetrics
 from prism_agent.reconciler.model import WantedSandbox
 from prism_agent.sandboxes.manager import SandboxManager
@@ -120,6 +121,8 @@ class Session:
         self._candidates = self._all_addresses()
         self._heartbeat_interval_s = 1.0
         self._lease = NodeLease(data, sandboxes)
+        #: The permissions of clients, which the leader confirms with the lease.
+        self.grants = Grants()
         self._rescue = Rescue(data, sandboxes, volumes)
         #: Collects the first assignments of a session until all have arrived; None after that.
         self._first_assignments: list[WantedSandbox] | None = []
@@ -408,9 +411,11 @@ class Session:
             while True:
                 # Take the time before the write: the lease begins at the send time.
                 sent_s = time.monotonic()
-                await write(agent_pb2.RenewLeaseRequest(lease_token=token))
-                await _read(call)
+                credentials = self.grants.credentials()
+                await write(agent_pb2.RenewLeaseRequest(lease_token=token, credentials=credentials))
+                revoked = set((await _read(call)).revoked)
                 self._lease.renew(sent_s)
+                self.grants.renew(self._lease.until_s, revoked)
                 await asyncio.sleep(sent_s + self._heartbeat_interval_s - time.monotonic())
         finally:
             call.cancel()

@@ -14,6 +14,7 @@ from prometheus_client import CollectorRegistry
 
 from prism_agent.api.commits import Committer
 from prism_agent.api.copies import ImageTransferService
+from prism_agent.api.direct import DirectService
 from prism_agent.api.downloads import DownloadService
 from prism_agent.api.execs import AgentService
 from prism_agent.api.health import Health
@@ -49,6 +50,7 @@ from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.meter import SnapshotMeter
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.grants import Grants
 from prism_agent.guest.ports.direct import DirectPorts
 from prism_agent.linux import cgroup_discovery, user_namespace, zram
 from prism_agent.linux.capacity import capacity, measure_total, protect_system, usable_memory_bytes
@@ -62,12 +64,11 @@ from prism_agent.node.machine import Machine, prepare_machine
 from prism_agent.node.settings import Settings
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.runtime.registry import runs_programs
-from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.record import Record
-from prism_contract.addresses import Address, parse_address
+from prism_contract.addresses import Address
 from prism_daemon_base.grpc_server.server import RpcServer
 
 logger = logging.getLogger(__name__)
@@ -177,8 +178,11 @@ class AgentParts:
             node_id, settings.data_dir, statuses, cgroup_status, machine.cgroups, machine.journal,
             machine.networks.status, machine.networks.private_networks.problem, self.session,
         )  # fmt: skip
-        direct = self._listen_for_gateways(server.address, sandboxes.access)
-        self._add_services(server, local, NodeService(resources, health), direct, volumes, moves)
+        grants = self.session.grants if self.session else Grants()
+        listen = Address(server.address.host, settings.direct_port)
+        direct = DirectPorts(listen, grants, sandboxes.access.open_forward)
+        clients = DirectService(grants, sandboxes.access, direct.port, settings.audit)
+        self._add_services(server, local, NodeService(resources, health), clients, volumes, moves)
 
         await self._adopt_sandboxes(local)
         background = list(self._background_tasks(local, node, direct, volumes.network))
@@ -314,18 +318,12 @@ class AgentParts:
         await asyncio.to_thread(moves.recover)
         return moves
 
-    def _listen_for_gateways(self, listening: Address, sandboxes: SandboxAccess) -> DirectPorts:
-        settings = self._settings
-        advertised = parse_address(settings.advertise, "--advertise")
-        listen = Address(listening.host, settings.direct_port)
-        return DirectPorts(settings.name, listen, advertised.host, sandboxes.open_forward)
-
     def _add_services(
         self,
         server: RpcServer,
         local: _LocalParts,
         node_service: NodeService,
-        direct: DirectPorts,
+        direct: DirectService,
         volumes: Volumes,
         moves: Moves,
     ) -> None:
@@ -337,7 +335,8 @@ class AgentParts:
         steps = StepOpener(sandboxes.histories, snapshots, images)
         add_services(
             server,
-            AgentService(sandboxes, direct, local.machine.networks.connections),
+            direct,
+            AgentService(sandboxes, local.machine.networks.connections),
             node_service,
             ImageService(store, id_and_name, committer, images),
             SnapshotService(snapshots, sandboxes, images, id_and_name),

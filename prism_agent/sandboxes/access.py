@@ -73,7 +73,7 @@ class SandboxAccess:
         self.reconciler = state.reconciler
         self.histories = histories
         self._state = state
-        self._reporter = reporter
+        self.is_up, self.wait_until = reporter.is_up, reporter.wait_until
         self._failed_reads = failed_reads
         self._stopped = stopped
 
@@ -100,7 +100,7 @@ class SandboxAccess:
         The assignment may still be on its way, on another connection. A caller that learns that it
         will never arrive cancels this call.
         """
-        await self._reporter.wait_until_up(sandbox_id)
+        await self.wait_until(sandbox_id, lambda: self.is_up(sandbox_id))
 
     @contextlib.asynccontextmanager
     async def open_files(
@@ -321,7 +321,7 @@ class SandboxAccess:
 
         Blocks: call it in a thread. Sandboxes that have no processes are left out.
         """
-        up = filter(self._reporter.is_up, list(sandbox_ids or self._state.handles))
+        up = filter(self.is_up, list(sandbox_ids or self._state.handles))
         return usage.measure(self._state, up, with_history=with_history)
 
     async def find_ports(self, sandbox_id: str) -> list[int]:

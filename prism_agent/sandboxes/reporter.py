@@ -1,6 +1,7 @@
 """Reports the state of sandboxes to the leader, and to clients that wait on this node."""
 
 import time
+from collections.abc import Callable
 
 from prism.agent.v1 import agent_pb2
 
@@ -89,9 +90,9 @@ class Reporter:
         sandbox = self._state.reconciler.sandboxes.get(sandbox_id)
         return sandbox is not None and sandbox.phase in UP and self._can_report_phase(sandbox)
 
-    async def wait_until_up(self, sandbox_id: str) -> None:
-        """Wait until `is_up` holds."""
-        while not self.is_up(sandbox_id):
+    async def wait_until(self, sandbox_id: str, condition: Callable[[], bool]) -> None:
+        """Wait until a condition holds. It is checked after each report about a sandbox."""
+        while not condition():
             await self._changes.wait(sandbox_id)
 
     def build(self, sandbox: Sandbox) -> agent_pb2.SandboxReport:

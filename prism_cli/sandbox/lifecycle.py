@@ -22,7 +22,7 @@ from prism_cli.terminal import quantities
 from prism_cli.terminal.errors import exit_status, fail_if_any, print_failures, print_message
 from prism_cli.terminal.output import spinner, write_change, write_each
 from prism_client.aio.batches import delete_sandboxes
-from prism_client.aio.connection import Stubs
+from prism_client.aio.links import Stubs
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.watching import PAUSED, READY, SAVED, list_sandboxes, wait_until

@@ -23,7 +23,8 @@ from prism_cli.sandbox.views import (
 from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.output import Column, message_to_dict, name_order
 from prism_cli.terminal.quantities import format_cpu
-from prism_client.aio.connection import Connection, Link
+from prism_client.aio.connection import Connection
+from prism_client.aio.links import Link
 from prism_client.aio.regions import (
     RegionWatch,
     ask_regions,

@@ -10,13 +10,13 @@ from asyncssh.sftp import SFTPServerHandler
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.terminal.errors import format_error
-from prism_client.aio.connection import Connection, Stubs
+from prism_client.aio.connection import Connection
 from prism_client.aio.exec import AsyncExec
+from prism_client.aio.links import Stubs
 from prism_client.aio.options import new_request_id
 from prism_client.aio.streams.archives import read_ahead
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.streams.requests import RequestStream
-from prism_client.failures import Deadline
 from prism_contract.errors import NotFoundError, PrismError
 
 #: Maximum number of symbolic links that are followed in one path, as in the kernel.
@@ -76,11 +76,9 @@ class FileCalls:
             )
         )
 
-    async def open_write(self) -> RequestStream:
+    async def open_write(self, first: pb.WriteFileRequest) -> RequestStream:
         """Return a new call that writes a file."""
-        with as_sftp_errors():
-            link = await self._connection.connect(Deadline(self._connection.timeout_s))
-        return RequestStream(self._connection, link, link.stubs.sandboxes.WriteFile())
+        return await RequestStream.open(self._connection, lambda it: it.sandboxes.WriteFile, first)
 
     async def run(self, *argv: str) -> str:
         """Run a program of the sandbox, and return its output.

@@ -122,14 +122,16 @@ class FileWriter:
         del self._buffer[:CHUNK_BYTES_MAX]
         self._sent += len(request.data)
         if self._stream is None:
-            self._stream = await self._calls.open_write()
             request.MergeFrom(pb.WriteFileRequest(**self._calls.target, path=self.path))
         if is_last:  # clients set the attributes after they have sent the data
             request.mode = self.mode or _MODE_MIN
             if self.modified_s is not None:
                 request.modify_time.seconds = self.modified_s
         with as_sftp_errors():
-            await self._stream.write(request)
+            if self._stream is None:
+                self._stream = await self._calls.open_write(request)
+            else:
+                await self._stream.write(request)
 
 
 class FileReader:

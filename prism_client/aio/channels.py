@@ -1,4 +1,4 @@
-"""Opens the gRPC channel to one control node."""
+"""Opens the gRPC channel to one control node, or to one node."""
 
 import asyncio
 import logging
@@ -20,6 +20,15 @@ from prism_contract.rpc.channels import (
 from prism_contract.rpc.trust import Authorities, UntrustedError, fetch_authority
 
 _HEAD_START_S: Final = 0.25
+#: A client leaves a silent node early, because a control node can take its calls: after 2 s without
+#: TCP's acknowledgements, or 14 s without an answer, which is before the node counts as lost.
+_NODE_OPTIONS: Final[dict[str, Any]] = dict(CHANNEL_OPTIONS) | {
+    "grpc.keepalive_timeout_ms": 2000,
+    "grpc.keepalive_time_ms": 4000,
+    "grpc.http2.ping_timeout_ms": 10_000,
+    "grpc.keepalive_permit_without_calls": 0,
+    "grpc.use_local_subchannel_pool": 1,
+}
 #: The cache of certificate authorities, by fingerprint.
 _authorities: dict[str, Authorities] = {}
 
@@ -134,3 +143,14 @@ def open_channel(
     if is_socket:
         metadata = tuple(pair for pair in metadata if pair[0] != "authorization")
     return ChannelWithMetadata(channel, metadata)
+
+
+def open_node_channel(address: str, name: str, authorities: Authorities | None) -> grpc.aio.Channel:
+    """Return a channel to the node whose certificate has a name. It never sends a token."""
+    # The node has chosen its address, which must not select another resolver, such as `unix:`.
+    target, options = f"dns:///{address}", list(_NODE_OPTIONS.items())
+    if authorities is None:
+        return ChannelWithMetadata(grpc.aio.insecure_channel(target, options), ())
+    options.append(("grpc.ssl_target_name_override", name))
+    channel = grpc.aio.secure_channel(target, authorities.channel_credentials(), options)
+    return ChannelWithMetadata(channel, ())

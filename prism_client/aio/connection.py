@@ -2,28 +2,25 @@
 
 import asyncio
 import copy
+import random
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 import grpc
 import grpc.aio
-from prism.access.v1 import access_pb2_grpc, login_pb2_grpc
-from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc, join_pb2_grpc
-from prism.history.v1 import history_pb2_grpc
-from prism.image.v1 import image_pb2_grpc
-from prism.node.v1 import node_group_pb2_grpc, node_pb2_grpc
-from prism.project.v1 import project_pb2_grpc
-from prism.recording.v1 import recording_pb2_grpc
-from prism.region.v1 import region_pb2, region_pb2_grpc
-from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
-from prism.secret.v1 import secret_pb2_grpc
-from prism.snapshot.v1 import files_pb2_grpc, snapshot_pb2_grpc
-from prism.volume.v1 import volume_pb2_grpc
+from google.rpc import status_pb2
+from prism.cluster.v1 import cluster_pb2
+from prism.direct.v1 import direct_pb2
+from prism.region.v1 import region_pb2
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client.aio.channels import find_authority, first_reachable, open_channel
+from prism_client.aio.direct import DirectPath, direct_sandbox
+from prism_client.aio.links import Link, Stubs
 from prism_client.compat import wait_for
 from prism_client.config import SOCKET_PREFIX, AddressSource, ClientConfig, load_config
 from prism_client.errors import ClientError, UnreachableError
@@ -34,14 +31,19 @@ from prism_client.failures import (
     Backoff,
     Deadline,
     explain,
+    from_node,
+    needs_cause,
+    node_unreachable,
     resume_delay_s,
     retry_delay_s,
+    to_typed,
 )
 from prism_client.forks import use_grpc
 from prism_client.members import ASK_INTERVAL_S, members_of
 from prism_contract import limits
 from prism_contract.addresses import is_local
 from prism_contract.causes import KNOWN_RECOVERIES
+from prism_contract.direct import METHODS, NO_GRANT
 from prism_contract.errors import OverloadedError, PrismError
 from prism_contract.regions import HERE, is_region_pattern
 from prism_contract.rpc.channels import extra_metadata
@@ -64,53 +66,16 @@ _REGIONS_MAX: Final = 128
 #: Maximum number of restored sandboxes that a connection tracks. The limit is needed because a
 #: gateway runs for months.
 _RECOVERIES_MAX: Final = 100_000
+#: How long a control node that has failed gets no calls to pass on to nodes.
+_RELAY_PAUSE_S: Final = 30.0
+#: How long a call without a timeout waits for the recovery of its sandbox, if its node is silent.
+_RECOVERY_WAIT_S: Final = 300.0
 _SOURCES: Final[dict[AddressSource, str]] = {
     "argument": "",
     "PRISM_API": ", as set in PRISM_API",
     "context file": ", as set in the context file",
     "default": ", the default addresses",
 }
-
-
-class Stubs:
-    """The gRPC stubs of one channel."""
-
-    def __init__(self, channel: grpc.aio.Channel) -> None:
-        self.sandboxes = sandbox_pb2_grpc.SandboxServiceStub(channel)
-        self.nodes = node_pb2_grpc.NodeServiceStub(channel)
-        self.node_groups = node_group_pb2_grpc.NodeGroupServiceStub(channel)
-        self.regions = region_pb2_grpc.RegionServiceStub(channel)
-        self.images = image_pb2_grpc.ImageServiceStub(channel)
-        self.snapshots = snapshot_pb2_grpc.SnapshotServiceStub(channel)
-        self.histories = history_pb2_grpc.HistoryServiceStub(channel)
-        self.snapshot_files = files_pb2_grpc.SnapshotFileServiceStub(channel)
-        self.volumes = volume_pb2_grpc.VolumeServiceStub(channel)
-        self.recordings = recording_pb2_grpc.RecordingServiceStub(channel)
-        self.secrets = secret_pb2_grpc.SecretServiceStub(channel)
-        self.registries = image_pb2_grpc.RegistryServiceStub(channel)
-        self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)
-        self.joining = join_pb2_grpc.JoinServiceStub(channel)
-        self.projects = project_pb2_grpc.ProjectServiceStub(channel)
-        self.access = access_pb2_grpc.AccessServiceStub(channel)
-        self.logins = login_pb2_grpc.LoginServiceStub(channel)
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Link:
-    """A channel to one control node.
-
-    Each user of the link keeps a reference to it. gRPC closes a channel when its last reference is
-    dropped, so an old link stays open until its last call has ended.
-
-    Attributes:
-        authorities: The certificate authorities that sign the certificates of the cluster's
-            daemons; None without TLS.
-    """
-
-    address: str
-    channel: grpc.aio.Channel
-    stubs: Stubs
-    authorities: Authorities | None = None
 
 
 class Connection:
@@ -145,6 +110,10 @@ class Connection:
         self._address_source: AddressSource = config.address_source
         self._connect_timeout_s = config.connect_timeout_s
         self._link: Link | None = None
+        self._direct = DirectPath()
+        #: The other control nodes, for calls to nodes that this client cannot reach: a link, or
+        #: the monotonic time of the next attempt.
+        self._relays: dict[str, Link | float] = {}
         #: The task that looks for a direct route to the region. The link that the direct route
         #: replaces is kept, so that its calls in flight can finish.
         self._search: asyncio.Task[None] | None = None
@@ -229,15 +198,21 @@ class Connection:
         backoff = Backoff()
         last_error: RemoteError | None = None
         unknown_outcome: RemoteError | None = None
+        is_refused = False
         while True:
             try:
-                link = await self.connect(deadline)
+                link = await self.route(None if is_refused else request, deadline)
             except UnreachableError as unreachable:
                 raise unreachable from unknown_outcome
             try:
-                return await method(link.stubs)(request, timeout=deadline.left_s)
+                start = method(link.stubs)
+                return await start(request, timeout=deadline.left_s, metadata=link.metadata)
             except grpc.RpcError as rpc_error:
-                error = self.to_error(rpc_error, link, deadline.time_s)
+                error = await self.find_cause(rpc_error, link, deadline)
+            finally:
+                self._direct.observe(request)
+            if is_refused := link.refused(error):
+                continue
             if error.reason == "DEADLINE_EXCEEDED" and last_error is not None:
                 # The earlier error is more informative than the timeout.
                 raise last_error from error
@@ -291,29 +266,111 @@ class Connection:
             UnreachableError: No control node accepts a connection.
             ClientError: No response arrived within `idle_timeout_s`; the reason is STALLED.
         """
-        link = await self.connect(Deadline(self.timeout_s))
-        call = method(link.stubs)(request, timeout=timeout_s)
-        try:
-            while True:
-                response = await wait_for(call.read(), idle_timeout_s)
-                if response is grpc.aio.EOF:
-                    return
-                yield response
-        except grpc.RpcError as rpc_error:
-            error = self.to_error(rpc_error, link)
-            if error.status_code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
-                # This includes CANCELLED, because a server that shuts down cancels its calls.
-                self.discard_link(link)
-            raise error from None
-        except asyncio.TimeoutError:
-            raise ClientError(
-                f"{self.config.describe(link.address)} sent nothing for {idle_timeout_s:g} s",
-                reason="STALLED",
-            ) from None
-        finally:
-            call.cancel()
+        for first in (request, None):
+            link, has_answered = await self.route(first), False
+            call = method(link.stubs)(request, timeout=timeout_s, metadata=link.metadata)
+            try:
+                while (response := await wait_for(call.read(), idle_timeout_s)) is not grpc.aio.EOF:
+                    has_answered = True
+                    yield response
+                return
+            except grpc.RpcError as rpc_error:
+                error = await self.find_cause(
+                    rpc_error, link, Deadline(self.timeout_s), has_answered=has_answered
+                )
+                if link.refused(error) and not has_answered:
+                    continue
+                if error.status_code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
+                    # This includes CANCELLED, because a server that shuts down cancels its calls.
+                    self.discard_link(link)
+                raise error from None
+            except asyncio.TimeoutError:
+                raise ClientError(
+                    f"{self.config.describe(link.address)} sent nothing for {idle_timeout_s:g} s",
+                    reason="STALLED",
+                ) from None
+            finally:
+                call.cancel()
 
-    async def connect(self, deadline: Deadline) -> Link:
+    async def route(self, first: Any, deadline: Deadline | None = None) -> Link:
+        """Return the link for a call that begins with a request: to a node if that is possible.
+
+        The call must send `Link.metadata`, and pass its error to `find_cause`. If `Link.refused`
+        holds, it must be made again, with None as the request here. Raises as `connect` does.
+        """
+        if sandbox := direct_sandbox(first):
+            use_grpc()
+            self._enter_loop()
+            if link := await self._direct.find(sandbox, METHODS[first.DESCRIPTOR], self.connect):
+                return link
+        link = await self.connect(deadline)
+        return self._choose_relay(link) if self._direct.is_blocked(sandbox) else link
+
+    def _choose_relay(self, usual: Link) -> Link:
+        """Return a random control node. While it has no connection, the usual one stands in."""
+        address = random.choice(list({*self._addresses, *self._members.addresses}))  # noqa: S311
+        if address == usual.address or usual.address not in self._addresses:
+            return usual
+        if SOCKET_PREFIX in address or SOCKET_PREFIX in usual.address:
+            return usual
+        relay = self._relays.get(address, 0.0)
+        if not isinstance(relay, Link):
+            if time.monotonic() < relay:
+                return usual
+            relay = self._relays[address] = self._new_link(address, usual.authorities)
+        state = relay.channel.get_state(try_to_connect=True)
+        if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            self.discard_link(relay)
+        return relay if state is grpc.ChannelConnectivity.READY else usual
+
+    async def find_cause(
+        self,
+        rpc_error: grpc.RpcError,
+        link: Link,
+        deadline: Deadline | None = None,
+        *,
+        has_answered: bool = False,
+    ) -> RemoteError:
+        """Return the error of a failed call. It is the same on the direct path as on the other.
+
+        Args:
+            rpc_error: The error that gRPC raised.
+            link: The link of the call.
+            deadline: The deadline of the call, if it has one.
+            has_answered: Whether the server had sent a response.
+        """
+        error = self.to_error(rpc_error, link, deadline.time_s if deadline else None)
+        if (call := link.direct) is None:
+            return error
+        error = from_node(error, call.node_name)
+        is_unexplained = needs_cause(error, call.method)
+        # A node also refuses some diffs of a sandbox that it has.
+        is_stale = link.refused(error) and not call.method.endswith("Changes")
+        if is_unexplained or is_stale or NO_GRANT in error.metadata:
+            self._direct.pause(call, drops_grant=NO_GRANT in error.metadata)
+        if not is_unexplained:
+            return error
+        request = direct_pb2.FindCauseRequest(
+            sandbox=call.sandbox,
+            node_id=call.node_id,
+            generation=call.generation,
+            method=call.method,
+            status=error.status.SerializeToString(),
+            has_answered=has_answered,
+        )
+        timeout_s = deadline.left_s if deadline else None if has_answered else _RECOVERY_WAIT_S
+        try:
+            found = await self.call(lambda stubs: stubs.grants.FindCause, request, timeout_s)
+        except UnreachableError as failure:
+            # The sandbox may come back, so the node's own error must not look final.
+            return node_unreachable(f"{error.message}; {failure.message}")
+        except RemoteError as failure:
+            is_late = failure.reason == "DEADLINE_EXCEEDED"
+            return node_unreachable(error.message) if is_late else failure
+        cause = to_typed(RemoteError(status_pb2.Status.FromString(found.status)))
+        return self._count_recoveries(cause)
+
+    async def connect(self, deadline: Deadline | None = None) -> Link:
         """Return the link that is in use; open one if there is none.
 
         Raises:
@@ -327,7 +384,7 @@ class Connection:
             return self._link
         async with self._connecting:
             if self._link is None:
-                self._link = await self._open(deadline)
+                self._link = await self._open(deadline or Deadline(self.timeout_s))
                 # Without TLS the list of control nodes is not stored, so a short program has no use
                 # for it.
                 self._schedule_member_refresh(0.0 if self.config.uses_tls else 1.0)
@@ -410,6 +467,8 @@ class Connection:
             )
         self._loop, self._link, self._connecting = loop, None, asyncio.Lock()
         self._search = self._former_link = self._timer = self._member_refresh = None
+        self._direct.reset()
+        self._relays = {}
         # An event loop closes its asynchronous generators before it ends. gRPC would print errors
         # if its channels were still open then.
         self._closing = self._close_at_end()
@@ -469,6 +528,8 @@ class Connection:
 
         Does nothing if another call has done this already.
         """
+        if self._relays.get(link.address) is link:
+            self._relays[link.address] = time.monotonic() + _RELAY_PAUSE_S
         if self._link is not link:
             return
         self._link = None
@@ -487,9 +548,12 @@ class Connection:
             self._member_refresh.cancel()
         if self._timer is not None:
             self._timer.cancel()
-        links, self._link, self._former_link = (self._link, self._former_link), None, None
-        for link in filter(None, links):
-            await link.channel.close()
+        await self._direct.close()
+        links = self._link, self._former_link, *self._relays.values()
+        self._link, self._former_link, self._relays = None, None, {}
+        for link in links:
+            if isinstance(link, Link):
+                await link.channel.close()
         for region in list(self._regions.values()):
             await region.close()
 
@@ -501,6 +565,9 @@ class Connection:
         error = explain(
             rpc_error, self.config.describe(link.address), timeout_s, uses_tls=self.config.uses_tls
         )
+        return self._count_recoveries(error)
+
+    def _count_recoveries(self, error: RemoteError) -> RemoteError:
         if count := error.metadata.get("recoveries"):
             # If this program has missed several recoveries, also report the earliest step that the
             # sandbox went back to. The last recovery alone would hide lost steps.
@@ -516,8 +583,10 @@ class Connection:
         """Return how many recoveries of a sandbox this program has seen, before a call to it.
 
         The record of the first call gives the initial value. Later records do not count, because a
-        program that lists sandboxes or connects again has not seen an error.
+        program that lists sandboxes or connects again has not seen an error. The record also tells
+        where the sandbox runs.
         """
+        self._direct.learn(sandbox)
         can_recover = sandbox.spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
         if (can_recover or sandbox.recoveries) and sandbox.id not in self.recoveries:
             self._record_recoveries(sandbox.id, sandbox.recoveries)

@@ -9,10 +9,10 @@ import grpc
 import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, Link, Reconnection
+from prism_client.aio.connection import Connection, Reconnection
+from prism_client.aio.links import Link
 from prism_client.aio.models import FileEvent
 from prism_client.errors import UnreachableError
-from prism_client.failures import Deadline
 from prism_contract.rpc.status import RemoteError
 
 
@@ -53,9 +53,9 @@ class FileEventStream:
     async def _read(self) -> Any:
         """Return the next response. Start a new call if none is active."""
         if self._call is None:
-            link = await self._connection.connect(Deadline(self._connection.timeout_s))
+            link = await self._connection.route(self._request)
             stub: Any = link.stubs.sandboxes
-            self._call = stub.WatchFiles(self._request), link
+            self._call = stub.WatchFiles(self._request, metadata=link.metadata), link
         call, link = self._call
         if self._reading is None:
             self._reading = asyncio.gather(call.read())
@@ -63,7 +63,9 @@ class FileEventStream:
             (response,) = await asyncio.shield(self._reading)
         except grpc.RpcError as rpc_error:
             self._call = self._reading = None
-            error = self._connection.to_error(rpc_error, link)
+            error = await self._connection.find_cause(rpc_error, link, has_answered=True)
+            if link.refused(error):
+                return await self._read()
             if error.status_code is grpc.StatusCode.UNAVAILABLE:
                 self._connection.discard_link(link)
             raise error from None

@@ -1,22 +1,21 @@
 """The files of a sandbox."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection, Stubs, send_known_recoveries
+from prism_client.aio.connection import Connection, Reconnection, send_known_recoveries
 from prism_client.aio.copying import CopyError, CopyResult, run_copy
 from prism_client.aio.file_watch import AsyncFileWatch, FileEventStream
+from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
 from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.options import check_text, encode_text
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import ClientError
-from prism_client.failures import Deadline
 from prism_client.hints import HintsMixin
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
@@ -126,29 +125,25 @@ class AsyncFiles(HintsMixin):
             data=data[:CHUNK_BYTES_MAX],
         )
 
-        def requests() -> Iterator[pb.WriteFileRequest]:
-            yield first
-            for begin in range(CHUNK_BYTES_MAX, len(data), CHUNK_BYTES_MAX):
-                yield pb.WriteFileRequest(data=data[begin : begin + CHUNK_BYTES_MAX])
-
         reconnection = Reconnection(self._connection)
         for _ in range(_WRITE_ATTEMPTS):
-            link = await self._connection.connect(Deadline(self._connection.timeout_s))
-            call = RequestStream(self._connection, link, link.stubs.sandboxes.WriteFile())
             try:
-                for request in requests():
-                    if not await call.write(request):
-                        break
-                await call.finish()
-                return
+                return await self._send(first, data)
             except RemoteError as remote_error:
                 error = remote_error
-            finally:
-                call.cancel()
-            if error.status_code is grpc.StatusCode.UNAVAILABLE:
-                self._connection.discard_link(link)
             await reconnection.wait(error)
         raise error
+
+    async def _send(self, first: pb.WriteFileRequest, data: bytes) -> None:
+        call = await RequestStream.open(self._connection, lambda it: it.sandboxes.WriteFile, first)
+        try:
+            for begin in range(CHUNK_BYTES_MAX, len(data), CHUNK_BYTES_MAX):
+                request = pb.WriteFileRequest(data=data[begin : begin + CHUNK_BYTES_MAX])
+                if not await call.write(request):
+                    break
+            await call.finish()
+        finally:
+            call.cancel()
 
     async def _call(self, method: Callable[[Stubs], Any], request: Any) -> Any:
         with send_known_recoveries(self._known_recoveries()):

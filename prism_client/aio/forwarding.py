@@ -207,8 +207,8 @@ class PortForwarder:
         )
         attempts = 0
         while True:
-            link = await self._connection.connect(Deadline(self._connection.timeout_s))
-            call: Any = link.stubs.sandboxes.ForwardPort()
+            link = await self._connection.route(start)
+            call: Any = link.stubs.sandboxes.ForwardPort(metadata=link.metadata)
             try:
                 with contextlib.suppress(asyncio.InvalidStateError):
                     await call.write(start)
@@ -216,7 +216,9 @@ class PortForwarder:
                     return PortStream(call)
                 await _raise_for_status(call)
             except grpc.aio.AioRpcError as rpc_error:
-                error = to_typed(from_rpc_error(rpc_error))
+                error = await self._connection.find_cause(rpc_error, link)
+                if link.direct and (link.refused(error) or error.reason == "NODE_UNREACHABLE"):
+                    continue
                 attempts += 1
                 if (
                     error.status_code is not grpc.StatusCode.UNAVAILABLE

@@ -3,7 +3,8 @@
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, TypeVar
 
-from prism_client.aio.connection import Connection, Stubs
+from prism_client.aio.connection import Connection
+from prism_client.aio.links import Stubs
 from prism_client.config import ClientConfig
 from prism_client.sync.event_loop import iterate, run
 

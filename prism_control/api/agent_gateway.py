@@ -25,6 +25,7 @@ from prism_control.scaling.authority import NodeAuthority, admission_of
 from prism_control.state.joining import GROUP_ADMISSION
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import CERTIFIED_LABEL
+from prism_control.state.tokens import TokenTable
 from prism_daemon_base import caller
 
 _ID_LENGTH_MAX: Final = 64
@@ -71,6 +72,7 @@ class SessionServer(Protocol):
         self,
         requests: AsyncIterator[agent_pb2.RenewLeaseRequest],
         write: Callable[[agent_pb2.RenewLeaseResponse], Awaitable[None]],
+        tokens: Callable[[], TokenTable],
     ) -> None:
         """Answer the renewals of one session."""
 
@@ -118,7 +120,9 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
     ) -> None:
         """Renew the lease of a node. The token proves that the caller has the node's session."""
         self._check_leads()
-        await self._sessions.renew_lease(request_iterator, context.write)
+        await self._sessions.renew_lease(
+            request_iterator, context.write, lambda: self._machine().tokens
+        )
 
     @contextmanager
     def _count_stream(self, node: str) -> Iterator[None]:

@@ -53,6 +53,7 @@ from prism_control.state.events import (
 )
 from prism_control.state.project_handlers import PROJECTS_MAX
 from prism_control.state.results import Refused
+from prism_control.state.tokens import TokenTable
 
 logger = logging.getLogger(__name__)
 
@@ -238,9 +239,10 @@ class Dispatcher:
         self,
         requests: AsyncIterator[agent_pb2.RenewLeaseRequest],
         write: Callable[[agent_pb2.RenewLeaseResponse], Awaitable[None]],
+        tokens: Callable[[], TokenTable],
     ) -> None:
         """Answer the renewals of one session; see `LeaseServer.serve`."""
-        await self._leases.serve(requests, write)
+        await self._leases.serve(requests, write, tokens)
 
     async def _register(
         self, context: LeaderContext, register: agent_pb2.Register, inventory: InventoryTracker

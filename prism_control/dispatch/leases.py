@@ -1,4 +1,7 @@
-"""Renews the leases of nodes, on a stream that carries nothing else (docs/adr/0016)."""
+"""Renews the leases of nodes, on a stream of its own (docs/adr/0016).
+
+A renewal also tells the node which of its grants have ended (docs/adr/0079).
+"""
 
 import asyncio
 import secrets
@@ -10,14 +13,19 @@ from typing import Final
 from prism.agent.v1 import agent_pb2
 
 from prism_contract.errors import InvalidArgumentError, WrongStateError
+from prism_contract.limits import GRANTS_MAX
 from prism_control.dispatch.session import Session
 from prism_control.scheduler.liveness import Liveness
+from prism_control.state.tokens import TokenTable
+from prism_daemon_base.tokens import credential
 
 #: A stream is closed if its first request does not arrive within this time.
 _FIRST_REQUEST_TIMEOUT_S: Final = 10.0
-#: Limits for hostile nodes: the pause after each renewal, and the size of a request.
+#: Limits for hostile nodes: the pause after each renewal, with more for each credential, and the
+#: size of a request.
 _PAUSE_S: Final = 0.02
-_REQUEST_BYTES_MAX: Final = 1024
+_CREDENTIAL_PAUSE_S: Final = 1e-4
+_REQUEST_BYTES_MAX: Final = 80 * GRANTS_MAX
 #: A node gets no lease if its session has been stuck for this long. Otherwise an agent that reads
 #: nothing would stay READY, and the leader would collect assignments for it forever.
 _STUCK_S: Final = 120.0
@@ -45,6 +53,7 @@ class LeaseServer:
         self,
         requests: AsyncIterator[agent_pb2.RenewLeaseRequest],
         write: Callable[[agent_pb2.RenewLeaseResponse], Awaitable[None]],
+        tokens: Callable[[], TokenTable],
     ) -> None:
         """Answer the renewals of one session.
 
@@ -57,12 +66,25 @@ class LeaseServer:
             raise WrongStateError("no session has this lease token: register again")
         session, liveness = self._unused.pop(request.lease_token)
         while request is not None:
-            if request.ByteSize() > _REQUEST_BYTES_MAX:
-                raise InvalidArgumentError(f"a renewal has at most {_REQUEST_BYTES_MAX} bytes")
+            if request.ByteSize() > _REQUEST_BYTES_MAX or len(request.credentials) > GRANTS_MAX:
+                raise InvalidArgumentError(
+                    f"a renewal has at most {_REQUEST_BYTES_MAX} bytes and {GRANTS_MAX} credentials"
+                )
             _renew(session, liveness)
-            await write(agent_pb2.RenewLeaseResponse())
-            await asyncio.sleep(_PAUSE_S)
+            revoked = [each for each in request.credentials if not _is_valid(each, tokens())]
+            await write(agent_pb2.RenewLeaseResponse(revoked=revoked))
+            await asyncio.sleep(_PAUSE_S + _CREDENTIAL_PAUSE_S * len(request.credentials))
             request = await anext(requests, None)
+
+
+def _is_valid(text: str, tokens: TokenTable) -> bool:
+    """Return whether the token or the ticket behind a credential would be accepted now."""
+    if not text:
+        return not tokens.required
+    row, end = tokens.find(text.partition(".")[0]), text.rpartition(".")[2][:12]
+    if row is None or not end.isdecimal() or text != credential(row.id, row.digest, int(end)):
+        return False
+    return not any(0 < end_s <= time.time() for end_s in (int(end), row.expire_ms / 1000))
 
 
 def _renew(session: Session, liveness: Liveness) -> None:

@@ -3,6 +3,7 @@
 from prism.access.v1 import access_pb2_grpc, login_pb2_grpc
 from prism.agent.v1 import agent_pb2_grpc, downloads_pb2_grpc
 from prism.cluster.v1 import cluster_pb2_grpc, join_pb2_grpc
+from prism.direct.v1 import direct_pb2_grpc
 from prism.history.v1 import history_pb2_grpc
 from prism.image.v1 import image_pb2_grpc
 from prism.node.v1 import node_group_pb2_grpc, node_pb2_grpc
@@ -37,6 +38,7 @@ from prism_control.api.recordings import RecordingServicer
 from prism_control.api.regions.exports import RegionTransferServicer
 from prism_control.api.regions.placing import RegionPlacer
 from prism_control.api.regions.service import RegionServicer
+from prism_control.api.sandboxes.grants import GrantServicer
 from prism_control.api.sandboxes.service import SandboxServicer
 from prism_control.api.secrets import SecretServicer
 from prism_control.api.snapshots.files import SnapshotFileServicer
@@ -78,9 +80,11 @@ def add_services(
     copies = CopyTable(context, quota, OtherRegions(context, peers))
     images = ImageServicer(context, quota, copies)
     sandboxes = SandboxServicer(context, quota, copies, placer)
+    grants = GrantServicer(context, sandboxes, server.audit)
     projects = ProjectServicer(context, login.has_roles_in)
     for register, servicer in (
         (sandbox_pb2_grpc.add_SandboxServiceServicer_to_server, sandboxes),
+        (direct_pb2_grpc.add_GrantServiceServicer_to_server, grants),
         (node_pb2_grpc.add_NodeServiceServicer_to_server, nodes),
         (image_pb2_grpc.add_ImageServiceServicer_to_server, images),
         (image_pb2_grpc.add_RegistryServiceServicer_to_server, RegistryServicer(context)),

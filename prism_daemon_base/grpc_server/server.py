@@ -70,7 +70,7 @@ class RpcServer:
         self._metrics = metrics
         self._limiter = limiter or CallLimiter()
         self._identify = identify
-        self._audit = audit
+        self.audit = audit
         #: Guard and allowed callers of the service that `add` is registering.
         self._guard = CallGuard(metrics, self._limiter, identify, audit, route)
         self._callers: tuple[PeerRole, ...] = ()
@@ -90,6 +90,8 @@ class RpcServer:
         servicer: object,
         *callers: PeerRole,
         limiter: CallLimiter | None = None,
+        identify: Identify | None = None,
+        route: Route | None = None,
     ) -> None:
         """Add a service to the server.
 
@@ -100,10 +102,16 @@ class RpcServer:
                 caller is allowed, even without a certificate.
             limiter: A separate limiter, for a service that must respond even if clients have
                 reached the server's limits. None uses the server's limiter.
+            identify: Replaces the server's check of callers for this service.
+            route: Replaces the server's routing for this service.
         """
         self._callers = callers
         self._guard = CallGuard(
-            self._metrics, limiter or self._limiter, self._identify, self._audit, self._route
+            self._metrics,
+            limiter or self._limiter,
+            identify or self._identify,
+            self.audit,
+            route or self._route,
         )
         register(servicer, self)
 

@@ -1,13 +1,11 @@
 """Streams the contents of files to and from sandboxes."""
 
 from collections.abc import AsyncIterator
-from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.requests import RequestStream
-from prism_client.failures import Deadline
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_gateway.responses import Receive, Send, send_stream
 
@@ -22,11 +20,8 @@ async def write_file(
         first: The request without data.
         chunks: The content.
     """
-    link = await connection.connect(Deadline(connection.timeout_s))
-    stub: Any = link.stubs.sandboxes
-    stream = RequestStream(connection, link, stub.WriteFile())
+    stream = await RequestStream.open(connection, lambda stubs: stubs.sandboxes.WriteFile, first)
     try:
-        await stream.write(first)
         async for chunk in chunks:
             for begin in range(0, len(chunk), CHUNK_BYTES_MAX):
                 await stream.write(pb.WriteFileRequest(data=chunk[begin : begin + CHUNK_BYTES_MAX]))

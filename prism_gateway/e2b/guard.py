@@ -20,6 +20,9 @@ from prism_gateway.responses import RefusedError, Scope
 #: Size of the cache of records, and the lifetime of an entry. Users can change the labels.
 _RECORDS_MAX: Final = 10_000
 _RECORD_TTL_S: Final = 0.5
+#: The lifetime for requests with a token. Their record decides no access, but only defaults such as
+#: the user. So commands need no control node.
+_DEFAULTS_TTL_S: Final = 600.0
 #: The record of a sandbox that needs a token for everything.
 _CLOSED: Final = Record(is_e2b=False)
 
@@ -40,7 +43,9 @@ class SandboxGuard:
         self._records: OrderedDict[tuple[Connection, str], tuple[float, Record]] = OrderedDict()
         self._reading: SharedCalls[tuple[float, Record]] = SharedCalls()
 
-    async def record(self, connection: Connection, sandbox_id: str) -> Record:
+    async def record(
+        self, connection: Connection, sandbox_id: str, *, has_token: bool = False
+    ) -> Record:
         """Return the record of a sandbox, also if it was deleted a short time ago.
 
         If the cluster needs tokens, an unknown sandbox gets the record `_CLOSED`. So an
@@ -51,7 +56,9 @@ class SandboxGuard:
         """
         key = connection, sandbox_id
         read_s, record = self._records.pop(key, (float("-inf"), _CLOSED))
-        if time.monotonic() - read_s > _RECORD_TTL_S:
+        if time.monotonic() - read_s > (
+            _DEFAULTS_TTL_S if has_token and record.is_e2b else _RECORD_TTL_S
+        ):
             read_s, record = await self._reading.run(key, lambda: self._read(*key))
         self._records[key] = read_s, record
         if len(self._records) > _RECORDS_MAX:

@@ -8,19 +8,23 @@ gateway does that itself.
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import Final
 
 from prism.access.v1 import access_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.errors import UnreachableError
 from prism_contract.errors import PrismError
-from prism_gateway.cluster import Cluster, get_caller
+from prism_gateway.cluster import Cluster, SharedCalls, get_caller
 from prism_gateway.responses import RefusedError
 
 #: Maximum age of the cached list of keys. So a revoked key is refused within a second.
 _CACHE_TTL_S: Final = 0.5
+#: While no control node answers, the list stays valid for as long as the shortest lease of a node.
+_STALE_MAX_S: Final = 15.0
+_REFRESH_WAIT_S: Final = 0.5
 #: Stands for all clients of a cluster that needs no tokens.
 ANYBODY: Final = frozenset({""})
 #: The timeout with which the current request can be aborted.
@@ -40,7 +44,7 @@ class Keys:
         self._tokens: dict[str, tuple[str, str]] = {}
         #: Monotonic time at which the list was requested.
         self._read_s = float("-inf")
-        self._reading = asyncio.Lock()
+        self._reading = SharedCalls[None]()
         #: The requests in progress that `admit` has allowed, with their keys.
         self._admitted: dict[asyncio.Timeout, frozenset[str]] = {}
 
@@ -127,29 +131,32 @@ class Keys:
         me = await get_caller(connection)
         if not me.tokens_required:
             return ""
-        # Try twice, because the token can be newer than the cached list.
-        for _ in range(2):
+        # The token can be newer than the cached list, and than a refresh in progress.
+        for _ in range(3):
             for key, (_, token_id) in (await self._read()).items():
                 if token_id == me.token_id:
                     return key
-            self._read_s = float("-inf")
+            await self._reading.run(None, self._refresh)
         return ""
 
     async def _read(self) -> dict[str, tuple[str, str]]:
-        async with self._reading:
-            now_s = time.monotonic()
-            if now_s - self._read_s > _CACHE_TTL_S:
-                request = pb.ListTokensRequest(local_use_only=True)
-                answer = await self._cluster.own.call(
-                    lambda stubs: stubs.access.ListTokens, request
-                )
-                now_ms = time.time() * 1000
-                self._tokens = {
-                    f"{token.id}-{token.create_time.ToMilliseconds()}": (token.project, token.id)
-                    for token in answer.tokens
-                    if token.role >= pb.ROLE_USER
-                    and not token.suspended
-                    and not 0 < token.expire_time.ToMilliseconds() <= now_ms
-                }
-                self._read_s = now_s
-            return self._tokens
+        while (age_s := time.monotonic() - self._read_s) > _STALE_MAX_S:
+            await self._reading.run(None, self._refresh)
+        if age_s > _CACHE_TTL_S:
+            with suppress(TimeoutError, UnreachableError):
+                async with asyncio.timeout(_REFRESH_WAIT_S):
+                    await self._reading.run(None, self._refresh)
+        return self._tokens
+
+    async def _refresh(self) -> None:
+        asked_s, request = time.monotonic(), pb.ListTokensRequest(local_use_only=True)
+        answer = await self._cluster.own.call(lambda stubs: stubs.access.ListTokens, request)
+        now_ms = time.time() * 1000
+        self._tokens = {
+            f"{token.id}-{token.create_time.ToMilliseconds()}": (token.project, token.id)
+            for token in answer.tokens
+            if token.role >= pb.ROLE_USER
+            and not token.suspended
+            and not 0 < token.expire_time.ToMilliseconds() <= now_ms
+        }
+        self._read_s = asked_s

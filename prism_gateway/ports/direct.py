@@ -1,7 +1,6 @@
 """Direct connections from the gateway to a sandbox's node, without a control node in between.
 
-A call of `ForwardPort` allows them, and they end with it. So the control plane still decides who
-may reach a port: it ends the call when the client's token is revoked.
+A grant allows them (docs/adr/0079). The node ends them when the client's token is revoked.
 """
 
 import asyncio
@@ -13,14 +12,12 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.direct.v1.direct_pb2 import Grant
 from prometheus_client import Counter
 
-from prism_client.aio.streams.requests import RequestStream
 from prism_contract.addresses import parse_address
-from prism_contract.errors import PrismError
 from prism_contract.limits import KIB
-from prism_daemon_base.direct_ports import PROOF_BYTES, greet, is_agent_name, is_cut_off, prove
+from prism_daemon_base.direct_ports import PROOF_BYTES, greet, is_cut_off, prove
 from prism_gateway.responses import RefusedError
 
 logger = logging.getLogger(__name__)
@@ -32,7 +29,7 @@ _OPEN_TIMEOUT_S: Final = 10.0
 #: How long the gateway does not try again to reach an agent that it could not reach.
 _UNREACHABLE_S: Final = 60.0
 _UNREACHABLE_MAX: Final = 10_000
-#: How long the call stays open after the last connection, for the next one.
+#: How long a grant is kept after the last connection, for the next one.
 _IDLE_TIMEOUT_S: Final = 1.0
 #: Data that the gateway buffers before the reader takes it.
 _BUFFER_BYTES: Final = 512 * KIB
@@ -157,29 +154,18 @@ class DirectStream(asyncio.Protocol):
 
 @dataclass(eq=False, slots=True)
 class Permission:
-    """Allows connections to one port until its call ends.
+    """A grant for one port, with its connections.
 
     Attributes:
-        call: The call of `ForwardPort`.
         port: Where to connect, and the secret.
         context: The TLS context; None if the gateway does not use TLS.
+        on_unused: Called when there has been no connection for a while.
     """
 
-    call: RequestStream
-    port: pb.DirectPort
+    port: Grant
     context: ssl.SSLContext | None
+    on_unused: Callable[[], None] = lambda: None
     streams: set[DirectStream] = field(default_factory=set)
-    has_ended: bool = False
-
-    async def watch(self) -> None:
-        """Wait until the call ends, and close all connections then."""
-        try:
-            with suppress(PrismError):
-                await self.call.read()
-        finally:  # gRPC raises CancelledError after `cancel`
-            self.has_ended = True
-            for stream in tuple(self.streams):
-                stream.close()
 
     async def connect(self) -> DirectStream | None:
         """Return a new connection; None if the agent refuses it.
@@ -190,7 +176,7 @@ class Permission:
         stream = DirectStream(self.port.secret, self._remove)
         self.streams.add(stream)
         try:
-            if await self._open(stream) and not self.has_ended:
+            if await self._open(stream):
                 return stream
         except BaseException:
             stream.close()
@@ -212,8 +198,6 @@ class Permission:
         address, name = parse_address(self.port.address, "address"), self.port.certified_name
         if (self.context is None) != (not name):
             raise ConnectionError("either the gateway or the node does not use TLS")
-        if name and not is_agent_name(name):
-            raise ConnectionError("the node's certificate is not one of prism-agent")
         try:
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 await asyncio.get_running_loop().create_connection(
@@ -233,8 +217,7 @@ class Permission:
 
     def _end_if_unused(self) -> None:
         if not self.streams:
-            self.has_ended = True
-            self.call.cancel()
+            self.on_unused()
 
 
 class Permissions:
@@ -247,7 +230,6 @@ class Permissions:
     def __init__(self, ways: Counter) -> None:
         self.ways = ways
         self._cache: dict[Hashable, Permission] = {}
-        self._watching: set[asyncio.Task[None]] = set()
         #: Clients and ports for which a first call is in progress.
         self._asking: dict[Hashable, asyncio.Event] = {}
         #: Agents that cannot be reached, and their sandboxes, with the monotonic time until which
@@ -259,31 +241,27 @@ class Permissions:
         return self._unreachable.get(name, 0) < time.monotonic()
 
     async def connect(self, key: Hashable) -> DirectStream | None:
-        """Return a new connection if an earlier call allows it; otherwise None."""
+        """Return a new connection if an earlier grant allows it; otherwise None."""
         permission = self._cache.get(key)
-        if permission is None or permission.has_ended:
+        if permission is None:
             return None
         return await self._connect(permission)
 
     async def connect_first(
         self, key: Hashable, sandbox_id: str, permission: Permission
     ) -> DirectStream | None:
-        """Return a new connection that a new call allows; None if that is not possible."""
+        """Return a new connection that a new grant allows; None if that is not possible."""
         port = permission.port
-        if not self.can_reach(port.address):
+        if not port.secret or not self.can_reach(port.address):
             self._mark_unreachable(sandbox_id)
-            permission.call.cancel()
             return None
         self._cache[key] = permission
-        task = asyncio.get_running_loop().create_task(permission.watch())
-        self._watching.add(task)
 
-        def forget(task: asyncio.Task[None]) -> None:
-            self._watching.discard(task)
+        def forget() -> None:
             if self._cache.get(key) is permission:
                 del self._cache[key]
 
-        task.add_done_callback(forget)
+        permission.on_unused = forget
         stream = await self._connect(permission)
         if not self.can_reach(port.address):
             self._mark_unreachable(sandbox_id)

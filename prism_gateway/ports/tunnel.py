@@ -4,13 +4,14 @@ import asyncio
 from dataclasses import replace
 from typing import Any, Final
 
+import grpc
+from prism.direct.v1.direct_pb2 import CreateGrantRequest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.failures import Deadline
-from prism_contract.errors import DeadlineError
-from prism_contract.rpc.trust import Authorities
+from prism_contract.errors import DeadlineError, PermissionDeniedError, UnauthenticatedError
 from prism_gateway.cluster import check_id, get_sandbox
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.ports.direct import DirectStream, Permission, Permissions
@@ -59,8 +60,6 @@ class Tunnel:
         self._idle_timeout_s = idle_timeout_s
         #: The timeout of `read`.
         self._read_timeout: asyncio.Timeout | None = None
-        #: The certificate authorities that sign the certificates of agents; None without TLS.
-        self._authorities: Authorities | None = None
         #: The task that reads ahead.
         self._read_ahead_task: asyncio.Task[bytes] | None = None
 
@@ -75,7 +74,7 @@ class Tunnel:
         check_id(self._target.sandbox)
         permissions = self._permissions
         if permissions is None or not permissions.can_reach(self._target.sandbox):
-            await self._call(is_direct=False)
+            await self._call()
         else:
             await self._open_directly(permissions)
         if permissions is not None:
@@ -90,35 +89,39 @@ class Tunnel:
             self.direct = await permissions.connect(self.key)
             if self.direct is not None:
                 return
-            port = await self._call(is_direct=True)
-            if port is None:  # the agent has opened a connection instead
-                return
-            stream, self._stream = self._opened, None
-            trusted = self._authorities
-            permission = Permission(stream, port, trusted.context if trusted else None)
-            sandbox = self._target.sandbox
-            self.direct = await permissions.connect_first(self.key, sandbox, permission)
+            if (permission := await self._ask_for_grant()) is not None:
+                sandbox = self._target.sandbox
+                self.direct = await permissions.connect_first(self.key, sandbox, permission)
         if self.direct is None:
             # Fall back to a control node, which also reports why the port cannot be opened.
-            await self._call(is_direct=False)
+            await self._call()
 
-    async def _call(self, *, is_direct: bool) -> pb.DirectPort | None:
-        """Open a connection over a control node, or ask for permission to open direct ones.
-
-        Returns:
-            How to connect directly; None if the connection is open.
-        """
+    async def _ask_for_grant(self) -> Permission | None:
         link = await self._connection.connect(Deadline(_CONNECT_TIMEOUT_S))
-        self._authorities = link.authorities
+        request = CreateGrantRequest(sandbox=self._target.sandbox, port=self._target.port)
+        try:
+            grant = await link.stubs.grants.CreateGrant(
+                request, timeout=_CONNECT_TIMEOUT_S, **self._options
+            )
+        except grpc.RpcError as rpc_error:
+            error = self._connection.to_error(rpc_error, link)
+            if isinstance(error, UnauthenticatedError | PermissionDeniedError):
+                raise error from None
+            return None
+        return Permission(grant, link.authorities.context if link.authorities else None)
+
+    async def _call(self) -> None:
+        """Open a connection over a control node."""
+        link = await self._connection.connect(Deadline(_CONNECT_TIMEOUT_S))
         stream = RequestStream(
             self._connection, link, link.stubs.sandboxes.ForwardPort(**self._options)
         )
         target = self._target
-        start = pb.ForwardPortStart(sandbox=target.sandbox, port=target.port, direct=is_direct)
+        start = pb.ForwardPortStart(sandbox=target.sandbox, port=target.port)
         try:
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 await stream.write(pb.ForwardPortRequest(start=start))
-                first = await stream.read()
+                await stream.read()
         except TimeoutError:
             stream.cancel()
             raise DeadlineError(f"port {target.port} of the sandbox does not answer") from None
@@ -126,8 +129,6 @@ class Tunnel:
             stream.cancel()
             raise
         self._stream = stream
-        is_allowed = first is not None and first.WhichOneof("response") == "direct"
-        return first.direct if is_allowed else None
 
     def close(self) -> None:
         """Close the connection in both directions."""

@@ -9,7 +9,6 @@ from google.protobuf.message import Message
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.requests import RequestStream
-from prism_client.failures import Deadline
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import BATCH_ITEMS_MAX
 from prism_contract.names import generate_id
@@ -86,9 +85,9 @@ class Call:
                 yield response
             return
         add_request_id(self.requests[0])
-        stream = await self.open()
+        stream = await self.open(self.requests[0])
         try:
-            for request in self.requests:
+            for request in self.requests[1:]:
                 await stream.write(request)
             await stream.end()
             while (response := await stream.read()) is not None:
@@ -96,10 +95,9 @@ class Call:
         finally:
             stream.cancel()
 
-    async def open(self) -> RequestStream:
-        """Begin a call with a stream of requests, without sending one."""
-        link = await self.connection.connect(Deadline(self.connection.timeout_s))
-        return RequestStream(self.connection, link, self.route.find_stub(link.stubs)())
+    async def open(self, first: Any) -> RequestStream:
+        """Begin a call with a stream of requests, and send the first one."""
+        return await RequestStream.open(self.connection, self.route.find_stub, first)
 
     async def answer_with_events(self, receive: Receive, send: Send) -> None:
         """Make a call with many responses, and respond with server-sent events.

@@ -79,9 +79,8 @@ async def upload(call: Call, receive: Receive, send: Send) -> None:
             raise RefusedError(408, "the body did not arrive in time") from None
 
     field, first = call.route.body, call.requests[0]
-    stream = await call.open()
+    stream = await call.open(first)
     try:
-        await stream.write(first)
         async for chunk in read_chunks(receive_in_time):
             for begin in range(0, len(chunk), CHUNK_BYTES_MAX):
                 part = call.route.new_request()

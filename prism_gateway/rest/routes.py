@@ -23,7 +23,7 @@ from prism.secret.v1 import secret_pb2
 from prism.snapshot.v1 import files_pb2, snapshot_pb2
 from prism.volume.v1 import volume_pb2
 
-from prism_client.aio.connection import Stubs
+from prism_client.aio.links import Stubs
 from prism_gateway.responses import RefusedError
 
 #: The services of the API, by the names of their stubs in `prism_client.aio.connection.Stubs`.

@@ -129,9 +129,8 @@ class SocketCall:
         for name, value in self._variables.items():
             set_field(first, name, value)
         add_request_id(first)
-        stream = await self._call.open()
+        stream = await self._call.open(first)
         try:
-            await stream.write(first)
 
             async def forward_requests() -> None:
                 while (event := await receive())["type"] != "websocket.disconnect":

@@ -22,7 +22,8 @@ from prism.region.v1 import region_pb2 as pb
 
 from prism_agent.storage.file_remover import remove_tree
 from prism_client import AsyncPrism, PrismError
-from prism_client.aio.connection import Connection, Stubs
+from prism_client.aio.connection import Connection
+from prism_client.aio.links import Stubs
 from prism_client.config import load_config
 from prism_contract import operator_file
 from prism_contract.tokens import split_token, with_fingerprint

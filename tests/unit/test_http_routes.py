@@ -2,7 +2,7 @@
 
 import re
 
-from prism_client.aio.connection import Stubs
+from prism_client.aio.links import Stubs
 from prism_control.api.access.rules import AGENTS, PUBLIC, ROLES
 from prism_gateway.rest.routes import SERVICES, read_routes
 

@@ -1,24 +1,22 @@
 """Accepts connections of gateways to ports of sandboxes, without a control node in between.
 
-A `ForwardPort` call authorizes these connections. That call has passed the checks of a control
-node, which ends it when the client's token is revoked. All connections that it has authorized end
-with it.
+Each connection needs a grant for its port, and ends with that grant.
 """
 
 import asyncio
 import contextlib
 import logging
 import socket
-from collections.abc import AsyncIterator, Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
+from prism_agent.grants import Grants
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.network.copying import Endpoint
 from prism_contract.addresses import Address
 from prism_contract.errors import PrismError, StartupError
 from prism_contract.rpc import tls
-from prism_daemon_base.direct_ports import GREETING_BYTES, greet, new_secret, prove
+from prism_daemon_base.direct_ports import GREETING_BYTES, prove
 
 logger = logging.getLogger(__name__)
 
@@ -34,23 +32,12 @@ _KEEPALIVE_S: Final = 300
 _RETRY_S: Final = 0.1
 
 
-@dataclass(slots=True)
-class _Permission:
-    """Allows the connections of one client to one port."""
-
-    secret: bytes
-    sandbox_id: str
-    port: int
-    connections: set[asyncio.Task[None]] = field(default_factory=set)
-
-
 class DirectPorts:
     """Listens for gateways.
 
     Args:
-        node: Name of this node.
         listen: Address to listen on; with port 0 the system chooses the port.
-        host: Host at which gateways reach this node.
+        grants: The grants of this node.
         open_forward: Returns a new forward to a port of a sandbox, given by its id.
 
     Raises:
@@ -58,12 +45,10 @@ class DirectPorts:
     """
 
     def __init__(
-        self, node: str, listen: Address, host: str, open_forward: Callable[[str], PortForward]
+        self, listen: Address, grants: Grants, open_forward: Callable[[str], PortForward]
     ) -> None:
-        self.node = node
+        self._grants = grants
         self._open_forward = open_forward
-        #: The permissions, by the greeting that their client must send.
-        self._permissions: dict[bytes, _Permission] = {}
         #: The timeouts of clients that have not sent their greeting yet, oldest first.
         self._unauthenticated: dict[asyncio.Timeout, None] = {}
         family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
@@ -78,8 +63,8 @@ class DirectPorts:
                 f"--direct-port: cannot listen on {listen}: {error.strerror}"
             ) from None
         self._listener.setblocking(False)
-        #: The address to which gateways connect.
-        self.address = str(Address(host, self._listener.getsockname()[1]))
+        #: The port to which gateways connect.
+        self.port: int = self._listener.getsockname()[1]
 
     async def run(self) -> None:
         """Serve connections until cancelled."""
@@ -88,22 +73,6 @@ class DirectPorts:
                 while True:
                     tasks.create_task(self._serve(await _accept(self._listener)))
                     await asyncio.sleep(0)  # `_accept` does not wait while there are connections
-
-    @contextlib.contextmanager
-    def allow(self, sandbox_id: str, port: int) -> Iterator[bytes]:
-        """Allow connections to a port during the `with` block. At its end, they are interrupted.
-
-        Yields:
-            The secret that a client must know.
-        """
-        secret = new_secret()
-        permission = self._permissions[greet(secret)] = _Permission(secret, sandbox_id, port)
-        try:
-            yield secret
-        finally:
-            del self._permissions[greet(secret)]
-            for task in permission.connections:
-                task.cancel()
 
     @contextlib.asynccontextmanager
     async def _greeting_timeout(self) -> AsyncIterator[None]:
@@ -134,20 +103,19 @@ class DirectPorts:
                     greeting = await client.read(GREETING_BYTES)
             except OSError:  # includes TimeoutError
                 return
-            permission = self._permissions.get(greeting)
-            task = asyncio.current_task()
-            if permission is None or task is None:
+            grant, task = self._grants.find(greeting), asyncio.current_task()
+            if grant is None or grant.caller.only_port is None or task is None:
                 return
-            permission.connections.add(task)
+            grant.uses[task] = task.cancel
+            stack.callback(grant.uses.pop, task)
             # Errors are not sent here: the gateway gets the reason through the control plane.
             with contextlib.suppress(PrismError, OSError):
-                await self._connect(client, permission)
-            permission.connections.discard(task)
+                await self._connect(client, grant.secret, *grant.caller.only_port)
 
-    async def _connect(self, client: Endpoint, permission: _Permission) -> None:
-        async with self._open_forward(permission.sandbox_id) as forward:
-            with await forward.open_connection(permission.port) as program:
-                client.transport.write(prove(permission.secret))
+    async def _connect(self, client: Endpoint, secret: bytes, sandbox_id: str, port: int) -> None:
+        async with self._open_forward(sandbox_id) as forward:
+            with await forward.open_connection(port) as program:
+                client.transport.write(prove(secret))
                 await forward.copied(client.copy(program))
 
 

@@ -10,7 +10,8 @@ import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1.files_pb2 import ReadSnapshotArchiveRequest
 
-from prism_client.aio.connection import Connection, Stubs
+from prism_client.aio.connection import Connection
+from prism_client.aio.links import Stubs
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError
@@ -129,10 +130,10 @@ async def send(
         Exception: Any error from reading the archive.
     """
     timeout_s = connection.timeout_s
-    link = await connection.connect(Deadline(timeout_s))
-    call = RequestStream(connection, link, link.stubs.sandboxes.WriteArchive())
+    call: RequestStream | None = None
     try:
-        is_open = await wait_for(call.write(first), timeout_s)
+        opening = RequestStream.open(connection, lambda stubs: stubs.sandboxes.WriteArchive, first)
+        call, is_open = await wait_for(opening, timeout_s), True
         while is_open and (part := await asyncio.to_thread(next, parts, None)) is not None:
             request = pb.WriteArchiveRequest(data=part.data, is_damaged=part.is_damaged)
             is_open = await wait_for(call.write(request), timeout_s)
@@ -143,12 +144,9 @@ async def send(
         raise ClientError(
             f"no data was transferred for {timeout_s:g} s", reason="STALLED"
         ) from None
-    except RemoteError as error:
-        if error.status_code is grpc.StatusCode.UNAVAILABLE:
-            connection.discard_link(link)
-        raise
     finally:
-        call.cancel()
+        if call is not None:
+            call.cancel()
 
 
 def to_problems(protos: Iterable[pb.CopyProblem]) -> list[Problem]:

@@ -12,11 +12,12 @@ from google.protobuf.empty_pb2 import Empty
 from google.rpc import status_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, Link, Reconnection
+from prism_client.aio.connection import Connection, Reconnection
+from prism_client.aio.links import Link
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.aio.watching import READY, get_latest, starts_now, wait_timeout, will_start
 from prism_client.errors import ClientError, UnreachableError
-from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, Deadline, resume_delay_s
+from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, resume_delay_s
 from prism_contract.errors import PrismError, SandboxRestoredError, SandboxSavedError
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_contract.rpc.status import RemoteError
@@ -211,13 +212,10 @@ class ExecStream:
 
     async def _open(self) -> None:
         """Open a stream, and wait until the command runs."""
-        timeout_s = self._connection.timeout_s
-        self._link = link = await self._connection.connect(Deadline(timeout_s))
         first: Any = self._start
         is_reading = self._is_reading
-        stub: Any = link.stubs.sandboxes.Exec
         if self.exec_id:
-            stub, self._request_type = link.stubs.sandboxes.AttachExec, pb.AttachExecRequest
+            self._request_type = pb.AttachExecRequest
             first = pb.AttachStart(
                 sandbox=self._sandbox,
                 exec_id=self.exec_id,
@@ -226,9 +224,12 @@ class ExecStream:
                 is_repeated=self._call is not None,
             )
         first.not_reading = not is_reading
-        call = RequestStream(self._connection, link, stub())
+        request = self._request_type(start=first)
+        self._link = link = await self._connection.route(request)
+        stub: Any = link.stubs.sandboxes.AttachExec if self.exec_id else link.stubs.sandboxes.Exec
+        call = RequestStream(self._connection, link, stub(metadata=link.metadata))
         try:
-            await call.write(self._request_type(start=first))
+            await call.write(request)
             response = await self._first_response(call, link)
             if response is None:
                 raise self._ended_early()
@@ -350,6 +351,8 @@ class ExecStream:
             await asyncio.sleep(_SAVED_PAUSE_S)
             return
         if self._link is not None:
+            if self._link.refused(error):
+                return
             self._connection.discard_link(self._link)
         try:
             await self._reconnection.wait(error)

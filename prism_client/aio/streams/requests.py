@@ -1,12 +1,16 @@
 """Calls whose requests are sent one by one."""
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 import grpc
 
-from prism_client.aio.connection import Connection, Link
+from prism_client.aio.connection import Connection
+from prism_client.aio.links import Link, Stubs
+from prism_contract.direct import CONFIRM
+from prism_contract.errors import PrismError
 from prism_contract.rpc.call_end import CallEnd
 
 
@@ -26,6 +30,33 @@ class RequestStream:
         #: gRPC allows one write and one read at a time.
         self._writing, self._reading = asyncio.Lock(), asyncio.Lock()
         self._end = CallEnd(call)
+        self._has_answered = False
+
+    @classmethod
+    async def open(
+        cls, connection: Connection, method: Callable[[Stubs], Any], first: Any
+    ) -> "RequestStream":
+        """Begin a call with its first request. It goes to the sandbox's node if that is possible.
+
+        Raises:
+            RemoteError: The call has failed.
+            UnreachableError: No control node accepts a connection.
+        """
+        link = await connection.route(first)
+        while True:
+            # Later requests cannot be sent again, so they wait until the node accepts the call.
+            metadata = link.metadata and (*link.metadata, (CONFIRM, "true"))
+            stream = cls(connection, link, call := method(link.stubs)(metadata=metadata))
+            try:
+                await stream.write(first)
+                if link.direct and CONFIRM not in dict(tuple(await call.initial_metadata())):
+                    await stream._raise_error()
+                return stream
+            except BaseException as error:
+                stream.cancel()
+                if not isinstance(error, PrismError) or not link.refused(error):
+                    raise
+            link = await connection.connect()
 
     @property
     def has_ended(self) -> bool:
@@ -56,6 +87,7 @@ class RequestStream:
             with suppress(grpc.RpcError):
                 # After a failed write, `read` of the call drops the responses that have arrived.
                 async for response in self._call:
+                    self._has_answered = True
                     return response
                 await self._call.read()  # raises CancelledError if an earlier read was cancelled
         await self._raise_error()
@@ -91,5 +123,11 @@ class RequestStream:
 
     async def _raise_error(self) -> None:
         """Raise the error with which the call has ended, if there is one."""
-        if (error := await self._end.error()) is not None:
-            raise self._connection.to_error(error, self._link) from None
+        if (rpc_error := await self._end.error()) is None:
+            return
+        error = await self._connection.find_cause(
+            rpc_error, self._link, has_answered=self._has_answered
+        )
+        if error.status_code is grpc.StatusCode.UNAVAILABLE:
+            self._connection.discard_link(self._link)
+        raise error from None

@@ -265,10 +265,12 @@ class Authority:
             raise UnauthenticatedError(
                 "the ticket is not valid any more; get a new URL with `prismctl sandbox url`"
             )
-        if method != rules.FORWARD_PORT:
+        if method not in rules.FOR_TICKETS:
             raise PermissionDeniedError("a ticket only opens a port; this call needs a token")
         port = ticket.sandbox_id, ticket.port
-        return _Proof(replace(_identity_of(row, project), only_port=port), row, ticket.expire_s)
+        credential = tokens.credential(row.id, row.digest, ticket.expire_s)
+        caller = replace(_identity_of(row, project), only_port=port, credential=credential)
+        return _Proof(caller, row, ticket.expire_s)
 
     def _is_signed(self, ticket: tickets.Ticket, row: TokenRow, text: str) -> bool:
         if self._is_elsewhere(ticket.sandbox_id):
@@ -398,13 +400,13 @@ def _identity_of(row: TokenRow, project: str) -> Caller:
     Raises:
         PermissionDeniedError: The token is for another project.
     """
-    name = row.holder
+    name, credential = row.holder, tokens.credential(row.id, row.digest)
     if row.role >= Role.OPERATOR:
-        return Caller(name, Role(row.role), project, token_id=row.id)
+        return Caller(name, Role(row.role), project, token_id=row.id, credential=credential)
     if project not in ("", row.project):
         token_project = f"project {row.project}" if row.project else "the default project"
         raise PermissionDeniedError(f"the token {name} is for {token_project}, not for {project}")
-    return Caller(name, Role(row.role), row.project, token_id=row.id)
+    return Caller(name, Role(row.role), row.project, token_id=row.id, credential=credential)
 
 
 def _refused(problem: str) -> UnauthenticatedError:

@@ -57,6 +57,8 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "ReadArchive": _USER,
         "WriteArchive": _USER,
     },
+    # A viewer gets an empty grant, so that the audit log shows no refusal for it.
+    "prism.direct.v1.GrantService": {"CreateGrant": _VIEWER, "FindCause": _USER},
     "prism.project.v1.ProjectService": {
         # These three return only the caller's project, except to operators.
         "GetProject": _VIEWER,
@@ -187,8 +189,10 @@ DIAGNOSTIC: Final = frozenset(
         "/prism.cluster.v1.ClusterService/ListControlNodes",
     }
 )
-#: The only call that can be made with a ticket.
-FORWARD_PORT: Final = "/prism.sandbox.v1.SandboxService/ForwardPort"
+#: The only calls that can be made with a ticket.
+FOR_TICKETS: Final = frozenset(
+    {"/prism.sandbox.v1.SandboxService/ForwardPort", "/prism.direct.v1.GrantService/CreateGrant"}
+)
 #: Calls that only agents make.
 AGENTS: Final = frozenset(
     {

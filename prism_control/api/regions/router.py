@@ -103,10 +103,6 @@ class RegionRouter:
             return request, serve_here
         if is_passed_on:
             raise WrongStateError(f"an address of the region {name} leads to the region {here}")
-        if isinstance(first, pb.ForwardPortRequest) and first.start.direct:
-            # The address of an agent belongs to the network of its region. Here it may lead
-            # nowhere, or to another machine.
-            first.start.direct = False
         if not isinstance(request, Message):
             context.leave_encoded()
         if method_kind(path).endswith("_stream"):

@@ -428,6 +428,14 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         context: Context,
     ) -> AsyncIterator[bytes] | None:
         """Return the responses of a call that must wait if the node is lost; otherwise None."""
+        if (call := self.restorable_call(row, method, context)) is None:
+            return None
+        return call.responses(partial(self._call, row, method, requests, context))
+
+    def restorable_call(
+        self, row: SandboxRow, method: str, context: Context
+    ) -> RestorableCall | None:
+        """Return the call if it must wait for a recovery when the node is lost; otherwise None."""
         if row.spec.on_node_loss is not OnNodeLoss.RESTORE or method not in _WAITS_FOR_RECOVERY:
             return None
         node = self._api.machine().node(row.node_id)
@@ -436,8 +444,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         count_waiting = partial(
             self._waiting_execs.admit, caller.client.get(), _WAITING_CALL_BYTES, row.project
         )
-        call = RestorableCall(self._api, row, node, context, count_waiting, self._wake)
-        return call.responses(partial(self._call, row, method, requests, context))
+        return RestorableCall(self._api, row, node, context, count_waiting, self._wake)
 
     def _call(
         self,

@@ -7,7 +7,7 @@ upload. A call is sent at most once, and never to the restored sandbox.
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import grpc
 from prism.agent.v1 import agent_pb2_grpc
@@ -23,6 +23,7 @@ from prism_control.state.model import SandboxRow, is_placed, is_recovering_from_
 from prism_control.state.nodes import NodeRow
 from prism_daemon_base import caller
 
+_Result = TypeVar("_Result")
 #: How long a call waits for a silent agent. The largest clusters declare a node lost after 68 s. A
 #: node that renews its lease, but that this control node cannot reach, is never lost.
 _SILENCE_MAX_S: Final = 120.0
@@ -69,7 +70,7 @@ class RestorableCall:
             PrismError: The call has failed. The error has its cause, if that is known.
         """
         async with contextlib.aclosing(self._forward(start)) as responses:
-            result = await self._first_or_error(responses)
+            result = await self._result_or_error(anext(responses, None))
             if isinstance(result, NodeUnreachableError):
                 await self._raise_if_restored()
             if isinstance(result, PrismError):
@@ -78,6 +79,15 @@ class RestorableCall:
                 yield result
             async for response in responses:
                 yield response
+
+    async def wait_for_outcome(self) -> PrismError | None:
+        """Wait after a direct call has got no answer. Return None if the agent is back."""
+        error = await self._result_or_error(self._wait_for_agent())
+        try:
+            await self._raise_if_restored()
+        except PrismError as restored:
+            return restored
+        return error
 
     async def _forward(self, start: Callable[[], Any]) -> AsyncGenerator[bytes, None]:
         if self._api.channel_to(self._node).get_state() is not grpc.ChannelConnectivity.READY:
@@ -118,10 +128,8 @@ class RestorableCall:
             return error.reason not in (NodeUnreachableError.reason, DeadlineError.reason)
         return True
 
-    async def _first_or_error(
-        self, responses: AsyncGenerator[bytes, None]
-    ) -> bytes | PrismError | None:
-        """Return the first response, or an error as soon as the sandbox has left its node."""
+    async def _result_or_error(self, work: Awaitable[_Result]) -> _Result | PrismError:
+        """Return a result, or an error as soon as the sandbox has left its node."""
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
@@ -138,7 +146,7 @@ class RestorableCall:
         timer = loop.call_later(_LOOK_INTERVAL_S, look)
         try:
             async with asyncio.timeout(None) as deadline:
-                return await anext(responses, None)
+                return await work
         except TimeoutError:
             return self._unreachable()
         except PrismError as error:

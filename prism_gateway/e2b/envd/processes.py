@@ -9,7 +9,6 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.options import new_request_id
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.streams.requests import RequestStream
-from prism_client.failures import Deadline
 from prism_contract.errors import DeadlineError, InvalidArgumentError, NotFoundError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.names import shorten
@@ -209,11 +208,12 @@ async def _attach(
         RemoteError: The command has ended, or the connection broke.
         UnreachableError: No control node accepts a connection.
     """
-    link = await call.connection.connect(Deadline(call.connection.timeout_s))
-    stream = RequestStream(call.connection, link, link.stubs.sandboxes.AttachExec())
     start = pb.AttachStart(sandbox=call.sandbox, exec_id=exec_id, input_only=True)
+    stream = await RequestStream.open(
+        call.connection, lambda stubs: stubs.sandboxes.AttachExec, pb.AttachExecRequest(start=start)
+    )
     try:
-        for request in (pb.AttachExecRequest(start=start), *requests):
+        for request in requests:
             if not await stream.write(request):
                 return  # the command has ended
         await stream.end()

@@ -123,7 +123,8 @@ class Envd:
         self, connection: Connection, sandbox_id: str, scope: Scope, receive: Receive, send: Send
     ) -> None:
         headers, path, method = Headers(scope["headers"]), scope["path"], scope["method"]
-        record = await self._guard.record(connection, sandbox_id)
+        has_token = bool(headers.get("x-access-token"))
+        record = await self._guard.record(connection, sandbox_id, has_token=has_token)
         query = _parse_query(scope)
         await self._authorize(sandbox_id, record, scope)
         if record.wakes and path != "/health":

@@ -13,6 +13,7 @@ from prism.agent.v1 import agent_pb2
 
 from prism_contract.errors import PrismError
 from prism_contract.rpc.status import DETAILS_KEY, code_from_number, to_status
+from prism_control.state.machine import Machine
 
 if TYPE_CHECKING:
     from tests.sim.plane.agent import SimAgent
@@ -198,7 +199,7 @@ class SessionCall:
         self._answered.set()
         try:
             if is_renewal:
-                await dispatcher.renew_lease(requests(), write)
+                await dispatcher.renew_lease(requests(), write, lambda: Machine().tokens)
             else:
                 self._plane.trace("register", names, len(first.register.sandboxes))
                 await dispatcher.serve(first.register, requests(), write)

@@ -121,16 +121,22 @@ class RenewLeaseRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
+    CREDENTIALS_FIELD_NUMBER: _builtins.int
     lease_token: _builtins.str
     """The token in the welcome of the session."""
+    @_builtins.property
+    def credentials(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The credentials of the node's grants; see AddGrantRequest."""
+
     def __init__(
         self,
         *,
         lease_token: _builtins.str = ...,
+        credentials: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_token", b"lease_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "lease_token", b"lease_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -142,12 +148,19 @@ class RenewLeaseResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    REVOKED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def revoked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The credentials in the request that are not valid any more."""
+
     def __init__(
         self,
+        *,
+        revoked: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revoked", b"revoked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -246,6 +259,76 @@ class RenewCertificateResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RenewCertificateResponse: _TypeAlias = RenewCertificateResponse  # noqa: Y015
+
+@_typing.final
+class AddGrantRequest(_message.Message):
+    """Request for AddGrant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    PROJECT_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    SANDBOX_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    AUDIT_LEVEL_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the client, for logs."""
+    project: _builtins.str
+    """The project whose sandboxes the client may use."""
+    credential: _builtins.str
+    """Names the client's token or ticket, but cannot be used in its place. Empty if the cluster needs
+    no tokens.
+    """
+    sandbox: _builtins.str
+    """With `port`: the id of the only sandbox that the client may use."""
+    port: _builtins.int
+    """If set, the only port that the client may use."""
+    audit_level: _builtins.int
+    """What the node's audit log must record: 0 nothing, 1 changes, 2 also reads."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        project: _builtins.str = ...,
+        credential: _builtins.str = ...,
+        sandbox: _builtins.str = ...,
+        port: _builtins.int = ...,
+        audit_level: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_level", b"audit_level", "credential", b"credential", "name", b"name", "port", b"port", "project", b"project", "sandbox", b"sandbox"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddGrantRequest: _TypeAlias = AddGrantRequest  # noqa: Y015
+
+@_typing.final
+class AddGrantResponse(_message.Message):
+    """Response for AddGrant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECRET_FIELD_NUMBER: _builtins.int
+    DIRECT_PORT_FIELD_NUMBER: _builtins.int
+    secret: _builtins.bytes
+    """32 random bytes. Empty if the node does not accept the grant."""
+    direct_port: _builtins.int
+    """The node's port for connections to ports of sandboxes."""
+    def __init__(
+        self,
+        *,
+        secret: _builtins.bytes = ...,
+        direct_port: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["direct_port", b"direct_port", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddGrantResponse: _TypeAlias = AddGrantResponse  # noqa: Y015
 
 @_typing.final
 class OfferMoveRequest(_message.Message):

@@ -231,6 +231,82 @@ class AgentGateway(object):
             _registered_method=True)
 
 
+class NodeGrantServiceStub(object):
+    """Served by each agent, for control nodes.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.AddGrant = channel.unary_unary(
+                '/prism.agent.v1.NodeGrantService/AddGrant',
+                request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.AddGrantRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.AddGrantResponse.FromString,
+                _registered_method=True)
+
+
+class NodeGrantServiceServicer(object):
+    """Served by each agent, for control nodes.
+    """
+
+    def AddGrant(self, request, context):
+        """Lets a client call prism.direct.v1.DirectService, or connect to one port.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_NodeGrantServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'AddGrant': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddGrant,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.AddGrantRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.AddGrantResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'prism.agent.v1.NodeGrantService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('prism.agent.v1.NodeGrantService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class NodeGrantService(object):
+    """Served by each agent, for control nodes.
+    """
+
+    @staticmethod
+    def AddGrant(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.NodeGrantService/AddGrant',
+            prism_dot_agent_dot_v1_dot_agent__pb2.AddGrantRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_agent__pb2.AddGrantResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
 class AgentServiceStub(object):
     """Served by each agent, for control nodes. Requests name a sandbox by its id; names are not
     accepted.

@@ -151,6 +151,37 @@ class AgentGatewayServicer(metaclass=_abc_1.ABCMeta):
 
 def add_AgentGatewayServicer_to_server(servicer: AgentGatewayServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
+class NodeGrantServiceStub:
+    """Served by each agent, for control nodes."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> NodeGrantServiceAsyncStub: ...
+    AddGrant: _grpc.UnaryUnaryMultiCallable[_agent_pb2.AddGrantRequest, _agent_pb2.AddGrantResponse]
+    """Lets a client call prism.direct.v1.DirectService, or connect to one port."""
+
+@_typing.type_check_only
+class NodeGrantServiceAsyncStub(NodeGrantServiceStub):
+    """Served by each agent, for control nodes."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    AddGrant: _aio.UnaryUnaryMultiCallable[_agent_pb2.AddGrantRequest, _agent_pb2.AddGrantResponse]  # type: ignore[assignment]
+    """Lets a client call prism.direct.v1.DirectService, or connect to one port."""
+
+class NodeGrantServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Served by each agent, for control nodes."""
+
+    @_abc_1.abstractmethod
+    def AddGrant(
+        self,
+        request: _agent_pb2.AddGrantRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_agent_pb2.AddGrantResponse, _abc.Awaitable[_agent_pb2.AddGrantResponse]]:
+        """Lets a client call prism.direct.v1.DirectService, or connect to one port."""
+
+def add_NodeGrantServiceServicer_to_server(servicer: NodeGrantServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
 class AgentServiceStub:
     """Served by each agent, for control nodes. Requests name a sandbox by its id; names are not
     accepted.

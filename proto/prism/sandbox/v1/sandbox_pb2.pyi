@@ -3575,64 +3575,23 @@ class ForwardPortStart(_message.Message):
 
     SANDBOX_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
-    DIRECT_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of a READY sandbox."""
     port: _builtins.int
     """Port number, 1 to 65535."""
-    direct: _builtins.bool
-    """If true, the client can connect directly to the sandbox's node. The first response is then
-    `direct`, and the call carries no data: it only authorizes direct connections until it ends.
-    """
     def __init__(
         self,
         *,
         sandbox: _builtins.str = ...,
         port: _builtins.int = ...,
-        direct: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["direct", b"direct", "port", b"port", "sandbox", b"sandbox"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["port", b"port", "sandbox", b"sandbox"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ForwardPortStart: _TypeAlias = ForwardPortStart  # noqa: Y015
-
-@_typing.final
-class DirectPort(_message.Message):
-    """How a client connects to a port without a control node in between."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ADDRESS_FIELD_NUMBER: _builtins.int
-    SECRET_FIELD_NUMBER: _builtins.int
-    CERTIFIED_NAME_FIELD_NUMBER: _builtins.int
-    address: _builtins.str
-    """HOST:PORT of the sandbox's node."""
-    secret: _builtins.bytes
-    """On each connection, the client first sends SHA-256("prism-gateway:" + secret). The node
-    responds with the first 16 bytes of SHA-256("prism-port:" + secret). All further data is
-    forwarded unchanged.
-    """
-    certified_name: _builtins.str
-    """For connections to `address` with TLS: `agent.prism`, or `NAME.agent.prism` for one node. The
-    node's certificate must be valid for this name. Empty: the node does not use TLS.
-    """
-    def __init__(
-        self,
-        *,
-        address: _builtins.str = ...,
-        secret: _builtins.bytes = ...,
-        certified_name: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "certified_name", b"certified_name", "secret", b"secret"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DirectPort: _TypeAlias = DirectPort  # noqa: Y015
 
 @_typing.final
 class ForwardPortRequest(_message.Message):
@@ -3681,20 +3640,15 @@ class ForwardPortResponse(_message.Message):
     CONNECTED_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     EOF_FIELD_NUMBER: _builtins.int
-    DIRECT_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """Data from the program in the sandbox."""
     @_builtins.property
     def connected(self) -> _empty_pb2.Empty:
-        """The connection is open. This or `direct` is the first response."""
+        """The connection is open. This is the first response."""
 
     @_builtins.property
     def eof(self) -> _empty_pb2.Empty:
         """The program in the sandbox sends no more data."""
-
-    @_builtins.property
-    def direct(self) -> Global___DirectPort:
-        """The client can connect to the node itself, until it ends this call."""
 
     def __init__(
         self,
@@ -3702,13 +3656,12 @@ class ForwardPortResponse(_message.Message):
         connected: _empty_pb2.Empty | None = ...,
         data: _builtins.bytes = ...,
         eof: _empty_pb2.Empty | None = ...,
-        direct: Global___DirectPort | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "data", b"data", "direct", b"direct", "eof", b"eof", "response", b"response"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "data", b"data", "eof", b"eof", "response", b"response"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "data", b"data", "direct", b"direct", "eof", b"eof", "response", b"response"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "data", b"data", "eof", b"eof", "response", b"response"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["connected", "data", "eof", "direct"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["connected", "data", "eof"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 

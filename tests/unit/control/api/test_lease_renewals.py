@@ -90,11 +90,11 @@ async def test_a_token_opens_one_stream_of_limited_rate_and_size(control: Contro
             yield agent_pb2.RenewLeaseRequest(lease_token=each)
 
     with pytest.raises(WrongStateError):
-        await control.dispatcher.renew_lease(requests("guessed"), write)
+        await control.dispatcher.renew_lease(requests("guessed"), write, Mock())
     with pytest.raises(InvalidArgumentError):
-        await control.dispatcher.renew_lease(requests(*[token] * 10, "x" * 2000), write)
+        await control.dispatcher.renew_lease(requests(*[token] * 10, "x" * 400_000), write, Mock())
     with pytest.raises(WrongStateError):
-        await control.dispatcher.renew_lease(requests(token), write)
+        await control.dispatcher.renew_lease(requests(token), write, Mock())
     assert write.call_count == 10
     assert time.monotonic() - begin_s > 9 / 50
 
@@ -120,6 +120,6 @@ async def test_renewals_end_with_the_session(
         yield request
 
     with pytest.raises(PrismError, match=cause):
-        await control.dispatcher.renew_lease(requests(), write)
+        await control.dispatcher.renew_lease(requests(), write, Mock())
     assert write.call_count == 1
     await asyncio.gather(agent.task, return_exceptions=True)

@@ -8,6 +8,8 @@ from typing import Any
 import grpc.aio
 import pytest
 import pytest_asyncio
+from prism.direct.v1 import direct_pb2_grpc
+from prism.direct.v1.direct_pb2 import Grant
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2_grpc
 
@@ -19,13 +21,12 @@ from prism_gateway.hosts import SandboxPort
 from prism_gateway.metrics import GatewayMetrics
 from prism_gateway.ports.direct import Permissions
 from prism_gateway.ports.tunnel import Tunnel
-from prism_gateway.responses import RefusedError
 
 TARGET = SandboxPort("sb-0123456789abcdef0123", 8000)
 SECRET = b"DELETE / HTTP/1.1\r\n\r\n"  # chosen by the agent
 
 
-class ControlNode(sandbox_pb2_grpc.SandboxServiceServicer):
+class ControlNode(sandbox_pb2_grpc.SandboxServiceServicer, direct_pb2_grpc.GrantServiceServicer):
     """Allows direct connections, or forwards data to a program that says "control"."""
 
     def __init__(self) -> None:
@@ -33,20 +34,16 @@ class ControlNode(sandbox_pb2_grpc.SandboxServiceServicer):
         self.agent = ""
         #: For each call, whether it asked for direct connections.
         self.calls: list[bool] = []
-        self.open_calls: set[asyncio.Event] = set()
+
+    async def CreateGrant(self, request: Any, context: Any) -> Grant:
+        self.calls.append(True)
+        return Grant(address=self.agent, secret=SECRET) if self.agent else Grant()
 
     async def ForwardPort(
         self, request_iterator: AsyncIterator[pb.ForwardPortRequest], context: Any
     ) -> AsyncIterator[pb.ForwardPortResponse]:
-        start = (await anext(request_iterator)).start
-        self.calls.append(start.direct)
-        if start.direct and self.agent:
-            end = asyncio.Event()
-            self.open_calls.add(end)
-            port = pb.DirectPort(address=self.agent, secret=SECRET)
-            yield pb.ForwardPortResponse(direct=port)
-            await end.wait()
-            return
+        await anext(request_iterator)
+        self.calls.append(False)
         response = pb.ForwardPortResponse()
         response.connected.SetInParent()
         yield response
@@ -79,6 +76,7 @@ async def setup(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Setup]:
     control = ControlNode()
     server = grpc.aio.server()
     sandbox_pb2_grpc.add_SandboxServiceServicer_to_server(control, server)
+    direct_pb2_grpc.add_GrantServiceServicer_to_server(control, server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     connection = Connection(load_config(f"127.0.0.1:{port}"))
@@ -100,17 +98,13 @@ async def start_agent(control: ControlNode, *, knows_secret: bool = True) -> asy
     return server
 
 
-async def test_one_call_allows_many_connections_which_end_with_it(setup: Setup) -> None:
+async def test_one_grant_allows_many_connections(setup: Setup) -> None:
     agent = await start_agent(setup.control)
     tunnel = await setup.open()
     assert await asyncio.gather(*(setup.read() for _ in range(5))) == [b"direct"] * 5
     assert await tunnel.read() == b"direct"
-    (call,) = setup.control.open_calls
-    call.set()
-    with pytest.raises(RefusedError):
-        await asyncio.wait_for(tunnel.read(), 20)
-    assert await setup.read() == b"direct"
-    assert setup.control.calls == [True, True]
+    assert setup.control.calls == [True]
+    tunnel.close()
     agent.close()
 
 

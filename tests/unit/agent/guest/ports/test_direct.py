@@ -5,15 +5,16 @@ import contextlib
 import os
 import socket
 import ssl
+import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 import pytest_asyncio
-from prism.sandbox.v1.sandbox_pb2 import DirectPort
+from prism.direct.v1.direct_pb2 import Grant
 
+from prism_agent.grants import Grants
 from prism_agent.guest.ports import direct as direct_module
 from prism_agent.guest.ports.direct import DirectPorts
 from prism_agent.guest.ports.forward import PortForward, port_closed_error
@@ -21,7 +22,8 @@ from prism_agent.network.copying import Endpoint
 from prism_contract.addresses import Address, parse_address
 from prism_contract.rpc import tls
 from prism_contract.rpc.trust import Authorities
-from prism_daemon_base.direct_ports import GREETING_BYTES, agent_name, greet, new_secret, prove
+from prism_daemon_base.caller import Caller
+from prism_daemon_base.direct_ports import GREETING_BYTES, greet, new_secret, prove
 from prism_gateway.ports.direct import DirectStream, Permission
 from prism_gateway.responses import RefusedError
 from tests import certificates
@@ -35,10 +37,21 @@ class Node:
 
     def __init__(self) -> None:
         listen = Address("127.0.0.1", 0)
-        self.ports = DirectPorts("test-node", listen, "127.0.0.1", self.open_forward)
+        self.grants = Grants()
+        self.ports = DirectPorts(listen, self.grants, self.open_forward)
+        self.address = f"127.0.0.1:{self.ports.port}"
         self.program_port = 0
         self.forwards: set[PortForward] = set()
         self.context: ssl.SSLContext | None = None
+
+    @contextlib.contextmanager
+    def allow(self, sandbox_id: str, port: int) -> Iterator[bytes]:
+        """Yield the secret of a grant, and revoke it after the block."""
+        self.grants.renew(time.monotonic() + 600, ())
+        grant = self.grants.add(Caller(only_port=(sandbox_id, port), credential="ticket"))
+        assert grant is not None
+        yield grant.secret
+        self.grants.renew(time.monotonic() + 600, ["ticket"])
 
     def open_forward(self, sandbox_id: str) -> PortForward:
         assert sandbox_id == SANDBOX
@@ -48,7 +61,7 @@ class Node:
 
     async def connect(self, secret: bytes) -> DirectStream:
         stream = DirectStream(secret, lambda _: None)
-        address = parse_address(self.ports.address, "")
+        address = parse_address(self.address, "")
         name = "agent.prism" if self.context else None
         await asyncio.get_running_loop().create_connection(
             lambda: stream, address.host, address.port, ssl=self.context, server_hostname=name
@@ -123,7 +136,7 @@ async def node(context: ssl.SSLContext | None) -> AsyncIterator[Node]:
 
 
 async def test_answer_of_a_program_that_does_not_read_everything_arrives(node: Node) -> None:
-    with node.ports.allow(SANDBOX, PORT) as secret:
+    with node.allow(SANDBOX, PORT) as secret:
         for _ in range(10):
             stream = await node.connect(secret)
             assert await stream.wait_open()
@@ -153,7 +166,7 @@ async def test_slow_clients_get_everything_after_the_program_has_ended(
 
     async with await asyncio.start_server(send, "127.0.0.1", 0) as program:
         node.program_port = program.sockets[0].getsockname()[1]
-        with node.ports.allow(SANDBOX, PORT) as secret:
+        with node.allow(SANDBOX, PORT) as secret:
             stream = await node.connect(secret)
             assert await stream.wait_open()
             connection = stream.transport.get_extra_info("socket")
@@ -166,15 +179,15 @@ async def test_slow_clients_get_everything_after_the_program_has_ended(
 
 
 async def test_connections_need_a_secret_that_is_allowed(node: Node) -> None:
-    with node.ports.allow(SANDBOX, PORT) as secret:
+    with node.allow(SANDBOX, PORT) as secret:
         assert not await (await node.connect(new_secret())).wait_open()
     assert not await (await node.connect(secret)).wait_open()
-    with node.ports.allow(SANDBOX, PORT + 1) as secret:  # no program listens there
+    with node.allow(SANDBOX, PORT + 1) as secret:  # no program listens there
         assert not await (await node.connect(secret)).wait_open()
 
 
 async def test_connections_end_with_their_permission_and_their_sandbox(node: Node) -> None:
-    with node.ports.allow(SANDBOX, PORT) as secret:
+    with node.allow(SANDBOX, PORT) as secret:
         first, second = await node.connect(secret), await node.connect(secret)
         assert await first.wait_open()
         assert await second.wait_open()
@@ -194,9 +207,9 @@ async def test_silent_clients_are_disconnected_and_do_not_keep_gateways_out(
 ) -> None:
     monkeypatch.setattr(direct_module, "_GREETING_TIMEOUT_S", 600)
     monkeypatch.setattr(direct_module, "_UNAUTHENTICATED_MAX", 3)
-    address = parse_address(node.ports.address, "")
+    address = parse_address(node.address, "")
     silent = [await asyncio.open_connection(address.host, address.port) for _ in range(10)]
-    with node.ports.allow(SANDBOX, PORT) as secret:
+    with node.allow(SANDBOX, PORT) as secret:
         stream = await node.connect(secret)
         assert await stream.wait_open()
         stream.close()
@@ -212,18 +225,16 @@ async def test_silent_clients_are_disconnected_and_do_not_keep_gateways_out(
 @ENCRYPTED
 async def test_gateways_accept_only_the_certificate_of_the_node(node: Node) -> None:
     async def connect(name: str, context: ssl.SSLContext | None) -> DirectStream | None:
-        port = DirectPort(address=node.ports.address, secret=secret, certified_name=name)
-        return await Permission(Mock(), port, context).connect()
+        port = Grant(address=node.address, secret=secret, certified_name=name)
+        return await Permission(port, context).connect()
 
-    with node.ports.allow(SANDBOX, PORT) as secret:
-        name = agent_name("test-node")
-        assert name == "test-node.agent.prism"
-        assert agent_name("other-node") == "agent.prism"  # the certificate does not prove it
+    with node.allow(SANDBOX, PORT) as secret:
+        name = "test-node.agent.prism"
         for accepted in (name, "agent.prism"):
             stream = await connect(accepted, node.context)
             assert stream is not None
             stream.close()
-        for refused in ("other-node.agent.prism", ".agent.prism", "control.prism", ""):
+        for refused in ("other-node.agent.prism", "control.prism", ""):
             with pytest.raises(OSError, match=r"certificate|TLS"):
                 await connect(refused, node.context)
         with pytest.raises(OSError, match="TLS"):

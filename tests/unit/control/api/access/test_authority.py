@@ -25,6 +25,7 @@ from prism_control.state.tokens import PutToken, RemoveToken, TokenRow, TokenTab
 from prism_daemon_base import caller, tickets, tokens
 from prism_daemon_base.caller import Caller, Role
 
+FORWARD_PORT = "/prism.sandbox.v1.SandboxService/ForwardPort"
 LIST = "/prism.sandbox.v1.SandboxService/ListSandboxes"
 SANDBOX = f"sb-{'0' * 20}"
 
@@ -207,7 +208,7 @@ async def test_open_and_new_calls_end_when_the_time_is_over(
     row = TokenRow("tk-1", "ci", Role.OPERATOR, "", tokens.digest(secret), 0, expire_ms)
     bench.table.put(PutToken(row), 0)
     proof, call = ticket_for(secret, ticket_s) if ticket_s else secret, Mock(peer=CALL.peer)
-    await bench.identify(proof, rules.FORWARD_PORT, call)
+    await bench.identify(proof, FORWARD_PORT, call)
     for clocks.ahead_s in (300, 600):
         call.fail.assert_not_called()
         async with asyncio.TaskGroup() as tasks:
@@ -216,23 +217,23 @@ async def test_open_and_new_calls_end_when_the_time_is_over(
             running.cancel()
     call.fail.assert_called_once()
     with pytest.raises(UnauthenticatedError):
-        await bench.identify(proof, rules.FORWARD_PORT)
+        await bench.identify(proof, FORWARD_PORT)
 
 
 async def test_a_ticket_opens_one_port_until_its_token_is_rotated(tmp_path: Path) -> None:
     bench, secret = Bench(tmp_path), tokens.create_token()
     bench.table.put(PutToken(TokenRow("tk-1", "ci", Role.OPERATOR, "", tokens.digest(secret))), 0)
     ticket = ticket_for(secret, 600)
-    holder = await bench.identify(ticket, rules.FORWARD_PORT)
+    holder = await bench.identify(ticket, FORWARD_PORT)
     holder.check_port(SANDBOX, 80)
     for other in ((SANDBOX, 81), (f"sb-{'1' * 20}", 80)):
         with pytest.raises(PermissionDeniedError, match="another port"):
             holder.check_port(*other)
     with pytest.raises(UnauthenticatedError):
-        await bench.identify(ticket.replace(".80.", ".81."), rules.FORWARD_PORT)
+        await bench.identify(ticket.replace(".80.", ".81."), FORWARD_PORT)
     bench.table.put(PutToken(TokenRow("tk-1", "ci", Role.OPERATOR, "", b"new"), rotate=True), 0)
     with pytest.raises(UnauthenticatedError):
-        await bench.identify(ticket, rules.FORWARD_PORT)
+        await bench.identify(ticket, FORWARD_PORT)
 
 
 async def test_a_revocation_on_another_control_node_counts_after_a_second(
@@ -253,7 +254,7 @@ async def test_a_token_allows_its_role_in_its_project(tmp_path: Path) -> None:
     viewer, call = bench.add("ann", Role.VIEWER), Mock(peer=CALL.peer, edit_response=None)
     await bench.identify(viewer, call=call)
     assert call.edit_response is not None, "it hides the values of variables"
-    for method in (rules.FORWARD_PORT, "/prism.sandbox.v1.SandboxService/NotInTheTable"):
+    for method in (FORWARD_PORT, "/prism.sandbox.v1.SandboxService/NotInTheTable"):
         with pytest.raises(PermissionDeniedError):
             await bench.identify(viewer, method)
     caller.metadata.set([tokens.to_metadata(viewer), (caller.PROJECT, "other")])

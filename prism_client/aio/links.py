@@ -1,0 +1,91 @@
+"""A link: the channel to one server, with its stubs."""
+
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, cast
+
+import grpc.aio
+from prism.access.v1 import access_pb2_grpc, login_pb2_grpc
+from prism.cluster.v1 import cluster_pb2_grpc, join_pb2_grpc
+from prism.direct.v1 import direct_pb2_grpc
+from prism.history.v1 import history_pb2_grpc
+from prism.image.v1 import image_pb2_grpc
+from prism.node.v1 import node_group_pb2_grpc, node_pb2_grpc
+from prism.project.v1 import project_pb2_grpc
+from prism.recording.v1 import recording_pb2_grpc
+from prism.region.v1 import region_pb2_grpc
+from prism.sandbox.v1 import sandbox_pb2_grpc
+from prism.secret.v1 import secret_pb2_grpc
+from prism.snapshot.v1 import files_pb2_grpc, snapshot_pb2_grpc
+from prism.volume.v1 import volume_pb2_grpc
+
+from prism_contract.direct import USE_CONTROL_PLANE
+from prism_contract.errors import PrismError
+from prism_contract.rpc.trust import Authorities
+
+
+class Stubs:
+    """The gRPC stubs of one channel."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self.sandboxes = sandbox_pb2_grpc.SandboxServiceStub(channel)
+        self.nodes = node_pb2_grpc.NodeServiceStub(channel)
+        self.node_groups = node_group_pb2_grpc.NodeGroupServiceStub(channel)
+        self.regions = region_pb2_grpc.RegionServiceStub(channel)
+        self.images = image_pb2_grpc.ImageServiceStub(channel)
+        self.snapshots = snapshot_pb2_grpc.SnapshotServiceStub(channel)
+        self.histories = history_pb2_grpc.HistoryServiceStub(channel)
+        self.snapshot_files = files_pb2_grpc.SnapshotFileServiceStub(channel)
+        self.volumes = volume_pb2_grpc.VolumeServiceStub(channel)
+        self.recordings = recording_pb2_grpc.RecordingServiceStub(channel)
+        self.secrets = secret_pb2_grpc.SecretServiceStub(channel)
+        self.registries = image_pb2_grpc.RegistryServiceStub(channel)
+        self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)
+        self.joining = join_pb2_grpc.JoinServiceStub(channel)
+        self.projects = project_pb2_grpc.ProjectServiceStub(channel)
+        self.access = access_pb2_grpc.AccessServiceStub(channel)
+        self.logins = login_pb2_grpc.LoginServiceStub(channel)
+        self.grants = direct_pb2_grpc.GrantServiceStub(channel)
+
+
+class NodeStubs(Stubs):
+    """The stubs of a channel to a node. It has only the methods of DirectService."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self.node = direct_pb2_grpc.DirectServiceStub(channel)
+        self.sandboxes = self.snapshot_files = cast("Any", self.node)
+
+
+class DirectCall(NamedTuple):
+    """What the control plane must know to explain why a call to a node has failed."""
+
+    sandbox: str
+    generation: int
+    node_id: str
+    node_name: str
+    method: str
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Link:
+    """A channel to one control node, or to a node for one call.
+
+    Each user of the link keeps a reference to it. gRPC closes a channel when its last reference is
+    dropped, so an old link stays open until its last call has ended.
+
+    Attributes:
+        authorities: The certificate authorities that sign the certificates of the cluster's
+            daemons; None without TLS.
+        metadata: Must be sent with the call. None means the metadata of the channel.
+        direct: The call, if the link leads to a node.
+    """
+
+    address: str
+    channel: grpc.aio.Channel
+    stubs: Stubs
+    authorities: Authorities | None = None
+    metadata: tuple[tuple[str, str], ...] | None = field(default=None, repr=False)
+    direct: DirectCall | None = None
+
+    def refused(self, error: PrismError) -> bool:
+        """Return whether a node has left the call to the control plane, without any effect."""
+        return self.direct is not None and error.reason == USE_CONTROL_PLANE

@@ -1,0 +1,20 @@
+"""The names that clients and nodes use on the direct path (docs/adr/0079)."""
+
+from typing import Final
+
+from prism.direct.v1 import direct_pb2
+
+#: Metadata keys; see prism.direct.v1.DirectService.
+GRANT: Final = "prism-grant"
+GENERATION: Final = "prism-generation"
+CONFIRM: Final = "prism-confirm"
+#: The reason with which a node refuses a call. The call has had no effect.
+USE_CONTROL_PLANE: Final = "USE_CONTROL_PLANE"
+#: Key in the metadata of that error, if the grant is the problem.
+NO_GRANT: Final = "no_grant"
+#: The methods for sandboxes, by the descriptor of their requests.
+METHODS: Final = {
+    each.input_type: each.name
+    for each in direct_pb2.DESCRIPTOR.services_by_name["DirectService"].methods
+    if each.name != "GetGrant"
+}
