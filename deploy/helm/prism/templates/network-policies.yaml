@@ -47,6 +47,12 @@ spec:
         # Agents read the data of images from each other.
         - podSelector:
             matchLabels: {{ include "prism.selector" (list $ "agent") | nindent 14 }}
+        # Gateways and clients send commands and files straight to agents.
+        - podSelector:
+            matchLabels: {{ include "prism.selector" (list $ "gateway") | nindent 14 }}
+        {{- with .clients }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
     - ports: [{port: 7118}]
       from:
         - podSelector:
