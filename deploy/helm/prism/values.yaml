@@ -81,7 +81,7 @@ gateway:
 
 networkPolicy:
   enabled: true
-  # Other pods that may use the API on port 8008, as `from` of a NetworkPolicy. Pods of this namespace with
+  # Other pods that may use the API on ports 8008 and 7117, as `from` of a NetworkPolicy. Pods of this namespace with
   # the label prism-client: "true" always may, also the gateway.
   clients: []
   # Who may use the gateway: the ingress controller.
