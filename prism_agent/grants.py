@@ -15,7 +15,7 @@ from prism_daemon_base.caller import Caller
 from prism_daemon_base.direct_ports import greet, new_secret
 
 #: How long an unused grant is kept. The leader checks its credential with each renewal, and each
-#: URL of a port has a credential of its own.
+#: URL of a port has a grant of its own.
 _IDLE_S: Final = 600.0
 _PORT_IDLE_S: Final = 15.0
 
@@ -68,17 +68,17 @@ class Grants:
         return grant
 
     def credentials(self) -> set[str]:
-        """Return the credentials that the leader must check."""
+        """Return the credentials that the leader must check: one for a token and its tickets."""
         return {each.credential for each in self._by_caller}
 
-    def renew(self, lease_until_s: float, revoked: Collection[str]) -> None:
-        """Remove revoked and unused grants. The others are valid until a monotonic time."""
+    def renew(self, lease_until_s: float, revoked: Collection[str], leader_time_s: int = 0) -> None:
+        """Remove revoked, expired and unused grants. The others last until a monotonic time."""
         now_s = time.monotonic()
         for caller, grant in tuple(self._by_caller.items()):
             if grant.uses:
                 grant.used_s = now_s
             is_idle = now_s - grant.used_s > (_PORT_IDLE_S if caller.only_port else _IDLE_S)
-            if is_idle or caller.credential in revoked:
+            if is_idle or caller.credential in revoked or 0 < caller.expire_s <= leader_time_s:
                 del self._by_caller[caller], self._by_greeting[greet(grant.secret)]
                 grant.interrupt()
         self._lease_until_s = lease_until_s

@@ -75,7 +75,8 @@ class Caller:
         only_port: The only sandbox id and port that the call may reach; None if there is no such
             restriction.
         token_id: Id of the token; empty if the call is made without one.
-        credential: Names the token or the ticket to nodes; see `tokens.credential`.
+        credential: Names the token to nodes; see `tokens.credential`.
+        expire_s: When the ticket expires, in seconds since 1970; 0 without a ticket.
     """
 
     name: str = ""
@@ -84,6 +85,7 @@ class Caller:
     only_port: tuple[str, int] | None = None
     token_id: str = ""
     credential: str = ""
+    expire_s: int = 0
 
     def check_port(self, sandbox_id: str, port: int) -> None:
         """Check that the call may reach a port of a sandbox of its project.

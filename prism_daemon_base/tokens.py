@@ -69,10 +69,10 @@ def _checksum(text: str) -> str:
     return "".join(reversed(characters))
 
 
-def credential(token_id: str, token_digest: bytes, expire_s: int = 0) -> str:
-    """Return the name of a token for nodes, with the expiry time of a ticket if there is one.
+def credential(token_id: str, token_digest: bytes) -> str:
+    """Return the name of a token for nodes.
 
     The name changes when the token is rotated. It does not reveal the digest, which signs tickets.
     """
     version = hashlib.sha256(b"prism-grant:" + token_digest).hexdigest()[:16]
-    return f"{token_id}.{version}.{expire_s}"
+    return f"{token_id}.{version}"

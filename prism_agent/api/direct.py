@@ -83,9 +83,11 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
         if request.audit_level > self._audit_level:
             return agent_pb2.AddGrantResponse()
         port = (request.sandbox, request.port) if request.port else None
-        grant = self._grants.add(
-            Caller(request.name, Role.USER, request.project, port, credential=request.credential)
-        )
+        client = Caller(
+            request.name, Role.USER, request.project, port,
+            credential=request.credential, expire_s=request.expire_s,
+        )  # fmt: skip
+        grant = self._grants.add(client)
         secret = grant.secret if grant else b""
         return agent_pb2.AddGrantResponse(secret=secret, direct_port=self._direct_port)
 

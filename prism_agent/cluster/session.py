@@ -413,9 +413,9 @@ class Session:
                 sent_s = time.monotonic()
                 credentials = self.grants.credentials()
                 await write(agent_pb2.RenewLeaseRequest(lease_token=token, credentials=credentials))
-                revoked = set((await _read(call)).revoked)
+                renewal = await _read(call)
                 self._lease.renew(sent_s)
-                self.grants.renew(self._lease.until_s, revoked)
+                self.grants.renew(self._lease.until_s, set(renewal.revoked), renewal.time_s)
                 await asyncio.sleep(sent_s + self._heartbeat_interval_s - time.monotonic())
         finally:
             call.cancel()

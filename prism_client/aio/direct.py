@@ -39,6 +39,8 @@ _ROUTE_S: Final = 600.0
 _RENEWAL_S: Final = 60.0
 #: A gateway runs for months. A forgotten sandbox costs one call.
 _ROUTES_MAX: Final = 100_000
+#: How many expired routes without a node are kept. A client of a gateway can invent any number.
+_RECENT_ROUTES: Final = 1000
 _ID: Final = re.compile(r"sb-[0-9a-f]{20}")
 _PLACED: Final = (pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING, pb.SANDBOX_STATE_READY)
 #: The requests after which a sandbox must take no command, even if its node does not know yet.
@@ -69,7 +71,9 @@ class _Node:
     name: str
     #: The secret of the grant, in hexadecimal. Empty after the node has refused it.
     secret: str = field(repr=False)
-    used_s: float = field(default_factory=time.monotonic)
+    #: Monotonic time until which the node gets calls. A route alone does not prove that the node is
+    #: still in the cluster, because it can come from an old record.
+    until_s: float
 
     @property
     def is_connected(self) -> bool:
@@ -100,6 +104,8 @@ class DirectPath:
 
     def __init__(self) -> None:
         self._routes: dict[str, _Route] = {}
+        #: The number of routes at which `_set` drops old ones.
+        self._routes_max = 2 * _RECENT_ROUTES
         self._nodes: dict[str, _Node] = {}
         #: The nodes that this client cannot use, with the monotonic time of the next attempt.
         self._blocked: dict[str, float] = {}
@@ -118,7 +124,7 @@ class DirectPath:
         """Forget the routes that a request to the control plane makes invalid."""
         is_batch = isinstance(request, pb.BatchDeleteSandboxesRequest)
         for each in request.requests if is_batch else (request,):
-            if isinstance(each, _ENDING):
+            if isinstance(each, _ENDING) and _ID.fullmatch(each.sandbox):
                 self._set(each.sandbox, _Route(float("-inf")))
 
     def pause(self, call: DirectCall, *, drops_grant: bool) -> None:
@@ -140,6 +146,8 @@ class DirectPath:
         if (link := self._link(sandbox, method)) is not None:
             if now_s > route.until_s - _RENEWAL_S:
                 self._ask(sandbox, sandbox, connect)
+            elif now_s > self._nodes[route.node_id].until_s - _RENEWAL_S:
+                self._ask(route.node_id, sandbox, connect)
             return link
         is_known = now_s < route.until_s
         if is_known and (not route.node_id or now_s < self._blocked.get(route.node_id, now_s)):
@@ -152,16 +160,22 @@ class DirectPath:
     def _link(self, sandbox: str, method: str) -> Link | None:
         route, now_s = self._routes.get(sandbox, _UNKNOWN), time.monotonic()
         node = self._nodes.get(route.node_id)
-        if node is None or now_s >= route.until_s or not node.secret or not node.is_connected:
+        if node is None or now_s >= min(route.until_s, node.until_s) or not node.secret:
             return None
-        node.used_s, link = now_s, node.link
+        if not node.is_connected:
+            return None
+        link = node.link
         metadata = (direct.GRANT, node.secret), (direct.GENERATION, str(route.generation))
         call = DirectCall(sandbox, route.generation, route.node_id, node.name, method)
         return Link(link.address, link.channel, link.stubs, link.authorities, metadata, call)
 
     def _set(self, sandbox: str, route: _Route) -> None:
-        if len(self._routes) >= _ROUTES_MAX:
-            self._routes = dict(list(self._routes.items())[_ROUTES_MAX // 2 :])
+        if len(self._routes) >= self._routes_max:
+            newer, now_s = list(self._routes.items())[-_ROUTES_MAX // 2 :], time.monotonic()
+            self._routes = {key: it for key, it in newer if it.node_id or it.until_s > now_s}
+            self._routes.update(newer[-_RECENT_ROUTES:])
+            self._routes_max = 2 * len(self._routes)
+        self._routes.pop(sandbox, None)  # the newest route comes last
         self._routes[sandbox] = route
 
     def _ask(
@@ -192,14 +206,14 @@ class DirectPath:
             )
         if not grant.node_id or began_s < self._blocked.get(grant.node_id, began_s):
             return
-        if await self._connect(grant, control):
+        if await self._connect(grant, control, route.until_s):
             self._blocked.pop(grant.node_id, None)
             self._is_worth_waiting = True
         else:
             self._nodes.pop(grant.node_id, None)
             self._blocked[grant.node_id] = time.monotonic() + _BLOCKED_S
 
-    async def _connect(self, grant: direct_pb2.Grant, control: Link) -> bool:
+    async def _connect(self, grant: direct_pb2.Grant, control: Link, until_s: float) -> bool:
         """Open the link to a node, unless there is one. Return whether the node has answered."""
         secret, node = grant.secret.hex(), self._nodes.get(grant.node_id)
         if not secret or bool(grant.certified_name) != bool(control.authorities):
@@ -208,14 +222,14 @@ class DirectPath:
         if is_local(grant.address) and not is_local(control.address):
             return False
         if node is not None and node.is_connected and node.link.address == grant.address:
-            node.secret = secret
+            node.secret, node.until_s = secret, until_s
             return True
         self._drop_unused()
         if len(_all_nodes) >= _descriptors_max() // 4:
             return False
         channel = open_node_channel(grant.address, grant.certified_name, control.authorities)
         link = Link(grant.address, channel, stubs := NodeStubs(channel), control.authorities)
-        _all_nodes.add(node := _Node(link, grant.node_name, secret))
+        _all_nodes.add(node := _Node(link, grant.node_name, secret, until_s))
         try:
             await stubs.node.GetGrant(
                 Empty(), timeout=_TIMEOUT_S, metadata=((direct.GRANT, secret),)
@@ -230,7 +244,7 @@ class DirectPath:
     def _drop_unused(self) -> None:
         """Forget nodes, which may be gone. Calls in progress keep their channel open."""
         old_s = time.monotonic() - _ROUTE_S
-        self._nodes = {key: node for key, node in self._nodes.items() if node.used_s > old_s}
+        self._nodes = {key: node for key, node in self._nodes.items() if node.until_s > old_s}
         self._blocked = {key: end_s for key, end_s in self._blocked.items() if end_s > old_s}
 
     def reset(self) -> None:

@@ -16,6 +16,9 @@ from prism_contract.rpc.trust import Authorities
 CHANNEL_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.max_receive_message_length", limits.MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", limits.MESSAGE_BYTES_MAX),
+    # gRPC checks the size only after it has decompressed a response, so a hostile node could fill
+    # 4 GiB with one. No server of Prism compresses.
+    ("grpc.per_message_decompression", 0),
     ("grpc.http2.max_frame_size", limits.FRAME_BYTES_MAX),
     ("grpc.keepalive_time_ms", limits.KEEPALIVE_S * 1000),
     # In gRPC 1.76, this only limits the wait for TCP's acknowledgements, which the kernel of a

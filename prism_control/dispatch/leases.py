@@ -72,19 +72,19 @@ class LeaseServer:
                 )
             _renew(session, liveness)
             revoked = [each for each in request.credentials if not _is_valid(each, tokens())]
-            await write(agent_pb2.RenewLeaseResponse(revoked=revoked))
+            await write(agent_pb2.RenewLeaseResponse(revoked=revoked, time_s=int(time.time())))
             await asyncio.sleep(_PAUSE_S + _CREDENTIAL_PAUSE_S * len(request.credentials))
             request = await anext(requests, None)
 
 
 def _is_valid(text: str, tokens: TokenTable) -> bool:
-    """Return whether the token or the ticket behind a credential would be accepted now."""
+    """Return whether the token behind a credential would be accepted now."""
     if not text:
         return not tokens.required
-    row, end = tokens.find(text.partition(".")[0]), text.rpartition(".")[2][:12]
-    if row is None or not end.isdecimal() or text != credential(row.id, row.digest, int(end)):
+    row = tokens.find(text.partition(".")[0])
+    if row is None or text != credential(row.id, row.digest):
         return False
-    return not any(0 < end_s <= time.time() for end_s in (int(end), row.expire_ms / 1000))
+    return not 0 < row.expire_ms <= time.time() * 1000
 
 
 def _renew(session: Session, liveness: Liveness) -> None:

@@ -7,7 +7,7 @@ import asyncio
 import logging
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Hashable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -31,6 +31,9 @@ _UNREACHABLE_S: Final = 60.0
 _UNREACHABLE_MAX: Final = 10_000
 #: How long a grant is kept after the last connection, for the next one.
 _IDLE_TIMEOUT_S: Final = 1.0
+#: How often the control plane must confirm a grant in use. A node that has died or is hostile does
+#: not end its connections itself.
+_CONFIRM_S: Final = 30.0
 #: Data that the gateway buffers before the reader takes it.
 _BUFFER_BYTES: Final = 512 * KIB
 
@@ -164,8 +167,17 @@ class Permission:
 
     port: Grant
     context: ssl.SSLContext | None
-    on_unused: Callable[[], None] = lambda: None
+    on_unused: Callable[[], object] = lambda: None
     streams: set[DirectStream] = field(default_factory=set)
+    has_ended: bool = False
+
+    async def watch(self, is_withdrawn: Callable[[Grant], Awaitable[bool]]) -> None:
+        """Wait until the control plane withdraws the grant, and close all connections then."""
+        while not self.has_ended:
+            await asyncio.sleep(_CONFIRM_S)
+            self.has_ended = await is_withdrawn(self.port)
+        for stream in tuple(self.streams):
+            stream.close()
 
     async def connect(self) -> DirectStream | None:
         """Return a new connection; None if the agent refuses it.
@@ -176,7 +188,7 @@ class Permission:
         stream = DirectStream(self.port.secret, self._remove)
         self.streams.add(stream)
         try:
-            if await self._open(stream):
+            if await self._open(stream) and not self.has_ended:
                 return stream
         except BaseException:
             stream.close()
@@ -217,6 +229,7 @@ class Permission:
 
     def _end_if_unused(self) -> None:
         if not self.streams:
+            self.has_ended = True
             self.on_unused()
 
 
@@ -248,7 +261,11 @@ class Permissions:
         return await self._connect(permission)
 
     async def connect_first(
-        self, key: Hashable, sandbox_id: str, permission: Permission
+        self,
+        key: Hashable,
+        sandbox_id: str,
+        permission: Permission,
+        is_withdrawn: Callable[[Grant], Awaitable[bool]],
     ) -> DirectStream | None:
         """Return a new connection that a new grant allows; None if that is not possible."""
         port = permission.port
@@ -257,11 +274,13 @@ class Permissions:
             return None
         self._cache[key] = permission
 
-        def forget() -> None:
+        def forget(_: object) -> None:
             if self._cache.get(key) is permission:
                 del self._cache[key]
 
-        permission.on_unused = forget
+        watch = asyncio.get_running_loop().create_task(permission.watch(is_withdrawn))
+        watch.add_done_callback(forget)
+        permission.on_unused = watch.cancel
         stream = await self._connect(permission)
         if not self.can_reach(port.address):
             self._mark_unreachable(sandbox_id)

@@ -5,13 +5,22 @@ from dataclasses import replace
 from typing import Any, Final
 
 import grpc
-from prism.direct.v1.direct_pb2 import CreateGrantRequest
+from prism.direct.v1.direct_pb2 import CreateGrantRequest, Grant
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.failures import Deadline
-from prism_contract.errors import DeadlineError, PermissionDeniedError, UnauthenticatedError
+from prism_contract.errors import (
+    DeadlineError,
+    NotFoundError,
+    PermissionDeniedError,
+    PrismError,
+    SandboxGoneError,
+    UnauthenticatedError,
+    WrongStateError,
+)
+from prism_contract.rpc.status import RemoteError
 from prism_gateway.cluster import check_id, get_sandbox
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.ports.direct import DirectStream, Permission, Permissions
@@ -19,6 +28,7 @@ from prism_gateway.responses import RefusedError
 
 _CONNECT_TIMEOUT_S: Final = 10.0
 _PART_BYTES: Final = 256 * 1024
+_REFUSALS: Final = (UnauthenticatedError, PermissionDeniedError)
 
 
 class Tunnel:
@@ -89,14 +99,20 @@ class Tunnel:
             self.direct = await permissions.connect(self.key)
             if self.direct is not None:
                 return
-            if (permission := await self._ask_for_grant()) is not None:
-                sandbox = self._target.sandbox
-                self.direct = await permissions.connect_first(self.key, sandbox, permission)
+            try:
+                permission = await self._ask_for_grant()
+            except RemoteError as error:
+                if isinstance(error, _REFUSALS):
+                    raise
+            else:
+                self.direct = await permissions.connect_first(
+                    self.key, self._target.sandbox, permission, self._is_withdrawn
+                )
         if self.direct is None:
             # Fall back to a control node, which also reports why the port cannot be opened.
             await self._call()
 
-    async def _ask_for_grant(self) -> Permission | None:
+    async def _ask_for_grant(self) -> Permission:
         link = await self._connection.connect(Deadline(_CONNECT_TIMEOUT_S))
         request = CreateGrantRequest(sandbox=self._target.sandbox, port=self._target.port)
         try:
@@ -104,11 +120,19 @@ class Tunnel:
                 request, timeout=_CONNECT_TIMEOUT_S, **self._options
             )
         except grpc.RpcError as rpc_error:
-            error = self._connection.to_error(rpc_error, link)
-            if isinstance(error, UnauthenticatedError | PermissionDeniedError):
-                raise error from None
-            return None
+            if rpc_error.code() is grpc.StatusCode.UNAVAILABLE:
+                self._connection.discard_link(link)
+            raise self._connection.to_error(rpc_error, link) from None
         return Permission(grant, link.authorities.context if link.authorities else None)
+
+    async def _is_withdrawn(self, grant: Grant) -> bool:
+        """Return whether a control node says that the node must not serve this client any more."""
+        try:
+            return (await self._ask_for_grant()).port.node_id != grant.node_id
+        except PrismError as error:
+            is_gone = isinstance(error, NotFoundError | SandboxGoneError | WrongStateError)
+            has_programs = error.metadata.get("state") in ("PAUSED", "STOPPING")
+            return isinstance(error, _REFUSALS) or (is_gone and not has_programs)
 
     async def _call(self) -> None:
         """Open a connection over a control node."""

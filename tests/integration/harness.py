@@ -25,6 +25,7 @@ import grpc
 from google.protobuf.message_factory import GetMessageClass
 from prism.access.v1 import access_pb2
 from prism.cluster.v1 import cluster_pb2, join_pb2
+from prism.direct.v1 import direct_pb2
 from prism.history.v1 import history_pb2
 from prism.image.v1 import image_pb2
 from prism.node.v1 import node_group_pb2, node_pb2, node_pb2_grpc
@@ -53,10 +54,10 @@ _METHODS: Final = {
     method.name: method
     for file in (
         access_pb2, cluster_pb2, history_pb2, image_pb2, join_pb2, node_group_pb2, node_pb2,
-        project_pb2, region_pb2, sandbox_pb2, secret_pb2, snapshot_pb2, volume_pb2,
+        project_pb2, region_pb2, sandbox_pb2, secret_pb2, snapshot_pb2, volume_pb2, direct_pb2,
     )
     for service in file.DESCRIPTOR.services_by_name.values()
-    if "Transfer" not in service.name
+    if "Transfer" not in service.name and service.name != "DirectService"
     for method in service.methods
 }  # fmt: skip
 

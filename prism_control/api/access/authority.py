@@ -268,8 +268,7 @@ class Authority:
         if method not in rules.FOR_TICKETS:
             raise PermissionDeniedError("a ticket only opens a port; this call needs a token")
         port = ticket.sandbox_id, ticket.port
-        credential = tokens.credential(row.id, row.digest, ticket.expire_s)
-        caller = replace(_identity_of(row, project), only_port=port, credential=credential)
+        caller = replace(_identity_of(row, project), only_port=port, expire_s=ticket.expire_s)
         return _Proof(caller, row, ticket.expire_s)
 
     def _is_signed(self, ticket: tickets.Ticket, row: TokenRow, text: str) -> bool:

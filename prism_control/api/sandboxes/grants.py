@@ -33,6 +33,8 @@ from prism_daemon_base.audit import AuditLog, level_of
 from prism_daemon_base.direct_ports import SECRET_BYTES
 
 _PORT_MAX: Final = 65_535
+#: Limits for the error that a client reports. It is read on the event loop, and kept during a wait.
+_DETAILS_MAX, _STATUS_BYTES_MAX = 8, 16_384
 #: The states in which a sandbox runs on its node, or will run there in a moment.
 _GRANTED: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY})
 
@@ -69,6 +71,7 @@ class GrantServicer(direct_pb2_grpc.GrantServiceServicer):
             name=me.name,
             project=row.project,
             credential=me.credential,
+            expire_s=me.expire_s,
             sandbox=row.id,
             port=request.port,
             # For a port, this call itself is the entry in the audit log.
@@ -106,7 +109,10 @@ class GrantServicer(direct_pb2_grpc.GrantServiceServicer):
         self, request: pb.FindCauseRequest, context: Context
     ) -> pb.FindCauseResponse:
         """Treat the error of a direct call like that of a call that this node has forwarded."""
-        error = RemoteError(status_pb2.Status.FromString(request.status))
+        status = status_pb2.Status.FromString(request.status)
+        if len(status.details) > _DETAILS_MAX or len(request.status) > _STATUS_BYTES_MAX:
+            raise InvalidArgumentError("status: is too large for an error", field="status")
+        error = RemoteError(status)
         row = await self._find(request.sandbox, context)
         before = replace(
             row,

@@ -70,6 +70,7 @@ def attack(
     own: str,
     role: Role = Role.USER,
     requests_max: int | None = None,
+    service: str = "",
 ) -> list[Attempt]:
     """Call all methods of a server with names of another team, and with names of nothing.
 
@@ -81,6 +82,7 @@ def attack(
         own: The id of a sandbox that the caller may use.
         role: With a higher role than a user, call only the methods that need it.
         requests_max: Number of requests for each method. Without it, all are sent.
+        service: Call only the methods of this service.
     """
 
     def compare(method: MethodDescriptor) -> list[Attempt]:
@@ -101,6 +103,7 @@ def attack(
         found = [
             each for each in described_methods(channel) if role is Role.USER or _needs(each) >= role
         ]
+        found = [each for each in found if service in ("", each.containing_service.name)]
         making = sorted(filter(is_making, found), key=is_making)
         others = [method for method in found if not is_making(method)]
         # Several calls use the same request id, so the order of the others matters.

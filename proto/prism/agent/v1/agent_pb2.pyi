@@ -149,6 +149,9 @@ class RenewLeaseResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REVOKED_FIELD_NUMBER: _builtins.int
+    TIME_S_FIELD_NUMBER: _builtins.int
+    time_s: _builtins.int
+    """The leader's time, in seconds since 1970. It decides when tickets expire."""
     @_builtins.property
     def revoked(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The credentials in the request that are not valid any more."""
@@ -157,10 +160,11 @@ class RenewLeaseResponse(_message.Message):
         self,
         *,
         revoked: _abc.Iterable[_builtins.str] | None = ...,
+        time_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revoked", b"revoked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revoked", b"revoked", "time_s", b"time_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -272,13 +276,14 @@ class AddGrantRequest(_message.Message):
     SANDBOX_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
     AUDIT_LEVEL_FIELD_NUMBER: _builtins.int
+    EXPIRE_S_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the client, for logs."""
     project: _builtins.str
     """The project whose sandboxes the client may use."""
     credential: _builtins.str
-    """Names the client's token or ticket, but cannot be used in its place. Empty if the cluster needs
-    no tokens.
+    """Names the client's token, or the token of its ticket, but cannot be used in its place. Empty if
+    the cluster needs no tokens.
     """
     sandbox: _builtins.str
     """With `port`: the id of the only sandbox that the client may use."""
@@ -286,6 +291,8 @@ class AddGrantRequest(_message.Message):
     """If set, the only port that the client may use."""
     audit_level: _builtins.int
     """What the node's audit log must record: 0 nothing, 1 changes, 2 also reads."""
+    expire_s: _builtins.int
+    """When the client's ticket expires, in seconds since 1970; 0 without a ticket."""
     def __init__(
         self,
         *,
@@ -295,10 +302,11 @@ class AddGrantRequest(_message.Message):
         sandbox: _builtins.str = ...,
         port: _builtins.int = ...,
         audit_level: _builtins.int = ...,
+        expire_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_level", b"audit_level", "credential", b"credential", "name", b"name", "port", b"port", "project", b"project", "sandbox", b"sandbox"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_level", b"audit_level", "credential", b"credential", "expire_s", b"expire_s", "name", b"name", "port", b"port", "project", b"project", "sandbox", b"sandbox"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,12 +15,22 @@ from prism.sandbox.v1 import sandbox_pb2_grpc
 
 from prism_client.aio.connection import Connection
 from prism_client.config import load_config
-from prism_contract.errors import DeadlineError
+from prism_contract.errors import (
+    DeadlineError,
+    NoLeaderError,
+    PrismError,
+    SandboxGoneError,
+    UnauthenticatedError,
+    WrongStateError,
+)
+from prism_contract.rpc.status import DETAILS_KEY, code_of, to_status
 from prism_daemon_base.direct_ports import GREETING_BYTES, prove
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.metrics import GatewayMetrics
 from prism_gateway.ports.direct import Permissions
 from prism_gateway.ports.tunnel import Tunnel
+from prism_gateway.responses import RefusedError
+from tests.integration.agent.steps import wait_until
 
 TARGET = SandboxPort("sb-0123456789abcdef0123", 8000)
 SECRET = b"DELETE / HTTP/1.1\r\n\r\n"  # chosen by the agent
@@ -32,12 +42,17 @@ class ControlNode(sandbox_pb2_grpc.SandboxServiceServicer, direct_pb2_grpc.Grant
     def __init__(self) -> None:
         #: Address of the agent; empty: it is in another region.
         self.agent = ""
+        #: The node of the sandbox, or why there is no grant.
+        self.node: str | PrismError = ""
         #: For each call, whether it asked for direct connections.
         self.calls: list[bool] = []
 
     async def CreateGrant(self, request: Any, context: Any) -> Grant:
         self.calls.append(True)
-        return Grant(address=self.agent, secret=SECRET) if self.agent else Grant()
+        if isinstance(self.node, PrismError):
+            details = ((DETAILS_KEY, to_status(self.node).SerializeToString()),)
+            await context.abort(code_of(self.node), "", details)
+        return Grant(address=self.agent, secret=SECRET if self.agent else b"", node_id=self.node)
 
     async def ForwardPort(
         self, request_iterator: AsyncIterator[pb.ForwardPortRequest], context: Any
@@ -136,3 +151,24 @@ async def test_data_in_either_direction_keep_a_connection_open(setup: Setup, sla
     tunnel.close()
     agent.close()
     assert was_open
+
+
+@pytest.mark.parametrize(
+    "change", ["other-node", SandboxGoneError("lost"), UnauthenticatedError("revoked")]
+)
+async def test_a_node_cannot_keep_a_connection_that_the_control_plane_has_withdrawn(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch, change: str | PrismError
+) -> None:
+    monkeypatch.setattr("prism_gateway.ports.direct._CONFIRM_S", 0.01)
+    agent, control = await start_agent(setup.control), setup.control
+    tunnel = await setup.open()
+    assert await tunnel.read() == b"direct"
+    for harmless in (NoLeaderError("none"), WrongStateError("", metadata={"state": "PAUSED"}), ""):
+        control.node, control.calls = harmless, []
+        await wait_until(lambda: len(control.calls) > 1)
+    assert tunnel.direct is not None
+    assert not tunnel.direct.is_readable
+    control.node = change
+    with pytest.raises(RefusedError):
+        await asyncio.wait_for(tunnel.read(), 20)
+    agent.close()
