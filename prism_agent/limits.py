@@ -110,9 +110,10 @@ REPORT_LINGER_MAX_S: Final = 0.04
 #: Delay of the READY report if a client is already waiting to run something in the sandbox. The
 #: report keeps all control nodes busy for some milliseconds; a short exec ends before that.
 REPORT_IN_USE_DELAY_S: Final = 0.02
-#: A transient state, such as STARTING, is reported after this time if the sandbox is still in it.
-#: When hundreds start together, each takes about 0.1 s, and would otherwise be reported twice.
-REPORT_TRANSIENT_S: Final = 0.25
+#: A transient state is reported after this time if the sandbox is still in it. Each report costs a
+#: log entry. STARTING tells a client little, and lasts some tenths of a second on a busy node.
+REPORT_STARTING_S: Final = 1.0
+REPORT_STOPPING_S: Final = 0.25
 
 # ── files ──
 

@@ -116,6 +116,12 @@ class WrongStateError(PrismError):
     reason = "WRONG_STATE"
 
 
+class SnapshotReplacedError(WrongStateError):
+    """The name of a snapshot now belongs to a snapshot with another id."""
+
+    reason = "SNAPSHOT_REPLACED"
+
+
 class SandboxRestoredError(WrongStateError):
     """The sandbox has moved to another node, and was restored to a step of its history.
 

@@ -71,6 +71,8 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             yield response
 
         await self._compare(request, context, responses)
+        if (history := self._views.sandboxes.histories.find(request.sandbox)) is not None:
+            await context.write(pb.ListChangesResponse(last_step=max(0, history.next_number - 1)))
 
     async def ReadChanges(  # type: ignore[override]  # uses context.write and yields nothing
         self, request: pb.ReadChangesRequest, context: _Context

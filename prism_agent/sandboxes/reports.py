@@ -11,10 +11,11 @@ from prism_agent import limits
 from prism_contract.limits import BATCH_REPORTS_MAX, REPORT_BATCHES_IN_FLIGHT_MAX
 from prism_daemon_base.fairness import QuietOwners
 
-#: States that usually end within a fraction of a second.
-_TRANSIENT: Final = frozenset(
-    {agent_pb2.OBSERVED_STATE_STARTING, agent_pb2.OBSERVED_STATE_STOPPING}
-)
+#: States that usually end within a fraction of a second, with the delays of their reports.
+_TRANSIENT: Final = {
+    agent_pb2.OBSERVED_STATE_STARTING: limits.REPORT_STARTING_S,
+    agent_pb2.OBSERVED_STATE_STOPPING: limits.REPORT_STOPPING_S,
+}
 #: States after which no client waits to use the sandbox.
 _ENDED: Final = frozenset({agent_pb2.OBSERVED_STATE_STOPPED, agent_pb2.OBSERVED_STATE_DELETED})
 #: Sequence number of a report that was not sent yet.
@@ -93,7 +94,7 @@ class ReportQueue:
     ) -> float:
         """Return the loop time at which a new report of a state is due."""
         if state in _TRANSIENT:
-            return now_s + limits.REPORT_TRANSIENT_S
+            return now_s + _TRANSIENT[state]
         if state in _ENDED:
             return max(now_s, self._last_batch_s + limits.REPORT_LINGER_MAX_S)
         if self._projects.record(project, now_s):

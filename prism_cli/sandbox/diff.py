@@ -93,7 +93,7 @@ def write_diff(
             write_parts(read_changes(client.connection, request))
             return
         with spinner("comparing the files"):
-            changes = run(list_changes(client.connection, pb.ListChangesRequest(**fields)))
+            changes = run(list_changes(client.connection, pb.ListChangesRequest(**fields))).changes
     if settings.format is Format.TABLE:
         write_lines(map(_line, changes))
     else:

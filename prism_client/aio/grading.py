@@ -19,7 +19,6 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.files import AsyncFiles
-from prism_client.aio.histories import AsyncHistories
 from prism_client.aio.history_models import StepReference
 from prism_client.aio.images import apply_snapshot, get_snapshot
 from prism_client.aio.lifecycle import delete_quietly, start_sandbox
@@ -48,6 +47,11 @@ _NOT_INHERITED: Final = (
 #: File errors that are the fault of the node. A model can cause all other file errors, such as
 #: FILE_E2BIG.
 _NODE_FAULTS: Final = ("FILE_EIO", "FILE_EMFILE", "FILE_ENFILE", "FILE_ENOMEM", "FILE_ETIMEDOUT")
+#: The errors for a grader whose snapshot was looked up only at its start, by the cause.
+_SNAPSHOT_ERRORS: Final = {
+    "SNAPSHOT_NOT_FOUND": NotFoundError,
+    "SNAPSHOT_REPLACED": WrongStateError,
+}
 _FILE: Final = sandbox_pb2.FILE_TYPE_REGULAR
 
 
@@ -78,6 +82,7 @@ class Submission:
             and special files. A grader does not get them.
         parent: The last step of the model's sandbox, which becomes the parent of the grader. None
             if that sandbox has no history.
+        settings: The settings that a grader inherits from the snapshot, encoded.
     """
 
     snapshot: str
@@ -87,6 +92,7 @@ class Submission:
     removed: Sequence[str]
     ignored: Sequence[str]
     parent: StepReference | None = None
+    settings: bytes = field(default=b"", repr=False)
 
 
 # ── out of the model's sandbox ──
@@ -99,18 +105,18 @@ async def take_submission(
     paths: Sequence[str],
     exclude: Sequence[str],
     limit: int,
-    has_history: bool,
+    origin: snapshot_pb2.Snapshot | None,
 ) -> Submission:
-    """Implement `AsyncSandbox.submission`."""
+    """Implement `AsyncSandbox.submission`. The sandbox has started from `origin`."""
     if not check_text("since", since):
         raise InvalidArgumentError("since: name the snapshot of the task", field="since")
     allowed, patterns = _checked_paths(paths), _checked_patterns(exclude)
-    snapshot = await get_snapshot(connection, since)
+    snapshot = origin if origin and origin.name == since else await get_snapshot(connection, since)
     try:
         # Compare from the root, because the node would follow symbolic links in any other path.
         request = pb.ListChangesRequest(sandbox=sandbox, since=since, path="/")
-        changes = await list_changes(connection, request)
-        accepted = _choose(changes, allowed, patterns)
+        listed = await list_changes(connection, request)
+        accepted = _choose(listed.changes, allowed, patterns)
         wanted = {
             it.path
             for it in accepted
@@ -125,9 +131,6 @@ async def take_submission(
     # A program that still runs can have replaced a file since the list was made.
     accepted = [it for it in accepted if it.path in reader.files or it.path not in wanted]
     accepted_paths = {it.path for it in accepted}
-    parent = None
-    if has_history:
-        parent = StepReference(sandbox, (await AsyncHistories(connection).get(sandbox)).last_step)
     return Submission(
         snapshot=str(since),
         snapshot_id=snapshot.id,
@@ -136,8 +139,9 @@ async def take_submission(
         removed=[
             it.path for it in accepted if it.type == pb.CHANGE_TYPE_REMOVED or it.replaced_type
         ],
-        ignored=[path for path in map(path_of, changes) if path not in accepted_paths],
-        parent=parent,
+        ignored=[path for path in map(path_of, listed.changes) if path not in accepted_paths],
+        parent=StepReference(sandbox, listed.last_step) if listed.HasField("last_step") else None,
+        settings=snapshot.spec.SerializeToString(),
     )
 
 
@@ -312,18 +316,24 @@ async def start_grader(
     request = make_request("host", options)
     mounted = [it.path for it in request.spec.mounts] + [it.path for it in request.spec.volumes]
     hidden = [posixpath.normpath(path) for path in mounted]
-    snapshot = await _get_task_snapshot(connection, submission)
+    snapshot = snapshot_pb2.Snapshot(spec=sandbox_pb2.SandboxSpec.FromString(submission.settings))
+    if not submission.settings:  # the caller has made the submission
+        snapshot = await get_snapshot(connection, submission.snapshot)
     for name in _NOT_INHERITED:
         snapshot.spec.ClearField(name)
     apply_snapshot(snapshot, request)
     if (parent := submission.parent) is not None:
         request.spec.parent.sandbox_id, request.spec.parent.step = parent.sandbox_id, parent.step
-    connection, sandbox = await start_sandbox(connection, request, start_timeout_s(options))
+    request.snapshot_id, request.wait_until = submission.snapshot_id, sandbox_pb2.WAIT_UNTIL_STARTED
+    try:
+        connection, sandbox = await start_sandbox(connection, request, start_timeout_s(options))
+    except PrismError as error:
+        if (kind := _SNAPSHOT_ERRORS.get(error.cause or "")) is None:
+            raise
+        raise kind(error.message, reason=error.cause or "") from None
     regional = connection.to(sandbox)
     try:
         sandbox = await wait_for_start(regional, sandbox)
-        # The create has resolved the name again, perhaps in another region.
-        await _get_task_snapshot(regional, submission)
         removed = set(submission.removed)
         for path in submission.removed:
             if posixpath.dirname(path) not in removed and not _is_in(path, hidden):
@@ -335,21 +345,6 @@ async def start_grader(
             raise _classify_error(error) from None
         raise
     return connection, sandbox
-
-
-async def _get_task_snapshot(
-    connection: Connection, submission: Submission
-) -> snapshot_pb2.Snapshot:
-    """Return the snapshot of a submission, and refuse another one that has its name now."""
-    snapshot = await get_snapshot(connection, submission.snapshot)
-    if snapshot.id != submission.snapshot_id:
-        raise WrongStateError(
-            f"the submission needs the snapshot {submission.snapshot_id}, but the name "
-            f"{submission.snapshot!r} now belongs to {snapshot.id}: run the rollout again, and "
-            "give each version of a task its own name",
-            reason="SNAPSHOT_REPLACED",
-        )
-    return snapshot
 
 
 async def _write(

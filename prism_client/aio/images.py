@@ -314,16 +314,16 @@ def apply_snapshot(
 
 async def new_request(
     connection: Connection, image: str, options: SandboxOptions
-) -> sandbox_pb2.CreateSandboxRequest:
-    """Return the request that creates a sandbox.
+) -> tuple[sandbox_pb2.CreateSandboxRequest, snapshot_pb2.Snapshot | None]:
+    """Return the request that creates a sandbox, and the snapshot that the options name.
 
     Raises:
         InvalidArgumentError: An option has an invalid value.
         NotFoundError: There is no such snapshot.
     """
-    request = make_request(image, options)
+    request, snapshot = make_request(image, options), None
     if name := options.get("snapshot", ""):
         if image != "host":
             raise InvalidArgumentError("snapshot: it has an image already", field="snapshot")
-        apply_snapshot(await get_snapshot(connection, name), request)
-    return request
+        apply_snapshot(snapshot := await get_snapshot(connection, name), request)
+    return request, snapshot

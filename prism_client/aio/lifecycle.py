@@ -4,6 +4,7 @@ from contextlib import suppress
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.images import (
@@ -33,15 +34,15 @@ _CLEANUP_TIMEOUT_S: Final = 10.0
 
 async def create_sandbox(
     connection: Connection, image: str, options: SandboxOptions
-) -> tuple[Connection, pb.Sandbox]:
+) -> tuple[Connection, pb.Sandbox, snapshot_pb2.Snapshot | None]:
     """Create a sandbox, and wait until it accepts commands. If that fails, delete it.
 
     Returns:
         The arguments of `AsyncSandbox`.
     """
     timeout_s = start_timeout_s(options)
-    request = await new_request(connection, image, options)
-    return await start_sandbox(connection, request, timeout_s)
+    request, snapshot = await new_request(connection, image, options)
+    return *await start_sandbox(connection, request, timeout_s), snapshot
 
 
 async def start_sandbox(
@@ -85,7 +86,7 @@ async def _delete_cancelled(
     """Delete a sandbox whose creation was cancelled, perhaps before its id was known."""
     if not sandbox_id:
         # The request id makes the server return the sandbox that it has created, if any.
-        request.wait_for_quota = False
+        request.wait_for_quota, request.wait_until = False, pb.WAIT_UNTIL_COMMITTED
         try:
             created = await connection.call(
                 lambda stubs: stubs.sandboxes.CreateSandbox, request, _CLEANUP_TIMEOUT_S

@@ -148,7 +148,7 @@ class AsyncPrism(HintsMixin):
         Raises:
             PrismError: One of them cannot be created. No sandbox remains.
         """
-        request = await new_request(self._connection, image, options)
+        request, snapshot = await new_request(self._connection, image, options)
         created = await create_copies(
             self._connection,
             request,
@@ -157,7 +157,7 @@ class AsyncPrism(HintsMixin):
             all_or_nothing=all_or_nothing,
             spread=spread,
         )
-        return [AsyncSandbox(self._connection, sandbox) for sandbox in created]
+        return [AsyncSandbox(self._connection, sandbox, snapshot) for sandbox in created]
 
     async def delete_many(self, sandboxes: Iterable[AsyncSandbox]) -> None:
         """Delete sandboxes with few calls."""

@@ -7,6 +7,7 @@ from typing import Final, Literal, cast
 
 from prism.history.v1 import history_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.snapshot.v1 import snapshot_pb2
 from typing_extensions import Unpack
 
 from prism_client.aio.batches import fork_sandbox, start_all
@@ -81,7 +82,14 @@ class AsyncSandbox(HintsMixin):
         files: The sandbox's files.
     """
 
-    def __init__(self, connection: Connection, sandbox: pb.Sandbox) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        sandbox: pb.Sandbox,
+        origin: snapshot_pb2.Snapshot | None = None,
+    ) -> None:
+        #: The snapshot from which it has started, if known. Another region may have its own one.
+        self._origin = origin if connection.to(sandbox) is connection else None
         self._connection = connection = connection.to(sandbox)
         #: The last known record of the sandbox, which may still be starting.
         self._sandbox = sandbox
@@ -586,6 +594,8 @@ class AsyncSandbox(HintsMixin):
                 ttl=ttl,
                 labels=labels,
             )
+        if self._origin is not None and self._origin.name == saved.name:
+            self._origin = None
         return AsyncSnapshot(saved.name, self._connection)
 
     async def diff(self, since: str | int = "", *, path: str = "/") -> AsyncDiff:
@@ -637,7 +647,7 @@ class AsyncSandbox(HintsMixin):
         with send_known_recoveries(self._known_recoveries()):
             return await take_submission(
                 self._connection, self.id, self._snapshot_name(since), paths, exclude, size_bytes,
-                self.has_history,
+                self._origin,
             )  # fmt: skip
 
     async def history(self, *, first: int = 0, search: str = "") -> list[AsyncStep]:
@@ -679,7 +689,7 @@ class AsyncSandbox(HintsMixin):
                 not fit. The sandbox has kept its files and its programs.
             NoCapacityError: The sandbox is stopped, and its node cannot start it now.
         """
-        name = self._snapshot_name(snapshot)
+        name, self._origin = self._snapshot_name(snapshot), None
         with send_known_recoveries(self._known_recoveries()):
             self._sandbox = await restore_sandbox(self._connection, self.id, name)
 

@@ -61,22 +61,21 @@ def _timeout_s(connection: Connection) -> float:
 
 async def list_changes(
     connection: Connection, request: pb.ListChangesRequest, limit: int = DIFF_BYTES_MAX
-) -> list[pb.Change]:
-    """Return the paths that differ.
+) -> pb.ListChangesResponse:
+    """Return the paths that differ, as one response.
 
     Raises:
         ClientError: The list is larger than `limit` bytes; the reason is DIFF_TOO_LARGE.
     """
-    changes: list[pb.Change] = []
-    size = 0
+    merged, size = pb.ListChangesResponse(), 0
     stream = _stream(connection, lambda stubs: stubs.snapshot_files.ListChanges, request)
     async with aclosing(stream):
         async for response in stream:
             if (size := size + response.ByteSize()) > limit:
                 text = "too many paths have changed: compare only one directory"
                 raise ClientError(text, reason="DIFF_TOO_LARGE")
-            changes += response.changes
-    return changes
+            merged.MergeFrom(response)
+    return merged
 
 
 def read_changes(
@@ -135,7 +134,7 @@ async def compare(
         path=check_text("path", path),
     )
     with send_known_recoveries(known_recoveries()):
-        changes = await list_changes(connection, request)
+        changes = (await list_changes(connection, request)).changes
     return AsyncDiff(connection, request, changes, known_recoveries)
 
 

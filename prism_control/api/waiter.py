@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, cast
 
 from prism_contract.causes import REQUESTED, Condition, restored
@@ -35,6 +35,9 @@ from prism_control.state.model import (
 DEADLINE_MARGIN_S: Final = 0.05
 #: How long an error waits for the report that says why a sandbox has ended. It takes milliseconds.
 _REPORT_WAIT_S: Final = 2.0
+#: How long a create waits with WAIT_UNTIL_STARTED.
+_START_WAIT_S: Final = 5.0
+_STARTING: Final = (SandboxState.SCHEDULED, SandboxState.STARTING)
 _READY: Final = (SandboxState.READY, SandboxState.PAUSED)
 _STOPPED: Final = (SandboxState.STOPPED, SandboxState.QUEUED)
 _GONE: Final = frozenset({SandboxState.DELETING, SandboxState.DELETED})
@@ -103,10 +106,17 @@ class SandboxWaiter:
         Raises:
             The same errors as `wait_ready`.
         """
-        is_placed = row.state in (SandboxState.SCHEDULED, SandboxState.STARTING)
-        if not is_placed or row.reason == PULLING_IMAGE:
+        if row.state not in _STARTING or row.reason == PULLING_IMAGE:
             return row
         return await self.wait_ready(row.id, asyncio.get_running_loop().time() + left_s)
+
+    async def wait_started(self, sandbox_ids: Iterable[str], deadline_s: float) -> None:
+        """Wait some seconds for the starts that are in progress, whether they succeed or not."""
+        now_s = asyncio.get_running_loop().time()
+        end_s = now_s + min(_START_WAIT_S, (deadline_s - now_s) / 2)
+        with contextlib.suppress(DeadlineError):
+            for key in sandbox_ids:
+                await self._wait_until(key, lambda it: not it or it.state not in _STARTING, end_s)
 
     async def wait_restored(self, asked: SandboxRow, deadline_s: float) -> SandboxRow:
         """Return a sandbox when the restore in the row `asked` has succeeded or failed.

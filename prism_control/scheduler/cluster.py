@@ -18,15 +18,29 @@ from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow, held_resources, is_placed
 from prism_control.state.nodes import NodeRow
 from prism_control.state.specs import NO_RESOURCES, Pairs
+from prism_daemon_base.capabilities import Capability
 
 #: A node that has the image of a sandbox is chosen if its score is at most this much lower than
 #: that of the best other node. So a popular image spreads over the cluster as its nodes fill up.
 _IMAGE_SCORE_BONUS: Final = 30.0
+#: A node that has a snapshot is chosen until it has this many more sandboxes than a better node. A
+#: start on another node takes about 0.2 s more, and so does the wait for this many starts.
+_SNAPSHOT_LEAD_MAX: Final = 16
 #: Maximum number of cached lists of suitable nodes. Each list may contain all nodes.
 _ELIGIBLE_CACHE_MAX: Final = 1000
 
 #: The requirements of a shape that do not depend on free capacity, such as runtime and image.
 _Requirements: TypeAlias = tuple[str, tuple[str, ...], Pairs, str, str]
+
+
+def _stays_with_image(shape: Shape, holder: NodeView, other: NodeView) -> bool:
+    """Whether a node with the image of a sandbox is better than one that may have to fetch it."""
+    if not shape.image.startswith(SNAPSHOT):
+        return holder.score >= other.score - _IMAGE_SCORE_BONUS
+    if shape.memory_format or shape.runtime == "vm" or Capability.PRIVILEGED in shape.capabilities:
+        return True  # the other node would have to copy the whole disk of a virtual machine first
+    lead = holder.allocated.slots - other.allocated.slots
+    return lead < _SNAPSHOT_LEAD_MAX or holder.score >= other.score
 
 
 class ClusterView:
@@ -198,14 +212,7 @@ class ClusterView:
         if view is None or not with_image:
             return view
         image_node, _ = choose_from_sample(with_image, shape, self._uniform)
-        if image_node is not None and shape.image.startswith(SNAPSHOT):
-            # Other nodes would have to copy a whole disk first.
-            return image_node
-        return (
-            view
-            if image_node is None or image_node.score < view.score - _IMAGE_SCORE_BONUS
-            else image_node
-        )
+        return image_node if image_node and _stays_with_image(shape, image_node, view) else view
 
     def has_room(self, queue: ShapeQueue) -> bool:
         """Whether the next sandbox of a queue, or its whole gang, can be placed."""

@@ -12,14 +12,13 @@ from msgspec.structs import replace
 from prism_contract.image_names import SHARED, project_of_owner, short_name
 from prism_control.state import archive_handlers
 from prism_control.state.history_handlers import is_in_history
-from prism_control.state.model import has_unresolved_image, is_pending_or_starting
+from prism_control.state.model import is_pending_or_starting
 from prism_control.state.objects import (
     BeginSave,
     EndLeases,
     FinishSave,
     Kind,
     PinMounts,
-    PinSandboxes,
     RemoveNames,
     SavedRow,
     SetContentDigest,
@@ -115,16 +114,6 @@ def remove_names(tables: Tables, command: RemoveNames) -> Applied | Refused:
     """Remove names, unless they point to other objects by now."""
     if not sum(map(tables.catalogue.remove_name, command.references)):
         return Refused(RefusalKind.NOT_FOUND, "it was removed or replaced meanwhile")
-    return Applied()
-
-
-def pin_sandboxes(tables: Tables, command: PinSandboxes) -> Applied:
-    """Resolve image names again that had no object when the sandboxes were created."""
-    for row in filter(None, map(tables.sandboxes.get, command.sandbox_ids)):
-        if has_unresolved_image(row):
-            spec = tables.with_image_object(row.spec)
-            if spec.image_object:
-                tables.update_sandbox(row, spec=spec, pin=spec.image_object)
     return Applied()
 
 

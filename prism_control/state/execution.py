@@ -153,7 +153,7 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     EndLeases: catalogue_handlers.end_leases,
     RemoveNames: catalogue_handlers.remove_names,
     PinMounts: catalogue_handlers.pin_mounts,
-    PinSandboxes: catalogue_handlers.pin_sandboxes,
+    PinSandboxes: placement_handlers.pin_sandboxes,
     SetContentDigest: catalogue_handlers.set_content_digest,
     BeginUpload: catalogue_handlers.begin_upload,
     FinishUpload: catalogue_handlers.finish_upload,

@@ -1,4 +1,4 @@
-"""Applies the decisions of the scheduler to the tables.
+"""Applies the decisions of the scheduler to the tables, and finds the images of placed sandboxes.
 
 Messages written here are part of the replicated state; see `machine` before you change one.
 """
@@ -18,12 +18,19 @@ from prism_control.state.model import (
     SandboxRow,
     SandboxState,
     gang_of,
+    has_unresolved_image,
     is_waiting,
     starts_from_saved_copy,
 )
 from prism_control.state.nodes import NodeRow, NodeState
-from prism_control.state.results import Assigned
-from prism_control.state.sandbox_handlers import can_start_again, has_room, remove
+from prism_control.state.objects import PinSandboxes
+from prism_control.state.results import Applied, Assigned
+from prism_control.state.sandbox_handlers import (
+    can_start_again,
+    check_snapshot_id,
+    has_room,
+    remove,
+)
 from prism_control.state.saving_handlers import BEING_SAVED, about_to_run, begin_save, can_be_saved
 from prism_control.state.specs import OnPreemption, needed_resources
 from prism_control.state.tables import Tables
@@ -45,6 +52,18 @@ def assign(tables: Tables, command: AssignSandboxes) -> Assigned:
     for explanation in command.explanations:
         _explain(tables, explanation)
     return Assigned(tuple(refused))
+
+
+def pin_sandboxes(tables: Tables, command: PinSandboxes) -> Applied:
+    """Resolve image names again that had no object when the sandboxes were created."""
+    for row in filter(None, map(tables.sandboxes.get, command.sandbox_ids)):
+        if has_unresolved_image(row):
+            spec = tables.with_image_object(row.spec)
+            if refused := check_snapshot_id(tables, spec):
+                remove(tables, row, 0, refused.reason, refused.message)
+            elif spec.image_object:
+                tables.update_sandbox(row, spec=spec, pin=spec.image_object)
+    return Applied()
 
 
 def _place(tables: Tables, placement: Placement) -> bool:

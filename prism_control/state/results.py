@@ -26,6 +26,7 @@ class RefusalKind(enum.IntEnum):
     QUOTA_EXCEEDED = 7
     #: Another region serves the request; `field` is the name of that region. The client retries.
     PASSED_ON = 8
+    SNAPSHOT_REPLACED = 9
 
 
 _ERROR_OF: Final[dict[RefusalKind, type[errors.PrismError]]] = {
@@ -37,6 +38,7 @@ _ERROR_OF: Final[dict[RefusalKind, type[errors.PrismError]]] = {
     RefusalKind.NO_CAPACITY: errors.NoCapacityError,
     RefusalKind.QUOTA_EXCEEDED: errors.QuotaExceededError,
     RefusalKind.PASSED_ON: errors.OutcomeUnknownError,
+    RefusalKind.SNAPSHOT_REPLACED: errors.SnapshotReplacedError,
 }
 
 

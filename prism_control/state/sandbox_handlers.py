@@ -88,6 +88,8 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
     if index.isolation and (refused := check_isolation(tables, project, command.spec)):
         return refused
     spec = tables.with_image_object(command.spec)
+    if spec.snapshot_id and (refused := check_snapshot_id(tables, spec)):
+        return refused
     if index.quota is not NO_QUOTA:
         refused = check_quota(index.quota, tables.used_everywhere(project), project, spec, None)
         if refused is not None:
@@ -114,6 +116,18 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
         project,
     )
     return Ok(tables.create_sandbox(row, index))
+
+
+def check_snapshot_id(tables: Tables, spec: Spec) -> Refused | None:
+    """Return a refusal if the name in a spec has resolved to another snapshot than it asks for."""
+    saved = tables.catalogue.rows.get(spec.image_object)
+    if saved is None or spec.snapshot_id in ("", saved.id):
+        return None
+    text = (
+        f"the sandbox needs the snapshot {spec.snapshot_id}, but the name {saved.plain_name!r} now "
+        f"belongs to {saved.id}: give each version of a snapshot its own name"
+    )
+    return Refused(RefusalKind.SNAPSHOT_REPLACED, text, "snapshot_id")
 
 
 def _check_history(tables: Tables, project: str, spec: Spec) -> Refused | None:

@@ -207,6 +207,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False):
             name up.
         history_ms: How long its history is kept; 0 means that it has none.
         image_mounts: The images and snapshots that it mounts.
+        snapshot_id: The `SavedRow.id` that the first `image_object` must have; empty means any.
     """
 
     image: str
@@ -236,6 +237,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False):
     image_object: str = ""
     history_ms: int = 0
     image_mounts: tuple[ImageMount, ...] = ()
+    snapshot_id: str = ""
 
     @property
     def reschedules(self) -> bool:

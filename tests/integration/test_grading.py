@@ -15,6 +15,7 @@ import pytest_asyncio
 from prism_client import (
     AsyncPrism,
     InvalidArgumentError,
+    NotFoundError,
     Submission,
     SubmissionError,
     WrongStateError,
@@ -172,6 +173,24 @@ async def test_a_grader_refuses_another_snapshot_with_the_name_of_the_task(
             with pytest.raises(WrongStateError) as refused:
                 await prism.create_grader(submission)
             assert (refused.value.reason, refused.value.retry) == ("SNAPSHOT_REPLACED", None), when
+        monkeypatch.undo()
+        await prism.snapshots.delete("reused")
+        with pytest.raises(NotFoundError):
+            await prism.create_grader(submission)
+
+
+async def test_a_rollout_is_graded_only_on_the_snapshot_from_which_it_has_started(
+    prism: AsyncPrism,
+) -> None:
+    async with prism.create() as author:
+        async with prism.create(snapshot=await author.snapshot("changing")) as rollout:
+            await prism.snapshots.delete("changing")
+            await author.snapshot("changing")
+            with pytest.raises(WrongStateError, match="now belongs to"):
+                await prism.create_grader(await rollout.submission("changing", ["/repo"]))
+            await rollout.restore("changing")
+            submission = await rollout.submission("changing", ["/repo"])
+        await (await prism.create_grader(submission)).delete()
 
 
 async def test_the_number_of_a_step_stands_for_its_snapshot(prism: AsyncPrism) -> None:
@@ -179,6 +198,7 @@ async def test_the_number_of_a_step_stands_for_its_snapshot(prism: AsyncPrism) -
         await sandbox.exec("touch task")
         await sandbox.exec("touch model")
         submission = await sandbox.submission(1, ["/workspace"])
+        assert (submission.parent.sandbox_id, submission.parent.step) == (sandbox.id, 2)
         assert (await sandbox.diff(1)).added == list(submission.files) == ["/workspace/model"]
         assert (await sandbox.diff(0)).added == ["/workspace/model", "/workspace/task"]
     async with prism.create_grader(submission, history=0) as grader:

@@ -26,7 +26,7 @@ async def changes(engine: Engine, call: Call, name: str) -> None:
             box.connection, pb.ListChangesRequest(sandbox=box.sandbox.id)
         )
     excluded, kinds = tuple(f"{each}/" for each in (MARK, *box.targets)), dict[str, int]()
-    for change in file_changes:
+    for change in file_changes.changes:
         parent = posixpath.dirname(change.path)
         if change.path == "/" or f"{change.path}/".startswith(excluded):
             continue

@@ -118,7 +118,7 @@ class Tools:
             "labels": _LABELS,
             "start_timeout": _START_SECONDS,
         }
-        _, sandbox = await create_sandbox(self._connect(), image, options)
+        _, sandbox, _ = await create_sandbox(self._connect(), image, options)
         return f"Created sandbox {full_name(sandbox)} with the image {image}."
 
     async def list_sandboxes(self) -> str:
@@ -339,7 +339,7 @@ class Tools:
             lines = await _read_patch(connection, record.id, path)
         else:
             request = files_pb2.ListChangesRequest(sandbox=record.id, path=path)
-            changes = await list_changes(connection, request, _FILE_BYTES_MAX)
+            changes = (await list_changes(connection, request, _FILE_BYTES_MAX)).changes
             lines = [f"{LETTERS.get(each.type, 'C')} {each.path}\n" for each in changes]
         text, next_line = _take_lines(lines, first_line)
         if next_line <= len(lines):

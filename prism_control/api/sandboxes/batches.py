@@ -96,6 +96,12 @@ class BatchHandler:
             outcomes = await self._submit_gang(request, commands)
         else:
             outcomes = await self._submit(commands)
+        started = (
+            outcome.id
+            for item, outcome in zip(requests, outcomes, strict=True)
+            if item.wait_until == sandbox_pb2.WAIT_UNTIL_STARTED and isinstance(outcome, SandboxRow)
+        )
+        await self._waiter.wait_started(started, deadline_s)
         machine = self._api.machine()
         for position, item in enumerate(requests):
             outcome = outcomes[position]

@@ -70,7 +70,8 @@ def create_command(
         names.validate_name(name, "name")
     if request.wait_until not in _WAIT_UNTIL_VALUES:
         raise InvalidArgumentError(
-            f"wait_until: must be COMMITTED or READY, not {request.wait_until}", field="wait_until"
+            f"wait_until: must be COMMITTED, STARTED or READY, not {request.wait_until}",
+            field="wait_until",
         )
     spec, fingerprint, size = specs.parse_create(request)
     sandbox_id = names.generate_id("sb")

@@ -147,6 +147,8 @@ class SandboxServicer(DataPath):
                 row = await wait_created(
                     self._api, self._waiter, row, deadline_s, waits_for_node=request.wait_for_node
                 )
+        elif request.wait_until == sandbox_pb2.WAIT_UNTIL_STARTED:
+            await self._waiter.wait_started([row.id], deadline_s)
         # Usually the same log entry has placed the sandbox too, so its row has changed already.
         return encode_row(self._api.machine().sandbox_by_id(row.id) or row)
 

@@ -60,8 +60,14 @@ def parse_create(request: sandbox_pb2.CreateSandboxRequest) -> tuple[Spec, bytes
             f"spec: {len(data)} bytes; use at most {_SPEC_BYTES_MAX}", field="spec"
         )
     spec, digest = _parse_encoded_spec(data)
+    if snapshot_id := request.snapshot_id:
+        if not snapshot_name(spec.image):
+            raise InvalidArgumentError(
+                "snapshot_id: spec.image is no snapshot", field="snapshot_id"
+            )
+        spec = replace(spec, snapshot_id=names.validate_name(snapshot_id, "snapshot_id"))
     # Most requests have only a spec, often the same one: then the cached fingerprint is right.
-    if request.name or request.near or not (data or request.HasField("spec")):
+    if request.name or request.near or snapshot_id or not (data or request.HasField("spec")):
         digest = fingerprint(request, "wait_until", "wait_for_quota", "wait_for_node")
     return spec, digest, len(data)
 

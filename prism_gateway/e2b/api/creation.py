@@ -96,7 +96,7 @@ async def create(
         options["history"] = settings.history_s
     options["volumes"] = volumes = await _find_volumes(connection, fields)
     options["ttl"] = min(timeout_s + (record.retention_s if record.pause_s else 0), TTL_S_MAX)
-    request = await new_request(connection, image, options)
+    request, _ = await new_request(connection, image, options)
     request.request_id = request_id_of(headers)
     request.spec.ClearField("network")
     if network:

@@ -261,6 +261,10 @@ class _WaitUntilEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WaitUntil.V
     or if no existing node can run it; see `wait_for_node`.
     If the deadline of the call passes first, the call fails, but the creation continues.
     """
+    WAIT_UNTIL_STARTED: _WaitUntil.ValueType  # 3
+    """Like WAIT_UNTIL_COMMITTED, but if the sandbox has a node at once, wait up to 5 seconds for its
+    start. Return it in whatever state it has then. This usually saves a call of WatchSandboxes.
+    """
 
 class WaitUntil(_WaitUntil, metaclass=_WaitUntilEnumTypeWrapper):
     """When CreateSandbox returns."""
@@ -273,6 +277,10 @@ WAIT_UNTIL_READY: WaitUntil.ValueType  # 2
 """Return when the sandbox accepts commands, or fail with FAILED_PRECONDITION if it cannot start,
 or if no existing node can run it; see `wait_for_node`.
 If the deadline of the call passes first, the call fails, but the creation continues.
+"""
+WAIT_UNTIL_STARTED: WaitUntil.ValueType  # 3
+"""Like WAIT_UNTIL_COMMITTED, but if the sandbox has a node at once, wait up to 5 seconds for its
+start. Return it in whatever state it has then. This usually saves a call of WatchSandboxes.
 """
 Global___WaitUntil: _TypeAlias = WaitUntil  # noqa: Y015
 
@@ -1643,6 +1651,7 @@ class CreateSandboxRequest(_message.Message):
     WAIT_FOR_QUOTA_FIELD_NUMBER: _builtins.int
     WAIT_FOR_NODE_FIELD_NUMBER: _builtins.int
     NEAR_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Idempotency key of 1 to 128 printable characters, usually a UUIDv4. If a request with the same
     key is sent again within an hour, it returns the result of the first one. The same key with
@@ -1668,6 +1677,11 @@ class CreateSandboxRequest(_message.Message):
     """Name or id of another sandbox, which must already have a node. The new sandbox is placed on the
     same node.
     """
+    snapshot_id: _builtins.str
+    """The id of the snapshot that `spec.image` names. If the name belongs to another snapshot by now,
+    the call fails with SNAPSHOT_REPLACED. If the snapshot must first come from another region, the
+    sandbox is instead deleted with this reason, before it starts. Empty: any snapshot with the name.
+    """
     @_builtins.property
     def spec(self) -> Global___SandboxSpec:
         """Properties of the sandbox."""
@@ -1682,10 +1696,11 @@ class CreateSandboxRequest(_message.Message):
         wait_for_quota: _builtins.bool = ...,
         wait_for_node: _builtins.bool = ...,
         near: _builtins.str = ...,
+        snapshot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "near", b"near", "request_id", b"request_id", "spec", b"spec", "wait_for_node", b"wait_for_node", "wait_for_quota", b"wait_for_quota", "wait_until", b"wait_until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "near", b"near", "request_id", b"request_id", "snapshot_id", b"snapshot_id", "spec", b"spec", "wait_for_node", b"wait_for_node", "wait_for_quota", b"wait_for_quota", "wait_until", b"wait_until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -117,7 +117,7 @@ def test_node_that_cannot_pull_gets_only_sandboxes_with_its_images():
     assert leader.placed() == {"s2": "n1"}
 
 
-def test_snapshot_is_used_where_it_is_as_long_as_there_is_room():
+def test_a_snapshot_goes_only_to_nodes_that_can_fetch_it():
     leader = Leader()
     pulls, fetches = (PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, "")
     leader.run(
@@ -130,6 +130,19 @@ def test_snapshot_is_used_where_it_is_as_long_as_there_is_room():
     assert len(placed) < 20
     leader.run(register("n2", labels=(pulls, fetches)))
     assert set(leader.placed().values()) == {"n2"}
+
+
+@pytest.mark.parametrize(
+    ("count", "runtime", "elsewhere"), [(16, "fake", 0), (150, "fake", 67), (150, "vm", 0)]
+)
+def test_a_burst_from_a_snapshot_spreads_unless_it_needs_whole_disks(count, runtime, elsewhere):
+    leader, labels = Leader(), ((PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, ""))
+    capacity, runtimes = ResourceAmounts(10**7, 2**44, 2**44, 1000), (RuntimeRow(runtime, True),)
+    for node in ("n0", "n1"):
+        leader.run(register(node, labels=labels, capacity=capacity, runtimes=runtimes))
+    leader.scheduler.cluster.expect_image("n0", "snapshot://task")
+    leader.run(*(create(f"s{k}", image="snapshot://task", runtime=runtime) for k in range(count)))
+    assert sorted(leader.placed().values()) == ["n0"] * (count - elsewhere) + ["n1"] * elsewhere
 
 
 def test_fork_is_placed_on_its_node_before_the_node_reports_the_snapshot():

@@ -224,6 +224,17 @@ def test_a_late_pin_is_only_for_a_sandbox_that_has_no_image_yet(state):
     assert [row.pin for row in state.machine.sandboxes()] == ["", first.reference]
 
 
+def test_a_late_pin_deletes_a_sandbox_that_has_asked_for_another_snapshot(state):
+    save = state.begin_save("snapshot://task")
+    (row,) = save.rows
+    for name, snapshot_id in ("right", row.id), ("wrong", "snap-1"):
+        state.create_in_state(SandboxState.STARTING, name, image=row.name, snapshot_id=snapshot_id)
+    state.run(save, PinSandboxes(("right", "wrong")))
+    right, wrong = state.machine.sandboxes()
+    assert (right.pin, wrong.pin) == (row.reference, "")
+    assert (wrong.state, wrong.reason) == (SandboxState.DELETING, "SNAPSHOT_REPLACED")
+
+
 def test_a_lease_and_then_the_snapshot_keep_the_image_of_a_deleted_sandbox(state):
     image = state.save("app:1")
     state.create_in_state(SandboxState.READY, image="app:1")

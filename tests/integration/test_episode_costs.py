@@ -1,0 +1,60 @@
+"""Counts what a graded episode asks of the control plane (docs/adr/0234)."""
+
+import asyncio
+import os
+import re
+from collections import Counter
+
+import pytest
+
+from prism_cli.bench.episodes import Episodes, make_script, make_task
+from prism_client import AsyncPrism
+from prism_client.aio.options import SandboxOptions
+from tests.integration import harness
+
+pytestmark = [
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
+]
+GROUP = 4
+#: Calls of the data path, and those that this test and each client make now and then.
+NOT_COUNTED = {
+    "Exec",
+    "ListChanges",
+    "ReadChanges",
+    "WriteArchive",
+    "ListControlNodes",
+    "ListSandboxes",
+}
+
+
+def count(leader: harness.ControlNode) -> Counter[str]:
+    """Return the calls so far by method, and the commands of the log by their queue."""
+    harness.wait_for("the reports of the node", lambda: not leader.call("ListSandboxes").sandboxes)
+    counts = Counter[str]()
+    sample = r'^(?:grpc_server_handled_total.*method|.*batcher_batch_size_sum.op)="(\w+)".* (.+)'
+    for name, value in re.findall(sample, leader.get("/metrics")[1], re.MULTILINE):
+        counts[name] += int(float(value)) * (name not in NOT_COUNTED)
+    return counts
+
+
+@pytest.mark.parametrize("options", [{}, {"on_node_loss": "restore"}], ids=["plain", "restorable"])
+async def test_an_episode_needs_three_calls_and_eight_commands_of_the_log(
+    cluster: harness.Cluster, prism: AsyncPrism, options: SandboxOptions
+) -> None:
+    episodes, counts = Episodes(prism, await make_task(prism, {}), options), []
+    for size in (1, GROUP):  # the first episode also opens a log
+        await episodes.run([make_script(0, it, 0, length=3) for it in range(size)], size)
+        tally = episodes.take_tally()
+        assert (tally.graded, tally.wrong) == (size, []), tally.errors
+        counts.append(await asyncio.to_thread(count, cluster.nodes[0]))
+    used = counts[1] - counts[0]
+    # Both sandboxes are reported as READY and as DELETED. The node's log and inventory can change.
+    assert used.pop("other") <= 4 * GROUP + 3
+    assert (used.pop("create"), used.pop("delete")) == (2 * GROUP, 2 * GROUP)
+    assert dict(used) == {
+        "GetSnapshot": 1,
+        "BatchCreateSandboxes": 1,
+        "CreateSandbox": GROUP,
+        "DeleteSandbox": 2 * GROUP,
+    }
