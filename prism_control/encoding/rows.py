@@ -72,7 +72,8 @@ _CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 def sanitize_agent_text(text: str, length_max: int) -> str:
     """Make a text from an agent safe to show: truncate it, and replace control characters."""
-    return text and _CONTROL.sub(" ", text[:length_max])
+    text = text[:length_max]
+    return text if text.isprintable() else _CONTROL.sub(" ", text)
 
 
 def timestamp(ms: int) -> timestamp_pb2.Timestamp | None:
@@ -239,42 +240,46 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
 
     With `with_spec`, the spec is included even if the sandbox should not run.
     """
-    spec = row.spec if with_spec or needs_spec(row) else None
-    proto = agent_pb2.Assignment(
-        sandbox_id=row.id,
-        generation=row.generation,
-        desired=agent_pb2.DesiredState.ValueType(row.desired),
-        spec=None if spec is None else spec_proto(spec),
-        expire_time=timestamp(row.expire_ms),
-        name=row.name,
-        grace_period=duration(row.grace_ms),
-        start_count=row.start_count,
-        project=row.project,
-        resumes=row.saved is not None,
-    )
-    if spec is not None:
-        # Clients see names without the project, but agents must tell the projects apart.
-        sent = proto.spec  # each access to a message field creates an object
-        sent.image, sent.downloads = spec.image, spec.downloads
+    # Setting fields is faster than passing them to the constructor, and most are empty.
+    proto, spec = agent_pb2.Assignment(), row.spec
+    proto.sandbox_id, proto.name, proto.project = row.id, row.name, row.project
+    proto.generation, proto.start_count = row.generation, row.start_count
+    proto.desired = agent_pb2.DesiredState.ValueType(row.desired)
+    if row.expire_ms:
+        proto.expire_time.FromMilliseconds(row.expire_ms)
+    if row.grace_ms:
+        proto.grace_period.FromMilliseconds(row.grace_ms)
+    if row.saved is not None:
+        proto.resumes = True
+    if with_spec or needs_spec(row):
+        proto.MergeFromString(_assigned_spec(spec))
         if (image := image_to_start_from(row)) != spec.image:
             proto.pin = image
         if row.saved is not None and image == row.saved.copy:
-            sent.image = add_owner(split_owner(image)[0], SNAPSHOT + row.saved.name)
-        if spec.image_mounts:
-            proto.mounted.extend(each.pin or each.image for each in spec.image_mounts)
+            proto.spec.image = add_owner(split_owner(image)[0], SNAPSHOT + row.saved.name)
         if row.restored_revision:  # a restore takes only the files of its snapshot
-            sent.without_memory = True
+            proto.spec.without_memory = True
         if (recovery := row.recovery) is not None:
             proto.recovery.step, proto.recovery.cause = recovery.step, recovery.cause
             proto.recovery.message, proto.recovery.count = recovery.message, recovery.count
             proto.recovery.earlier_steps.extend(recovery.earlier_steps)
         if row.restore is not None:
             proto.restore.pin, proto.restore.image = row.restore.pin, row.restore.image
-        if spec.private is not None:
-            sent.network.private.name = spec.private.name
-        for number, use in enumerate(spec.secrets):
-            sent.secrets[number].name = use.name
     return proto
+
+
+@functools.lru_cache(maxsize=_SPECS_MAX)
+def _assigned_spec(spec: Spec) -> bytes:
+    """Return an encoded assignment with the fields that depend only on the spec."""
+    mounted = (each.pin or each.image for each in spec.image_mounts)
+    proto = agent_pb2.Assignment(spec=spec_proto(spec), mounted=mounted)
+    # Clients see names without the project, but agents must tell the projects apart.
+    proto.spec.image, proto.spec.downloads = spec.image, spec.downloads
+    if spec.private is not None:
+        proto.spec.network.private.name = spec.private.name
+    for number, use in enumerate(spec.secrets):
+        proto.spec.secrets[number].name = use.name
+    return proto.SerializeToString()
 
 
 def amounts_proto(amounts: ResourceAmounts) -> node_pb2.ResourceAmounts:

@@ -17,12 +17,12 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 from typing import Final, TypeAlias
 
-from msgspec import msgpack
 from msgspec.structs import replace
 
 from prism_control.scheduler.start_queue import StartQueue
 from prism_control.state.events import Event, SandboxChanged
 from prism_control.state.model import DesiredState, SandboxRow, SandboxState, is_placed
+from prism_control.state.sizes import spec_bytes
 from prism_control.state.specs import Egress, ImageMount
 
 #: Maximum number of starts in flight for one agent. An agent runs only a few in parallel. The
@@ -269,4 +269,4 @@ def _sent_state(row: SandboxRow) -> _SentState:
 def _size(row: SandboxRow) -> int:
     """Return an upper bound for the size of an assignment in a message, in bytes."""
     # Short texts and numbers take up to twice as many bytes in protobuf.
-    return _ASSIGNMENT_BYTES + 2 * len(msgpack.encode(row.spec if needs_spec(row) else None))
+    return _ASSIGNMENT_BYTES + (2 * spec_bytes(row.spec) if needs_spec(row) else 0)

@@ -162,7 +162,7 @@ class ClusterView:
         node_id, held, shape, _ = reservation
         self.nodes[node_id].allocate(held, 1)
         self.shares.allocate(shape.project, held, 1)
-        if not shape.is_queued:
+        if (shape.private or shape.gang) and not shape.is_queued:
             self._bind(sandbox_id, shape, node_id)
         self.volumes.reserve(shape, node_id)
 

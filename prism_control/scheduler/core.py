@@ -355,20 +355,24 @@ class Scheduler:
         """Return placements, and the number of sandboxes for which no node was found."""
         placements: list[Placement] = []
         queues: dict[Shape, ShapeQueue | None] = {}
-        unplaced = 0
+        unplaced, previous, queue = 0, None, None
         for create in in_turn(creates, self.cluster.shares):
-            shape = self.cluster.volumes.complete(shape_of(create.spec, create.project))
             key = create.sandbox_id
-            if shape not in queues:
-                may_try = len(queues) < _CREATE_SHAPES_MAX and not self._pending.has_shape(shape)
-                queues[shape] = ShapeQueue(shape) if may_try else None
-            queue = queues[shape]
+            if previous != (create.spec, create.project):  # rare in a batch
+                previous = create.spec, create.project
+                shape = self.cluster.volumes.complete(shape_of(*previous))
+                if shape not in queues:
+                    may_try = len(queues) < _CREATE_SHAPES_MAX and not self._pending.has_shape(
+                        shape
+                    )
+                    queues[shape] = ShapeQueue(shape) if may_try else None
+                queue = queues[shape]
             if queue is None or key in self._reserved:
                 continue
             view = self.cluster.choose(queue.shape)
             if view is None:
                 unplaced += 1
-                queues[shape] = None
+                queue = queues[shape] = None
                 continue
             placements.append(self._reserve(key, None, queue, view))
         return placements, unplaced
@@ -427,7 +431,7 @@ class Scheduler:
             if reservation is None and row.id not in self._claims:
                 self._pending.add(queue_entry(row), shape_of_waiting(row))
             elif reservation is not None and reservation.entry is None:
-                self._reserved[row.id] = reservation._replace(entry=queue_entry(row))
+                self._reserved[row.id] = Reservation(*reservation[:3], queue_entry(row))
             # A QUEUED sandbox still uses disk space on its node.
             self.cluster.account(row, 1)
             return

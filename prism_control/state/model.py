@@ -318,6 +318,7 @@ def new_sandbox(
 
 #: States in which the sandbox is not placed on a node.
 _UNPLACED: Final = frozenset({SandboxState.PENDING, SandboxState.LOST, SandboxState.DELETED})
+_WAITING: Final = frozenset({SandboxState.PENDING, SandboxState.QUEUED})
 _SAVED_OR_QUEUED: Final = frozenset({SandboxState.SAVED, SandboxState.QUEUED})
 _STOPPED_OR_STOPPING: Final = STOPPING_STATES | _SAVED_OR_QUEUED | {SandboxState.STOPPED}
 _PENDING_OR_STARTING: Final = frozenset(
@@ -416,7 +417,7 @@ def gang_of(row: SandboxRow) -> str:
 
 def is_waiting(row: SandboxRow) -> bool:
     """Return whether the sandbox waits for a place on a node."""
-    return row.state is SandboxState.PENDING or row.state is SandboxState.QUEUED
+    return row.state in _WAITING
 
 
 def holds_all_resources(row: SandboxRow) -> bool:
@@ -433,10 +434,6 @@ def held_resources(row: SandboxRow) -> ResourceAmounts:
     A sandbox without processes uses only disk space. It gets its other resources back only if the
     node has room, so a change of a row cannot over-commit the node.
     """
-    if not is_placed(row):
-        return NO_RESOURCES
-    return (
-        needed_resources(row.spec)
-        if holds_all_resources(row)
-        else ResourceAmounts(disk_bytes=row.spec.disk_bytes)
-    )
+    if row.node_id and holds_all_resources(row):
+        return needed_resources(row.spec)
+    return ResourceAmounts(disk_bytes=row.spec.disk_bytes) if is_placed(row) else NO_RESOURCES

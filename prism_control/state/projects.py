@@ -223,5 +223,5 @@ class ProjectIndex:
             cpu + sign * spec.cpu_millicores,
             memory + sign * spec.memory_bytes,
             disk + sign * spec.disk_bytes,
-            devices + sign * count_devices(spec),
+            devices + sign * count_devices(spec) if spec.devices else devices,
         )

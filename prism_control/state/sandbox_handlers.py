@@ -326,13 +326,12 @@ def can_start_again(tables: Tables, row: SandboxRow, kept: KeptRoom | None = Non
 def has_room(tables: Tables, node: NodeRow, need: ResourceAmounts) -> bool:
     """Return whether a node has room for one more sandbox."""
     held, capacity = tables.placed.allocated(node.id), node.capacity
-    in_use, offered = dict(held.devices), dict(capacity.devices)
     return (
         held.cpu_millicores + need.cpu_millicores <= capacity.cpu_millicores
         and held.memory_bytes + need.memory_bytes <= capacity.memory_bytes
         and (not need.disk_bytes or held.disk_bytes + need.disk_bytes <= capacity.disk_bytes)
         and held.slots < capacity.slots
-        and all(in_use.get(kind, 0) + n <= offered.get(kind, 0) for kind, n in need.devices)
+        and not (need.devices and minus(need, minus(capacity, held)).devices)
     )
 
 

@@ -179,7 +179,7 @@ class SecretUse(Struct, frozen=True, array_like=True, gc=False):
     hosts: tuple[str, ...] = ()
 
 
-class Spec(Struct, frozen=True, array_like=True, gc=False):
+class Spec(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
     """The user's request, with defaults filled in by the API. Labels and limits can change later.
 
     It has fields only for what the control plane reads. The rest is in `for_agent`.

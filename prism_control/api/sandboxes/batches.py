@@ -234,6 +234,7 @@ def _create_commands(
     requests: Iterable[sandbox_pb2.CreateSandboxRequest], machine: Machine, region: str
 ) -> list[_SizedCommand | PrismError]:
     results: list[_SizedCommand | PrismError] = []
+    known: dict[bytes, Spec] = {}
     for request in requests:
         try:
             names.validate_request_id(request.request_id)
@@ -242,7 +243,7 @@ def _create_commands(
                     "wait_for_quota: not possible in a batch: use CreateSandbox for each sandbox",
                     field="wait_for_quota",
                 )
-            results.append(create_command(request, machine, region))
+            results.append(create_command(request, machine, region, known))
         except PrismError as error:
             results.append(error)
     return results

@@ -52,7 +52,10 @@ _WAIT_UNTIL_VALUES: Final = frozenset(sandbox_pb2.WaitUntil.values())
 
 
 def create_command(
-    request: sandbox_pb2.CreateSandboxRequest, machine: Machine | None = None, region: str = ""
+    request: sandbox_pb2.CreateSandboxRequest,
+    machine: Machine | None = None,
+    region: str = "",
+    known: dict[bytes, Spec] | None = None,
 ) -> tuple[commands.CreateSandbox, int]:
     """Return the command for a create request, and its approximate encoded size in bytes.
 
@@ -61,6 +64,7 @@ def create_command(
         machine: The state of the leader; None means that the command will not be proposed.
         region: Name of this region, which becomes a part of the id; empty if this cluster is not a
             region.
+        known: The specs of earlier requests by fingerprint, for the same state and caller.
 
     Raises:
         InvalidArgumentError: A field is invalid.
@@ -78,7 +82,19 @@ def create_command(
     if region:
         sandbox_id = add_tag(sandbox_id, region)
     name = name or names.generate_name()
-    project = current_project()
+    project, known = current_project(), {} if known is None else known
+    if fingerprint not in known:
+        known[fingerprint] = _complete_spec(spec, request, project, machine)
+    command = commands.CreateSandbox(
+        request.request_id, fingerprint, sandbox_id, name, known[fingerprint], project
+    )
+    return command, size + COMMAND_BYTES
+
+
+def _complete_spec(
+    spec: Spec, request: sandbox_pb2.CreateSandboxRequest, project: str, machine: Machine | None
+) -> Spec:
+    """Return the spec of a request with its project, its defaults, its snapshot and its node."""
     if project and spec.private is not None:
         private = replace(spec.private, name=full_name(spec.private.name))
         spec = replace(spec, private=private)
@@ -119,10 +135,7 @@ def create_command(
         validation.check_reference(request.near, "near")
     if machine is not None and (request.near or spec.node_selector):
         spec = _with_node(spec, request.near, project, machine)
-    command = commands.CreateSandbox(
-        request.request_id, fingerprint, sandbox_id, name, spec, project
-    )
-    return command, size + COMMAND_BYTES
+    return spec
 
 
 def with_memory_of(spec: Spec, snapshot: snapshot_pb2.Snapshot, machine: Machine) -> Spec:
