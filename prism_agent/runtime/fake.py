@@ -3,11 +3,11 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Generator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
+from msgspec import Struct
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import GUEST_HEADER
@@ -34,8 +34,7 @@ from prism_daemon_base.capabilities import Capability, can_resume
 MESSAGE: Final = "runs nothing: for benchmarks of the control plane only"
 
 
-@dataclass(frozen=True, slots=True)
-class FakeMemory:
+class FakeMemory(Struct, frozen=True):
     """Pretends to save a machine: writes a disk that has only a header."""
 
     disk: Path

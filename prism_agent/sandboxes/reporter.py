@@ -1,6 +1,5 @@
 """Reports the state of sandboxes to the leader, and to clients that wait on this node."""
 
-import time
 from collections.abc import Callable
 
 from prism.agent.v1 import agent_pb2
@@ -34,36 +33,28 @@ _OBSERVED_STATES = {
 }
 
 
-def build_report(
-    sandbox: Sandbox, phase_time_s: float, phase: Phase | None = None
-) -> agent_pb2.SandboxReport:
+def build_report(sandbox: Sandbox, phase: Phase | None = None) -> agent_pb2.SandboxReport:
     """Return a report about a sandbox for the leader.
 
     Args:
         sandbox: The sandbox as the reconciler holds it.
-        phase_time_s: Wall clock time at which the sandbox entered its phase.
         phase: The phase to report; None means the sandbox's own.
     """
-    report = agent_pb2.SandboxReport(
-        sandbox_id=sandbox.sandbox_id,
-        generation=sandbox.generation,
-        state=_OBSERVED_STATES[phase or sandbox.phase],
-        runtime=sandbox.runtime,
-        start_count=max(0, sandbox.start_count),
-    )
-    # Setting the fields below afterwards is faster than passing them to the constructor.
+    # Setting fields is faster than passing them to the constructor.
+    report, wanted = agent_pb2.SandboxReport(), sandbox.wanted
+    report.sandbox_id, report.generation = wanted.sandbox_id, wanted.generation
+    report.state = _OBSERVED_STATES[phase or sandbox.phase]
+    report.runtime, report.start_count = sandbox.runtime, max(0, sandbox.start_count)
     if sandbox.memory_format:
         report.memory_format = sandbox.memory_format
     if sandbox.has_memory and report.state == agent_pb2.OBSERVED_STATE_STOPPED:
         report.state = agent_pb2.OBSERVED_STATE_SAVED
     if sandbox.restored_start:
         report.restored_start = sandbox.restored_start
-    if sandbox.wanted.restore is not None:
+    if wanted.restore is not None:
         report.restore_failure = sandbox.restore_failure
     if sandbox.reason:
         report.reason, report.message = sandbox.reason, sandbox.message
-    time, seconds = report.time, int(phase_time_s)
-    time.seconds, time.nanos = seconds, int((phase_time_s - seconds) * 1e9)
     return report
 
 
@@ -98,9 +89,8 @@ class Reporter:
     def build(self, sandbox: Sandbox) -> agent_pb2.SandboxReport:
         """Return the report about a sandbox that the leader may get now."""
         handle = self._state.handles.get(sandbox.sandbox_id)
-        phase_time_s = handle.record.phase_time_s if handle else time.time()
         phase = sandbox.phase if self._can_report_phase(sandbox) else Phase.STARTING
-        report = build_report(sandbox, phase_time_s, phase)
+        report = build_report(sandbox, phase)
         if handle and handle.record.image.startswith("sha256:") and phase is not Phase.RESTORING:
             report.image_digest = handle.record.image
         if handle and handle.failed_read and phase is Phase.READY and not report.reason:

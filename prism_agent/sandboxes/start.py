@@ -5,6 +5,7 @@ sandbox is reported as READY. docs/adr/0020-agent-journal.md says why each write
 """
 
 import asyncio
+import functools
 import logging
 import time
 from collections.abc import AsyncIterator, Mapping
@@ -30,7 +31,7 @@ from prism_agent.runtime.base import Runtime, SandboxDisks
 from prism_agent.sandboxes import start_command, usage
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.failed_reads import FailedReads
-from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.handle import SandboxHandle, parse_spec
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.monitor import SandboxMonitor, kill
 from prism_agent.sandboxes.start_dependencies import StartDependencies
@@ -73,7 +74,7 @@ class StartHandler:
         self._state = state
         self._dependencies = dependencies
         self._failed_reads = failed_reads
-        self._metrics = metrics
+        self._start_seconds = functools.cache(metrics.start.labels)
         self._monitor = monitor
         self._writers = VolumeWriters(state)
 
@@ -111,8 +112,7 @@ class StartHandler:
         handle.start_position = state.journal.position
         runtime = self._choose_runtime(handle)
         record.runtime = runtime.name
-        directory = state.journal.directory(record.sandbox_id)
-        disk = directory / DISK
+        disk = state.journal.directory(record.sandbox_id, DISK)
         # The sandbox needs the record of a snapshot only until it has its disk and its layers.
         is_copy = handle.spec.image.startswith(SNAPSHOT) and not disk.exists()
         record.disk_number += is_copy
@@ -149,7 +149,7 @@ class StartHandler:
             is_untrusted = Capability.OWN_KERNEL in runtime.capabilities
             try:
                 async with asyncio.timeout(limits.SET_UP_TIMEOUT_S if is_untrusted else None):
-                    await set_up(handle, directory)
+                    await set_up(handle, disk.parent)
             except TimeoutError:
                 raise StartError("the sandbox does not answer during its start") from None
         runtime.limit_cpu(record, handle.spec)
@@ -171,7 +171,7 @@ class StartHandler:
                 raise StartError(f"image {without_owner(reference)} was removed from this node")
             image = self._dependencies.with_layers(image, record)
         else:
-            with known_as(reference):
+            with known_as(reference) if record.wanted.pin else nullcontext():
                 image = images.find(record.wanted.pin or reference)
             if image is None:
                 return None
@@ -217,12 +217,12 @@ class StartHandler:
     ) -> RunningSandbox:
         """Let the runtime start a sandbox with its secrets and devices."""
         record, spec, secrets = handle.record, handle.spec, self._dependencies.secrets
-        await secrets.wait(spec)
+        if has_secrets := bool(spec.secrets):
+            await secrets.wait(spec)
+        files = secrets.files(spec) if has_secrets else ()
         record.devices = self._choose_devices(handle)
         devices = self._dependencies.devices.edits(record.devices)
-        disks = SandboxDisks(
-            image, own, spec.volumes, secrets.files(spec), spec.mounts, mounted, may_resume=True
-        )
+        disks = SandboxDisks(image, own, spec.volumes, files, spec.mounts, mounted, may_resume=True)
         handle.failed_read = ""
         with tracing.span("launch"):
             async with (
@@ -274,7 +274,7 @@ class StartHandler:
             raise StartError(f"runtime {requested} does not work on this node")
         lacks = []
         for runtime in (working[requested],) if requested else working.values():
-            if not (lack := _missing_capability(runtime, handle.spec)):
+            if not (lack := _missing_capability(runtime, handle.record.wanted.spec)):
                 return runtime
             lacks.append(lack)
         raise StartError("; ".join(lacks) or "no runtime works on this node")
@@ -295,7 +295,7 @@ class StartHandler:
             await self._fail(handle, write_failure)
             return
         tracing.forget(record.sandbox_id)  # a restart belongs to another request
-        self._metrics.start.labels(record.runtime).observe(time.perf_counter() - began_s)
+        self._start_seconds(record.runtime).observe(time.perf_counter() - began_s)
         usage.count_start(state, handle)
         actions = state.reconciler.started(record.sandbox_id, record.runtime, record.memory_format)
         self._monitor.watch(handle)
@@ -354,8 +354,9 @@ async def _check_memory(handle: SandboxHandle, disk: Path) -> bool:
     return False
 
 
-def _missing_capability(runtime: Runtime, spec: sandbox_pb2.SandboxSpec) -> str:
-    """Describe a capability that a sandbox needs and a runtime lacks; empty if there is none."""
+@functools.lru_cache(maxsize=64)
+def _needs_of(encoded_spec: bytes, has_networks: bool) -> tuple[Capability, ...]:
+    spec = parse_spec(encoded_spec)
     needs = needed_capabilities(
         volumes=bool(spec.volumes),
         secret_files=any(use.path for use in spec.secrets),
@@ -363,9 +364,14 @@ def _missing_capability(runtime: Runtime, spec: sandbox_pb2.SandboxSpec) -> str:
         privileged=spec.privileged,
         restores=spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE,
     )
-    if spec.network.HasField("private") and Capability.NETWORKS in runtime.capabilities:
+    if spec.network.HasField("private") and has_networks:
         needs += (Capability.PRIVATE_NETWORKS,)
-    for needed in needs:
+    return needs
+
+
+def _missing_capability(runtime: Runtime, encoded_spec: bytes) -> str:
+    """Describe a capability that a sandbox needs and a runtime lacks; empty if there is none."""
+    for needed in _needs_of(encoded_spec, Capability.NETWORKS in runtime.capabilities):
         if needed not in runtime.capabilities:
             return explain_unsupported(runtime.name, needed, runtime.notes.get(needed, ""))
     return ""

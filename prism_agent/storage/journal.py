@@ -89,13 +89,13 @@ class Journal:
         #: Held by the one thread that syncs.
         self._sync_lock = threading.Lock()
 
-    def directory(self, sandbox_id: str) -> Path:
-        """Return the path of a sandbox's directory, which may not exist.
+    def directory(self, sandbox_id: str, *names: str) -> Path:
+        """Return the path of a sandbox's directory, or of a file in it. It may not exist.
 
         Raises:
             ValueError: The ID is not safe to use as a file name.
         """
-        return _directory(self.path, sandbox_id)
+        return _directory(self.path, sandbox_id, *names)
 
     # ── writing ──
 
@@ -338,10 +338,10 @@ class Journal:
 
 # Cached, because it is called a dozen times for each sandbox, and `pathlib` is slow.
 @functools.lru_cache(maxsize=256)
-def _directory(parent: Path, sandbox_id: str) -> Path:
+def _directory(parent: Path, sandbox_id: str, *names: str) -> Path:
     if not is_safe_id(sandbox_id):
         raise ValueError(f"not a sandbox id: {sandbox_id!r}")
-    return parent / sandbox_id
+    return parent.joinpath(sandbox_id, *names)
 
 
 def commit(

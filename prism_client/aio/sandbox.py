@@ -89,7 +89,7 @@ class AsyncSandbox(HintsMixin):
         origin: snapshot_pb2.Snapshot | None = None,
     ) -> None:
         #: The snapshot from which it has started, if known. Another region may have its own one.
-        self._origin = origin if connection.to(sandbox) is connection else None
+        self._origin = origin if origin and connection.to(sandbox) is connection else None
         self._connection = connection = connection.to(sandbox)
         #: The last known record of the sandbox, which may still be starting.
         self._sandbox = sandbox

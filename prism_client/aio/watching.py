@@ -212,14 +212,14 @@ async def _wait_in_region(
         is_late = deadline.left_s <= 0.0
         listed = {sandbox.id: sandbox for sandbox in records if sandbox.id in waiting}
         for sandbox in list(waiting.values()):
-            deleted = pb.Sandbox(id=sandbox.id, name=sandbox.name, state=pb.SANDBOX_STATE_DELETED)
-            seen = listed.get(sandbox.id, deleted)
+            if (seen := listed.get(sandbox.id)) is None:
+                seen = pb.Sandbox(id=sandbox.id, name=sandbox.name, state=pb.SANDBOX_STATE_DELETED)
             is_final, error = _check_state(seen, wanted, waits_for_node)
             is_final = is_final or is_enough(seen)
             if error is None:
                 on_change(seen)
-            has_more_time, waiting[sandbox.id] = will_start(seen) or will_start(sandbox), seen
-            if is_late and not is_final and not has_more_time:
+            waiting[sandbox.id] = seen
+            if is_late and not (is_final or will_start(seen) or will_start(sandbox)):
                 is_final, error = True, wait_timeout(limit_s, seen, wanted)
             if is_final:
                 del waiting[sandbox.id]
@@ -331,9 +331,10 @@ def starts_now(sandbox: pb.Sandbox) -> bool:
 
     The sandbox accepts commands, which wait on the node for the few milliseconds of the start.
     """
-    placed = (pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING)
-    may_pull = sandbox.reason == PULLING_IMAGE or any(it.image for it in sandbox.spec.mounts)
-    return sandbox.state in placed and not may_pull
+    if sandbox.state not in (pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING):
+        return False
+    mounts = sandbox.spec.mounts
+    return sandbox.reason != PULLING_IMAGE and not (mounts and any(it.image for it in mounts))
 
 
 def _check_state(

@@ -16,8 +16,6 @@ from prism_control.state.model import ObservedState
 #: Length limits for texts in a report. They are replicated and shown to every user.
 _REASON_LENGTH_MAX: Final = 64
 _MESSAGE_LENGTH_MAX: Final = 1024
-#: The end of the year 9999, the latest time that a protobuf Timestamp can hold.
-_TIME_S_MAX: Final = 253_402_300_799
 _OBSERVED_STATES: Final = {int(state): state for state in ObservedState}
 
 
@@ -63,7 +61,6 @@ def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ..
     for proto in protos:
         state = _OBSERVED_STATES.get(proto.state)
         if state is not None and len(proto.sandbox_id) <= _REASON_LENGTH_MAX:
-            time_ = proto.time
             reports.append(
                 Report(
                     proto.sandbox_id,
@@ -73,7 +70,6 @@ def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ..
                     sanitize_agent_text(proto.message, _MESSAGE_LENGTH_MAX),
                     sanitize_agent_text(proto.runtime, _REASON_LENGTH_MAX),
                     proto.start_count,
-                    min(max(time_.seconds, 0), _TIME_S_MAX) * 1000 + time_.nanos // 1_000_000,
                     sanitize_agent_text(proto.memory_format, MEMORY_FORMAT_LENGTH_MAX),
                     digest if (digest := proto.image_digest) and _DIGEST.fullmatch(digest) else "",
                     proto.restored_start,

@@ -228,7 +228,6 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         start_count: Number of the last start that the agent has carried out.
-        at_ms: When the sandbox reached this state, by the agent's clock; for information only.
         restored_start: The `start_count` of the last restore that the agent has carried out.
         restore_failure: Why the restore of this `start_count` has failed.
     """
@@ -240,7 +239,6 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
     message: str = ""
     runtime: str = ""
     start_count: int = 1
-    at_ms: int = 0
     memory_format: str = ""
     image_digest: str = ""
     restored_start: int = 0

@@ -6,6 +6,7 @@ See `state.model` before you change a row.
 from __future__ import annotations
 
 import enum
+import functools
 from collections.abc import Mapping
 from typing import Final, TypeAlias
 
@@ -255,6 +256,7 @@ def mounted_by(spec: Spec) -> tuple[str, ...]:
     return tuple(mount.pin for mount in spec.image_mounts if mount.pin)
 
 
+@functools.lru_cache(maxsize=64)  # each placement asks several times
 def needed_resources(spec: Spec) -> ResourceAmounts:
     """Return the resources that a node must keep for a sandbox with this spec."""
     cpu, memory = spec.reserved_cpu_millicores, spec.reserved_memory_bytes

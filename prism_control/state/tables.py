@@ -285,7 +285,8 @@ class Tables:
 
     def update_sandbox(self, row: SandboxRow, **changes: object) -> SandboxRow:
         """Change fields of a row, and give it the next revision."""
-        updated = replace(row, revision=self.revision + 1, **changes)
+        changes["revision"] = self.revision + 1
+        updated = replace(row, **changes)
         if row.wait_reason and updated.message != row.message and "wait_reason" not in changes:
             # The wait reason is valid only together with the scheduler's message.
             updated = replace(updated, wait_reason="")

@@ -381,7 +381,7 @@ class _SandboxManager:
         self._leases.renew(until_s)
 
     def reports(self) -> list[agent_pb2.SandboxReport]:
-        return [build_report(sandbox, 1.0) for sandbox in self.reconciler.sandboxes.values()]
+        return [build_report(sandbox) for sandbox in self.reconciler.sandboxes.values()]
 
     # ── actions ──────────────────────────────────────────────────────────────────────────────
 
@@ -407,7 +407,7 @@ class _SandboxManager:
                 case Report():
                     sandbox = self.reconciler.sandboxes.get(action.sandbox_id)
                     if sandbox is not None:
-                        self._reports.put(build_report(sandbox, 1.0))
+                        self._reports.put(build_report(sandbox))
                 case Forget():
                     self._agent.write_journal(self.reconciler.sandboxes)
 

@@ -832,7 +832,6 @@ class SandboxReport(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     RUNTIME_FIELD_NUMBER: _builtins.int
-    TIME_FIELD_NUMBER: _builtins.int
     START_COUNT_FIELD_NUMBER: _builtins.int
     MEMORY_FORMAT_FIELD_NUMBER: _builtins.int
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
@@ -864,10 +863,6 @@ class SandboxReport(_message.Message):
     """Why the agent did not carry out the restore of `start_count`. In that case it has not made that
     start either.
     """
-    @_builtins.property
-    def time(self) -> _timestamp_pb2.Timestamp:
-        """When the sandbox entered this state."""
-
     def __init__(
         self,
         *,
@@ -877,16 +872,15 @@ class SandboxReport(_message.Message):
         reason: _builtins.str = ...,
         message: _builtins.str = ...,
         runtime: _builtins.str = ...,
-        time: _timestamp_pb2.Timestamp | None = ...,
         start_count: _builtins.int = ...,
         memory_format: _builtins.str = ...,
         image_digest: _builtins.str = ...,
         restored_start: _builtins.int = ...,
         restore_failure: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "image_digest", b"image_digest", "memory_format", b"memory_format", "message", b"message", "reason", b"reason", "restore_failure", b"restore_failure", "restored_start", b"restored_start", "runtime", b"runtime", "sandbox_id", b"sandbox_id", "start_count", b"start_count", "state", b"state", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "image_digest", b"image_digest", "memory_format", b"memory_format", "message", b"message", "reason", b"reason", "restore_failure", b"restore_failure", "restored_start", b"restored_start", "runtime", b"runtime", "sandbox_id", b"sandbox_id", "start_count", b"start_count", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
