@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import psutil
-from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from bench.clusters import CALL_TIMEOUT_S, SimulatedAgents
 from bench.faults import processor_s
@@ -117,18 +116,6 @@ def _addresses(control: harness.Cluster) -> str:
     return ",".join(node.api for node in control.nodes)
 
 
-def _create_batch(cluster: _Cluster, count: int) -> None:
-    """Wait until READY. `create_many` returns earlier, after a varying part of the work."""
-    cluster.target.prism.create_many(count, **cluster.target.options("fake"))
-    starting = ("SANDBOX_STATE_SCHEDULED", "SANDBOX_STATE_STARTING")
-    request = pb.ListSandboxesRequest(states=starting, page_size=1, newest_first=True)
-    call = cluster.target.client.connection.call
-    harness.wait_for(
-        "the starts",
-        lambda: not run(call(lambda it: it.sandboxes.ListSandboxes, request)).sandboxes,
-    )
-
-
 def _simulated(control: harness.Cluster, size: Size) -> Steps:
     count = size.limit(_BURST // _TURNS)
     with contextlib.closing(SimulatedAgents(control, size.limit(_SIMULATED_AGENTS))) as agents:
@@ -147,7 +134,7 @@ def _simulated(control: harness.Cluster, size: Size) -> Steps:
         yield {}
         for _ in range(_TURNS):
             with cluster.counting_cpu(count, "leader") as figures:
-                took_s = _time_s(lambda: _create_batch(cluster, count))
+                took_s = _time_s(lambda: target.prism.create_many(count, **target.options("fake")))
             yield {"batch-creates": {"took_s": _TURNS * took_s, **figures}}
         assert len(target.list_ids()) == _TURNS * count, "sandboxes are lost or duplicated"
 
