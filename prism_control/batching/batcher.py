@@ -92,12 +92,11 @@ _IN_FLIGHT_SHARED_MAX: Final = 1000
 #: can have, and serve them first: users wait for their results.
 _INTERNAL: Final = "/"
 _INTERNAL_WEIGHT: Final = 1000
-#: Above this rate of creates and deletes per second, those queues wait for larger batches. The rate
-#: is averaged over `_RATE_WINDOW_S`.
+#: Above this rate of creates and deletes per second, creates wait for larger batches. The rate is
+#: averaged over `_RATE_WINDOW_S`.
 _BUSY_RATE: Final = 400.0
-#: The same limit for the queue `other`. It is lower because each create is followed by a placement
-#: and a report, and an entry for each of them would delay the next create.
-_BUSY_RATE_OTHER: Final = 150.0
+#: Above this lower rate, all other requests wait for the next create's commit, up to this time.
+_STEADY_RATE, _LINGER_STEADY_S = 120.0, 0.02
 _RATE_WINDOW_S: Final = 0.1
 #: Commands that concern one node and must stay in order.
 _NODE_COMMANDS: Final = (ReportSandboxes, RegisterNode, LoseNode, SuspectNode, ReviveNode)
@@ -404,18 +403,20 @@ class Batcher:
     def _is_due(self, queue: RequestQueue, now: float) -> bool:
         """Return whether the requests of a queue have waited long enough for others."""
         rate = self._rate.per_second(now)
-        busy_rate = _BUSY_RATE_OTHER if queue is self._others else _BUSY_RATE
+        busy_rate = _BUSY_RATE if queue is self._creates else _STEADY_RATE
         if rate <= busy_rate or len(queue.items) >= _BATCH_ITEMS_MAX:
             return True
         if self._are_more_coming() and now > self._last_interactive_s + _INTERACTIVE_WINDOW_S:
             linger_s = _LINGER_BURST_S if len(self._creates.items) < _BURST_ITEMS else 0.0
         elif queue is self._others:
-            linger_s = _LINGER_OTHER_S
+            linger_s = _LINGER_OTHER_S if rate > _BUSY_RATE else _LINGER_STEADY_S
         elif len(self._creates.items) + len(self._deletes.items) >= queue.batch_target:
             # Both queues count: a client that waits for its delete sends no create meanwhile.
             return True
         elif self._is_prompt:
             linger_s = _LINGER_MIN_S
+        elif rate <= _BUSY_RATE:
+            linger_s = _LINGER_STEADY_S
         else:
             share = min(rate / _LINGER_MAX_RATE, 1.0)
             linger_s = max(_LINGER_MIN_S, _LINGER_MAX_S * share)

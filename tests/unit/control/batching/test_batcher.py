@@ -1,6 +1,7 @@
 """Batcher: when requests share a log entry, in which order they leave, and which are refused."""
 
 import asyncio
+import random
 import statistics
 from itertools import pairwise
 
@@ -207,6 +208,40 @@ async def test_create_of_a_quiet_project_does_not_wait_for_a_full_batch(clock: C
     assert [len(batch) for batch in names(batches)] == [21]
     bench.commit(batches)
     await asyncio.gather(*few)
+
+
+async def test_reports_and_deletes_of_50_episodes_a_second_share_commits(clock: Clock) -> None:
+    bench, source = Bench(BatchingSettings()), random.Random(0)
+    delete, reports = DeleteSandbox("", b"", "s"), commands.ReportSandboxes("n1", "i1", ())
+    #: The requests, and how many of each arrive in a second.
+    load = [([create("s")] * 8, 50 / 8), ([create("s")], 50), ([delete], 100), ([reports], 200)]
+    waiting, commits = dict[asyncio.Task[object], int](), 0
+    in_flight = [bench.batcher.take()] * 3  # a commit takes 3 ms
+    for now_ms in range(4000):
+        clock.now += 0.001
+        waiting |= {bench.submit_all(*it): now_ms for it, n in load if source.random() < n / 1000}
+        await settle()
+        in_flight.append(bench.batcher.take())
+        commits += bool(in_flight[-1])
+        bench.commit(in_flight.pop(0))
+        waiting = {task: since_ms for task, since_ms in waiting.items() if not task.done()}
+        assert now_ms - min(waiting.values(), default=now_ms) < 28
+    clock.now += 1
+    for batches in (*in_flight, bench.batcher.take()):
+        bench.commit(batches)
+    await asyncio.gather(*waiting)
+    assert commits / 200 < 2.2
+
+
+async def test_a_client_that_deletes_one_sandbox_after_another_never_waits(clock: Clock) -> None:
+    bench = Bench(BatchingSettings())
+    for _ in range(100):
+        clock.now += 0.004
+        deleted = bench.submit(DeleteSandbox("", b"", "s"))
+        await settle()
+        bench.commit(bench.batcher.take())
+        await settle()
+        assert deleted.done()
 
 
 async def test_full_queue_refuses_the_client_with_the_most_waiting_requests(clock: Clock) -> None:
