@@ -176,8 +176,8 @@ bench: install-dev ## Measure temporary clusters, and update docs/benchmarks.md:
 	PYTHONPATH=.:proto $(BIN)/python bench/run.py --rounds $(ROUNDS) --seconds $(SECONDS) \
 	  $(if $(COUNT),--count $(COUNT),--record) $(if $(AGAINST),--against $(AGAINST)) $(ONLY)
 
-bench-quick: install-dev ## Compare the headline figures with another commit, as root: make bench-quick AGAINST=HEAD~5 MINUTES=5.
-	@$(BIN)/python -m bench.quick $(or $(AGAINST),$(error name the other commit: AGAINST=…)) $(if $(MINUTES),--minutes $(MINUTES))
+bench-quick: install-dev ## Compare the headline figures with the baseline, as root. Optional: AGAINST=HEAD~5 MINUTES=15, or RECORD=1 after a gain.
+	@$(BIN)/python -m bench.quick $(AGAINST) $(if $(RECORD),--record) $(if $(MINUTES),--minutes $(MINUTES))
 
 gvisor: install ## Install gVisor's runsc from Debian 13, and test it.
 	@deploy/fetch_gvisor.sh

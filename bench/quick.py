@@ -2,6 +2,8 @@
 
 Each round starts new clusters for both sides, which then run the workloads in short turns. So a
 machine whose speed drifts affects both. The value of a round is the mean of its turns.
+
+By default, the other commit is the baseline: the last one that has changed `bench/baseline.txt`.
 """
 
 import contextlib
@@ -39,7 +41,11 @@ _ROUNDS_MIN: Final = 4
 _STUDENT_T: Final = {
     2: 63.66, 3: 9.92, 4: 5.84, 5: 4.60, 6: 4.03, 7: 3.71, 8: 3.50, 10: 3.25, 14: 3.01, 20: 2.86,
 }  # fmt: skip
-WORSE: Final = "WORSE"
+WORSE, BETTER = "WORSE", "better"
+_BASELINE: Final = "bench/baseline.txt"
+#: A higher ratio keeps the baseline where it is, even within the noise. Otherwise a gain in one
+#: figure would hide the losses in others from all later comparisons.
+_RECORDED_RATIO_MAX: Final = 1.1
 
 
 class Ratio(NamedTuple):
@@ -62,7 +68,7 @@ class Ratio(NamedTuple):
     @property
     def verdict(self) -> str:
         """Whether the difference is larger than the noise, and in which direction."""
-        return WORSE if self.low > 1 else "better" if self.high < 1 else "within the noise"
+        return WORSE if self.low > 1 else BETTER if self.high < 1 else "within the noise"
 
 
 def lines(other: Values, this: Values) -> Iterator[tuple[str, ...]]:
@@ -117,26 +123,55 @@ def _read(process: subprocess.Popen[str], values: Values) -> bool:
     return bool(line)
 
 
-def _print_table(against: str, table: Sequence[tuple[str, ...]]) -> None:
+def _format_table(against: str, table: Sequence[tuple[str, ...]]) -> str:
     rows = [("WORKLOAD", "FIGURE", against, current_commit(), "RATIO", ""), *table]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        print("  ".join(map(str.ljust, row, widths)).rstrip())
-    print(
+    return "".join("  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows) + (
         "\nValues are medians [lowest–highest], and CPU times are for each operation.\n"
         "A ratio below 1 is a gain. Its brackets are the confidence interval for 99 %."
     )
 
 
+def find_baseline(root: Path) -> str:
+    """Return the commit of the baseline. An id in the file would not survive a rebase."""
+    command = ["git", "log", "-1", "--format=%h %p", "--", _BASELINE]
+    commit_and_parents = subprocess.check_output(command, cwd=root, text=True).split()
+    if len(commit_and_parents) < 2:  # the first commit of a shallow clone adds each file
+        sys.exit("bench-quick: the baseline is not in this clone; run git fetch --unshallow")
+    return commit_and_parents[0]
+
+
+def is_gain(other: Values, this: Values) -> bool:
+    """Return whether this side may become the baseline."""
+    ratios = [Ratio.of(other[key], this[key]) for key in this.keys() & other.keys()]
+    has_loss = any(it.verdict == WORSE or it.mean > _RECORDED_RATIO_MAX for it in ratios)
+    return not has_loss and any(it.verdict == BETTER for it in ratios)
+
+
+def _record(text: str, other: Values, this: Values) -> None:
+    if not is_gain(other, this):
+        sys.exit(
+            "bench-quick: the baseline stays, because it needs a better figure, no worse one, and "
+            f"no ratio above {_RECORDED_RATIO_MAX}; more MINUTES reduce the noise"
+        )
+    heading = (ROOT / _BASELINE).read_text().partition("\n\n")[0].rstrip()
+    (ROOT / _BASELINE).write_text(f"{heading}\n\n{text}\n")
+    print(f"Commit {_BASELINE} to make this code the baseline.")
+
+
 def main(
-    against: Annotated[str, typer.Argument(help="The other commit, such as HEAD~5.")],
+    against: Annotated[str, typer.Argument(help="The other commit; default: the baseline.")] = "",
     minutes: Annotated[float, typer.Option(min=0, help="More time finds smaller changes.")] = 5,
     rounds: Annotated[int, typer.Option(min=1, help="The least number of rounds.")] = _ROUNDS_MIN,
     count: Count = None,
+    record: Annotated[bool, typer.Option(help="After a gain, move the baseline here.")] = False,
 ) -> None:
     """Compare the headline figures with another commit. The exit status is 1 if one is worse."""
     if os.geteuid():
         sys.exit("bench-quick: images and snapshots need root; run it with sudo")
+    if record and (against or count):
+        sys.exit("bench-quick: only a full comparison with the baseline can move it")
+    against = against or find_baseline(ROOT)
     other: Values = defaultdict(list)
     this: Values = defaultdict(list)
     with (
@@ -156,7 +191,9 @@ def main(
             if done >= rounds and took_s + took_s / done / 2 > 60 * minutes:
                 break
     table = list(lines(other, this))
-    _print_table(against, table)
+    print(text := _format_table(against, table))
+    if record:
+        _record(text, other, this)
     raise typer.Exit(int(any(line[-1] == WORSE for line in table)))
 
 
