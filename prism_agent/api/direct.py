@@ -163,7 +163,7 @@ def _resolve_since(request: _DiffRequest, wanted: WantedSandbox) -> None:
     if request.snapshot or wanted.recovery is not None:
         raise _refusal()
     if request.since:
-        if request.since != wanted.pin.rpartition("/")[2]:
+        if not wanted.pin or request.since_object_id != wanted.pin.rpartition("/")[2]:
             raise _refusal()
         request.since = wanted.pin
 

@@ -147,7 +147,9 @@ class Connection:
     def to(self, sandbox: sandbox_pb2.Sandbox) -> "Connection":
         """Return the connection to a sandbox's region. The sandbox came from this connection."""
         is_here = sandbox.region in ("", self.config.region)
-        return self if is_here else self.in_region(sandbox.region)
+        regional = self if is_here else self.in_region(sandbox.region)
+        regional._direct.learn(sandbox)
+        return regional
 
     def in_one_region(self) -> "Connection":
         """Return a connection whose new sandboxes are never forwarded to another region."""

@@ -90,8 +90,7 @@ def direct_sandbox(request: Any) -> str:
         return ""
     sandbox: str = getattr(request, "start", request).sandbox
     # Only the control plane knows what the name of a sandbox or of a snapshot means now.
-    since = getattr(request, "since", "")
-    has_name = isinstance(since, str) and since and "@" not in since
+    has_name = getattr(request, "since_object_id", None) == "" and request.since
     return sandbox if _ID.fullmatch(sandbox) and not has_name else ""
 
 

@@ -114,7 +114,9 @@ async def take_submission(
     snapshot = origin if origin and origin.name == since else await get_snapshot(connection, since)
     try:
         # Compare from the root, because the node would follow symbolic links in any other path.
-        request = pb.ListChangesRequest(sandbox=sandbox, since=since, path="/")
+        request = pb.ListChangesRequest(
+            sandbox=sandbox, since=since, since_object_id=snapshot.object_id, path="/"
+        )
         listed = await list_changes(connection, request)
         accepted = _choose(listed.changes, allowed, patterns)
         wanted = {
@@ -125,7 +127,7 @@ async def take_submission(
         reader = _FileReader(wanted, limit)
         for top in allowed:
             if any(_is_in(path, (top,)) for path in wanted):
-                await reader.read(connection, sandbox, since, top)
+                await reader.read(connection, request, top)
     except PrismError as error:
         raise _classify_error(error) from None
     # A program that still runs can have replaced a file since the list was made.
@@ -241,14 +243,18 @@ class _FileReader:
         self._files_by_name: dict[bytes, SubmittedFile] = {}
         self._entry, self._data = Entry(b"", Kind.OTHER), bytearray()
 
-    async def read(self, connection: Connection, sandbox: str, since: str, top: str) -> None:
+    async def read(self, connection: Connection, listed: pb.ListChangesRequest, top: str) -> None:
         """Read the changes in one allowed path."""
         self._directory, self._files_by_name = (
             posixpath.dirname(top) if top in self._wanted else top,
             {},
         )
         request = pb.ReadChangesRequest(
-            sandbox=sandbox, since=since, path=top, format=pb.CHANGES_FORMAT_TAR
+            sandbox=listed.sandbox,
+            since=listed.since,
+            since_object_id=listed.since_object_id,
+            path=top,
+            format=pb.CHANGES_FORMAT_TAR,
         )
         reader = ArchiveReader(self)
         try:

@@ -17,15 +17,8 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
 ]
 GROUP = 4
-#: Calls of the data path, and those that this test and each client make now and then.
-NOT_COUNTED = {
-    "Exec",
-    "ListChanges",
-    "ReadChanges",
-    "WriteArchive",
-    "ListControlNodes",
-    "ListSandboxes",
-}
+#: The calls that this test and each client make now and then.
+NOT_COUNTED = {"ListControlNodes", "ListSandboxes"}
 
 
 def count(leader: harness.ControlNode) -> Counter[str]:

@@ -21,6 +21,7 @@ def from_row(machine: Machine, row: SavedRow) -> pb.Snapshot:
     """Return a snapshot as the catalogue describes it, with owners."""
     snapshot = pb.Snapshot.FromString(row.details)
     snapshot.content_digest = row.content_digest
+    snapshot.object_id = row.reference.rpartition("/")[2]
     if row.kind is not Kind.FORK:
         snapshot.redundancy.CopyFrom(records.redundancy(machine, row))
     for node in records.holders(machine, row):

@@ -143,6 +143,7 @@ class ListChangesRequest(_message.Message):
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
+    SINCE_OBJECT_ID_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox whose present files are compared. It is READY, PAUSED or STOPPED."""
     snapshot: _builtins.str
@@ -155,6 +156,10 @@ class ListChangesRequest(_message.Message):
     """Compare only this directory or file. A relative path begins in the working directory of the image.
     Default: "/".
     """
+    since_object_id: _builtins.str
+    """The `object_id` of `since`, if the caller knows it. Nodes know no names, so they need it for a
+    direct call. Port 8008 uses the name.
+    """
     def __init__(
         self,
         *,
@@ -162,10 +167,11 @@ class ListChangesRequest(_message.Message):
         snapshot: _builtins.str = ...,
         since: _builtins.str = ...,
         path: _builtins.str = ...,
+        since_object_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "sandbox", b"sandbox", "since", b"since", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "sandbox", b"sandbox", "since", b"since", "since_object_id", b"since_object_id", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -212,6 +218,7 @@ class ReadChangesRequest(_message.Message):
     SINCE_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
+    SINCE_OBJECT_ID_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """See ListChangesRequest."""
     snapshot: _builtins.str
@@ -222,6 +229,8 @@ class ReadChangesRequest(_message.Message):
     """See ListChangesRequest. The names in the result are relative to this directory."""
     format: Global___ChangesFormat.ValueType
     """The form of the result."""
+    since_object_id: _builtins.str
+    """See ListChangesRequest."""
     def __init__(
         self,
         *,
@@ -230,10 +239,11 @@ class ReadChangesRequest(_message.Message):
         since: _builtins.str = ...,
         path: _builtins.str = ...,
         format: Global___ChangesFormat.ValueType = ...,
+        since_object_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "path", b"path", "sandbox", b"sandbox", "since", b"since", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "path", b"path", "sandbox", b"sandbox", "since", b"since", "since_object_id", b"since_object_id", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
