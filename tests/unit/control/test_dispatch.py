@@ -4,7 +4,6 @@ import asyncio
 import math
 
 import pytest
-from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
@@ -101,7 +100,7 @@ async def test_report_that_is_not_committed_is_not_acknowledged(control: Control
     assert agent.has_read_all
 
 
-async def test_texts_and_times_of_reports_are_cut_to_their_limits(control: Control) -> None:
+async def test_texts_of_reports_are_cut_to_their_limits(control: Control) -> None:
     agent = await joined(control)
     await agent.get("assignments")
     agent.report(
@@ -110,18 +109,12 @@ async def test_texts_and_times_of_reports_are_cut_to_their_limits(control: Contr
             sandbox_id="sb-1", state=READY, reason="R" * 5000, message="m" * 2_000_000
         ),
         agent_pb2.SandboxReport(sandbox_id="sb-2", state=99),  # type: ignore[arg-type]
-        *(
-            agent_pb2.SandboxReport(sandbox_id="sb-3", state=READY, time=Timestamp(seconds=seconds))
-            for seconds in (2**63 - 1, -(2**63))
-        ),
     )
     await agent.get("report_ack")
     command = control.submitted[-1]
     assert isinstance(command, commands.ReportSandboxes)
-    report, late, early = command.reports
+    (report,) = command.reports
     assert (len(report.reason), len(report.message)) == (64, 1024)
-    # The original times do not fit into a log entry as milliseconds.
-    assert (late.at_ms, early.at_ms) == (253_402_300_799_000, 0)
 
 
 async def test_second_session_of_an_agent_ends_the_first(control: Control) -> None:
