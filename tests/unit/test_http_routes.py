@@ -17,9 +17,11 @@ def test_each_call_for_clients_has_a_route() -> None:
     routes = {
         f"/{route.rpc.containing_service.full_name}/{route.rpc.name}" for route in read_routes()
     }
-    of_daemons = re.compile("^/grpc|Region(Exchange|Transfer)Service|JoinAgent|SetMachineTokens")
+    of_daemons = re.compile(
+        "^/grpc|(RegionExchange|RegionTransfer|Grant)Service|JoinAgent|SetMachineTokens"
+    )
     assert routes == {path for path in (*ROLES, *PUBLIC) if not of_daemons.search(path)} - AGENTS
-    assert SERVICES.keys() == vars(Stubs(_Channel())).keys()  # type: ignore[arg-type]
+    assert {*SERVICES, "grants"} == vars(Stubs(_Channel())).keys()  # type: ignore[arg-type]
 
 
 def test_no_two_calls_have_the_same_route() -> None:

@@ -273,6 +273,7 @@ class DirectServiceServicer(object):
 
     def GetGrant(self, request, context):
         """Succeeds if the grant is valid.
+        buf:lint:ignore RPC_REQUEST_STANDARD_NAME
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

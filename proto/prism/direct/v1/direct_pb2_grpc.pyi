@@ -94,7 +94,9 @@ class DirectServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> DirectServiceAsyncStub: ...
     GetGrant: _grpc.UnaryUnaryMultiCallable[_empty_pb2.Empty, _empty_pb2.Empty]
-    """Succeeds if the grant is valid."""
+    """Succeeds if the grant is valid.
+    buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+    """
     Exec: _grpc.StreamStreamMultiCallable[_sandbox_pb2.ExecRequest, _sandbox_pb2.ExecResponse]
     """Same as SandboxService.Exec."""
     AttachExec: _grpc.StreamStreamMultiCallable[_sandbox_pb2.AttachExecRequest, _sandbox_pb2.ExecResponse]
@@ -152,7 +154,9 @@ class DirectServiceAsyncStub(DirectServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetGrant: _aio.UnaryUnaryMultiCallable[_empty_pb2.Empty, _empty_pb2.Empty]  # type: ignore[assignment]
-    """Succeeds if the grant is valid."""
+    """Succeeds if the grant is valid.
+    buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+    """
     Exec: _aio.StreamStreamMultiCallable[_sandbox_pb2.ExecRequest, _sandbox_pb2.ExecResponse]  # type: ignore[assignment]
     """Same as SandboxService.Exec."""
     AttachExec: _aio.StreamStreamMultiCallable[_sandbox_pb2.AttachExecRequest, _sandbox_pb2.ExecResponse]  # type: ignore[assignment]
@@ -213,7 +217,9 @@ class DirectServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _empty_pb2.Empty,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
-        """Succeeds if the grant is valid."""
+        """Succeeds if the grant is valid.
+        buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+        """
 
     @_abc_1.abstractmethod
     def Exec(
