@@ -34,10 +34,11 @@ class SharedSlots:
 
     Args:
         limit: Total number of slots. A single client can use half of them.
+        client_limit: A lower limit for each client, so that it takes more clients to use all slots.
     """
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self, limit: int, client_limit: float = math.inf) -> None:
+        self._limit, self._client_limit = limit, client_limit
         #: Number of slots that each client uses.
         self._used: Counter[str] = Counter()
         self._changed = asyncio.Condition()
@@ -47,7 +48,8 @@ class SharedSlots:
         """Wait until a client may have one more slot, and use it for the duration of the block."""
 
         def may_start() -> bool:
-            return is_within_share(self._used[client], self._used.total(), self._limit)
+            own, used = self._used[client], self._used.total()
+            return own < self._client_limit and is_within_share(own, used, self._limit)
 
         async with self._changed:
             await self._changed.wait_for(may_start)

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import tempfile
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -20,11 +20,14 @@ from prism_agent.data.images.changes import not_copied, read_changes
 from prism_agent.data.images.image import Image, OwnedName, StoredImage
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.worker.process import configure
+from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.data.views.archives import write_layer
+from prism_agent.data.views.archives import rechunk, write_layer
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
+from prism_agent.data.workers.channel import Descriptor
+from prism_agent.data.workers.seat import Seat
 from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract.errors import SandboxGoneError, WrongStateError
@@ -106,39 +109,30 @@ class Committer:
                     name.owner, configure, store.read_config(base).decode(), changes, settings
                 )
                 transfer.size_bytes_max, transfer.is_cache = size_bytes_max, is_cache
-                read = partial(self._archive_from_disk, disk, base, exclude)
+                read = partial(self._archive_from_disk, disk, base, exclude, Seat(name.owner))
                 if disk.layers and not disk.is_of_guest:  # the disk has only some of the changes
                     layers = self._snapshots.layers
                     hold = stack.enter_context(layers.holding())
                     saved = await layers.save(disk, record.wanted.project, hold)
                     blobs = [blob_id for blob_id, _ in saved.layers]
-                    read = partial(self._archive_from_layers, blobs, disk, base, exclude)
+                    seat = layers.seat_near(disk, name.owner)
+                    read = partial(self._archive_from_layers, blobs, disk, base, exclude, seat)
                 layer = await store.transfers.store(transfer, read, is_of_guest=disk.is_of_guest)
             return await imports.commit(store, transfer, base, config, layer)
 
     def _archive_from_layers(
-        self, blobs: Sequence[str], disk: SourceDisk, base: Image, exclude: Sequence[str]
+        self,
+        blobs: Sequence[str],
+        disk: SourceDisk,
+        base: Image,
+        exclude: Sequence[str],
+        seat: Seat,
     ) -> Generator[bytes, None, None]:
         """Yield the archive with the changes in a sandbox, from the layers of its last save."""
-
-        def check_stop() -> None:
-            if disk.stop.is_set():
-                raise SandboxGoneError("the sandbox was stopped meanwhile")
-
-        layers = self._snapshots.layers
-        excluded = [os.fsencode(path.strip("/")) for path in (*exclude, TRUST_DIRECTORY)]
-        with contextlib.closing(ImageFiles()) as files:
-            read = partial(layers.read, blobs)
-            view = View(files, base, layers.tree(blobs), read, Layout(), check_stop)
-            try:
-                yield from write_layer(view, excluded)
-            except OSError as error:
-                if not isinstance(error.filename, bytes):
-                    raise
-                raise not_copied(error.filename, error) from None
+        return seat.stream(_read_layers, self._snapshots.layers.levels, blobs, disk, base, exclude)
 
     def _archive_from_disk(
-        self, disk: SourceDisk, base: Image, exclude: Sequence[str]
+        self, disk: SourceDisk, base: Image, exclude: Sequence[str], seat: Seat
     ) -> Generator[bytes, None, None]:
         """Yield the archive with the changes in a sandbox.
 
@@ -151,7 +145,10 @@ class Committer:
                 guest_changes = read_changes(Path(), base.layers, excluded)
                 parts = disk.guest.read_own_disk(guest_changes, disk.stop.is_set)
             else:
-                parts = read_changes(self._open_disk(disk, stack), base.layers, excluded)
+                top = self._open_disk(disk, stack)
+                parts = seat.stream(
+                    _read_disk, lambda: Descriptor(os.open(top, os.O_PATH)), base, excluded
+                )
             for data in stack.enter_context(contextlib.closing(parts)):
                 if disk.stop.is_set():
                     raise SandboxGoneError("the sandbox was stopped meanwhile")
@@ -178,3 +175,30 @@ class Committer:
             mount = mount_again(disk.path)
             stack.callback(os.close, mount)
         return Path(f"/proc/self/fd/{mount}")
+
+
+def _read_disk(open_top: Callable[[], int], base: Image, exclude: Sequence[str]) -> Iterator[bytes]:
+    top = open_top()
+    try:
+        yield from rechunk(read_changes(Path(f"/proc/self/fd/{top}"), base.layers, exclude))
+    finally:
+        os.close(top)
+
+
+def _read_layers(
+    levels: Levels, blobs: Sequence[str], disk: SourceDisk, base: Image, exclude: Sequence[str]
+) -> Iterator[bytes]:
+    def check_stop() -> None:
+        if disk.stop.is_set():
+            raise SandboxGoneError("the sandbox was stopped meanwhile")
+
+    excluded = [os.fsencode(path.strip("/")) for path in (*exclude, TRUST_DIRECTORY)]
+    with contextlib.closing(ImageFiles()) as files:
+        read = partial(levels.read, blobs)
+        view = View(files, base, levels.tree(blobs), read, Layout(), check_stop)
+        try:
+            yield from rechunk(write_layer(view, excluded))
+        except OSError as error:
+            if not isinstance(error.filename, bytes):
+                raise
+            raise not_copied(error.filename, error) from None

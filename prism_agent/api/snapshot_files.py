@@ -4,8 +4,8 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
-from typing import Any, Final, TypeVar
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any, Final
 
 import grpc.aio
 from google.protobuf.message import Message
@@ -16,17 +16,16 @@ from prism.snapshot.v1 import files_pb2_grpc
 from prism_agent import limits
 from prism_agent.api.views import FileState, ViewReader, Views
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
-from prism_agent.data.views.archives import write_archive
+from prism_agent.data.views.archives import rechunk, write_archive
 from prism_agent.data.views.diff import Comparison, Difference, walk
 from prism_agent.data.views.patch import Binaries, write_patch
 from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View
 from prism_agent.guest.files.errors import translate_os_errors
 from prism_contract.errors import InvalidArgumentError, WrongStateError
-from prism_contract.limits import CHUNK_BYTES_MAX, KIB
+from prism_contract.limits import KIB
 from prism_contract.names import shorten
 
 _Context = grpc.aio.ServicerContext[Any, Any]
-_Response = TypeVar("_Response")
 #: Target size of one message with changes, and the overhead of each change besides its path.
 _MESSAGE_BYTES, _CHANGE_OVERHEAD_BYTES = 128 * KIB, 32
 #: The range of a Timestamp: the years 1 to 9999.
@@ -59,18 +58,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
         self, request: pb.ListChangesRequest, context: _Context
     ) -> None:
         """Stream the paths that differ."""
-
-        def responses(comparison: Comparison, path: bytes) -> Iterator[pb.ListChangesResponse]:
-            response, size, top = pb.ListChangesResponse(), 0, path.rstrip(b"/")
-            for difference in comparison.below(path):
-                full_path = top + b"/" + difference.path if difference.path else path
-                response.changes.append(_change(full_path, difference))
-                if (size := size + len(full_path) + _CHANGE_OVERHEAD_BYTES) > _MESSAGE_BYTES:
-                    yield response
-                    response, size = pb.ListChangesResponse(), 0
-            yield response
-
-        await self._compare(request, context, responses)
+        await self._compare(request, context, _list_changes)
         if (history := self._views.sandboxes.histories.find(request.sandbox)) is not None:
             await context.write(pb.ListChangesResponse(last_step=max(0, history.next_number - 1)))
 
@@ -80,30 +68,15 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
         """Stream a patch or an archive."""
         if request.format != pb.CHANGES_FORMAT_TAR and request.format not in _BINARIES:
             raise InvalidArgumentError(f"format: {request.format} is unknown", field="format")
-
-        def responses(comparison: Comparison, path: bytes) -> Iterator[pb.ReadChangesResponse]:
-            if request.format in _BINARIES:
-                parts = write_patch(comparison, path, _BINARIES[request.format])
-            else:
-                files = (
-                    (name or path.rpartition(b"/")[2], new)
-                    for name, _, new in comparison.below(path)
-                    if new is not None and (name or not new.is_directory)
-                )
-                parts = write_archive(comparison.new, files)
-            return (pb.ReadChangesResponse(data=data) for data in _rechunk(parts))
-
-        await self._compare(request, context, responses)
+        await self._compare(request, context, _read_changes, request.format)
 
     async def _compare(
         self,
         request: pb.ListChangesRequest | pb.ReadChangesRequest,
         context: _Context,
-        responses: Callable[[Comparison, bytes], Iterator[_Response]],
+        read: Callable[..., Iterator[Message]],
+        *arguments: object,
     ) -> None:
-        def compare() -> Generator[_Response, None, None]:
-            yield from responses(reader.compare(old, new), _absolute(new, path))
-
         path = _validate_path(request.path.encode() or b"/")
         async with self._reading(request.sandbox, request.snapshot, path) as reader:
             since = await reader.snapshot(request.since) if request.since else None
@@ -113,7 +86,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             else:
                 new = await reader.snapshot(request.snapshot)
                 old = since or FileState(new.image, (), new.spec)
-            await reader.send(compare(), context.write)
+            await reader.send(context.write, (old, new), read, _absolute(new, path), *arguments)
 
     async def ReadSnapshotFile(  # type: ignore[override]  # uses context.write and yields nothing
         self, request: pb.ReadSnapshotFileRequest, context: _Context
@@ -121,24 +94,8 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
         """Stream a regular file."""
         if request.offset < 0:
             raise InvalidArgumentError("offset: must not be negative", field="offset")
-
-        async def send(response: bytes) -> None:
-            await context.write(sandbox_pb2.ReadFileResponse(data=response))
-
-        def read(view: View, path: bytes) -> Generator[bytes, None, None]:
-            if not stat.S_ISREG((node := view.resolve(path)).file.mode):
-                what = "a directory" if node.is_directory else "not a regular file"
-                text = f"{shorten(request.path)}: this is {what}"
-                raise WrongStateError(text, field="path", reason="FILE_NOT_REGULAR")
-            with view.open(node) as content:
-                yield from content.blocks(request.offset, node.file.size - request.offset)
-
-        async with self._open_snapshot(request.snapshot, request.path.encode()) as (
-            reader,
-            view,
-            path,
-        ):
-            await reader.send(read(view, path), send)
+        async with self._snapshot(request.snapshot, request.path.encode()) as (reader, state, path):
+            await reader.send(context.write, (state,), _read_file, path, request)
 
     async def ReadSnapshotArchive(  # type: ignore[override]  # uses context.write, yields nothing
         self, request: pb.ReadSnapshotArchiveRequest, context: _Context
@@ -147,59 +104,31 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
         name = request.name
         if b"/" in name or 0 in name or name in (b".", b"..") or len(name) > PATH_BYTES_MAX:
             raise InvalidArgumentError("name: is not the name of a file", field="name")
-
-        def read(view: View, path: bytes) -> Generator[Message, None, None]:
-            top = view.resolve(path if name else path + b"/")
-            for data in _rechunk(write_archive(view, walk(view, top, name))):
-                yield sandbox_pb2.ReadArchiveResponse(data=data)
-
-        async with self._open_snapshot(request.snapshot, request.path) as (reader, view, path):
-            await reader.send(read(view, path), context.write)
+        async with self._snapshot(request.snapshot, request.path) as (reader, state, path):
+            await reader.send(context.write, (state,), _read_archive, path, name)
 
     async def ListSnapshotFiles(
         self, request: pb.ListSnapshotFilesRequest, context: _Context
     ) -> sandbox_pb2.ListFilesResponse:
         """Return the entries of a directory."""
-
-        def read() -> sandbox_pb2.ListFilesResponse:
-            response, size, top = sandbox_pb2.ListFilesResponse(), 0, path.rstrip(b"/") + b"/"
-            for node in view.children(view.resolve(top)):
-                response.files.append(info := _info(top + node.path.rpartition(b"/")[2], node))
-                size += info.ByteSize()
-                if len(response.files) > limits.LIST_ENTRIES_MAX or size > limits.LIST_BYTES_MAX:
-                    raise WrongStateError(
-                        f"{shorten(request.path)} has too many entries for a list: download it",
-                        field="path",
-                        reason="TOO_MANY_FILES",
-                    )
-            return response
-
-        async with self._open_snapshot(request.snapshot, request.path.encode()) as (
-            reader,
-            view,
-            path,
-        ):
-            return await reader.run(read)
+        async with self._snapshot(request.snapshot, request.path.encode()) as (reader, state, path):
+            return await reader.run(state, _list_files, path, request.path)
 
     async def StatSnapshotFile(
         self, request: pb.StatSnapshotFileRequest, context: _Context
     ) -> sandbox_pb2.FileInfo:
         """Return the type, size, mode and time of a path."""
-        async with self._open_snapshot(request.snapshot, request.path.encode()) as (
-            reader,
-            view,
-            path,
-        ):
-            return await reader.run(lambda: _info(path, view.resolve(path, follows=False)))
+        async with self._snapshot(request.snapshot, request.path.encode()) as (reader, state, path):
+            return await reader.run(state, _stat, path)
 
     @contextlib.asynccontextmanager
-    async def _open_snapshot(
+    async def _snapshot(
         self, reference: str, path: bytes
-    ) -> AsyncIterator[tuple[ViewReader, View, bytes]]:
+    ) -> AsyncIterator[tuple[ViewReader, FileState, bytes]]:
         """Return the files of a snapshot, and the absolute form of a path."""
         async with self._reading("", reference, _validate_path(path)) as reader:
             state = await reader.snapshot(reference)
-            yield reader, await reader.run(lambda: reader.view(state)), _absolute(state, path)
+            yield reader, state, _absolute(state, path)
 
     @contextlib.asynccontextmanager
     async def _reading(
@@ -219,6 +148,63 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             shown = b"/" + error.filename if isinstance(error.filename, bytes) else path
             reason = "FILE_" + errno.errorcode.get(error.errno or 0, "ERROR")
             raise WrongStateError(f"{shorten(_text(shown))}: {text}", reason=reason) from None
+
+
+def _list_changes(comparison: Comparison, path: bytes) -> Iterator[Message]:
+    response, size, top = pb.ListChangesResponse(), 0, path.rstrip(b"/")
+    for difference in comparison.below(path):
+        full_path = top + b"/" + difference.path if difference.path else path
+        response.changes.append(_change(full_path, difference))
+        if (size := size + len(full_path) + _CHANGE_OVERHEAD_BYTES) > _MESSAGE_BYTES:
+            yield response
+            response, size = pb.ListChangesResponse(), 0
+    yield response
+
+
+def _read_changes(
+    comparison: Comparison, path: bytes, kind: pb.ChangesFormat.ValueType
+) -> Iterator[Message]:
+    if kind in _BINARIES:
+        parts = write_patch(comparison, path, _BINARIES[kind])
+    else:
+        files = (
+            (name or path.rpartition(b"/")[2], new)
+            for name, _, new in comparison.below(path)
+            if new is not None and (name or not new.is_directory)
+        )
+        parts = write_archive(comparison.new, files)
+    return (pb.ReadChangesResponse(data=data) for data in rechunk(parts))
+
+
+def _read_file(view: View, path: bytes, request: pb.ReadSnapshotFileRequest) -> Iterator[Message]:
+    if not stat.S_ISREG((node := view.resolve(path)).file.mode):
+        what = "a directory" if node.is_directory else "not a regular file"
+        text = f"{shorten(request.path)}: this is {what}"
+        raise WrongStateError(text, field="path", reason="FILE_NOT_REGULAR")
+    with view.open(node) as content:
+        for data in content.blocks(request.offset, node.file.size - request.offset):
+            yield sandbox_pb2.ReadFileResponse(data=data)
+
+
+def _read_archive(view: View, path: bytes, name: bytes) -> Iterator[Message]:
+    top = view.resolve(path if name else path + b"/")
+    for data in rechunk(write_archive(view, walk(view, top, name))):
+        yield sandbox_pb2.ReadArchiveResponse(data=data)
+
+
+def _list_files(view: View, path: bytes, shown: str) -> Iterator[sandbox_pb2.ListFilesResponse]:
+    response, size, top = sandbox_pb2.ListFilesResponse(), 0, path.rstrip(b"/") + b"/"
+    for node in view.children(view.resolve(top)):
+        response.files.append(info := _info(top + node.path.rpartition(b"/")[2], node))
+        size += info.ByteSize()
+        if len(response.files) > limits.LIST_ENTRIES_MAX or size > limits.LIST_BYTES_MAX:
+            text = f"{shorten(shown)} has too many entries for a list: download it"
+            raise WrongStateError(text, field="path", reason="TOO_MANY_FILES")
+    yield response
+
+
+def _stat(view: View, path: bytes) -> Iterator[sandbox_pb2.FileInfo]:
+    yield _info(path, view.resolve(path, follows=False))
 
 
 def _validate_path(path: bytes) -> bytes:
@@ -269,14 +255,3 @@ def _info(path: bytes, node: Node) -> sandbox_pb2.FileInfo:
     )
     info.modify_time.FromNanoseconds(min(max(file.modified_ns, _TIME_NS_MIN), _TIME_NS_MAX))
     return info
-
-
-def _rechunk(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the same data again, in parts of the maximum message size."""
-    buffer = bytearray()
-    for part in parts:
-        buffer += part
-        while len(buffer) >= CHUNK_BYTES_MAX:
-            yield bytes(buffer[:CHUNK_BYTES_MAX])
-            del buffer[:CHUNK_BYTES_MAX]
-    yield bytes(buffer)

@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from prism.agent.v1 import steps_pb2
 
@@ -10,31 +10,20 @@ from prism_agent.data.images.image import Image
 from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.segment import HAS_FILES, Entry, damaged
-from prism_agent.data.logs.steps import Checkpoint, StepFiles
+from prism_agent.data.logs.steps import Checkpoint, Step, StepTrees
 from prism_agent.data.logs.store import in_thread
 from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import SnapshotUnusableError, key_of, plain_name
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.data.snapshots.tree import Piece, memory_bytes_of
+from prism_agent.data.workers.seat import Seat
 from prism_agent.sandboxes.history.histories import Histories
 from prism_contract.errors import PrismError
 from prism_contract.image_names import parse_step_name, split_owner
-from prism_contract.limits import MIB
 from prism_daemon_base.objects import no_step
 
-#: How many trees of steps stay in memory, and their total size. The next step is then one delta.
-_CACHED_MAX, _CACHED_BYTES_MAX = 16, 256 * MIB
-#: For how many snapshots of steps the layers are remembered.
-_SAVED_MAX: Final = 256
-
-
-class OpenStep(NamedTuple):
-    """The files after a step, on top of their image."""
-
-    log: LogReader
-    files: StepFiles
-    image: Image
+#: For how many steps the checkpoint is remembered, and for how many the layers.
+_REMEMBERED_MAX: Final = 256
 
 
 class StepOpener:
@@ -51,41 +40,26 @@ class StepOpener:
     ) -> None:
         self._histories, self._snapshots, self._images = histories, snapshots, images
         self._layers = snapshots.layers
-        #: By the id of a log and the last step with changes: the files and their size in memory;
-        #: and the layers that were made of these files. The latest is last.
-        self._cached: dict[tuple[str, Entry], tuple[StepFiles, int]] = {}
+        self.trees = StepTrees(self._layers.levels)
+        #: By the id of a log and a step: its checkpoint, and the layers that were made of its
+        #: files. The latest is last.
+        self._checkpoints: dict[tuple[str, Entry], Checkpoint] = {}
         self._saved: dict[tuple[str, Entry], tuple[str, ...]] = {}
 
-    async def open(self, wanted: steps_pb2.StepFiles, hold: Callable[[str], None]) -> OpenStep:
-        """Return the files after a step. `hold` pins the layers that they need."""
+    async def open(
+        self, wanted: steps_pb2.StepFiles, hold: Callable[[str], None]
+    ) -> tuple[Step, Image]:
+        """Return a step and its image. `hold` pins the layers that its files need."""
         log = self._histories.logs.open(wanted.log)
         needed = await self._find(log, wanted)
-        cached = (self._cached.get((log.id, it)) for it in reversed(needed))
-        earlier = next((it[0] for it in cached if it), None)
-        below = (
-            earlier.checkpoint
-            if earlier
-            else await in_thread(log, steps.read_checkpoint, log, needed[0])
-        )
+        if (below := self._checkpoints.get((log.id, needed[0]))) is None:
+            below = await in_thread(log, steps.read_checkpoint, log, needed[0])
         await self._get_base(wanted, below, hold)
         image = await self._get_image(wanted, below)
-        if earlier is not None and len(earlier.steps) == len(needed):
-            return OpenStep(log, earlier, image)
-
-        def replay() -> tuple[StepFiles, int]:
-            start = earlier or steps.before_checkpoint(below, self._layers.tree)
-            files = steps.replay(log, start, needed)
-            return files, memory_bytes_of(files.tree)
-
-        files, _ = self._cached[log.id, needed[-1]] = await in_thread(log, replay)
-        while len(self._cached) > _CACHED_MAX or self._cached_bytes() > _CACHED_BYTES_MAX:
-            del self._cached[next(iter(self._cached))]
-        return OpenStep(log, files, image)
-
-    def _cached_bytes(self) -> int:
-        # Trees with the same checkpoint share most of their memory.
-        by_size = sorted(self._cached.values(), key=lambda it: it[1])
-        return sum({files.steps[0]: size for files, size in by_size}.values())
+        self._checkpoints[log.id, needed[0]] = below
+        if len(self._checkpoints) > _REMEMBERED_MAX:
+            del self._checkpoints[next(iter(self._checkpoints))]
+        return Step(log, needed, below), image
 
     async def _find(self, log: LogReader, wanted: steps_pb2.StepFiles) -> list[Entry]:
         sandbox_id, number = parse_step_name(plain_name(wanted.name)) or ("", 0)
@@ -138,21 +112,19 @@ class StepOpener:
             raise SnapshotUnusableError(f"snapshot {plain_name(wanted.name)}: {text}")
         return image
 
-    def piece_reader(self, step: OpenStep) -> Callable[[Piece], bytes]:
-        """Return a blocking function that reads the data of a step's files."""
-        read_lower = functools.partial(self._layers.read, step.files.checkpoint.layers)
-        return steps.piece_reader(step.log, step.files.places, read_lower)
-
-    async def save(self, step: OpenStep, owner: str, hold: Callable[[str], None]) -> Saved:
+    async def save(self, step: Step, owner: str, hold: Callable[[str], None]) -> Saved:
         """Store the files of a step as layers, which `hold` pins."""
-        log, files = step.log, step.files
-        read = functools.partial(files.read, log)
+        log = step.log
         # The layers of an earlier step are reused, so the cost depends on the changes since then.
-        earlier = (self._saved.get((log.id, it)) for it in reversed(files.steps))
-        base = files.checkpoint.layers
+        earlier = (self._saved.get((log.id, it)) for it in reversed(step.steps))
+        base = step.checkpoint.layers
         lower = next((it for it in earlier if it and self._layers.has_all(it)), base)
-        saved = await self._layers.save_tree(files.tree, lower, base, read, owner, hold)
-        self._saved[log.id, files.steps[-1]] = tuple(blob_id for blob_id, _ in saved.layers)
-        if len(self._saved) > _SAVED_MAX:
+        for blob_id in lower:
+            hold(blob_id)
+        saved = await self._layers.save_tree(
+            owner, lambda: Seat(owner).call(StepTrees.save, self.trees, step, lower, hold)
+        )
+        self._saved[log.id, step.steps[-1]] = tuple(blob_id for blob_id, _ in saved.layers)
+        if len(self._saved) > _REMEMBERED_MAX:
             del self._saved[next(iter(self._saved))]
         return saved

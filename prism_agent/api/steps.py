@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -17,12 +18,13 @@ from prism_agent.data.logs import drafts, segment, summaries
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import READ_PLACES_MAX
 from prism_agent.data.logs.sending import STORE_THREADS
-from prism_agent.data.logs.store import LogStore, in_thread
+from prism_agent.data.logs.store import READERS_MAX, LogStore, in_thread
 from prism_agent.data.object_store.bucket import ObjectStoreError
 from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import Snapshot, explain
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.workers.seat import Seat
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.history.pages import read_page
 from prism_agent.storage.journal import boot_id
@@ -30,6 +32,7 @@ from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.names import generate_id
 from prism_daemon_base.cancellation import join_thread
+from prism_daemon_base.fairness import SharedSlots
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: How long SyncStream waits for the replicas. The caller then looks at the state, and asks again.
@@ -55,6 +58,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
     ) -> None:
         self._histories, self._logs = histories, histories.logs
         self._opener, self._store, self._images = opener, store, images
+        #: By the kind of replica, so that an object store that hangs delays no local read.
+        self._turns = defaultdict[type, SharedSlots](lambda: SharedSlots(READERS_MAX))
 
     async def UpdateLogs(
         self, request: steps_pb2.UpdateLogsRequest, context: _Context
@@ -109,7 +114,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         def summarize(log: LogReader) -> steps_pb2.SummarizeLogResponse:
             log.refresh(request.log.version, request.log.size_bytes_min)
             is_sending = isinstance(log, LogWriter) and not request.log.version
-            response = summaries.summarize(log, request, sent_segments if is_sending else None)
+            sent = sent_segments if is_sending else None
+            response = Seat(request.log.owner).call(summaries.summarize, log, request, sent)
             for stream, summary in zip(request.streams, response.streams, strict=True):
                 summary.problem, summary.gap = problems.get(stream.id, ""), gaps.get(stream.id, "")
             return response
@@ -118,7 +124,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             if request.ticket:
                 self._logs.allow_reads(request.log, request.ticket)
             log = self._logs.open(request.log)
-            return await in_thread(log, summarize, log)
+            async with self._turns[type(log.replica)].turn(request.log.owner):
+                return await join_thread(in_thread(log, summarize, log))
 
     async def ReadSteps(
         self, request: steps_pb2.ReadStepsRequest, context: _Context
@@ -128,13 +135,14 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
 
         def read(log: LogReader) -> history_pb2.ListStepsResponse:
             log.refresh(request.log.version, request.log.size_bytes_min)
-            response = read_page(log, summaries.entries_in(log, request.stream), page)
+            response = Seat(request.log.owner).call(read_page, log, request.stream, page)
             response.warning = "; ".join(filter(None, (warning, response.warning)))
             return response
 
         with _explained():
             log = self._logs.open(request.log)
-            return await in_thread(log, read, log)
+            async with self._turns[type(log.replica)].turn(request.log.owner):
+                return await join_thread(in_thread(log, read, log))
 
     async def WriteDraft(
         self, request: steps_pb2.WriteDraftRequest, context: _Context
@@ -146,7 +154,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 drafts.write_part(target, request.part)
             else:
                 source.refresh(request.source.version, request.source.size_bytes_min)
-                drafts.compact(source, target, request.removed)
+                drafts.compact(source, target, request.removed, request.source.owner)
 
         with _explained():
             source = self._logs.open(request.source) if request.HasField("source") else None
@@ -168,8 +176,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         """Make a snapshot of the files after a step."""
         owner = split_owner(request.step.name)[0]
         with _explained(request.step.name), self._store.layers.holding() as hold:
-            step = await self._opener.open(request.step, hold)
-            image, saved = step.image, await self._opener.save(step, owner, hold)
+            step, image = await self._opener.open(request.step, hold)
+            saved = await self._opener.save(step, owner, hold)
             if not isinstance(step.log, LogWriter):  # other nodes get the image from here too
                 await self._images.complete(image, lambda _: None)
             snapshot = Snapshot(

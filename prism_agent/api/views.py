@@ -1,31 +1,34 @@
-"""Opens the files of sandboxes and snapshots as views, and reads them in threads."""
+"""Opens the files of sandboxes and snapshots as views, and reads them on a `Seat`."""
 
 import asyncio
 import contextlib
 import copy
 import errno
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import TypeVar
 
+from google.protobuf.message import Message
 from prism.agent.v1 import steps_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.snapshots import hold_files
-from prism_agent.api.step_files import OpenStep, StepOpener
+from prism_agent.api.step_files import StepOpener
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.worker.process import FairWorkerPool, on_stop
+from prism_agent.data.logs.steps import Step, StepTrees, piece_reader
 from prism_agent.data.snapshots.snapshot import SnapshotNotFoundError, key_of, plain_name
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.views.diff import Comparison
 from prism_agent.data.views.image import ImageFiles
-from prism_agent.data.views.view import Layout, View
+from prism_agent.data.views.view import View
+from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
 from prism_agent.sandboxes.access import SandboxAccess
-from prism_agent.sandboxes.file_layout import FileLayout, find_layout
+from prism_agent.sandboxes.file_layout import find_layout
 from prism_agent.sandboxes.handle import parse_spec
 from prism_agent.storage.record import Record
 from prism_contract.errors import (
@@ -35,14 +38,14 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.image_names import split_owner
+from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.objects import STEP_SEPARATOR, files_in_disk
 
-#: Maximum calls with open views; each holds trees and mounts. One project can use half.
-_CALLS_MAX: Final = 32
-#: Threads that read views. More would mostly wait for each other, and delay the event loop.
-_THREADS_MAX: Final = 4
+#: Maximum calls with open views, on the node and of one project. Each holds trees and mounts.
+_CALLS_MAX, _PROJECT_CALLS_MAX = 128, 16
 _Result = TypeVar("_Result")
+_Response = TypeVar("_Response", bound=Message)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +61,7 @@ class FileState:
     image: Image
     blobs: Sequence[str]
     spec: sandbox_pb2.SandboxSpec
-    step: OpenStep | None = None
+    step: Step | None = None
 
 
 class Views:
@@ -87,8 +90,8 @@ class Views:
             images,
             store,
         )
-        self.threads = FairWorkerPool(_THREADS_MAX)
-        self._calls = SharedSlots(_CALLS_MAX)
+        self.threads = FairWorkerPool(TURNS_MAX, PROJECT_TURNS_MAX)
+        self._calls = SharedSlots(_CALLS_MAX, _PROJECT_CALLS_MAX)
 
     @contextlib.asynccontextmanager
     async def reading(self, sandbox_id: str, reference: str) -> AsyncIterator["ViewReader"]:
@@ -113,8 +116,7 @@ class ViewReader:
         self._views, self._owner, self._stack = views, owner, stack
         self._layers = views.snapshots.layers
         self._hold = stack.enter_context(self._layers.holding())
-        self._files, self._stop = ImageFiles(), threading.Event()
-        stack.push_async_callback(asyncio.to_thread, self._files.close)
+        self._seat, self._stop = Seat(owner), threading.Event()
 
     async def snapshot(self, reference: str) -> FileState:
         """Return the files of a snapshot. Fetch them if they are on another node."""
@@ -123,8 +125,8 @@ class ViewReader:
         try:
             if step:
                 wanted = steps_pb2.StepFiles.FromString(bytes.fromhex(step))
-                opened = await views.steps.open(wanted, self._hold)
-                return replace(self._pin(opened.image, (), wanted.spec), step=opened)
+                opened, below = await views.steps.open(wanted, self._hold)
+                return replace(self._pin(below, (), wanted.spec), step=opened)
             if (image := views.images.find(reference)) is None:
                 image = await views.images.pull(reference, lambda _: None)
         except PrismError as error:
@@ -150,6 +152,7 @@ class ViewReader:
             if (image := views.images.load(record.image, owner)) is None:
                 raise WrongStateError("the image of the sandbox was removed from its node")
             saved = await self._layers.save(disk, record.wanted.project, self._hold)
+            self._seat = self._layers.seat_near(disk, self._owner)
             blobs = [blob_id for blob_id, _ in saved.layers]
             return self._pin(image, blobs, record.wanted.spec), copy.copy(record)
 
@@ -178,45 +181,74 @@ class ViewReader:
             self._stack.enter_context(self._views.store.keep(image))
         return FileState(image, blobs, parse_spec(spec))
 
-    async def run(self, work: Callable[[], _Result]) -> _Result:
-        """Run a function that uses views in a thread. A cancellation waits until it has ended."""
+    async def run(
+        self, state: FileState, read: Callable[..., Iterator[_Response]], *arguments: object
+    ) -> _Response:
+        """Return the only response of a generator, which is as for `send`."""
+        responses = self._responses((state,), read, arguments)
+        return (await self._in_turn(lambda: [*responses]))[0]
 
+    async def send(
+        self,
+        write: Callable[[Message], Awaitable[None]],
+        states: Sequence[FileState],
+        read: Callable[..., Iterator[Message]],
+        *arguments: object,
+    ) -> None:
+        """Send the responses of a generator. Each takes a turn, so a slow client holds no thread.
+
+        `read` gets the `View` of one state or the `Comparison` of two, and then the arguments.
+        """
+        responses = self._responses(states, read, arguments)
+        try:
+            while (response := await self._in_turn(lambda: next(responses, None))) is not None:
+                await write(response)
+        except BaseException:
+            await join_thread(asyncio.get_running_loop().run_in_executor(None, responses.close))
+            raise
+
+    def _responses(
+        self,
+        states: Sequence[FileState],
+        read: Callable[..., Iterator[_Response]],
+        arguments: Sequence[object],
+    ) -> Generator[_Response, None, None]:
+        trees = self._views.steps.trees
+        return self._seat.stream(_read_views, trees, states, self._stop, read, arguments)
+
+    async def _in_turn(self, work: Callable[[], _Result]) -> _Result:
         def run() -> _Result:
             on_stop(self._stop.set)
             return work()
 
         return await self._views.threads.run(self._owner, run)
 
-    async def send(
-        self, results: Generator[_Result, None, None], write: Callable[[_Result], Awaitable[None]]
-    ) -> None:
-        """Send the results of a generator that uses views. A slow client holds no thread."""
-        with contextlib.closing(results):
-            while (result := await self.run(lambda: next(results, None))) is not None:
-                await write(result)
 
-    # ── blocking: call these only inside `run` or `send` ──
-
-    def view(self, state: FileState) -> View:
-        """Return a view of all files of a state."""
-        return self._view(state, self._layout(state).layout)
-
-    def compare(self, old: FileState, new: FileState) -> Comparison:
-        """Return a comparison of two states."""
-        first, second = self._layout(old), self._layout(new)
-        views = self._view(old, first.layout), self._view(new, second.layout)
-        return Comparison(*views, first.ignored | second.ignored, first.prepared | second.prepared)
-
-    def _layout(self, state: FileState) -> FileLayout:
-        return find_layout(self._files, state.image, state.spec, self._check_stop)
-
-    def _view(self, state: FileState, layout: Layout) -> View:
-        if state.step is not None:
-            tree, read = state.step.files.tree, self._views.steps.piece_reader(state.step)
-        else:
-            tree, read = self._layers.tree(state.blobs), partial(self._layers.read, state.blobs)
-        return View(self._files, state.image, tree, read, layout, self._check_stop)
-
-    def _check_stop(self) -> None:
-        if self._stop.is_set():
+def _read_views(
+    trees: StepTrees,
+    states: Sequence[FileState],
+    stop: threading.Event,
+    read: Callable[..., Iterator[_Response]],
+    arguments: Sequence[object],
+) -> Iterator[_Response]:
+    def check_stop() -> None:
+        if stop.is_set():
             raise OSError(errno.ECANCELED, "the call was cancelled")
+
+    def open_view(state: FileState) -> View:
+        layout = find_layout(files, state.image, state.spec, check_stop)
+        ignored.update(layout.ignored)
+        prepared.update(layout.prepared)
+        if (step := state.step) is not None:
+            found, lower = trees.files(step), partial(trees.levels.read, step.checkpoint.layers)
+            tree, read_piece = found.tree, piece_reader(step.log, found.places, lower)
+        else:
+            tree = trees.levels.tree(state.blobs)
+            read_piece = partial(trees.levels.read, state.blobs)
+        return View(files, state.image, tree, read_piece, layout.layout, check_stop)
+
+    ignored, prepared = set[bytes](), set[bytes]()
+    with contextlib.closing(ImageFiles()) as files:
+        first, *second = map(open_view, states)
+        subject = Comparison(first, second[0], ignored, prepared) if second else first
+        yield from read(subject, *arguments)

@@ -56,6 +56,8 @@ from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.files import sync_directory
 from prism_daemon_base.notifier import Notifier
 
+#: A node does not know the projects of volumes, so their moves count as a project of their own.
+_VOLUMES: Final = "(volumes)"
 #: How long a call for a move waits until the session announces the move. The call can come first.
 _ANNOUNCE_TIMEOUT_S: Final = 10.0
 #: A move can take hours, so moves have threads of their own.
@@ -162,7 +164,7 @@ class Moves:
             PrismError: A sandbox is not stopped, or a disk or an image cannot be read.
         """
         offer, images = agent_pb2.OfferMoveResponse(), dict[str, Image]()
-        bases: dict[str, Sequence[str]] = {}
+        records: dict[str, Record] = {}
         ids = (*request.sandbox_ids, *request.volume_ids)
         async with (
             self._announced_move(request.move_id, ids) as move,
@@ -176,7 +178,7 @@ class Moves:
                     self._sandboxes.access.hold_stopped(key)
                 )
                 offer.disks[key].image = record.image
-                offer.disks[key].layers.extend(bases.setdefault(key, record.layers))
+                offer.disks[key].layers.extend(records.setdefault(key, record).layers)
                 offer.disks[key].began_with_disk = record.began_with_disk
                 if (recorder := self._sandboxes.histories.find(key)) is not None:
                     offer.disks[key].next_step = recorder.next_number
@@ -199,7 +201,7 @@ class Moves:
             for key, path in disks.items():
                 offer.disks[key].blob = ""
                 if path.exists():
-                    disk = await move.run(self._index, key, path, bases.get(key), move)
+                    disk = await move.run(self._index, key, path, records.get(key), move)
                     move.offered[disk.id], offer.disks[key].blob = disk, disk.id
             await stack.aclose()
             for image in images.values():
@@ -217,16 +219,18 @@ class Moves:
                 blobs, project = record.layers, record.wanted.project
             await self._layers.complete(blobs, project)
 
-    def _index(self, key: str, path: Path, layers: Sequence[str] | None, move: _Move) -> Blob:
-        """Return a disk as a blob. `layers` is None for a volume, and a list for a sandbox."""
-        if layers is None:
+    def _index(self, key: str, path: Path, record: Record | None, move: _Move) -> Blob:
+        """Return a disk as a blob. `record` is None for a volume."""
+        if record is None:
             # If a sandbox needs the volume, it cancels the move and mounts the volume at once.
-            blob = index_files(path, None, move.stop, partial(self._volumes.mount, key, 0))
+            mount = partial(self._volumes.mount, key, 0)
+            blob = index_files(path, None, move.stop, _VOLUMES, mount)
         elif is_guest_disk(path):
             wait_until_released(path)
             return index_disk(path, move.stop)
         else:
-            blob = index_files(path, self._layers.tree(layers), move.stop)
+            base = self._layers.levels, record.layers
+            blob = index_files(path, base, move.stop, record.wanted.project)
         file_lists = (
             each for each in (blob, *move.offered.values()) if isinstance(each, FilesBlob)
         )
@@ -361,7 +365,8 @@ class Moves:
         index = fetcher.read_index(blob_id, sources)
         if record is None or lists_files(index):
             disks = None if record is None else self._layers.disks
-            receive_files(fetcher, index, sources, stop, path, size_bytes, disks)
+            owner = _VOLUMES if record is None else record.wanted.project
+            receive_files(fetcher, index, sources, stop, path, size_bytes, disks, owner)
             sync_path(path)
         else:
             self._fetch_raw_file(

@@ -38,6 +38,7 @@ def log_proto(log: LogRow, node_id: str) -> steps_pb2.Log:
         store=store,
         version=log.is_complete * log.streams,
         size_bytes_min=log.size_bytes,
+        owner=log.owner,
     )
 
 

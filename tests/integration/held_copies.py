@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from prism_agent.cluster import moves
+from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.disk_copy import copy_disk
-from prism_agent.data.snapshots import clones, layer, saving
-from prism_agent.data.snapshots.reading import DirectoriesByInode, ScanPass
+from prism_agent.data.snapshots import clones, layers, saving
 from prism_agent.data.snapshots.transfer import receive_files
+from prism_agent.sandboxes.history import tracking
 from tests.integration.agent.process import AgentProcess
 from tests.integration.harness import wait_for
 
@@ -29,7 +30,7 @@ def holding(agent: AgentProcess, place: str = "") -> Iterator[None]:
     """Let copies wait during the block: a snapshot at its start, a volume after its first part.
 
     With the place "frozen", only a snapshot waits, while the writes of its sandbox do. With
-    "layer", it waits before it writes its layer, which may merge earlier ones.
+    "layer", it waits before it adds its layer, which may merge earlier ones.
     """
     hold, held = _files(agent.data_dir)
     hold.with_suffix(".place").write_text(place)
@@ -47,7 +48,7 @@ def wait_until_held(agent: AgentProcess) -> None:
 
 def install() -> None:
     (flag,) = (each for each in sys.argv if each.startswith("--data-dir="))
-    hold, held = _files(data_dir := Path(flag.partition("=")[2]))
+    hold, held = _files(Path(flag.partition("=")[2]))
 
     def wait(stop: threading.Event, *places: str) -> None:
         if not hold.exists() or hold.with_suffix(".place").read_text() not in (places or ("",)):
@@ -66,14 +67,25 @@ def install() -> None:
         wait(threading.Event())
         copy_disk(*arguments)
 
-    class HeldScanPass(ScanPass):
-        def read(self, *arguments: Any) -> DirectoriesByInode:
-            wait(threading.Event(), "", *["frozen"] * any(data_dir.glob("frozen/*")))
-            return super().read(*arguments)
+    # These run in the agent, also if a worker reads the disk.
+    class HeldAccess(saving.DiskAccess):
+        @contextlib.contextmanager
+        def mounted(self) -> Iterator[int]:
+            with super().mounted() as top:
+                wait(threading.Event())
+                yield top
 
-    def encode(*arguments: Any) -> layer.Encoded:
-        wait(threading.Event(), "layer")
-        return encode_now(*arguments)
+        @contextlib.contextmanager
+        def frozen(self) -> Iterator[None]:
+            with super().frozen():
+                wait(threading.Event(), "", "frozen")
+                yield
 
-    encode_now, vars(layer)["encode"], vars(saving)["ScanPass"] = layer.encode, encode, HeldScanPass
+    class HeldChunks(ChunkStore):
+        def keep(self, directory: str, blob_id: str) -> None:
+            wait(threading.Event(), "layer")
+            super().keep(directory, blob_id)
+
+    vars(layers).update(DiskAccess=HeldAccess, ChunkStore=HeldChunks)
+    vars(tracking)["DiskAccess"] = HeldAccess
     vars(moves)["receive_files"], vars(clones)["copy_disk"] = receive, copy

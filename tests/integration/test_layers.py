@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import psutil
 import pytest
 
 from prism_client import AsyncSandbox, PrismError
@@ -37,7 +38,15 @@ def stored_bytes(agent: AgentProcess) -> int:
 
 
 def read_bytes(agent: AgentProcess) -> int:
-    return int(Path(f"/proc/{agent.pid}/io").read_text(encoding="ascii").split()[1])
+    return sum(it.io_counters().read_chars for it in (psutil.Process(agent.pid), *workers(agent)))
+
+
+def workers(agent: AgentProcess) -> list[psutil.Process]:
+    found = []
+    for child in psutil.Process(agent.pid).children():
+        with contextlib.suppress(psutil.Error):
+            found += child.children() if "worker.main" in " ".join(child.cmdline()) else []
+    return found
 
 
 @contextlib.contextmanager
@@ -249,13 +258,13 @@ async def test_the_layers_that_only_forks_keep_count_for_the_quota(tmp_path: Pat
     "program",
     [
         "for n in range(3000): os.pwrite(file, b'a', n * 8192); os.link('file', str(n))",
-        "for n in range(9000): os.mkdir(str(n)); os.setxattr(str(n), 'user.a', bytes(4000))",
+        "for n in range(150): os.setxattr(file, f'user.{n}', b'')\n"
+        "for n in range(25000): os.link('file', str(n))",
     ],
     ids=["links", "attributes"],
 )
 async def test_a_sandbox_cannot_take_much_memory_of_the_agent(tmp_path: Path, program: str) -> None:
-    prelude = "from prism_agent.data.snapshots import budget; budget.MEMORY_BYTES_MAX = 32 << 20"
-    async with start(tmp_path, "one", prelude=prelude) as cluster:
+    async with start(tmp_path, "one") as cluster:
         sandbox = await cluster.prism.create()
         program = f"import os; file = os.open('file', os.O_CREAT | os.O_WRONLY)\n{program}"
         await sandbox.exec(["python3", "-c", program], check=True)

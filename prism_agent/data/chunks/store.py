@@ -20,7 +20,7 @@ import time
 from array import array
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from prism_agent.data.chunks.blob import (
     FIRST_READS,
@@ -32,6 +32,7 @@ from prism_agent.data.chunks.blob import (
     mark_verified,
     open_chunk,
 )
+from prism_agent.data.workers.channel import Lent
 from prism_daemon_base.files import write_all, write_atomically
 
 #: The id of a blob, and the name of a chunk.
@@ -64,6 +65,10 @@ class ChunkStore:
         self._began_s = time.time()
         self._lock = threading.Lock()
         self._open = functools.lru_cache(_OPEN_BLOBS_MAX)(Blob)
+
+    def for_worker(self) -> tuple[Any, ...]:
+        """Let a worker read blobs and fill drafts. The agent counts, adds and removes them."""
+        return _store_of_worker, (self.directory, Lent(self))
 
     @property
     def used_bytes(self) -> int:
@@ -243,6 +248,15 @@ class ChunkStore:
         """Create an empty draft directory for `put`. Pass it to `keep` or `remove` later."""
         return tempfile.mkdtemp(dir=self._tmp)
 
+    @contextlib.contextmanager
+    def drafting(self) -> Iterator[str]:
+        """Return a `new_directory`, which is removed unless the block passes it to `keep`."""
+        directory = self.new_directory()
+        try:
+            yield directory
+        finally:
+            self.remove(directory)
+
     def keep(self, directory: str, blob_id: str) -> None:
         """Turn a directory with an index and all its chunks into a blob."""
         target = f"{self._blobs}/{blob_id}"
@@ -290,6 +304,13 @@ class ChunkStore:
                     is_last = True
             self._used_bytes -= is_last * status.st_size
         return is_last * status.st_size
+
+
+def _store_of_worker(directory: Path, agent: ChunkStore) -> ChunkStore:
+    store, in_agent = ChunkStore(directory), ("drafting", "keep", "remove_chunk", "_add_used_bytes")
+    # It caches no index, because it does not learn of removals.
+    vars(store).update({name: getattr(agent, name) for name in in_agent}, _open=Blob)
+    return store
 
 
 def _index_bytes(directory: str) -> int:

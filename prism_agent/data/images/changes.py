@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from prism_agent.data.images.errors import ImageError
 from prism_agent.data.images.image import MountedLayer
 from prism_agent.data.images.merged import MergedLayers, find_origin
+from prism_agent.data.workers.allowance import need
 from prism_agent.linux.kernel import Kernel, calling, current
 from prism_agent.linux.open_inside import open_below
 from prism_agent.linux.user_namespace import owner_in_sandboxes
@@ -197,6 +198,7 @@ class _Changes:
         """Yield the entries of a directory that belong in the layer."""
         with system.scandir(directory) as entries:
             for dir_entry in entries:
+                need()
                 name = os.fsencode(dir_entry.name)
                 self.path = path = prefix + name
                 # A name with the whiteout prefix would be treated as a deletion.

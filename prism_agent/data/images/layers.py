@@ -23,6 +23,7 @@ from prism_agent.data.images.records import Layer
 from prism_agent.data.images.worker import process as worker
 from prism_agent.data.images.worker.protocol import ListedFile
 from prism_agent.data.images.worker.tree import OPAQUE
+from prism_agent.data.workers.channel import Descriptor, InAgent
 from prism_agent.linux import user_namespace
 from prism_agent.linux.mounts import clone_mount
 from prism_agent.storage.file_remover import remove_tree
@@ -93,7 +94,7 @@ def index_layer(
     return Layer(f"sha256:{digest.hexdigest()}", blob_id, draft.size_bytes, draft.disk_bytes)
 
 
-class LayerFiles:
+class LayerFiles(InAgent):
     """Gives sandboxes the files of layers. Methods block, and can run in any thread.
 
     Layers are mounted, and their data is fetched on demand. If the kernel or the agent's privileges
@@ -157,7 +158,7 @@ class LayerFiles:
             if not self._mounts.has(blob_id):
                 # Fetch the metadata before taking the lock, so that other mounts do not wait.
                 self._fetcher.open_for_mount(blob_id)
-            return self._mounts.open(blob_id)
+            return Descriptor(self._mounts.open(blob_id))
         path = self._directory / blob_id
         with self._unpack_locks.setdefault(blob_id, threading.Lock()):
             if not path.exists():
@@ -169,7 +170,7 @@ class LayerFiles:
                     raise ImageUnusableError(f"a layer cannot be unpacked: {error}") from None
                 finally:
                     remove_tree(draft, ignore_errors=True)
-        return clone_mount(path)
+        return Descriptor(clone_mount(path))
 
     def stack(self, layers: Sequence[Layer]) -> tuple["StoredLayer", ...]:
         """Return the layers of an image as an overlay needs them, the topmost first."""

@@ -4,6 +4,7 @@ Functions block, and raise an OSError or an ObjectStoreError.
 """
 
 import time
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -15,6 +16,8 @@ from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.segment import TEXT_BYTES_MAX, Entry, Place, compress, damaged
+from prism_agent.data.workers.allowance import stay
+from prism_agent.data.workers.seat import Seat
 from prism_daemon_base.bitmaps import has_bit
 from prism_daemon_base.objects import stream_position
 
@@ -37,32 +40,46 @@ def read_part(log: LogReader) -> bytes:
     return b"".join(log.records(log.entries(_PART)[:_PART_RECORDS_MAX]))
 
 
-def compact(source: LogReader, target: LogWriter, removed: bytes) -> None:
+def compact(source: LogReader, target: LogWriter, removed: bytes, owner: str) -> None:
     """Copy a log into an empty one, without the streams whose positions are in a bitmap."""
+
+    def append_step(stream: str, entry: Entry, record: bytes) -> None:
+        check_reserve(target.replica.directory.parent)
+        target.append_step(stream, entry, record)
+
+    def append_chunk(digest: bytes, compressed: bytes) -> Place:
+        check_reserve(target.replica.directory.parent)
+        return target.append_chunk(digest, compressed)
+
+    Seat(owner).call(_compact, _Copier(source, append_chunk), append_step, removed)
+
+
+def _compact(
+    copier: "_Copier", append: Callable[[str, Entry, bytes], None], removed: bytes
+) -> None:
+    stay((source := copier.source).size_bytes)
     try:
         kept = [it for it in source.streams() if not has_bit(removed, stream_position(it))]
     except ValueError:
         raise damaged("a stream has an invalid id") from None
-    copier = _Copier(source, target)
     for stream in kept:
         entries = source.entries(stream)
         for entry, record in zip(entries, steps.read_records(source, entries), strict=True):
-            check_reserve(target.replica.directory.parent)
             own = entry._replace(added_bytes=max(0, entry.added_bytes - entry.size))
-            target.append_step(stream, own, msgspec.msgpack.encode(copier.record(record)))
+            append(stream, own, msgspec.msgpack.encode(copier.record(record)))
 
 
 class _Copier:
     """Copies the chunks that records name, also those that a removed stream has written."""
 
-    def __init__(self, source: LogReader, target: LogWriter) -> None:
-        self._source, self._target, self._copied = source, target, dict[bytes, Place]()
+    def __init__(self, source: LogReader, store: Callable[[bytes, bytes], Place]) -> None:
+        self.source, self._store, self._copied = source, store, dict[bytes, Place]()
 
     def record(self, record: steps.StepRecord) -> steps.StepRecord:
         record = replace(record, path_chunks=self._chunks(record.path_chunks))
         if not (record.delta or record.delta_chunks):
             return record
-        delta = steps.read_delta(self._source, record)
+        delta = steps.read_delta(self.source, record)
         data = msgspec.msgpack.encode(replace(delta, chunks=self._chunks(delta.chunks)))
         if record.delta:
             return replace(record, delta=data)
@@ -75,9 +92,8 @@ class _Copier:
             self._copied.clear()
         places = steps.decode_places(encoded)
         if new := {digest: place for digest, place in places if digest not in self._copied}:
-            self._copied.update(map(self._append, new, self._source.chunks([*new.items()])))
+            self._copied.update(map(self._append, new, self.source.chunks([*new.items()])))
         return steps.encode_places((digest, self._copied[digest]) for digest, _ in places)
 
     def _append(self, digest: bytes, data: bytes) -> tuple[bytes, Place]:
-        check_reserve(self._target.replica.directory.parent)
-        return digest, self._target.append_chunk(digest, compress(data))
+        return digest, self._store(digest, compress(data))

@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from blake3 import blake3
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -15,6 +15,8 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.logs import segment
 from prism_agent.data.logs.replica import UNSYNCED, LocalReplica, Replica
 from prism_agent.data.logs.segment import ENTRY, TEXT_BYTES_MAX, Entry, Footer, Place, damaged
+from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.channel import Lent
 from prism_agent.storage.directory import sync_path
 from prism_contract.limits import KIB, MIB
 from prism_daemon_base.files import sync_directory, write_all
@@ -41,6 +43,11 @@ class LogReader:
         self._index: dict[str, bytearray] = {}
         self._version = 0
         self._lock = threading.Lock()
+
+    def for_worker(self) -> tuple[Any, ...]:
+        """Let a worker read the log. The index and all connections stay in the agent."""
+        replica = self.replica if isinstance(self.replica, LocalReplica) else Lent(self.replica)
+        return _log_of_worker, (self.id, self.key, replica, self.size_bytes, Lent(self))
 
     @property
     def size_bytes(self) -> int:
@@ -86,7 +93,11 @@ class LogReader:
 
     def entries(self, stream: str) -> list[Entry]:
         """Return the steps of a stream. Does not block."""
-        return [*map(Entry._make, ENTRY.iter_unpack(bytes(self._index.get(stream, b""))))]
+        need(len(index := self._index_of(stream)))
+        return [*map(Entry._make, ENTRY.iter_unpack(index))]
+
+    def _index_of(self, stream: str) -> bytes:
+        return bytes(self._index.get(stream, b""))
 
     def records(self, entries: Sequence[Entry]) -> Iterator[bytes]:
         """Yield the records of some steps."""
@@ -101,10 +112,17 @@ class LogReader:
             raise damaged("a frame has an invalid size")
         frames = self.replica.read([place for _, place in items])
         for (digest, _), frame in zip(items, frames, strict=True):
+            need()
             data = segment.decompress(frame, size_max)
             if blake3(data).digest(len(digest)) != digest:
                 raise damaged("a frame has another digest")
             yield data
+
+
+def _log_of_worker(log_id: str, key: bytes, replica: Replica, size: int, agent: Any) -> LogReader:
+    log = LogReader(log_id, key, replica)
+    vars(log).update({it: getattr(agent, it) for it in ("streams", "_index_of")}, sizes=[size])
+    return log
 
 
 class LogWriter(LogReader):

@@ -6,8 +6,9 @@ some layers of the history's base snapshot, whose data the log does not repeat.
 
 import functools
 import struct
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 from google.protobuf.message import DecodeError
@@ -18,7 +19,12 @@ from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.segment import CHECKPOINT, HAS_CHANGES, Entry, Place, damaged
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX
 from prism_agent.data.snapshots.layer import MANIFEST_BYTES_MAX, decode_manifest
+from prism_agent.data.snapshots.levels import Levels
+from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.tree import Piece, Tree, apply, memory_bytes_of
+from prism_agent.data.workers import channel
+from prism_agent.data.workers.allowance import need
+from prism_contract.limits import MIB
 
 #: The digest of a chunk, and its `Place`.
 _CHUNK: Final = struct.Struct("<32sIII")
@@ -26,6 +32,8 @@ _CHUNK: Final = struct.Struct("<32sIII")
 DELTA_BYTES_MAX, _CHUNKS_MAX = 2 * MANIFEST_BYTES_MAX, 8_000_000
 #: Chunks that a reader keeps decompressed. Many small files share one.
 _CACHED_CHUNKS_MAX: Final = 16
+#: How many trees of steps a process caches, and their total size. The next step is then one delta.
+_CACHED_MAX, _CACHED_BYTES_MAX = 16, 256 * MIB
 _Decoded = TypeVar("_Decoded")
 
 
@@ -146,6 +154,7 @@ def read_delta(log: LogReader, record: StepRecord) -> Delta:
     """Return the changes of a step that has some. Blocking. Raises like `LogReader`."""
     if len(parts := decode_places(record.delta_chunks)) > DELTA_BYTES_MAX // CHUNK_BYTES:
         raise damaged("a step is too large")
+    need(len(parts) * CHUNK_BYTES)
     return _decode(record.delta or b"".join(log.chunks(parts)), Delta)
 
 
@@ -190,6 +199,53 @@ def replay(log: LogReader, earlier: StepFiles, steps: Sequence[Entry]) -> StepFi
             if len(places) > _CHUNKS_MAX or memory_bytes_of(tree) > MEMORY_BYTES_MAX:
                 raise damaged("a step has too many files")
     return StepFiles(steps, earlier.checkpoint, tree, places)
+
+
+class Step(NamedTuple):
+    """All that is needed to read the files after a step. `steps` is from `steps_to_replay`."""
+
+    log: LogReader
+    steps: Sequence[Entry]
+    checkpoint: Checkpoint
+
+
+class StepTrees:
+    """Replays steps, on a `Seat`. Thread-safe. Methods block, and raise like `replay`."""
+
+    def __init__(self, levels: Levels) -> None:
+        self.levels, self._lock, self._key = levels, threading.Lock(), next(channel.keys)
+        #: By the id of a log and the last step with changes: the files and their size in memory.
+        self._cached: dict[tuple[str, Entry], tuple[StepFiles, int]] = {}
+
+    def for_worker(self) -> tuple[Any, ...]:
+        """Give each worker a cache of its own."""
+        return channel.keep, (self._key, StepTrees, self.levels)
+
+    def files(self, step: Step) -> StepFiles:
+        """Return the files after a step."""
+        log, steps, checkpoint = step
+        cached = (self._cached.get((log.id, it)) for it in reversed(steps))
+        earlier = next((it[0] for it in cached if it), None)
+        if earlier is not None and len(earlier.steps) == len(steps):
+            return earlier
+        files = replay(log, earlier or before_checkpoint(checkpoint, self.levels.tree), steps)
+        need(size_bytes := memory_bytes_of(files.tree))
+        with self._lock:
+            self._cached[log.id, steps[-1]] = files, size_bytes
+            while len(self._cached) > _CACHED_MAX or self._cached_bytes() > _CACHED_BYTES_MAX:
+                del self._cached[next(iter(self._cached))]
+        return files
+
+    def _cached_bytes(self) -> int:
+        # Trees with the same checkpoint share most of their memory.
+        by_size = sorted(self._cached.values(), key=lambda it: it[1])
+        return sum({files.steps[0]: size for files, size in by_size}.values())
+
+    def save(self, step: Step, lower: Sequence[str], hold: Callable[[str], None]) -> Saved:
+        """Store the files of a step on top of some layers with earlier files of its sandbox."""
+        files = self.files(step)
+        read = functools.partial(files.read, step.log)
+        return self.levels.save_tree(files.tree, lower, step.checkpoint.layers, read, hold)
 
 
 def _apply(tree: Tree, delta: Delta) -> Tree:

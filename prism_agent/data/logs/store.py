@@ -46,8 +46,10 @@ _COMMIT_INTERVAL_S, _URGENT_INTERVAL_S = 1.0, 0.02
 _TICKET_S: Final = 600.0
 #: Number of logs without an order whose indexes stay in memory.
 _CACHED_MAX: Final = 16
+#: Threads that read logs. The lists and searches of one project get half of them.
+READERS_MAX: Final = 16
 #: Separate threads, so that a store or a node that hangs delays no read from this node's disk.
-_LOCAL_READERS, _REMOTE_READERS = (ThreadPoolExecutor(8, "log-reader") for _ in range(2))
+_LOCAL_READERS, _REMOTE_READERS = (ThreadPoolExecutor(READERS_MAX, "log-reader") for _ in range(2))
 #: A copy of a log can take minutes. The leader runs at most 16 such calls at a time.
 _DRAFT_WRITERS: Final = ThreadPoolExecutor(16, "log-draft")
 #: How long such a call waits for the order of its log.
@@ -346,10 +348,12 @@ class LogStore:
         return found
 
 
-async def in_thread(log: LogReader, work: Callable[..., _Result], *arguments: object) -> _Result:
+def in_thread(
+    log: LogReader, work: Callable[..., _Result], *arguments: object
+) -> asyncio.Future[_Result]:
     """Run a function that reads a log. Cancelling does not stop it."""
     threads = _LOCAL_READERS if isinstance(log.replica, LocalReplica) else _REMOTE_READERS
-    return await asyncio.get_running_loop().run_in_executor(threads, work, *arguments)
+    return asyncio.get_running_loop().run_in_executor(threads, work, *arguments)
 
 
 def _is_sent_or_failing(found: _OpenLog) -> bool:

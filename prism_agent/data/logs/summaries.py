@@ -10,6 +10,7 @@ from prism_agent.data.logs import paths, segment
 from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.segment import Entry
 from prism_agent.data.logs.steps import StepRecord, parse_step, read_records
+from prism_agent.data.workers.allowance import need
 from prism_contract.limits import AMOUNT_MAX, MIB
 
 #: The covers of one response share this size, so that it fits into a gRPC message.
@@ -74,6 +75,7 @@ def _join_paths(
         if size_bytes <= _LISTS_BYTES_MAX:
             joined += (own := reader.read(record, parse_step(record)))
             size_bytes += sum(map(len, own)) + paths.PATH_BYTES_MIN * len(own)
+            need(size_bytes)
     # Unlike a set, a dict keeps the sorted runs, which are quick to sort again.
     return dict.fromkeys(joined), size_bytes <= _LISTS_BYTES_MAX
 

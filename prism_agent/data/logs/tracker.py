@@ -7,6 +7,7 @@ import tempfile
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from pathlib import Path
 from typing import IO, Final, NamedTuple
 
 import msgspec
@@ -16,12 +17,14 @@ from msgspec.structs import replace
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.logs import steps
-from prism_agent.data.logs.log import LogWriter
+from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.segment import HAS_FILES, Place, compress
 from prism_agent.data.logs.steps import Checkpoint, Delta, StepRecord, encode_places
+from prism_agent.data.snapshots.inodes import Tables
 from prism_agent.data.snapshots.layer import data_chunk_sizes, encode_manifest
-from prism_agent.data.snapshots.layers import SnapshotLayers
-from prism_agent.data.snapshots.saving import DiskReader, Level
+from prism_agent.data.snapshots.levels import Levels
+from prism_agent.data.snapshots.saving import DiskAccess, DiskReader, Level
+from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import (
     Change,
@@ -30,6 +33,8 @@ from prism_agent.data.snapshots.tree import (
     changes_between,
     memory_bytes_of,
 )
+from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.channel import InAgent
 from prism_contract.limits import KIB, MIB
 
 #: A larger delta is stored as chunks, so that a list of steps need not read it.
@@ -54,26 +59,52 @@ class Changes(NamedTuple):
 
     Attributes:
         record: Its record, without a message.
-        trees: None if nothing has changed, or if the earlier files are unknown.
+        added_bytes: Size of its new chunks in the log.
     """
 
     record: StepRecord = StepRecord()
-    trees: Trees | None = None
     added_bytes: int = 0
 
 
+class ChunkSink(InAgent):
+    """Appends the chunks of one sandbox to its log. Only the agent writes logs."""
+
+    def __init__(self, log: LogWriter) -> None:
+        self._log = log
+        #: Size of the chunks that no step has counted yet, also those of an attempt that failed.
+        self.added_bytes = 0
+
+    def directory(self) -> Path:
+        """Return a directory on the disk of the log."""
+        return self._log.replica.directory.parent
+
+    def find(self, digest: bytes) -> Place | None:
+        """Return the place of a chunk that the log is known to have."""
+        return self._log.known_chunks.get(digest)
+
+    def append(self, digest: bytes, compressed: bytes) -> Place:
+        """Append a chunk, unless another sandbox has done that meanwhile. Raises an OSError."""
+        if (place := self.find(digest)) is None:
+            check_reserve(self.directory(), self.added_bytes)
+            place = self._log.append_chunk(digest, compressed)
+            self.added_bytes += len(compressed)
+        return place
+
+
 class FileTracker:
-    """Follows the files of one sandbox. For one thread at a time. Methods block.
+    """Follows the files of one sandbox, on a `Seat`. For one thread at a time. Methods block.
 
     The caller must append the record of each result to the log, or else use a new tracker.
 
     Args:
         layers: Has all layers below the sandbox's disk.
         log: The log of the sandbox.
+        sink: Appends to that log.
         stream: The id of its stream.
     """
 
-    def __init__(self, layers: SnapshotLayers, log: LogWriter, stream: str) -> None:
+    def __init__(self, layers: Levels, log: LogReader, sink: ChunkSink, stream: str) -> None:
+        self._sink, self._directory = sink, sink.directory()
         self._layers, self._log, self._stream = layers, log, stream
         #: The disk, by its `SourceDisk.key`, and the layers below it.
         self._disk_key = ""
@@ -99,44 +130,62 @@ class FileTracker:
         """Approximate memory that only this tracker uses."""
         return max(0, self._reader.memory_bytes - self.shared_bytes) if self._reader else 0
 
+    @property
+    def tables(self) -> Tables:
+        """As `DiskReader.tables`."""
+        return self._reader.tables if self._reader else {}
+
+    def is_unchanged(self, source: SourceDisk) -> bool:
+        """Return True if a running sandbox surely has the files of the last `read`."""
+        is_same = source.guest is not None and source.key == self._disk_key
+        return is_same and is_unchanged(source.path, self.tables)
+
     def read(
-        self, source: SourceDisk, below: Checkpoint, check: Callable[[int], None], *, is_new: bool
-    ) -> Changes:
+        self,
+        source: SourceDisk,
+        access: DiskAccess | None,
+        below: Checkpoint,
+        check: Callable[[int], None],
+    ) -> tuple[StepRecord, Trees | None]:
         """Return the changes since the last call. After a failure, the next call has them too.
+
+        There are no trees if nothing has changed, or if the earlier files are unknown.
 
         Args:
             source: The sandbox's disk.
+            access: Mounts and freezes it. None means that it is empty, and is not read.
             below: Its image, and those of its layers that the cluster keeps.
             check: Called with the size of the new data so far. If it raises, nothing is appended.
-            is_new: The disk is empty, and is not read.
 
         Raises:
             OSError, PrismError: See `DiskReader.reading`.
         """
         if self._reader is None or self._disk_key != source.key:
-            self._levels = self._layers.levels(source.layers)
+            self._levels = self._layers.each(source.layers)
             self._disk_key = source.key
             self._reader = DiskReader(source.key, self.shared_tree, deduplicates=True)
             self.shared_bytes = memory_bytes_of(self.shared_tree)
             self._deltas_left = self._delta_bytes_left = 0
-        elif self._reader.is_unchanged(source):
-            return Changes()
-        with tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=self._spool_directory) as spool:
-            draft = _Draft(self._log, self._levels[: len(below.layers)], self._places, spool, check)
-            if is_new:
+        with tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=str(self._directory)) as spool:
+
+            def check_space(size_bytes: int) -> None:
+                check(size_bytes)
+                check_reserve(self._directory)
+
+            base = self._levels[: len(below.layers)]
+            draft = _Draft(self._sink, base, self._places, spool, check_space)
+            if access is None:
                 return self._store(self.shared_tree, below, draft)
-            with self._reader.reading(source, self._layers.marker_directory, draft.add) as tree:
+            with self._reader.reading(source, access, draft.add) as tree:
                 return self._store(tree, below, draft)
 
-    @property
-    def _spool_directory(self) -> str:
-        return os.path.dirname(self._log.replica.directory)
-
-    def _store(self, tree: Tree, below: Checkpoint, draft: "_Draft") -> Changes:
+    def _store(
+        self, tree: Tree, below: Checkpoint, draft: "_Draft"
+    ) -> tuple[StepRecord, Trees | None]:
         checkpoint, changes = self._compare(tree, below)
         if checkpoint is None and not changes:
             self._tree = tree
-            return Changes()
+            return StepRecord(), None
         try:
             manifest = encode_manifest(changes)
         except ValueError as error:
@@ -157,7 +206,7 @@ class FileTracker:
         self._tree, self._places, self._below = tree, named, below
         self._deltas_left = _DELTAS_MAX if checkpoint else self._deltas_left - 1
         self._delta_bytes_left = len(delta) if checkpoint else self._delta_bytes_left - len(delta)
-        return Changes(record, trees, draft.appended_bytes)
+        return record, trees
 
     def _compare(self, tree: Tree, below: Checkpoint) -> tuple[Checkpoint | None, list[Change]]:
         is_due = max(self._deltas_left, self._delta_bytes_left) <= 0
@@ -202,28 +251,30 @@ class _Draft:
 
     def __init__(
         self,
-        log: LogWriter,
+        sink: ChunkSink,
         base: Sequence[Level],
         named: dict[bytes, Place],
         spool: IO[bytes],
         check: Callable[[int], None],
     ) -> None:
-        self._log, self._base, self._named = log, base, named
+        self._sink, self._base, self._named = sink, base, named
         self._spool, self._check = spool, check
         #: By digest: the offset and the size in the spool, and the chunks that the log has.
         self._waiting: dict[bytes, tuple[int, int]] = {}
         self._found: dict[bytes, Place] = {}
-        self.appended_bytes = 0
 
     def is_in_base(self, digest: bytes) -> bool:
         return any(digest.hex() in each.chunks for each in self._base)
 
     def has(self, digest: bytes) -> bool:
-        if place := self._named.get(digest) or self._log.known_chunks.get(digest):
+        if digest in self._found or digest in self._waiting:
+            return True
+        if place := self._named.get(digest) or self._sink.find(digest):
             self._found[digest] = place
-        return digest in self._found or digest in self._waiting
+        return place is not None
 
     def add(self, data: bytes) -> bytes:
+        need()
         digest = blake3(data).digest()
         if not (self.is_in_base(digest) or self.has(digest)):
             self._put(digest, data)
@@ -232,18 +283,14 @@ class _Draft:
     def _put(self, digest: bytes, data: bytes) -> None:
         compressed, offset = compress(data), self._spool.seek(0, os.SEEK_END)
         self._check(offset + len(compressed))
-        check_reserve(self._log.replica.directory.parent)
         self._spool.write(compressed)
         self._waiting[digest] = offset, len(compressed)
 
     def append(self, digest: bytes) -> Place:
-        self.has(digest)  # another sandbox may have appended the chunk meanwhile
         if digest not in self._found:
             offset, size = self._waiting[digest]
-            check_reserve(self._log.replica.directory.parent, self.appended_bytes)
             self._spool.seek(offset)
-            self._found[digest] = self._log.append_chunk(digest, self._spool.read(size))
-            self.appended_bytes += size
+            self._found[digest] = self._sink.append(digest, self._spool.read(size))
         return self._found[digest]
 
     def record_of(self, checkpoint: Checkpoint | None, delta: bytes) -> StepRecord:

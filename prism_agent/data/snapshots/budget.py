@@ -1,15 +1,16 @@
-"""Limits the agent's memory for one snapshot's file list, whose size a sandbox controls."""
+"""Limits the memory for one snapshot's file list, whose size a sandbox controls."""
 
 import errno
 import threading
 from collections.abc import Callable
 from typing import Final, Self
 
+from prism_agent.data.workers.allowance import need
 from prism_contract.limits import MIB
 
 #: Memory limit for one file list, measured by `Directory.memory_bytes`. A million files fit.
 MEMORY_BYTES_MAX: Final = 512 * MIB
-#: Only one save at a time may take more than this, which is enough for 100,000 files.
+#: In each worker, only one save at a time may take more than this: enough for 100,000 files.
 _LARGE_BYTES: Final = 64 * MIB
 _POLL_INTERVAL_S: Final = 0.1
 _large_save_lock: Final = threading.Lock()
@@ -37,6 +38,7 @@ class Budget:
     def charge(self, size_bytes: int) -> None:
         """Charge more memory. Blocking. Raises an OSError if the limit is exceeded."""
         self.used_bytes += size_bytes
+        need(self.used_bytes)
         if self.used_bytes > MEMORY_BYTES_MAX:
             raise OSError(
                 errno.E2BIG,

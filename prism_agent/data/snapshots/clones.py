@@ -99,7 +99,7 @@ class CloneIndexes:
         (mounted := disk.with_suffix(".new")).unlink(missing_ok=True)
         try:
             copy_disk(disk, mounted, lambda: None)
-            blob = index_files(mounted, self._layers.tree(snapshot.blobs), stop)
+            blob = index_files(mounted, (self._layers.levels, snapshot.blobs), stop, snapshot.owner)
             blob.path = str(mounted.rename(disk))
         finally:
             mounted.unlink(missing_ok=True)

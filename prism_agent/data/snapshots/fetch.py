@@ -209,7 +209,7 @@ class SnapshotFetcher:
         if not lists_files(index):
             raise _described_wrongly(snapshot)
         with self._store.add(snapshot) as draft:
-            new = draft / DISK, snapshot.disk_bytes, self._store.layers.disks
+            new = draft / DISK, snapshot.disk_bytes, self._store.layers.disks, snapshot.owner
             files = receive_files(self._fetcher, index, sources, stop, *new, report)
             self._store.complete(snapshot, draft, files.encode())
 

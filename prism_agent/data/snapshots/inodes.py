@@ -9,6 +9,8 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
+
 #: Superblock fields: all inodes, log2 of the block size, inodes of a group, the magic number, bytes
 #: of an inode, two sets of features, and bytes of a group descriptor.
 _SUPERBLOCK: Final = struct.Struct("<I20xI12xI12xH30xH6xII150xH")
@@ -69,14 +71,20 @@ def read_device(device: int, inodes_max: int) -> Tables | None:
         for number, (low, unused, high, unused_high) in enumerate(groups)
         if (count := per_group - (unused_high << 16 | unused)) > 0
     ]
-    if sum(count for _, _, count in used) > inodes_max:
+    if (total := sum(count for _, _, count in used)) > inodes_max:
         return None
+    need(total * _INODE_BYTES // DATA_DISCOUNT)
     tables = {}
     for first, offset, count in used:
         words = memoryview(os.pread(device, count * _INODE_BYTES, offset)).cast("I")
         seconds, extra = words[_SECONDS_AT::_WORDS], words[_EXTRA_AT::_WORDS]
         tables[first] = ChangeTimes(seconds.tobytes(), extra.tobytes())
     return tables
+
+
+def count_inodes(tables: Tables) -> int:
+    """Return the number of inodes in some tables."""
+    return sum(len(each.seconds) for each in tables.values()) // 4
 
 
 def changed_inodes(old: Tables, new: Tables) -> dict[int, int]:
@@ -88,6 +96,7 @@ def changed_inodes(old: Tables, new: Tables) -> dict[int, int]:
             span = slice(start, start + _SPAN_BYTES)
             now, before = [it[span] for it in times], [it[span] for it in earlier]
             if now != before:
+                need()
                 changed.update(_differences(first + start // 4, now, before))
     return changed
 

@@ -2,17 +2,17 @@
 
 import asyncio
 import contextlib
-import errno
+import os
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from prism_agent.data.chunks.blob import open_chunk
 from prism_agent.data.chunks.fetcher import Fetcher, Source
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.disk import Disks
@@ -20,24 +20,34 @@ from prism_agent.data.disks.disk_copy import check_reserve, run_copy
 from prism_agent.data.images.layers import LayerFiles, StoredLayer
 from prism_agent.data.images.loading import fetch_all, fetch_first_reads
 from prism_agent.data.images.pull import OnProgress
-from prism_agent.data.snapshots.filling import files_needed_on_disk, fill, new_disk
+from prism_agent.data.snapshots.filling import new_disk
+from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.machines import SavedBlob, fetch_memory, save_machine
-from prism_agent.data.snapshots.saving import Level, Saved, Saver, describe, read_level, save_tree
+from prism_agent.data.snapshots.saving import DiskAccess, Saved
 from prism_agent.data.snapshots.snapshot import SourceDisk
-from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
+from prism_agent.data.workers.channel import Descriptor
+from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
 from prism_agent.storage.directory import sync_path
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
 
-#: Sizes of the thread pools that fetch layers and save disks. One project gets half of the slots.
-_LOADERS_MAX, _SAVES_MAX = 32, 8
-#: Layers whose trees stay in memory for the next forks and diffs.
-_LEVELS_MAX: Final = 32
-#: Memory limit for the cached trees, and the same for all savers. Eviction is LRU.
+#: Size of the thread pool that fetches layers. One project gets half of the slots.
+_LOADERS_MAX: Final = 32
+#: Memory limit for all savers. Eviction is LRU.
 _CACHE_BYTES_MAX: Final = 256 * 1024 * 1024
 #: After this time without a save, the layers that only a saver references are removed.
 _SAVER_IDLE_TIMEOUT_S: Final = 600.0
 _Result = TypeVar("_Result")
+
+
+@dataclass(slots=True)
+class _Saver:
+    """The seat with a disk's `Saver`, and the layers, memory and monotonic time of its last use."""
+
+    seat: Seat
+    blobs: list[str]
+    memory_bytes: int = 0
+    used_s: float = 0.0
 
 
 class SnapshotLayers:
@@ -54,6 +64,7 @@ class SnapshotLayers:
     def __init__(self, directory: Path, templates: Path, marker_directory: Path) -> None:
         directory.mkdir(mode=0o700, exist_ok=True)
         self.chunks = ChunkStore(directory / "chunks")
+        self.levels = Levels(self.chunks)
         #: Returns the sources of a blob. Thread-safe.
         self.find_sources: Callable[[str], Iterable[Source]] = lambda _: ()
         self.fetcher = Fetcher(self.chunks, self._sources)
@@ -62,9 +73,9 @@ class SnapshotLayers:
         self.files = LayerFiles(directory / "unpacked", self.chunks, self.fetcher)
         self.disks, self.marker_directory = Disks(templates), marker_directory
         self._loaders = ThreadPoolExecutor(_LOADERS_MAX, "layer-loader")
-        self._readers = ThreadPoolExecutor(_SAVES_MAX, "layer-saver")
+        self._readers = ThreadPoolExecutor(TURNS_MAX, "layer-saver")
         self._load_turns = SharedSlots(_LOADERS_MAX // 2)
-        self._save_turns = SharedSlots(_SAVES_MAX)
+        self._save_turns = SharedSlots(TURNS_MAX, PROJECT_TURNS_MAX)
         #: Guards `_pin_counts` and `_present`, so that a thread can pin a blob before it adds the
         #: blob.
         self._lock = threading.Lock()
@@ -72,10 +83,8 @@ class SnapshotLayers:
         #: The blobs that may be in the store, and the blobs that are known to be complete.
         self._present: set[str] = set()
         self._complete_blobs: set[str] = set()
-        #: Each disk's saver and its last use (monotonic), by `SourceDisk.key`; the latest is last.
-        self._savers: dict[str, tuple[Saver, float]] = {}
-        #: Cached levels and their memory use, by the ids of all their layers; the latest is last.
-        self._levels: dict[tuple[str, ...], tuple[Level, int]] = {}
+        #: By `SourceDisk.key`; the latest is last.
+        self._savers: dict[str, _Saver] = {}
 
     def open(self) -> None:
         """Remove what an earlier agent process has left, and serve the chunk servers. Blocking."""
@@ -125,7 +134,7 @@ class SnapshotLayers:
 
     def give_up(self, blobs: Sequence[str]) -> None:
         """Stop keeping a removed snapshot's layers as the base of the sandbox's next snapshot."""
-        for key in [key for key, (saver, _) in self._savers.items() if saver.blobs == [*blobs]]:
+        for key in [key for key, saver in self._savers.items() if saver.blobs == [*blobs]]:
             del self._savers[key]
 
     async def collect(self, needed: Collection[str], disks: Collection[str]) -> None:
@@ -136,15 +145,15 @@ class SnapshotLayers:
             disks: The `SourceDisk.key` of each sandbox.
         """
         referenced, size, now_s = set(needed), 0, time.monotonic()
-        for key, (saver, used_s) in reversed([*self._savers.items()]):
-            is_idle = now_s - used_s > _SAVER_IDLE_TIMEOUT_S and not all(
+        for key, saver in reversed([*self._savers.items()]):
+            is_idle = now_s - saver.used_s > _SAVER_IDLE_TIMEOUT_S and not all(
                 it in needed for it in saver.blobs
             )
             if key not in disks or is_idle or size > _CACHE_BYTES_MAX:
                 del self._savers[key]
             else:
                 referenced.update(saver.blobs)
-                size += saver.reader.memory_bytes
+                size += saver.memory_bytes
         directories = {}
         with self._lock:
             for blob_id in self._present - referenced - self._pin_counts.keys():
@@ -152,11 +161,6 @@ class SnapshotLayers:
                     directories[blob_id] = self.chunks.discard(blob_id)
                 self._present.remove(blob_id)
                 self._complete_blobs.discard(blob_id)
-            if directories:
-                present_levels = (
-                    each for each in self._levels.items() if self._present.issuperset(each[0])
-                )
-                self._levels = dict(present_levels)
 
         def remove() -> None:
             for blob_id, directory in directories.items():
@@ -274,68 +278,40 @@ class SnapshotLayers:
             return self.files.read_failure_reason(missing, mounted_s, mounted_s) if blobs else ""
         return self.files.read_failure_reason(blobs, mounted_s, since_s) if blobs else ""
 
-    # ── read; all layers must be pinned and complete ──
-
-    def tree(self, blobs: Sequence[str]) -> Tree:
-        """Return the files of the given layers, the lowest first. Blocking. Raises an OSError."""
-        return self._level(tuple(blobs)).tree if blobs else {}
-
-    def _level(self, blobs: tuple[str, ...]) -> Level:
-        if (known := self._levels.get(blobs)) is not None:
-            return self._cache_level(blobs, known[0])
-        return self._cache_level(blobs, read_level(self.chunks, blobs[-1], self.tree(blobs[:-1])))
-
-    def _cache_level(self, blobs: tuple[str, ...], level: Level) -> Level:
-        known = self._levels.get(blobs) or (level, memory_bytes_of(level.tree))
-        with self._lock:
-            self._levels.pop(blobs, None)
-            self._levels[blobs], sizes = known, dict[str, int]()
-            for count, (key, (_, size_bytes)) in enumerate(reversed([*self._levels.items()])):
-                if count >= _LEVELS_MAX or sum(sizes.values()) > _CACHE_BYTES_MAX:
-                    del self._levels[key]
-                # Trees with the same lowest layer share most of their memory.
-                sizes[key[0]] = max(sizes.get(key[0], 0), size_bytes)
-        return level
-
-    def levels(self, blobs: Sequence[str]) -> list[Level]:
-        """Return the given layers with their trees. Raises the errors of `tree`."""
-        return [self._level(tuple(blobs[: end + 1])) for end in range(len(blobs))]
-
-    def read(self, blobs: Sequence[str], piece: Piece) -> bytes:
-        """Return a piece of a file in some layers. Blocking. Raises an OSError."""
-        for blob_id in reversed(blobs):
-            path = f"{self.chunks.directory}/blobs/{blob_id}/{piece.chunk.hex()}"
-            if (descriptor := open_chunk(path, piece.chunk_bytes)) is not None:
-                with open(descriptor, "rb", buffering=0) as chunk:
-                    chunk.seek(piece.start)
-                    return chunk.read(piece.size)
-        raise OSError(errno.EIO, "a chunk of the snapshot is missing")
-
     def make_disk(
-        self, blobs: Sequence[str], path: Path, size_bytes: int, on_part: Callable[[], None]
+        self,
+        owner: str,
+        blobs: Sequence[str],
+        path: Path,
+        size_bytes: int,
+        on_part: Callable[[], None],
     ) -> None:
         """Create a disk with the files that this node cannot show as layers. Blocking.
 
         Raises:
             OSError: It cannot be written. An error of `on_part` ends the call too.
         """
-        done_bytes = 0
 
-        def read(piece: Piece) -> bytes:
-            nonlocal done_bytes
+        def check(done_bytes: int) -> None:
             on_part()
-            check_reserve(path.parent, done_bytes := done_bytes + piece.size)
-            return self.read(blobs, piece)
+            check_reserve(path.parent, done_bytes)
 
         with new_disk(self.disks, path, size_bytes) as disk:
-            tree = self.tree(blobs)
-            fill(disk, tree if self.files.unpack_reason else files_needed_on_disk(tree), read)
+            Seat(owner).call(
+                Levels.fill_disk, self.levels, blobs, bool(self.files.unpack_reason),
+                lambda: Descriptor(os.dup(disk)), check,
+            )  # fmt: skip
 
     # ── save ──
 
     def has_saved(self, source: SourceDisk) -> bool:
         """Return whether a save of a disk would read only what has changed since the last one."""
         return source.key in self._savers
+
+    def seat_near(self, source: SourceDisk, owner: str) -> Seat:
+        """Return a seat in the process that has the tree of a disk's last save."""
+        saver = self._savers.get(source.key)
+        return Seat(owner, saver.seat if saver else None)
 
     async def save(
         self,
@@ -355,33 +331,28 @@ class SnapshotLayers:
         Raises:
             OSError, PrismError: See `Saver.save`.
         """
-        saver = self._savers.get(source.key, (None,))[0]
-        check_space = partial(self._check_space, check)
+        saver = self._savers.get(source.key) or _Saver(Seat(owner), [*source.layers])
 
         def save() -> Saved:
-            nonlocal saver
-            if saver is None:
-                saver = Saver(self.chunks, source.key, self.levels(source.layers))
-            saved = saver.save(source, self.marker_directory, hold, check_space)
-            self._cache_levels(saver.levels)
+            saved, saver.memory_bytes = saver.seat.call(
+                Levels.save_disk, self.levels, saver.seat, source, saver.blobs,
+                DiskAccess(source, self.marker_directory), hold, partial(self._check_space, check),
+            )  # fmt: skip
+            saver.blobs = [blob_id for blob_id, _ in saved.layers]
             return saved
 
-        for blob_id in (*source.layers, *(saver.blobs if saver else ())):
+        for blob_id in (*source.layers, *saver.blobs):
             hold(blob_id)
-        if saver is None:
+        if not saver.memory_bytes:
             self._loaders.submit(self.files.prepare)
         try:
-            saved = await self.run_save(owner, save, source.stop)
+            saved = await self.run_save(saver.seat.project, save, source.stop)
         finally:
             self._savers.pop(source.key, None)
-            if saver is not None and saver.reader.memory_bytes:
-                self._savers[source.key] = saver, time.monotonic()
+            if saver.memory_bytes:
+                self._savers[source.key], saver.used_s = saver, time.monotonic()
         self._complete_blobs.update(blob_id for blob_id, _ in saved.layers)
         return saved
-
-    def _cache_levels(self, levels: Sequence[Level]) -> None:
-        for end, level in enumerate(levels, 1):
-            self._cache_level(tuple(each.blob for each in levels[:end]), level)
 
     async def run_save(
         self, owner: str, work: Callable[[], _Result], stop: threading.Event
@@ -391,25 +362,8 @@ class SnapshotLayers:
             saving = asyncio.get_running_loop().run_in_executor(self._readers, work)
             return await join_thread(saving, stop.set)
 
-    async def save_tree(
-        self,
-        tree: Tree,
-        lower: Sequence[str],
-        others: Sequence[str],
-        read: Callable[[Sequence[bytes]], Iterable[bytes]],
-        owner: str,
-        hold: Callable[[str], None],
-    ) -> Saved:
-        """Store files as layers; see `saving.save_tree`. `hold` is from `holding`."""
-
-        def save() -> Saved:
-            earlier = self.levels(lower)
-            levels = save_tree(self.chunks, tree, earlier, self.levels(others), read, hold)
-            self._cache_levels(levels)
-            return describe(levels, earlier) if levels else Saved((), 0, 0, (), False)
-
-        for blob_id in (*lower, *others):
-            hold(blob_id)
+    async def save_tree(self, owner: str, save: Callable[[], Saved]) -> Saved:
+        """Run a function that ends with `Levels.save_tree`, in the turn of a project."""
         self._loaders.submit(self.files.prepare)
         async with self._load_turns.turn(owner):
             saved = await join_thread(

@@ -46,6 +46,7 @@ from prism_agent.data.snapshots.tree import (
     below,
     is_root,
 )
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
 from prism_agent.linux.libc import check, libc
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import owner_in_sandboxes
@@ -150,7 +151,7 @@ class ScanPass:
         self._budget, self._is_frozen = budget, is_frozen
         self._disk, self._salt, self._on_part = disk, salt, on_part
         self._uid_offset = owner_in_sandboxes(0)
-        self._began_ns = 0
+        self._began_ns = self._unread_bytes = 0
 
         def store_chunk(data: bytes) -> bytes:
             on_part()
@@ -225,6 +226,8 @@ class ScanPass:
             unread.sort()
         self._on_part()
         self._budget.charge(NAME_BYTES * len(unread))
+        self._unread_bytes += sum(status.size for _, status in unread)
+        need(self._unread_bytes // DATA_DISCOUNT)
         with _unless_changed():
             directory = open_deep(self._disk, listing.path or b".", os.O_RDONLY | os.O_DIRECTORY)
             try:
@@ -433,6 +436,8 @@ def _origin_in_image(base: Tree, path: bytes | None) -> bytes | None:
     """Return the image directory that is visible at a path that is missing from `base`."""
     if path is None:
         return None
+    if not base:
+        return path[len(UPPERS[0]) + 1 :]
     names = list[bytes]()
     while path not in base and not is_root(path):
         path, _, name = path.rpartition(b"/")

@@ -15,6 +15,7 @@ from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.snapshots import layer
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
+from prism_agent.data.snapshots.inodes import Tables
 from prism_agent.data.snapshots.reading import DirectoriesByInode, ScanPass, build_tree
 from prism_agent.data.snapshots.scan import Scanner
 from prism_agent.data.snapshots.snapshot import SourceDisk
@@ -27,6 +28,8 @@ from prism_agent.data.snapshots.tree import (
     changes_between,
     memory_bytes_of,
 )
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
+from prism_agent.data.workers.channel import Descriptor, InAgent
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB, SNAPSHOT_LAYERS_MAX
 
@@ -81,6 +84,32 @@ class Saved(NamedTuple):
     hole_bytes: int = 0
 
 
+class DiskAccess(InAgent):
+    """Mounts and freezes a disk. `marker_directory` is for `recording_freeze`. Methods block."""
+
+    def __init__(self, source: SourceDisk, marker_directory: Path) -> None:
+        self._path, self._guest, self._markers = source.path, source.guest, marker_directory
+
+    @contextlib.contextmanager
+    def mounted(self) -> Iterator[int]:
+        """Return a descriptor of the top directory, which the block must close."""
+        with contextlib.ExitStack() as stack:
+            if (path := self._path).is_file():
+                if self._guest is None:
+                    wait_until_released(path)
+                mount = Disks.mount(path) if self._guest is None else mount_again(path)
+                stack.callback(os.close, mount)
+                path = Path(f"/proc/self/fd/{mount}")
+            yield Descriptor(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Let the writes of the sandbox wait during the block."""
+        freeze = self._guest.freeze_disk if self._guest else contextlib.nullcontext
+        with recording_freeze(self._markers, self._path), freeze():
+            yield
+
+
 def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
     """Return a layer whose chunks are on this node. Blocking.
 
@@ -88,12 +117,14 @@ def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
         OSError: It is damaged.
     """
     blob = chunks.open(blob_id)
+    need(len(blob.index.data))
     try:
         changes = layer.read_manifest(blob)
         tree, sizes = apply(lower, changes), layer.check_chunks(changes, blob.index)
     except ValueError as error:
         raise OSError(errno.EIO, f"a layer is damaged: {error}") from None
-    if memory_bytes_of(tree) > MEMORY_BYTES_MAX:
+    need(memory_bytes := memory_bytes_of(tree))
+    if memory_bytes > MEMORY_BYTES_MAX:
         raise OSError(errno.E2BIG, "it has too many files")
     sizes[f"{INDEX} {blob_id}"] = len(blob.index.data)
     return Level(blob_id, tree, sizes, _weight(changes), _data_bytes(changes))
@@ -106,12 +137,15 @@ class Saver:
         chunks: Stores the layers.
         key: The `SourceDisk.key`.
         base: The layers below the disk, the lowest first.
+        last: The layers of the disk's last save, or else `base`.
     """
 
-    def __init__(self, chunks: ChunkStore, key: str, base: Sequence[Level]) -> None:
+    def __init__(
+        self, chunks: ChunkStore, key: str, base: Sequence[Level], last: Sequence[Level]
+    ) -> None:
         self._chunks = chunks
         #: The layers of the last save. They have the chunks of all files that `reader` knows.
-        self.levels = [*base]
+        self.levels = [*last]
         self.reader = DiskReader(key, base[-1].tree if base else {})
 
     @property
@@ -122,7 +156,7 @@ class Saver:
     def save(
         self,
         source: SourceDisk,
-        marker_directory: Path,
+        access: DiskAccess,
         hold: Callable[[str], None],
         check: Callable[[int], None],
     ) -> Saved:
@@ -130,7 +164,7 @@ class Saver:
 
         Args:
             source: The disk.
-            marker_directory: The directory for the markers of `recording_freeze`.
+            access: Mounts and freezes it.
             hold: Pins a new blob.
             check: Called with the size of the new chunks, before each one. If it raises, the call
                 ends.
@@ -138,15 +172,13 @@ class Saver:
         Raises:
             OSError, PrismError: See `DiskReader.reading`; or the layer cannot be stored.
         """
-        draft = _Draft(self._chunks, self.levels, check)
-        try:
-            with self.reader.reading(source, marker_directory, draft.store) as tree:
+        with self._chunks.drafting() as directory:
+            draft = _Draft(self._chunks, directory, self.levels, check)
+            with self.reader.reading(source, access, draft.store) as tree:
                 levels, changes = _plan(self.levels, tree)
                 if changes:
                     levels.append(draft.finish(changes, tree, hold))
             earlier, self.levels = self.levels, levels
-        finally:
-            self._chunks.remove(draft.directory)
         return describe(levels, earlier)
 
 
@@ -174,8 +206,9 @@ def save_tree(
     levels, changes = _plan(lower, tree)
     if not changes:
         return levels
-    draft = _Draft(chunks, [*lower, *others], lambda _: check_reserve(chunks.directory))
-    try:
+    need(_data_bytes(changes) // DATA_DISCOUNT)
+    with chunks.drafting() as path:
+        draft = _Draft(chunks, path, [*lower, *others], lambda _: check_reserve(chunks.directory))
         sizes = {name: size for each in (*lower, *others) for name, size in each.chunks.items()}
         missing = [it for it in layer.data_chunk_sizes(changes) if it.hex() not in sizes]
         sizes.update((draft.store(data).hex(), len(data)) for data in read(missing))
@@ -183,8 +216,6 @@ def save_tree(
         if any(sizes[it.chunk.hex()] != it.chunk_bytes for file in files for it in file.pieces):
             raise OSError(errno.EIO, "a chunk has another size")
         return [*levels, draft.finish(changes, tree, hold)]
-    finally:
-        chunks.remove(draft.directory)
 
 
 class DiskReader:
@@ -205,23 +236,23 @@ class DiskReader:
         #: Approximate memory of the cached scan and its tree; 0 means that nothing was read yet.
         self.memory_bytes = 0
 
-    def is_unchanged(self, source: SourceDisk) -> bool:
-        """Return True if a running sandbox surely has the files of the last `reading`.
+    @property
+    def tables(self) -> Tables:
+        """With these, `scan.is_unchanged` says that a disk has the files of the last `reading`.
 
-        This needs no flush. The last pass has left no page dirty, so each write has set a ctime.
+        That needs no flush. The last pass has left no page dirty, so each write has set a ctime.
         """
-        is_mounted = source.guest is not None
-        return self._is_current and is_mounted and self._scanner.is_unchanged(source.path)
+        return self._scanner.tables if self._is_current else {}
 
     @contextlib.contextmanager
     def reading(
-        self, source: SourceDisk, marker_directory: Path, store: Callable[[bytes], bytes]
+        self, source: SourceDisk, access: DiskAccess, store: Callable[[bytes], bytes]
     ) -> Iterator[Tree]:
         """Return the files that the disk has now. Unless the block fails, they are not read again.
 
         Args:
             source: The disk.
-            marker_directory: The directory for the markers of `recording_freeze`.
+            access: Mounts and freezes it.
             store: Stores a chunk of a changed file, and returns its digest.
 
         Raises:
@@ -236,14 +267,14 @@ class DiskReader:
 
         self._is_current = False
         with Budget(check_stop) as budget:
-            known = self._read(source, marker_directory, store, check_stop, budget)
+            known = self._read(source, access, store, check_stop, budget)
             yield build_tree(known, self._base, budget)
         self._known, self._is_current, self.memory_bytes = known, True, budget.used_bytes
 
     def _read(
         self,
         source: SourceDisk,
-        marker_directory: Path,
+        access: DiskAccess,
         store: Callable[[bytes], bytes],
         check_stop: Callable[[], None],
         budget: Budget,
@@ -261,7 +292,8 @@ class DiskReader:
             known, budget.used_bytes = scan_pass.read(known, self._scanner), 0
             return scan_pass.is_consistent
 
-        with _opened(source) as disk:
+        with access.mounted() as disk, contextlib.ExitStack() as stack:
+            stack.callback(os.close, disk)
             for _ in range(_PASSES):
                 began_s = time.monotonic()
                 if is_consistent():
@@ -269,7 +301,7 @@ class DiskReader:
                 if time.monotonic() - began_s < _LONG_PASS_S:
                     break
             if source.guest is not None and can_freeze:
-                with recording_freeze(marker_directory, source.path), source.guest.freeze_disk():
+                with access.frozen():
                     if is_consistent(is_frozen=True):
                         return known
             passes, end_s = 0, time.monotonic() + _QUIET_WAIT_S
@@ -287,10 +319,10 @@ class _Draft:
     """The directory of a new layer. It first collects all chunks that the scan passes read."""
 
     def __init__(
-        self, chunks: ChunkStore, earlier: Sequence[Level], check: Callable[[int], None]
+        self, chunks: ChunkStore, path: str, earlier: Sequence[Level], check: Callable[[int], None]
     ) -> None:
         self._chunks, self._earlier, self._check = chunks, earlier, check
-        self.directory = chunks.new_directory()
+        self.directory = path
         self._names = set[str]()
         self._size_bytes = 0
 
@@ -368,19 +400,3 @@ def describe(levels: Sequence[Level], earlier: Sequence[Level]) -> Saved:
         has_own_root or MOUNTS in top.tree,
         min(sum(each.hole_bytes for each in top.tree.values()), 2**62),
     )
-
-
-@contextlib.contextmanager
-def _opened(source: SourceDisk) -> Iterator[int]:
-    """Return a descriptor of the top directory of a disk."""
-    with contextlib.ExitStack() as stack:
-        path = source.path
-        if path.is_file():
-            if source.guest is None:
-                wait_until_released(path)
-            mount = Disks.mount(path) if source.guest is None else mount_again(path)
-            stack.callback(os.close, mount)
-            path = Path(f"/proc/self/fd/{mount}")
-        top = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        stack.callback(os.close, top)
-        yield top

@@ -15,7 +15,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from prism_agent.data.snapshots.budget import Budget
-from prism_agent.data.snapshots.inodes import Tables, changed_inodes, read_device, read_tables
+from prism_agent.data.snapshots.inodes import (
+    Tables,
+    changed_inodes,
+    count_inodes,
+    read_device,
+    read_tables,
+)
 from prism_agent.data.snapshots.tree import join
 from prism_agent.linux.loop_device import open_device
 from prism_agent.linux.open_inside import open_deep
@@ -117,14 +123,10 @@ class Scanner:
     def _inodes_max(self) -> int:
         return max(_INODES_MIN, _INODES_PER_FILE * self._file_count)
 
-    def is_unchanged(self, path: Path) -> bool:
-        """Return True if no inode of a mounted disk has changed since the last scan began."""
-        if not self._listings or self._recently_changed or (device := open_device(path)) is None:
-            return False
-        try:
-            return read_device(device, self._inodes_max) == self._tables
-        finally:
-            os.close(device)
+    @property
+    def tables(self) -> Tables:
+        """The argument of `is_unchanged` for the last scan; empty if it would prove nothing."""
+        return self._tables if self._listings and not self._recently_changed else {}
 
     def scan(self, disk: int, began_ns: int, budget: Budget) -> tuple[Collection[Listing], bool]:
         """Return the directories of a disk, each after its parent, and whether all could be read.
@@ -157,6 +159,16 @@ class Scanner:
             inode for inode, time_ns in changed.items() if time_ns >= began_ns
         }
         return listings.values(), True
+
+
+def is_unchanged(path: Path, tables: Tables) -> bool:
+    """Return True if no inode of a mounted disk has changed since a scan began."""
+    if not tables or (device := open_device(path)) is None:
+        return False
+    try:
+        return read_device(device, count_inodes(tables)) == tables
+    finally:
+        os.close(device)
 
 
 def _update(disk: int, listings: dict[bytes, Listing], stale: set[int], entries_max: int) -> bool:

@@ -5,11 +5,13 @@ import threading
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from prism_agent.data.chunks.blob import blake3_digest
 from prism_agent.data.disks.user import DiskUser
+from prism_agent.data.workers.channel import Lent
 from prism_contract import errors
 from prism_contract.image_names import SNAPSHOT
 
@@ -151,6 +153,11 @@ class SourceDisk:
     is_of_guest: bool = False
     layers: tuple[str, ...] = ()
     key: str = ""
+
+    def for_worker(self) -> tuple[Any, ...]:
+        """Leave the guest in the agent."""
+        guest = self.guest and Lent(self.guest)
+        return SourceDisk, (self.path, guest, self.stop, self.is_of_guest, self.layers, self.key)
 
 
 def explain(name: str, error: OSError) -> SnapshotError:

@@ -100,7 +100,7 @@ class ImagesAndSnapshots:
             return replace(image, disk=self._snapshots.disk(snapshot))
         is_sparse = snapshot.hole_bytes > _FILLED_BYTES_MAX and filling.kernel_fills_holes()
         if snapshot.needs_disk or is_sparse or layers.files.unpack_reason:
-            return replace(image, make_disk=partial(layers.make_disk, blobs))
+            return replace(image, make_disk=partial(layers.make_disk, owner, blobs))
         return image
 
     def load(self, digest: str, owner: str) -> Image | None:

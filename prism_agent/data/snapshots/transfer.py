@@ -11,15 +11,17 @@ import errno
 import os
 import struct
 import threading
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
 from prism_agent.data.chunks.blob import Blob, Index, blake3_digest
-from prism_agent.data.chunks.disks import LANES, in_steps
+from prism_agent.data.chunks.disks import LANES
 from prism_agent.data.chunks.fetcher import Fetcher, Source
 from prism_agent.data.disks.disk import BLOCK_BYTES, Disks, create_empty, wait_until_released
 from prism_agent.data.disks.disk_copy import check_reserve, check_space
@@ -27,6 +29,7 @@ from prism_agent.data.disks.volumes import LOST_AND_FOUND
 from prism_agent.data.snapshots import layer
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.filling import VOLUME, Placed, create_files, set_properties
+from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.reading import DirectoriesByInode, ScanPass, build_tree
 from prism_agent.data.snapshots.scan import Scanner
 from prism_agent.data.snapshots.tree import (
@@ -39,6 +42,9 @@ from prism_agent.data.snapshots.tree import (
     is_root,
     join,
 )
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, need, stay
+from prism_agent.data.workers.channel import Descriptor
+from prism_agent.data.workers.seat import Seat
 from prism_agent.linux import loop_device
 from prism_agent.linux.extents import extents
 from prism_agent.linux.libc import check, libc
@@ -54,6 +60,9 @@ _PLACE: Final = struct.Struct("<IQI")
 _PASSES: Final = 3
 #: The node's free space shows only what was synced, so the receiver syncs after this much.
 _SYNC_BYTES: Final = 256 * MIB
+_CHUNKS_PER_REQUEST: Final = 32
+#: The layers below a disk.
+_Base: TypeAlias = tuple[Levels, Sequence[str]]
 
 
 class FilesBlob(Blob):
@@ -118,27 +127,37 @@ def lists_files(index: bytes) -> bool:
 
 
 def index_files(
-    disk: Path, base: Tree | None, stop: threading.Event, mount: Callable[[], int] | None = None
+    disk: Path,
+    base: _Base | None,
+    stop: threading.Event,
+    owner: str,
+    mount: Callable[[], int] | None = None,
 ) -> FilesBlob:
     """Read all files on a disk that nothing uses, and return them as a blob. Blocking.
 
     Args:
         disk: The disk, which this node has made.
-        base: The files of the layers below the disk; None means that the disk is a volume.
+        base: The layers below the disk; None means that the disk is a volume.
         stop: Ends the call when it is set.
+        owner: Pays for the work.
         mount: Mounts the disk. Needed if other code may mount the disk at the same time.
 
     Raises:
         OSError: It cannot be read, or has too many files. ECANCELED: `stop` was set.
     """
-
-    def check_stop() -> None:
-        if stop.is_set():
-            raise OSError(errno.ECANCELED, "it was cancelled")
-
     wait_until_released(disk)
-    mounted = mount() if mount else Disks.open_existing(disk, 0)
-    with _top_of(mounted) as top, Budget(check_stop) as budget:
+    with _top_of(mount() if mount else Disks.open_existing(disk, 0)) as top:
+        index, parts = Seat(owner).call(_index, lambda: Descriptor(os.dup(top)), base, stop)
+    if mount is None:
+        wait_until_released(disk)
+    return FilesBlob(disk, index, parts)
+
+
+def _index(
+    open_top: Callable[[], int], base: _Base | None, stop: threading.Event
+) -> tuple[bytes, list[bytes]]:
+    check_stop = partial(_check_stop, stop)
+    with _top_of(open_top()) as top, Budget(check_stop) as budget:
         known = _read(top, check_stop, budget, is_volume=base is None)
         places = _locate(top, _files_in(known), check_stop)
         tree = _volume_tree(known, budget) if base is None else _own_tree(known, base, budget)
@@ -146,9 +165,7 @@ def index_files(
             index, manifest = layer.encode_files(changes_between({}, tree) or [])
         except ValueError as error:
             raise OSError(errno.EFBIG, str(error)) from None
-    if mount is None:
-        wait_until_released(disk)
-    return _blob(disk, index, manifest, places)
+    return index, _parts(index, manifest, places)
 
 
 def _read(
@@ -180,7 +197,7 @@ def _volume_tree(known: DirectoriesByInode, budget: Budget) -> Tree:
     return build_tree(known, {}, budget)
 
 
-def _own_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
+def _own_tree(known: DirectoriesByInode, base: _Base, budget: Budget) -> Tree:
     """Return the files that a new disk needs to show the same tree on top of the same layers.
 
     If a sandbox writes to a file of a layer that has hard links, overlayfs shows the new file under
@@ -190,7 +207,7 @@ def _own_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
     own = dict(build_tree(fresh, {}, budget))
     copied = {read.files[name].link for read in known.values() for name in read.replaces}
     budget.used_bytes = 0
-    merged_tree = build_tree(known, base, budget) if copied else {}
+    merged_tree = build_tree(known, Levels.tree(*base), budget) if copied else {}
     for path in (it for it in merged_tree if not copied.isdisjoint(merged_tree[it].links)):
         missing, parent_path = list[bytes](), path
         while parent_path not in own and not is_root(parent_path):
@@ -219,6 +236,7 @@ def receive_files(
     disk: Path,
     size_bytes: int,
     disks: Disks | None,
+    owner: str,
     on_progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> FilesBlob:
     """Create a disk with the files of a blob. Its file is not synced. Blocking.
@@ -231,77 +249,91 @@ def receive_files(
         disk: The new disk, which must not exist. After an error it is incomplete.
         size_bytes: The new disk's size.
         disks: Creates the disk of a sandbox; None means that it is a volume.
-        on_progress: Called in any thread with the bytes that were written, and all bytes.
+        owner: Pays for the work.
+        on_progress: Called with the bytes that were written, and all bytes.
 
     Raises:
         DataUnavailableError: No source has one of the chunks.
         OSError: The files are invalid, or cannot be written. ECANCELED: `stop` was set.
     """
-
-    def check_stop() -> None:
-        if stop.is_set():
-            raise OSError(errno.ECANCELED, "it was cancelled")
-
     if not has_root():
         raise OSError(errno.ENOTSUP, "prism-agent needs root to create a disk")
+
+    def fetch_some(blob: Blob, numbers: Sequence[int]) -> list[bytes]:
+        _check_stop(stop)
+        fetcher.read_chunks(blob, numbers, sources, (found := dict[int, bytes]()).__setitem__)
+        return [found[it] for it in numbers]
+
+    def fetch(numbers: Sequence[int]) -> Iterator[bytes]:
+        blob, ahead = FilesBlob(disk, index, ()), deque[Future[list[bytes]]]()
+        for at in range(0, len(numbers), _CHUNKS_PER_REQUEST):
+            ahead.append(lanes.submit(fetch_some, blob, numbers[at : at + _CHUNKS_PER_REQUEST]))
+            yield from ahead.popleft().result() if len(ahead) > LANES else ()
+        while ahead:
+            yield from ahead.popleft().result()
+
+    def create(data_bytes: int, file_count: int) -> int:
+        if data_bytes > size_bytes:
+            raise OSError(errno.EFBIG, "the source sends a disk that is larger than its limit")
+        check_space(disk.parent, data_bytes + BLOCK_BYTES * file_count)
+        (create_empty if disks is None else disks.create)(disk, size_bytes)
+        loop_device.mark_new(disk)
+        stack.callback(wait_until_released, disk)
+        return Descriptor(Disks.mount(disk))
+
+    def report(done_bytes: int, total_bytes: int) -> None:
+        check_reserve(disk.parent, done_bytes)
+        on_progress(done_bytes, total_bytes)
+
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor(LANES, "disk-chunks") as lanes:
+        parts = Seat(owner).call(_receive, index, disks is None, fetch, create, report, stop)
+    return FilesBlob(disk, index, parts)
+
+
+def _receive(
+    index: bytes,
+    is_volume: bool,
+    fetch: Callable[[Sequence[int]], Iterable[bytes]],
+    create: Callable[[int, int], int],
+    report: Callable[[int, int], None],
+    stop: threading.Event,
+) -> list[bytes]:
     try:
-        blob, manifest, tree = _read_tree(fetcher, index, sources, stop, is_volume=disks is None)
+        blob, manifest, tree = _read_tree(fetch, index, is_volume=is_volume)
     except ValueError as error:
         raise OSError(errno.EBADMSG, f"the source sends wrong data: {error}") from None
     files = {it.link or -id(it): it for each in tree.values() for it in each.files.values()}
     total_bytes = sum(piece.size for file in files.values() for piece in file.pieces)
-    if total_bytes > size_bytes:
-        raise OSError(errno.EFBIG, "the source sends a disk that is larger than its limit")
-    check_space(disk.parent, total_bytes + BLOCK_BYTES * (len(tree) + len(files)))
-    (create_empty if disks is None else disks.create)(disk, size_bytes)
-    loop_device.mark_new(disk)
-    lock, done_bytes = threading.Lock(), 0
-
-    def on_write(written_bytes: int) -> None:
-        nonlocal done_bytes
-        check_stop()
-        with lock:
-            if (done_bytes := done_bytes + written_bytes) % _SYNC_BYTES < written_bytes:
-                _sync(top)
-            check_reserve(disk.parent, done_bytes)
-            on_progress(done_bytes, total_bytes)
-
-    with contextlib.ExitStack() as stack:
-        stack.callback(wait_until_released, disk)
-        top = stack.enter_context(_top_of(Disks.mount(disk)))
-        if disks is None:
+    stay(total_bytes // DATA_DISCOUNT)
+    check_stop, done_bytes = partial(_check_stop, stop), 0
+    with _top_of(create(total_bytes, len(tree) + len(files))) as top:
+        if is_volume:
             os.rmdir(LOST_AND_FOUND, dir_fd=top)
         with _explaining_full():
             placed = create_files(top, tree, on_part=check_stop)
-            _write_data(top, placed, fetcher, blob, sources, stop, on_write)
+            for written_bytes in _write_data(top, placed, fetch, blob):
+                check_stop()
+                if (done_bytes := done_bytes + written_bytes) % _SYNC_BYTES < written_bytes:
+                    _sync(top)
+                if done_bytes % MIB <= written_bytes or done_bytes == total_bytes:
+                    report(done_bytes, total_bytes)
             set_properties(top, placed)
         # Only a sync reports that a write to the node's own disk has failed.
         _sync(top)
-        places = _locate(top, placed, check_stop)
-    return _blob(disk, index, manifest, places)
+        return _parts(index, manifest, _locate(top, placed, check_stop))
 
 
 def _read_tree(
-    fetcher: Fetcher,
-    index: bytes,
-    sources: Sequence[Source],
-    stop: threading.Event,
-    *,
-    is_volume: bool,
+    fetch: Callable[[Sequence[int]], Iterable[bytes]], index: bytes, *, is_volume: bool
 ) -> tuple[Blob, list[bytes], Tree]:
     """Return a blob that has only its manifest, the manifest's chunks, and the checked files."""
-    (parsed_index := Index(index)).check()
+    need(len(index) + (parsed_index := Index(index)).content_bytes)
+    parsed_index.check()
     if parsed_index.device_bytes:
         raise ValueError("it has the blocks of a disk, and not its files")
     if parsed_index.content_bytes > layer.MANIFEST_BYTES_MAX:
         raise ValueError("its manifest is too large")
-    blob = FilesBlob(Path(), index, manifest := [b""] * parsed_index.content_chunks)
-    in_steps(
-        len(manifest),
-        lambda numbers: fetcher.read_chunks(blob, numbers, sources, manifest.__setitem__),
-        LANES,
-        stop,
-    )
+    blob = FilesBlob(Path(), index, manifest := [*fetch(range(parsed_index.content_chunks))])
     changes = layer.read_manifest(blob, parsed_index.content_bytes)
     layer.check_chunks(changes, parsed_index)
     tree = apply({}, changes, is_user_settable)
@@ -316,15 +348,9 @@ def _read_tree(
 
 
 def _write_data(
-    top: int,
-    placed: Iterable[Placed],
-    fetcher: Fetcher,
-    blob: Blob,
-    sources: Sequence[Source],
-    stop: threading.Event,
-    on_write: Callable[[int], None],
-) -> None:
-    """Fetch each chunk once, and write it to all files that have it."""
+    top: int, placed: Iterable[Placed], fetch: Callable[[list[int]], Iterable[bytes]], blob: Blob
+) -> Iterator[int]:
+    """Fetch each chunk once, and write it to all files that have it. Yield each write's size."""
     users = defaultdict[bytes, list[tuple[Placed, Piece]]](list)
     for each in placed:
         for piece in each.file.pieces:
@@ -333,18 +359,13 @@ def _write_data(
     def digest(number: int) -> bytes:
         return bytes.fromhex(blob.index.name(number))
 
-    def write(number: int, data: bytes) -> None:
+    numbers = [*{digest(it): it for it in range(blob.index.count) if digest(it) in users}.values()]
+    for number, data in zip(numbers, fetch(numbers), strict=True):
         for each, piece in users[digest(number)]:
             with open(open_deep(top, join(each.path, each.name), os.O_WRONLY), "wb") as file:
                 file.seek(piece.offset)
                 file.write(data[piece.start : piece.start + piece.size])
-            on_write(piece.size)
-
-    def receive(step: range) -> None:
-        fetcher.read_chunks(blob, numbers[step.start : step.stop], sources, write)
-
-    numbers = [*{digest(it): it for it in range(blob.index.count) if digest(it) in users}.values()]
-    in_steps(len(numbers), receive, LANES, stop)
+            yield piece.size
 
 
 @contextlib.contextmanager
@@ -381,12 +402,12 @@ def _locate(top: int, placed: Iterable[Placed], on_part: Callable[[], None]) -> 
     return {chunk: bytes(each) for chunk, each in places.items()}
 
 
-def _blob(disk: Path, index: bytes, manifest: list[bytes], places: dict[bytes, bytes]) -> FilesBlob:
+def _parts(index: bytes, manifest: list[bytes], places: dict[bytes, bytes]) -> list[bytes]:
     parsed_index = Index(index)
     names = (
         bytes.fromhex(parsed_index.name(it)) for it in range(len(manifest), parsed_index.count)
     )
-    return FilesBlob(disk, index, [*manifest, *(places.get(each, b"") for each in names)])
+    return [*manifest, *(places.get(each, b"") for each in names)]
 
 
 @contextlib.contextmanager
@@ -397,6 +418,11 @@ def _top_of(mount: int) -> Iterator[int]:
         top = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=mount)
         stack.callback(os.close, top)
         yield top
+
+
+def _check_stop(stop: threading.Event) -> None:
+    if stop.is_set():
+        raise OSError(errno.ECANCELED, "it was cancelled")
 
 
 def _sync(top: int) -> None:

@@ -16,7 +16,7 @@ import msgspec
 
 from prism_formats.archive.attributes import is_copied
 
-#: Approximate memory in the agent for a name, and for a piece or an attribute.
+#: Approximate memory for a name, and for a piece or an attribute.
 NAME_BYTES, PART_BYTES = 350, 150
 #: The upper directories of the overlays, and the directory with the sandbox's own mounts.
 UPPERS: Final = tuple(b"%d/upper" % number for number in range(8))
@@ -70,7 +70,7 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def memory_bytes(self) -> int:
-        """The approximate memory that the file and its name use in the agent."""
+        """The approximate memory that the file and its name use."""
         size = NAME_BYTES + PART_BYTES * len(self.pieces) + len(self.target)
         for name, value in self.attributes:
             size += PART_BYTES + len(name) + len(value)
@@ -114,7 +114,7 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
 
     @cached_property
     def memory_bytes(self) -> int:
-        """The approximate memory in the agent. Each hard link counts, as in a manifest."""
+        """The approximate memory. Each hard link counts, as in a manifest."""
         files = sum(len(name) + file.memory_bytes for name, file in self.files.items())
         return files + self.properties.memory_bytes + len(self.origin or b"")
 
@@ -151,7 +151,7 @@ def is_root(path: bytes) -> bool:
 
 
 def memory_bytes_of(tree: Tree) -> int:
-    """Return the approximate memory that a tree uses in the agent."""
+    """Return the approximate memory that a tree uses."""
     return sum(len(path) + each.memory_bytes for path, each in tree.items())
 
 
@@ -220,9 +220,10 @@ def _with_parents(
     for path in tuple(changed):
         while not is_root(path) and (path := path.rpartition(b"/")[0]) not in changed:
             changed[path] = {}
+    # This is the order of the lists of names, which would take 20 times the memory of the paths.
     return [
         Change(path, Directory(tree[path].properties, tree[path].origin, files), path in fresh)
-        for path, files in sorted(changed.items(), key=lambda each: each[0].split(b"/"))
+        for path, files in sorted(changed.items(), key=lambda each: each[0].replace(b"/", b"\0"))
     ]
 
 
@@ -268,7 +269,7 @@ def apply(
 def _check_directory(
     path: bytes, directory: Directory, is_allowed: Callable[[bytes], bool]
 ) -> None:
-    origin = directory.origin.split(b"/") if directory.origin else ()
+    origin = {*directory.origin.split(b"/")} if directory.origin else ()
     for name in (path.rpartition(b"/")[2], *origin, *directory.files):
         if name in (b"", b".", b"..") or b"/" in name or 0 in name or len(name) > _NAME_BYTES_MAX:
             raise ValueError("a file has an invalid name")

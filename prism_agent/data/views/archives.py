@@ -1,5 +1,7 @@
 """Writes files of a view as tar archives: for clients, and as the layer of an image."""
 
+import errno
+import heapq
 import stat
 from array import array
 from collections.abc import Collection, Iterable, Iterator
@@ -13,12 +15,15 @@ from prism_agent.data.images.changes import (
 )
 from prism_agent.data.snapshots.tree import join
 from prism_agent.data.views.view import Node, View
+from prism_contract.limits import CHUNK_BYTES_MAX, GIB
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
+from prism_formats.archive.reader import EXTENTS_MAX
 
 _KINDS: Final = {stat.S_IFREG: Kind.FILE, stat.S_IFDIR: Kind.DIRECTORY, stat.S_IFLNK: Kind.SYMLINK}
 _SECOND_NS: Final = 10**9
-#: Maximum number of sparse extents, because readers have a limit. Later holes are written as zeros.
-_SPARSE_EXTENTS_MAX: Final = 10_000
+#: Readers limit the extents of a file, so its smallest holes may have to be written as zeros. This
+#: is the limit for such zeros in one archive.
+_ZEROS_BYTES_MAX: Final = 1 * GIB
 
 
 class _Writer:
@@ -33,6 +38,7 @@ class _Writer:
         self._view, self._is_layer = view, is_layer
         #: By `File.link`: the first path of the file in the archive.
         self._hard_links: dict[int, bytes] = {}
+        self._zeros_bytes = 0
 
     def write(self, path: bytes, node: Node) -> Iterator[bytes]:
         file = node.file
@@ -51,9 +57,14 @@ class _Writer:
         entry.size = file.size
         with self._view.open(node) as content:
             extents = [(0, file.size)]
-            if not self._is_layer and sum(size for _, size in content.extents) < file.size:
+            data_bytes = sum(size for _, size in content.extents)
+            if not self._is_layer and data_bytes < file.size:
                 extents = _merge_extents(content.extents, file.size)
                 entry.extents = array("q", (number for extent in extents for number in extent))
+                self._zeros_bytes += entry.data_bytes - data_bytes
+                if self._zeros_bytes > _ZEROS_BYTES_MAX:
+                    text = f"it has more than {EXTENTS_MAX} holes, too many for an archive"
+                    raise OSError(errno.EFBIG, text, node.path)
             yield encode(entry)
             for extent in extents:
                 yield from content.blocks(*extent)
@@ -62,9 +73,11 @@ class _Writer:
 
 def _merge_extents(extents: Iterable[tuple[int, int]], size_bytes: int) -> list[tuple[int, int]]:
     """Return the extents of a sparse file as GNU tar expects them: the last ends with the file."""
-    joined: list[tuple[int, int]] = []
-    for offset, size in (*extents, (size_bytes, 0)):
-        if joined and (sum(joined[-1]) == offset or len(joined) == _SPARSE_EXTENTS_MAX):
+    joined, parts = list[tuple[int, int]](), [*extents, (size_bytes, 0)]
+    holes = {at: parts[at][0] - sum(parts[at - 1]) for at in range(1, len(parts))}
+    largest = {*heapq.nlargest(EXTENTS_MAX - 1, holes, key=holes.__getitem__)}
+    for at, (offset, size) in enumerate(parts):
+        if joined and not (holes[at] and at in largest):
             joined[-1] = joined[-1][0], offset + size - joined[-1][0]
         else:
             joined.append((offset, size))
@@ -104,3 +117,14 @@ def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
             elif path not in MOUNT_POINTS:
                 waiting.append((child, is_replaced))
     yield END
+
+
+def rechunk(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the same data again, in parts of the maximum message size."""
+    buffer = bytearray()
+    for part in parts:
+        buffer += part
+        while len(buffer) >= CHUNK_BYTES_MAX:
+            yield bytes(buffer[:CHUNK_BYTES_MAX])
+            del buffer[:CHUNK_BYTES_MAX]
+    yield bytes(buffer)

@@ -54,6 +54,8 @@ class Comparison:
         #: The mount points. Their content can differ even if the directories above are equal.
         self._mounts = old.covered | new.covered
         self._above_mounts = _with_parents(self._mounts)
+        #: Results of `is_same`, so that the data of a file with many names is read once.
+        self._compared: dict[tuple[object, ...], bool] = {}
 
     def below(self, path: bytes, skipped: bytes = b"") -> Iterator[Difference]:
         """Yield the differences at and below a path, each directory before what is in it.
@@ -128,6 +130,16 @@ class Comparison:
             return False
         if not stat.S_ISREG(new.file.mode):
             return True
+        if not (old.file.link or new.file.link):
+            return self._has_same_data(old, new)
+        sides = (
+            it.file.pieces if it.place is None else it.file.link or it.place for it in (old, new)
+        )
+        if (key := (new.file.size, *sides)) not in self._compared:
+            self._compared[key] = self._has_same_data(old, new)
+        return self._compared[key]
+
+    def _has_same_data(self, old: Node, new: Node) -> bool:
         with self.old.open(old) as before, self.new.open(new) as after:
             # Neither holes nor equal pieces are read.
             equal = {(it.offset, it.size) for it in {*old.file.pieces} & {*new.file.pieces}}

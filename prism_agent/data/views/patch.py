@@ -13,10 +13,12 @@ from typing import Final
 from prism_agent.data.views.diff import Comparison
 from prism_agent.data.views.lines import hunks, split_lines
 from prism_agent.data.views.view import Node, View
+from prism_agent.data.workers.allowance import need
 from prism_contract.limits import MIB
 
 #: Larger files are treated as binary, because a text diff holds both versions in memory.
 _TEXT_BYTES_MAX, _LINES_MAX = 8 * MIB, 250_000
+_LINE_MEMORY_BYTES: Final = 50
 #: Maximum size of a file in a patch. Holes in sparse files take as long to encode as data, and git
 #: rejects patches of 1 GiB or more.
 _FILE_BYTES_MAX: Final = 256 * MIB
@@ -58,6 +60,7 @@ class _Version:
             return
         if self.size > _FILE_BYTES_MAX:
             raise _too_large(self.node, f"{_FILE_BYTES_MAX // MIB} MiB")
+        need(self.size)
         with self._view.open(self.node) as content:
             yield from content.blocks(0, self.size)
 
@@ -70,7 +73,8 @@ class _Version:
     def lines(self, binaries: Binaries) -> list[bytes] | None:
         """Return its lines; None if it counts as binary."""
         data = b"".join(self.blocks()) if self.size <= _TEXT_BYTES_MAX else None
-        if data is not None and data.count(b"\n") <= _LINES_MAX:
+        if data is not None and (count := data.count(b"\n")) <= _LINES_MAX:
+            need(count * _LINE_MEMORY_BYTES)
             return split_lines(data) if binaries is Binaries.AS_TEXT or _is_text(data) else None
         if binaries is Binaries.AS_TEXT:
             raise _too_large(self.node, f"{_TEXT_BYTES_MAX // MIB} MiB or {_LINES_MAX} lines")

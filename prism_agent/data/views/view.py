@@ -28,6 +28,7 @@ from prism_agent.data.snapshots.tree import (
     join,
 )
 from prism_agent.data.views.image import ImageFiles, Place
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
 from prism_contract.limits import CHUNK_BYTES_MAX
 
 #: Programs cannot open longer paths. This also limits how deep a walk goes.
@@ -114,7 +115,7 @@ class View:
         layout: Layout,
         on_part: Callable[[], None] = lambda: None,
     ) -> None:
-        self._files, self._read, self._layout, self.on_part = files, read, layout, on_part
+        self._files, self._read, self._layout, self._check = files, read, layout, on_part
         self.tree = tree
         self.root = self._overlay(b"", UPPERS[0], Place(b"", image.layers))
         #: The further overlays of the image `host`, by their paths.
@@ -124,6 +125,11 @@ class View:
         }
         #: The paths at which other directories are mounted.
         self.covered = frozenset({*self._overlays, *layout.mounts})
+
+    def on_part(self) -> None:
+        """Raise an error if the call was cancelled, or has used up its allowance."""
+        need()
+        self._check()
 
     def _overlay(self, path: bytes, key: bytes, root: Place) -> Node:
         if (saved := self.tree.get(key)) is None:
@@ -264,6 +270,7 @@ class View:
             return data
 
         with self._files.open(node.place) as opened:
+            need(node.file.size // DATA_DISCOUNT)
             ranges = data_ranges(opened, 0, node.file.size)
             yield Content([(start, end - start) for start, end in ranges], read)
 

@@ -85,12 +85,12 @@ class Histories:
     def _limit_memory(self) -> None:
         """Drop the largest lists of files, so that those who need the memory pay for it."""
         trackers = [(it.tracker, it) for it in self._recorders.values() if it.tracker is not None]
-        trackers.sort(key=lambda each: each[0].own_bytes + each[0].shared_bytes)
-        size_bytes, shared = 0, set[int]()
+        trackers.sort(key=lambda each: each[0].cache.own_bytes + each[0].cache.shared_bytes)
+        size_bytes, shared = 0, set[object]()
         for tracker, recorder in trackers:
-            size_bytes += tracker.own_bytes
-            size_bytes += tracker.shared_bytes * (id(tracker.shared_tree) not in shared)
-            shared.add(id(tracker.shared_tree))
+            cache, key = tracker.cache, (tracker.seat.worker, tracker.cache.shared_id)
+            size_bytes += cache.own_bytes + cache.shared_bytes * (key not in shared)
+            shared.add(key)
             if size_bytes > _MEMORY_BYTES_MAX:
                 recorder.tracker = None
 

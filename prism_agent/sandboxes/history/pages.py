@@ -4,6 +4,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from prism.agent.v1 import steps_pb2
 from prism.history.v1 import history_pb2 as pb
 
 from prism_agent.data.logs import segment
@@ -11,7 +12,7 @@ from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.paths import PathReader
 from prism_agent.data.logs.segment import Entry
 from prism_agent.data.logs.steps import parse_step, read_records
-from prism_agent.data.logs.summaries import has_unknown_changes
+from prism_agent.data.logs.summaries import entries_in, has_unknown_changes
 from prism_agent.sandboxes.history import texts
 from prism_contract.limits import MIB
 
@@ -24,10 +25,10 @@ _SEARCH_S: Final = 15.0
 
 
 def read_page(
-    log: LogReader, entries: Sequence[Entry], page: pb.ListStepsRequest
+    log: LogReader, stream: steps_pb2.StreamRange, page: pb.ListStepsRequest
 ) -> pb.ListStepsResponse:
     """Return a page of the steps of a stream. Blocks, and raises like `LogReader`."""
-    entries = [it for it in entries if it.number >= page.first_step]
+    entries = [it for it in entries_in(log, stream) if it.number >= page.first_step]
     response = pb.ListStepsResponse(warning=_why_incomplete(entries, page))
     reader, size, end_s = PathReader(log), 0, time.monotonic() + _SEARCH_S
     text, wants_all = page.search.encode(), page.all_paths and not page.brief

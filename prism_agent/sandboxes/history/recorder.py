@@ -19,7 +19,7 @@ from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs import segment
 from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.store import LogStore
-from prism_agent.data.logs.tracker import Changes, FileTracker
+from prism_agent.data.logs.tracker import Changes
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SnapshotQuotaError, SourceDisk
 from prism_agent.reconciler.model import LEASE_EXPIRED, Stream
@@ -28,7 +28,6 @@ from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.activity import RunningCalls
 from prism_agent.sandboxes.history.appender import QUOTA_IS_FULL, PendingStep, StepAppender
-from prism_agent.sandboxes.history.changed_paths import list_changed_paths
 from prism_agent.sandboxes.history.disk import RecordedDisk
 from prism_agent.sandboxes.history.head import (
     Head,
@@ -37,6 +36,7 @@ from prism_agent.sandboxes.history.head import (
     record_file_call,
     write_head,
 )
+from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.secret_store import SecretStore
 from prism_contract.causes import restored
@@ -86,7 +86,7 @@ class Recorder:
         self.gap = ""
         #: With a gap: the monotonic time of the first step without files.
         self.gap_since_s = time.monotonic()
-        self.tracker: FileTracker | None = None
+        self.tracker: Tracking | None = None
         self._log: LogWriter | None = None
         self.next_number = max(handle.record.wanted.next_step, handle.record.next_step)
         self._appender = StepAppender(handle.record.sandbox_id, handle.spec)
@@ -407,14 +407,13 @@ class Recorder:
         self, log: LogWriter, ended: list[PendingStep], source: SourceDisk
     ) -> str:
         node, project, stream = self._node, self.handle.record.wanted.project, self.stream.id
-        tracker = self.tracker = self.tracker or FileTracker(node.layers, log, stream)
-        image, below = self._disk.below(source, self.stream.base_layers)
+        tracker = self.tracker = self.tracker or Tracking(node.layers, log, stream, project)
+        below = self._disk.below(source, self.stream.base_layers)
         is_new, spec = ended[0].layers is not None, self.handle.spec
 
         # One function does both, because handing work to a thread costs as much as a small step.
         def store() -> str:
-            changes = tracker.read(source, below, self._check_quota, is_new=is_new)
-            paths = list_changed_paths(image, spec, changes.trees) if changes.trees else None
+            changes, paths = tracker.read(source, below, spec, self._check_quota, is_new=is_new)
             return self._appender.append(log, stream, ended, changes, paths=paths)
 
         gap = await node.layers.run_save(project, store, source.stop)

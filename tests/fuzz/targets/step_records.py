@@ -33,6 +33,10 @@ def run(data: bytes) -> None:
         with contextlib.suppress(OSError):
             streams = [steps_pb2.StreamRange(id="s")]
             summarize(log, steps_pb2.SummarizeLogRequest(streams=streams, with_paths=True))
-            read_page(log, log.entries("s"), history_pb2.ListStepsRequest(page_size=1, search="/"))
+            read_page(
+                log,
+                steps_pb2.StreamRange(id="s"),
+                history_pb2.ListStepsRequest(page_size=1, search="/"),
+            )
         for level in levels:  # other nodes accept the layer
             read_level(chunks, level.blob, {})

@@ -14,6 +14,7 @@ from blake3 import blake3
 from prism_agent.data.chunks.blob import blake3_digest
 from prism_agent.data.images.manifests import digest_of
 from prism_agent.data.images.records import Layer
+from prism_agent.data.snapshots import levels
 from prism_agent.data.snapshots.saving import Level, Saved
 from prism_agent.data.snapshots.tree import UPPERS, Directory, File, Piece, Tree
 from tests.sim.data.processes import block, running_loop
@@ -218,14 +219,20 @@ class FilesBlob(Blob):
         return self.index.data
 
 
+class Levels(levels.Levels):
+    def read(self, blobs: Any, piece: Any) -> bytes:
+        words = b" ".join(self.chunks.open(each).read(0) or b"" for each in blobs).split()
+        return next(each for each in words if blake3(each).digest() == piece.chunk)
+
+
 class Saver:
     """Replaces `Saver`. All that a sandbox has written is one layer, on top of those it had."""
 
     reader, levels = SimpleNamespace(memory_bytes=1), ()
 
-    def __init__(self, chunks: Chunks, key: str, base: list[Any]) -> None:
+    def __init__(self, chunks: Chunks, key: str, base: list[Any], last: list[Any]) -> None:
         self._chunks = chunks
-        self._base = self.blobs = [each.blob for each in base]
+        self._base, self.blobs = [each.blob for each in base], [each.blob for each in last]
 
     def save(self, source: Any, _: object, hold: Callable[[str], None], check: Any) -> Saved:
         draft, earlier = Draft(), tuple(self.blobs)
@@ -259,10 +266,7 @@ class DiskReader:
     memory_bytes = 1
 
     def __init__(self, key: str, lower: Tree, *, deduplicates: bool = False) -> None:
-        self._lower, self._text = lower, None
-
-    def is_unchanged(self, source: Any) -> bool:
-        return source.path.read_bytes() == self._text
+        self._lower, self.tables = lower, None
 
     @contextlib.contextmanager
     def reading(self, source: Any, _: object, add: Callable[[bytes], bytes]) -> Iterator[Tree]:
@@ -271,7 +275,7 @@ class DiskReader:
         for each in text.split():
             add(each)
         yield _add_files(self._lower, text)
-        self._text = text
+        self.tables = text
 
 
 def read_level(chunks: Chunks, blob_id: str, lower: Tree) -> Level:

@@ -127,12 +127,6 @@ class Node:
                 )
 
 
-class _Layers(SnapshotLayers):
-    def read(self, blobs: Any, piece: Any) -> bytes:
-        words = b" ".join(self.chunks.open(each).path.read_bytes() for each in blobs).split()
-        return next(each for each in words if blake3(each).digest() == piece.chunk)
-
-
 class _Committer(Committer):
     def _archive_from_disk(self, disk: SourceDisk, *_: object) -> Iterator[bytes]:
         yield b" ".join((*map(self.read_layer, disk.layers), disk.path.read_bytes()))
@@ -167,7 +161,7 @@ class Agent(Process):
         self._disks: dict[str, asyncio.Lock] = {}
         root: Any = MemoryPath("", node.files)
         self.store = ImageStore(root / "images", ImageSettings(), self._images_in_use)
-        layers = _Layers(root / "layers", root, root)
+        layers = SnapshotLayers(root / "layers", root, root)
         self.snapshots = SnapshotStore(root / "snapshots", layers, root, self.has_images.set)
         self.store.on_change = self.has_images.set
         own = NodeImages(Image("host", "", ()), self.store)

@@ -74,6 +74,10 @@ def _replacements(
         "prism_agent.data.logs.replica": {"os": system_calls},
         "prism_agent.sandboxes.history.recorder": {
             "logger": Fake(exception=lambda *_, **__: loop.fail(sys.exception())),
+        },
+        "prism_agent.sandboxes.history.tracking": {
+            "is_unchanged": lambda path, text: path.read_bytes() == text,
+            "count_inodes": lambda _: 0,
             "list_changed_paths": lambda *_: ChangedPaths([], is_complete=False),
         },
         "prism_agent.": {
@@ -104,6 +108,7 @@ def _replacements(
             "IndexBuilder": disk.Draft,
             "index_layer": disk.index_layer,
             "LayerFiles": disk.Mounts,
+            "Levels": disk.Levels,
             "Saver": disk.Saver,
             "DiskReader": disk.DiskReader,
             "read_level": disk.read_level,

@@ -140,6 +140,10 @@ class VirtualTime:
 
     perf_counter = monotonic
 
+    def thread_time(self) -> float:
+        """Return 0, because simulated work takes no CPU time."""
+        return 0.0
+
     def monotonic_ns(self) -> int:
         """Return the virtual time in nanoseconds."""
         return int(self._loop.now_s * 1e9)

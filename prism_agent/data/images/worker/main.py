@@ -7,9 +7,13 @@ Its standard input is a socket. Each packet has the name of a task and four desc
 the output, a file for errors, and a socket to which the worker sends a descriptor of its process.
 The output is JSON, or the data that a task yields. At the end, the file has `SUCCESS`, or why the
 task has failed, as JSON.
+
+A second instance forks the workers of `data/workers`. Its packets have names of modules in place of
+a task, and neither an output nor a file for errors. The worker calls `serve` of the first module.
 """
 
 import gc
+import importlib
 import json
 import os
 import signal
@@ -35,7 +39,7 @@ STREAM_CPU_S: Final = 3600
 #: For the tasks that read a layer: its list of files, and a window of zstd of up to 128 MiB.
 LAYER_MEMORY_BYTES: Final = 1024 * MIB
 _IDLE_TIMEOUT_S: Final = 60.0
-_NAME_BYTES_MAX: Final = 64
+_NAME_BYTES_MAX: Final = 4096
 
 
 def main() -> None:
@@ -54,12 +58,17 @@ def main() -> None:
             return
         if not name:
             return
+        modules = [importlib.import_module(it) for it in name.decode().split() if "." in it]
         if not os.fork():
             try:
                 agent.close()
                 _set_up_descriptors(descriptors)
-                sys.stderr.write(_run(name.decode()))
-                sys.stderr.flush()
+                if modules:
+                    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # it needs the status of scans
+                    modules[0].serve()
+                else:
+                    sys.stderr.write(_run(name.decode()))
+                    sys.stderr.flush()
             except BaseException:  # noqa: BLE001 - the agent logs it
                 sys.excepthook(*sys.exc_info())
             finally:

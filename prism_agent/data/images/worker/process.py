@@ -241,12 +241,13 @@ def _kill(process: IO[bytes]) -> None:
         signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
 
 
-class _Parent:
+class Parent:
     """The process from which workers are forked. It is started when it is needed."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
+        atexit.register(self.close)
 
     def fork(self, task: str, descriptors: list[int]) -> IO[bytes]:
         """Start a worker, as `main.py` describes it, and return a descriptor of its process.
@@ -265,9 +266,10 @@ class _Parent:
                     os.set_inheritable(process, False)
                     return open(process, "rb", buffering=0)
                 self.close()
-        raise OSError(errno.EIO, "the worker for images does not start")
+        raise OSError(errno.EIO, "the node cannot start a worker")
 
     def close(self) -> None:
+        """Let the process end."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None
@@ -292,8 +294,7 @@ class _Parent:
         return agent_socket
 
 
-_parent: Final = _Parent()
-atexit.register(_parent.close)
+_parent: Final = Parent()
 
 
 def _read_error(text: bytes) -> Exception:
@@ -317,10 +318,11 @@ class FairWorkerPool:
 
     Args:
         limit: Maximum number of concurrent workers. One project can have half of them.
+        project_limit: A lower limit for each project; 0 means none.
     """
 
-    def __init__(self, limit: int) -> None:
-        self._slots = SharedSlots(limit)
+    def __init__(self, limit: int, project_limit: int = 0) -> None:
+        self._slots = SharedSlots(limit, project_limit or limit)
         self._threads = ThreadPoolExecutor(limit, "image-worker")
 
     async def run(

@@ -33,6 +33,7 @@ class Log(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_MIN_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Id of the log."""
     key: _builtins.bytes
@@ -45,6 +46,8 @@ class Log(_message.Message):
     """With `node`: the ticket for ReadSegments."""
     size_bytes_min: _builtins.int
     """A smaller replica has lost data, and must not be read as a shorter log."""
+    owner: _builtins.str
+    """The owner, as in references. Its project pays for searches and copies of the log."""
     @_builtins.property
     def node(self) -> _image_pb2.Neighbour:
         """Set if the agent must read the replica of this other node."""
@@ -59,10 +62,11 @@ class Log(_message.Message):
         node: _image_pb2.Neighbour | None = ...,
         ticket: _builtins.str = ...,
         size_bytes_min: _builtins.int = ...,
+        owner: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "key", b"key", "node", b"node", "size_bytes_min", b"size_bytes_min", "store", b"store", "ticket", b"ticket", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "key", b"key", "node", b"node", "owner", b"owner", "size_bytes_min", b"size_bytes_min", "store", b"store", "ticket", b"ticket", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

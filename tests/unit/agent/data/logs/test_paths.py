@@ -101,7 +101,9 @@ def test_responses_fit_into_a_message_and_say_what_they_lack(tmp_path: Path) -> 
         append(log, "s", FILES, installed(top, count))
     first, last = (
         read_page(
-            log, log.entries("s"), pb.ListStepsRequest(page_size=9, all_paths=True, first_step=it)
+            log,
+            steps_pb2.StreamRange(id="s"),
+            pb.ListStepsRequest(page_size=9, all_paths=True, first_step=it),
         )
         for it in (0, 2)
     )

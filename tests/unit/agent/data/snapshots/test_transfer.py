@@ -50,13 +50,13 @@ def volume_with(disk: Path, script: str, **attributes: bytes) -> FilesBlob:
         subprocess.run(["sh", "-ec", script], cwd=top, check=True, capture_output=True)
         for name, value in attributes.items():
             os.setxattr(top, name, value)
-    return index_files(disk, None, NEVER)
+    return index_files(disk, None, NEVER, "")
 
 
 def receive(sender: Sender, disk: Path) -> FilesBlob:
     fetcher = Fetcher(ChunkStore(disk.with_name("chunks")), lambda _: ())
     index = fetcher.read_index(sender.blob.id, [sender])
-    return receive_files(fetcher, index, [sender], NEVER, disk, SIZE_BYTES, None)
+    return receive_files(fetcher, index, [sender], NEVER, disk, SIZE_BYTES, None, "")
 
 
 def describe(disk: Path) -> dict[Path, object]:
@@ -104,7 +104,7 @@ def test_a_node_whose_disk_is_full_can_send_a_volume(tmp_path: Path) -> None:
     with mounted(tmp_path / "node") as node:
         volume_with(node / "old", "head -c 4M /dev/urandom > large; seq 99 | split -l 1")
         subprocess.run(["sh", "-c", "! cat /dev/zero > ballast"], cwd=node, check=True)
-        receive(Sender(index_files(node / "old", None, NEVER)), tmp_path / "new")
+        receive(Sender(index_files(node / "old", None, NEVER, "")), tmp_path / "new")
         assert describe(node / "old") == describe(tmp_path / "new")
 
 

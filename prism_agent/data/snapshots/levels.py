@@ -1,0 +1,137 @@
+"""Reads and writes the files in layers. This code runs on a `Seat`, and blocks."""
+
+import errno
+import os
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+from prism_agent.data.chunks.blob import open_chunk
+from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.snapshots.filling import files_needed_on_disk, fill
+from prism_agent.data.snapshots.saving import (
+    DiskAccess,
+    Level,
+    Saved,
+    Saver,
+    describe,
+    read_level,
+    save_tree,
+)
+from prism_agent.data.snapshots.snapshot import SourceDisk
+from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
+from prism_agent.data.workers import channel
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, stay
+from prism_agent.data.workers.seat import Seat
+from prism_contract.limits import MIB
+
+#: Layers whose trees stay in memory for the next forks and diffs.
+_LEVELS_MAX: Final = 32
+#: Memory limit for the cached trees of one process. Eviction is LRU.
+_CACHE_BYTES_MAX: Final = 256 * MIB
+
+
+class Levels:
+    """The trees of pinned and complete layers. Thread-safe. Methods raise an OSError."""
+
+    def __init__(self, chunks: ChunkStore) -> None:
+        self.chunks, self._lock, self._key = chunks, threading.Lock(), next(channel.keys)
+        #: Levels and their memory use, by the ids of all their layers; the latest is last.
+        self._cached: dict[tuple[str, ...], tuple[Level, int]] = {}
+
+    def for_worker(self) -> tuple[Any, ...]:
+        """Give each worker a cache of its own."""
+        return channel.keep, (self._key, Levels, self.chunks)
+
+    def tree(self, blobs: Sequence[str]) -> Tree:
+        """Return the files of the given layers, the lowest first."""
+        return self._level(tuple(blobs)).tree if blobs else {}
+
+    def each(self, blobs: Sequence[str]) -> list[Level]:
+        """Return the given layers with their trees."""
+        return [self._level(tuple(blobs[: end + 1])) for end in range(len(blobs))]
+
+    def _level(self, blobs: tuple[str, ...]) -> Level:
+        if (known := self._cached.get(blobs)) is not None:
+            return self._cache(blobs, known[0])
+        return self._cache(blobs, read_level(self.chunks, blobs[-1], self.tree(blobs[:-1])))
+
+    def _cache(self, blobs: tuple[str, ...], level: Level) -> Level:
+        known = self._cached.get(blobs) or (level, memory_bytes_of(level.tree))
+        with self._lock:
+            self._cached.pop(blobs, None)
+            self._cached[blobs], sizes = known, dict[str, int]()
+            for count, (key, (_, size_bytes)) in enumerate(reversed([*self._cached.items()])):
+                if count >= _LEVELS_MAX or sum(sizes.values()) > _CACHE_BYTES_MAX:
+                    del self._cached[key]
+                # Trees with the same lowest layer share most of their memory.
+                sizes[key[0]] = max(sizes.get(key[0], 0), size_bytes)
+        return level
+
+    def _cache_all(self, levels: Sequence[Level]) -> None:
+        for end, level in enumerate(levels, 1):
+            self._cache(tuple(each.blob for each in levels[:end]), level)
+
+    def read(self, blobs: Sequence[str], piece: Piece) -> bytes:
+        """Return a piece of a file in some layers."""
+        for blob_id in reversed(blobs):
+            path = f"{self.chunks.directory}/blobs/{blob_id}/{piece.chunk.hex()}"
+            if (descriptor := open_chunk(path, piece.chunk_bytes)) is not None:
+                with open(descriptor, "rb", buffering=0) as chunk:
+                    chunk.seek(piece.start)
+                    return chunk.read(piece.size)
+        raise OSError(errno.EIO, "a chunk of the snapshot is missing")
+
+    def fill_disk(
+        self,
+        blobs: Sequence[str],
+        needs_all: bool,
+        open_disk: Callable[[], int],
+        check: Callable[[int], None],
+    ) -> None:
+        """Write files to a new disk. `check` gets their size so far, and can raise."""
+        tree = self.tree(blobs) if needs_all else files_needed_on_disk(self.tree(blobs))
+        stay(sum(each.data_bytes for each in tree.values()) // DATA_DISCOUNT)
+        done_bytes = 0
+
+        def read(piece: Piece) -> bytes:
+            nonlocal done_bytes
+            if (done_bytes := done_bytes + piece.size) % MIB <= piece.size:
+                check(done_bytes)
+            return self.read(blobs, piece)
+
+        disk = open_disk()
+        try:
+            fill(disk, tree, read)
+        finally:
+            os.close(disk)
+
+    def save_disk(
+        self,
+        seat: Seat,
+        source: SourceDisk,
+        last: Sequence[str],
+        access: DiskAccess,
+        hold: Callable[[str], None],
+        check: Callable[[int], None],
+    ) -> tuple[Saved, int]:
+        """Run `Saver.save` after the save with the layers `last`. Also return the cache's size."""
+        if seat.state is None or seat.state.blobs != [*last]:
+            seat.state = Saver(self.chunks, source.key, self.each(source.layers), self.each(last))
+        saved = seat.state.save(source, access, hold, check)
+        self._cache_all(seat.state.levels)
+        return saved, seat.state.reader.memory_bytes
+
+    def save_tree(
+        self,
+        tree: Tree,
+        lower: Sequence[str],
+        others: Sequence[str],
+        read: Callable[[Sequence[bytes]], Iterable[bytes]],
+        hold: Callable[[str], None],
+    ) -> Saved:
+        """Store files as layers; see `saving.save_tree`."""
+        earlier = self.each(lower)
+        levels = save_tree(self.chunks, tree, earlier, self.each(others), read, hold)
+        self._cache_all(levels)
+        return describe(levels, earlier) if levels else Saved((), 0, 0, (), False)

@@ -1,0 +1,55 @@
+"""How much one call may do in the agent's own process, and how much in a worker."""
+
+import errno
+import math
+import time
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Final, TypeVar
+
+from prism_contract.limits import GIB, MIB
+
+#: In the agent: the size of a list of files (about 2,000 files), and the CPU time of a call.
+SMALL_BYTES, SMALL_CPU_S = 1 * MIB, 0.1
+#: The data of files counts this many times less than a list, because no Python code loops over it.
+DATA_DISCOUNT: Final = 16
+#: The memory of a worker, which keeps the lists of many sandboxes, and the CPU time of one call.
+WORKER_MEMORY_BYTES, WORKER_CPU_S = 4 * GIB, 3600
+_UNLIMITED: Final = math.inf, math.inf
+#: The size that the current call may have, and the `thread_time` at which it must end.
+_allowance: Final = ContextVar("allowance", default=_UNLIMITED)
+_Result = TypeVar("_Result")
+
+
+class NeedsWorkerError(Exception):
+    """The call is too large for the agent. `Seat` catches this, and repeats it in a worker."""
+
+
+def need(size_bytes: int = 0) -> None:
+    """Announce work on a list of this size. Loops call this too, so that their time is checked.
+
+    Raises:
+        NeedsWorkerError: The call runs in the agent, and is too large for that.
+        OSError: The call runs in a worker, and has used up its CPU time.
+    """
+    size_max, end_s = _allowance.get()
+    if size_bytes > size_max or time.thread_time() > end_s:
+        if size_max < math.inf:
+            raise NeedsWorkerError
+        raise OSError(errno.E2BIG, "the files take too much CPU time: remove some")
+
+
+def stay(size_bytes: int) -> None:
+    """Like `need`, before work that cannot be repeated. The call then ends in this process."""
+    need(size_bytes)
+    if _allowance.get()[0] < math.inf:
+        _allowance.set(_UNLIMITED)
+
+
+def run_within(size_bytes: float, cpu_s: float, work: Callable[[], _Result]) -> _Result:
+    """Call a function with an allowance. In a worker, the size is infinite."""
+    token = _allowance.set((size_bytes, time.thread_time() + cpu_s))
+    try:
+        return work()
+    finally:
+        _allowance.reset(token)
