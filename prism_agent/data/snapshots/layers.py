@@ -246,25 +246,6 @@ class SnapshotLayers:
         """Make all layers survive a crash of the machine."""
         await asyncio.to_thread(sync_path, self.chunks.directory)
 
-    def new_bytes(self, blobs: Iterable[str], counted: set[str]) -> int:
-        """Return the size of the chunks of the given layers that were not counted yet. Blocking.
-
-        Args:
-            blobs: The layers. Removed layers are skipped.
-            counted: The ids of layers, and the digests of chunks. This call adds to the set.
-        """
-        size_bytes = 0
-        for blob_id in (each for each in blobs if each not in counted):
-            with contextlib.suppress(FileNotFoundError):
-                index = self.chunks.open(blob_id).index
-                counted.add(blob_id)
-                size_bytes += len(index.data)
-                for number in range(index.count):
-                    if (name := index.name(number)) not in counted:
-                        counted.add(name)
-                        size_bytes += index.size(number)
-        return size_bytes
-
     def stack(self, blobs: Sequence[str]) -> tuple[StoredLayer, ...]:
         """Return the given layers as an overlay needs them, the topmost first."""
         return tuple(StoredLayer(each, self.files) for each in reversed(blobs))

@@ -1,17 +1,23 @@
 """Measures in the background what the snapshots on this node count for quotas (docs/adr/0181)."""
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeAlias
 
 from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_PAUSED
 
+from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.snapshots.snapshot import Snapshot, layers_digest
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.snapshots.tree import PART_BYTES
+from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.seat import Seat, WorkerLostError
 from prism_contract.image_names import SNAPSHOT, add_owner
 
 logger = logging.getLogger(__name__)
@@ -87,8 +93,9 @@ class SnapshotMeter:
         for owner, data in current.items():
             if data != (old := self._by_owner[owner]).data:
                 try:
-                    new, took_s = await asyncio.to_thread(self._measure, owner, data)
-                except OSError as error:
+                    work = partial(Seat(owner).call, _measure, self._store.layers.chunks)
+                    new, took_s = await asyncio.to_thread(work, owner, data)
+                except (OSError, WorkerLostError) as error:
                     logger.warning("cannot measure snapshots", extra={"error": str(error)})
                     continue
                 self._by_owner[owner], cpu_s = new, cpu_s + took_s
@@ -99,15 +106,38 @@ class SnapshotMeter:
     def _snapshots(self) -> list[Snapshot]:
         return [it for it in reversed(self._store.all()) if it.kind != SNAPSHOT_KIND_PAUSED]
 
-    def _measure(self, owner: str, data: _Data) -> tuple[_Measurement, float]:
-        layers, began_s = self._store.layers, time.thread_time()
-        sizes, counted = dict[str, int](), set[str]()
-        for each in data.snapshots:
-            size_bytes = layers.new_bytes(each.blobs, counted)
-            if each.has_disk:
-                size_bytes += each.data_bytes - sum(size for _, size in each.layers)
-            sizes[each.reference] = size_bytes if counted >= {*each.blobs} else each.data_bytes
-        if kept_bytes := sum(layers.new_bytes(stack, counted) for stack in data.stacks):
-            sizes[add_owner(owner, SNAPSHOT)] = kept_bytes
-        contents = {*map(layers_digest, (*data.stacks, *(it.blobs for it in data.snapshots)))}
-        return _Measurement(data, sizes, contents), time.thread_time() - began_s
+
+def _measure(chunks: ChunkStore, owner: str, data: _Data) -> tuple[_Measurement, float]:
+    began_s = time.thread_time()
+    sizes, counted = dict[str, int](), set[str]()
+    for each in data.snapshots:
+        size_bytes = _new_bytes(chunks, each.blobs, counted)
+        if each.has_disk:
+            size_bytes += each.data_bytes - sum(size for _, size in each.layers)
+        sizes[each.reference] = size_bytes if counted >= {*each.blobs} else each.data_bytes
+    if kept_bytes := sum(_new_bytes(chunks, stack, counted) for stack in data.stacks):
+        sizes[add_owner(owner, SNAPSHOT)] = kept_bytes
+    contents = {*map(layers_digest, (*data.stacks, *(it.blobs for it in data.snapshots)))}
+    return _Measurement(data, sizes, contents), time.thread_time() - began_s
+
+
+def _new_bytes(chunks: ChunkStore, blobs: Iterable[str], counted: set[str]) -> int:
+    """Return the size of the chunks of the given layers that were not counted yet. Blocking.
+
+    Args:
+        chunks: Has the layers.
+        blobs: The layers. Removed layers are skipped.
+        counted: The ids of layers, and the digests of chunks. This call adds to the set.
+    """
+    size_bytes = 0
+    for blob_id in (each for each in blobs if each not in counted):
+        with contextlib.suppress(FileNotFoundError):
+            index = chunks.open(blob_id).index
+            need((len(counted) + index.count) * PART_BYTES)
+            counted.add(blob_id)
+            size_bytes += len(index.data)
+            for number in range(index.count):
+                if (name := index.name(number)) not in counted:
+                    counted.add(name)
+                    size_bytes += index.size(number)
+    return size_bytes

@@ -244,3 +244,18 @@ def test_deep_trees_are_compared_as_far_as_programs_can_name_them(
     assert len(list(deep(2000).below(b"/"))) == 2000
     with pytest.raises(OSError, match="more than 4095 bytes"):
         list(deep(2100).below(b"/"))
+
+
+@pytest.mark.parametrize("distance", [2, 1 << 24], ids=["small holes", "large holes"])
+def test_an_archive_fills_only_small_holes_of_a_file_that_has_too_many(
+    view: Make, tmp_path: Path, distance: int
+) -> None:
+    pieces = tuple(Piece(number * distance, 1, b"a", 0) for number in range(66_000))
+    files = view(tmp_path, tree=root_with({b"f": File(REGULAR, size=1 << 41, pieces=pieces)}))
+    parts = write_archive(files, [(b"f", files.resolve(b"f"))])
+    if distance == 2:
+        assert b"65536\n0\n1\n" in (header := next(parts))
+        assert header.rstrip(b"\0").endswith(b"\n%d\n0\n" % (1 << 41))
+    else:
+        with pytest.raises(OSError, match="holes, too many for an archive"):
+            next(parts)

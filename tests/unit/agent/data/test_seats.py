@@ -1,0 +1,110 @@
+"""Where a call runs, who pays for it, and what happens when its worker fails."""
+
+import contextlib
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from prism_agent.data.workers import allowance, channel
+from prism_agent.data.workers.allowance import need, stay
+from prism_agent.data.workers.seat import Seat, WorkerLostError
+from prism_agent.linux import project_processes
+from prism_contract.limits import GIB, MIB
+from tests.integration.harness import wait_for
+
+LARGE = 2 * MIB
+
+
+@pytest.fixture(autouse=True)
+def _end_workers() -> Iterator[None]:
+    yield
+    for each in project_processes.running():
+        each.kill()
+    wait_for("no worker is left", lambda: not project_processes.running())
+
+
+def process_for(size_bytes: int, then: Callable[[], object] = int) -> int:
+    need(size_bytes)
+    then()
+    return os.getpid()
+
+
+def spin() -> None:
+    while True:
+        need()
+
+
+def allocate() -> None:
+    bytes(4 * GIB)
+
+
+def stay_and_grow() -> int:
+    stay(0)
+    return process_for(LARGE)
+
+
+def die_in(block: contextlib.AbstractContextManager[object]) -> None:
+    need(LARGE)
+    with block:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def count(seat: Seat) -> tuple[int, int]:
+    need(LARGE)
+    seat.state = (seat.state or 0) + 1
+    return seat.state, len(channel.kept)
+
+
+def parts() -> Iterator[bytes]:
+    return (bytes([number]) * MIB for number in range(256))
+
+
+def test_large_work_runs_in_a_worker_that_its_project_pays_for() -> None:
+    assert Seat("red").call(process_for, 1000) == Seat("red").call(stay_and_grow) == os.getpid()
+    red, again, blue = (Seat(it).call(process_for, LARGE) for it in ("red", "red.17", "blue"))
+    assert os.getpid() != red == again != blue
+    paying = sorted(it.project for it in project_processes.running() if it.memory_bytes())
+    assert paying == ["blue", "red"]
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="there is a worker for each core")
+def test_calls_at_the_same_time_use_several_cores_and_do_not_wait_for_each_other() -> None:
+    meet = threading.Barrier(20, timeout=60).wait
+    with ThreadPoolExecutor(20) as threads:
+        used = {*threads.map(lambda _: Seat("red").call(process_for, LARGE, meet), range(20))}
+    assert 2 <= len(used) <= len(os.sched_getaffinity(0))
+
+
+@pytest.mark.parametrize(("work", "text"), [(spin, "CPU time"), (allocate, "memory")])
+def test_a_call_that_reaches_a_limit_says_so_and_the_next_one_works(
+    work: Callable[[], None], text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(allowance, "WORKER_CPU_S", 0.1)
+    with pytest.raises(OSError, match=f"too much {text}"):
+        (seat := Seat("red")).call(process_for, LARGE * (work is allocate), work)
+    assert seat.call(process_for, 0) != os.getpid()
+
+
+def test_the_agent_releases_what_a_dead_worker_has_held() -> None:
+    with pytest.raises(WorkerLostError):
+        Seat("red").call(die_in, lock := threading.Lock())
+    assert not lock.locked()
+
+
+def test_a_worker_keeps_the_state_of_a_seat_until_the_seat_is_dropped() -> None:
+    first, second = Seat("red"), Seat("red")
+    assert [it.call(count, it) for it in (first, first, second)] == [(1, 1), (2, 1), (1, 2)]
+    del first
+    wait_for("it is forgotten", lambda: second.call(count, second)[1] == 1)
+
+
+def test_a_stream_that_moves_to_a_worker_repeats_no_part_and_can_be_closed() -> None:
+    with contextlib.closing((seat := Seat("red")).stream(parts)) as stream:
+        assert [next(stream)[0] for _ in range(9)] == [*range(9)]
+    worker = seat.worker
+    assert seat.call(process_for, 0) != os.getpid()
+    assert seat.worker is worker
