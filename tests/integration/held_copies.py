@@ -69,11 +69,10 @@ def install() -> None:
 
     # These run in the agent, also if a worker reads the disk.
     class HeldAccess(saving.DiskAccess):
-        @contextlib.contextmanager
-        def mounted(self) -> Iterator[int]:
-            with super().mounted() as top:
-                wait(threading.Event())
-                yield top
+        def open(self) -> int:
+            top = super().open()
+            wait(threading.Event())
+            return top
 
         @contextlib.contextmanager
         def frozen(self) -> Iterator[None]:

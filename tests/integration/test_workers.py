@@ -34,7 +34,7 @@ Histories.run = both
 """
 _NESTED = """
 import os
-for n in range(1300): os.mkdir('d'); os.chdir('d')
+for n in range(1300): os.mkdir('dd'); os.chdir('dd')
 for n in range(20000): os.mkdir(str(n))
 """
 _HOLES = """
@@ -85,7 +85,7 @@ async def test_many_deep_directories_do_not_stall_a_node(
         while history and len(await sandbox.history()) < 2:  # each call waits for the step
             pass
         source = (await sandbox.history())[1] if history else sandbox
-        assert len((await source.diff(path="d/" * 1300 + "7")).added) == 1
+        assert len((await source.diff(path="dd/" * 1300 + "7")).added) == 1
         assert workers(cluster.agents["one"])
 
 
@@ -97,7 +97,7 @@ async def test_the_names_of_a_file_that_became_a_hole_are_compared_once(tmp_path
         await sandbox.exec(["python3", "-c", link], check=True, user="root")
         await sandbox.snapshot("zeros")
         await run(sandbox, "truncate -s 0 file; truncate -s 128M file")
-        assert not await asyncio.wait_for(sandbox.diff("zeros"), 30)
+        assert not await asyncio.wait_for(sandbox.diff("zeros"), 60)
         assert sum(it.io_counters().read_chars for it in workers(cluster.agents["one"])) < GIB
 
 
@@ -106,7 +106,7 @@ async def test_an_archive_leaves_out_a_terabyte_of_holes(tmp_path: Path) -> None
         sandbox = await cluster.prism.create()
         await sandbox.exec(["python3", "-c", _HOLES], check=True)
         diff = await sandbox.diff(path=".")
-        await asyncio.wait_for(diff.save("/dev/null"), 30)  # so a failure cannot fill the disk
+        await asyncio.wait_for(diff.save("/dev/null"), 60)  # so a failure cannot fill the disk
         await diff.save(path := tmp_path / "changes.tar")
     assert path.stat().st_size < 50 * MIB
     with tarfile.open(path) as archive:

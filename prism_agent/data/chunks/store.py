@@ -32,7 +32,7 @@ from prism_agent.data.chunks.blob import (
     mark_verified,
     open_chunk,
 )
-from prism_agent.data.workers.channel import Lent
+from prism_agent.data.workers import channel
 from prism_daemon_base.files import write_all, write_atomically
 
 #: The id of a blob, and the name of a chunk.
@@ -63,12 +63,12 @@ class ChunkStore:
             os.makedirs(path, exist_ok=True)
         self._used_bytes = 0
         self._began_s = time.time()
-        self._lock = threading.Lock()
+        self._lock, self._key = threading.Lock(), next(channel.keys)
         self._open = functools.lru_cache(_OPEN_BLOBS_MAX)(Blob)
 
     def for_worker(self) -> tuple[Any, ...]:
         """Let a worker read blobs and fill drafts. The agent counts, adds and removes them."""
-        return _store_of_worker, (self.directory, Lent(self))
+        return channel.keep, (self._key, _store_of_worker, str(self.directory), channel.Lent(self))
 
     @property
     def used_bytes(self) -> int:
@@ -87,7 +87,7 @@ class ChunkStore:
             with contextlib.suppress(FileNotFoundError):
                 status = os.stat(f"{self._blobs}/{blob_id}/{INDEX}")
                 if status.st_ctime <= self._began_s:
-                    self._add_used_bytes(status.st_size)
+                    self.count(status.st_size)
         for group in os.listdir(self._pool):
             with contextlib.suppress(OSError), os.scandir(f"{self._pool}/{group}") as entries:
                 for entry in entries:
@@ -98,7 +98,7 @@ class ChunkStore:
                         if status.st_nlink == 1:
                             os.unlink(entry.path)
                         else:
-                            self._add_used_bytes(status.st_size)
+                            self.count(status.st_size)
 
     def ids(self) -> set[str]:
         """Return the ids of all blobs, also of those that lack chunks."""
@@ -149,11 +149,11 @@ class ChunkStore:
 
     def put_index(self, directory: str, data: bytes) -> None:
         """Store the index of a draft."""
-        self._add_used_bytes(-_index_bytes(directory))
+        self.count(-_index_bytes(directory))
         try:
             Path(directory, INDEX).write_bytes(data)
         finally:
-            self._add_used_bytes(_index_bytes(directory))
+            self.count(_index_bytes(directory))
 
     def link_chunk(self, blob: Blob, number: int) -> bool:
         """Link a chunk from the pool into a blob. Return False if the pool does not have it."""
@@ -174,7 +174,7 @@ class ChunkStore:
         finally:
             os.close(descriptor)
         os.rename(draft, path)
-        self._add_used_bytes(len(data))
+        self.count(len(data))
         with contextlib.suppress(FileExistsError):  # another thread was faster
             try:
                 os.link(path, self._pool_path(name))
@@ -240,7 +240,8 @@ class ChunkStore:
     def _pool_path(self, name: str) -> str:
         return f"{self._pool}/{name[:2]}/{name}"
 
-    def _add_used_bytes(self, size_bytes: int) -> None:
+    def count(self, size_bytes: int) -> None:
+        """Add to `used_bytes`."""
         with self._lock:
             self._used_bytes += size_bytes
 
@@ -268,7 +269,7 @@ class ChunkStore:
             # This node has the blob, but perhaps not all of it.
             with contextlib.suppress(FileNotFoundError):
                 self.open(blob_id).remove_damaged()
-            self._add_used_bytes(-_index_bytes(target))
+            self.count(-_index_bytes(target))
             for name in {INDEX, *os.listdir(directory)} - (set(os.listdir(target)) - {INDEX}):
                 os.rename(f"{directory}/{name}", f"{target}/{name}")
             self.remove(directory)
@@ -282,7 +283,7 @@ class ChunkStore:
 
     def remove(self, directory: str) -> None:
         """Remove a directory, and the chunks that no other blob references."""
-        self._add_used_bytes(-_index_bytes(directory))
+        self.count(-_index_bytes(directory))
         with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
             for entry in entries:
                 if ID.fullmatch(entry.name):
@@ -306,10 +307,14 @@ class ChunkStore:
         return is_last * status.st_size
 
 
-def _store_of_worker(directory: Path, agent: ChunkStore) -> ChunkStore:
-    store, in_agent = ChunkStore(directory), ("drafting", "keep", "remove_chunk", "_add_used_bytes")
-    # It caches no index, because it does not learn of removals.
-    vars(store).update({name: getattr(agent, name) for name in in_agent}, _open=Blob)
+def _store_of_worker(directory: str, agent: ChunkStore) -> ChunkStore:
+    vars(store := ChunkStore(Path(directory))).update(
+        drafting=agent.drafting,
+        keep=agent.keep,
+        remove_chunk=agent.remove_chunk,
+        count=functools.partial(channel.later, agent.count),
+        _open=Blob,  # it caches no index, because it does not learn of removals
+    )
     return store
 
 

@@ -74,9 +74,9 @@ class ChunkSink(InAgent):
         #: Size of the chunks that no step has counted yet, also those of an attempt that failed.
         self.added_bytes = 0
 
-    def directory(self) -> Path:
+    def directory(self) -> str:
         """Return a directory on the disk of the log."""
-        return self._log.replica.directory.parent
+        return str(self._log.replica.directory.parent)
 
     def find(self, digest: bytes) -> Place | None:
         """Return the place of a chunk that the log is known to have."""
@@ -85,7 +85,7 @@ class ChunkSink(InAgent):
     def append(self, digest: bytes, compressed: bytes) -> Place:
         """Append a chunk, unless another sandbox has done that meanwhile. Raises an OSError."""
         if (place := self.find(digest)) is None:
-            check_reserve(self.directory(), self.added_bytes)
+            check_reserve(self._log.replica.directory.parent, self.added_bytes)
             place = self._log.append_chunk(digest, compressed)
             self.added_bytes += len(compressed)
         return place
@@ -104,7 +104,7 @@ class FileTracker:
     """
 
     def __init__(self, layers: Levels, log: LogReader, sink: ChunkSink, stream: str) -> None:
-        self._sink, self._directory = sink, sink.directory()
+        self._sink, self._directory = sink, Path(sink.directory())
         self._layers, self._log, self._stream = layers, log, stream
         #: The disk, by its `SourceDisk.key`, and the layers below it.
         self._disk_key = ""

@@ -29,7 +29,7 @@ from prism_agent.data.snapshots.tree import (
     memory_bytes_of,
 )
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
-from prism_agent.data.workers.channel import Descriptor, InAgent
+from prism_agent.data.workers.channel import Descriptor, InAgent, later
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB, SNAPSHOT_LAYERS_MAX
 
@@ -90,9 +90,8 @@ class DiskAccess(InAgent):
     def __init__(self, source: SourceDisk, marker_directory: Path) -> None:
         self._path, self._guest, self._markers = source.path, source.guest, marker_directory
 
-    @contextlib.contextmanager
-    def mounted(self) -> Iterator[int]:
-        """Return a descriptor of the top directory, which the block must close."""
+    def open(self) -> int:
+        """Return a descriptor of the top directory, which keeps the disk mounted."""
         with contextlib.ExitStack() as stack:
             if (path := self._path).is_file():
                 if self._guest is None:
@@ -100,7 +99,7 @@ class DiskAccess(InAgent):
                 mount = Disks.mount(path) if self._guest is None else mount_again(path)
                 stack.callback(os.close, mount)
                 path = Path(f"/proc/self/fd/{mount}")
-            yield Descriptor(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+            return Descriptor(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
@@ -166,8 +165,8 @@ class Saver:
             source: The disk.
             access: Mounts and freezes it.
             hold: Pins a new blob.
-            check: Called with the size of the new chunks, before each one. If it raises, the call
-                ends.
+            check: Called with the size of the new chunks, for each MiB and at the end. If it
+                raises, the call ends.
 
         Raises:
             OSError, PrismError: See `DiskReader.reading`; or the layer cannot be stored.
@@ -292,8 +291,8 @@ class DiskReader:
             known, budget.used_bytes = scan_pass.read(known, self._scanner), 0
             return scan_pass.is_consistent
 
-        with access.mounted() as disk, contextlib.ExitStack() as stack:
-            stack.callback(os.close, disk)
+        with contextlib.ExitStack() as stack:
+            stack.callback(os.close, disk := access.open())
             for _ in range(_PASSES):
                 began_s = time.monotonic()
                 if is_consistent():
@@ -330,7 +329,8 @@ class _Draft:
         name = blake3_digest(data)
         if name not in self._names and not any(name in each.chunks for each in self._earlier):
             self._size_bytes += len(data)
-            self._check(self._size_bytes)
+            if self._size_bytes % MIB < len(data):
+                self._check(self._size_bytes)
             self._chunks.put(self.directory, name, data)
             self._names.add(name)
         return bytes.fromhex(name)
@@ -342,13 +342,15 @@ class _Draft:
             raise OSError(errno.EFBIG, str(error)) from None
         sizes = {digest.hex(): size for digest, size in encoded.data.items()}
         sizes.update((self.store(data).hex(), len(data)) for data in encoded.new)
+        if self._size_bytes:
+            self._check(self._size_bytes)
         for name in self._names - sizes.keys():  # its file has changed again
             self._chunks.remove_chunk(self.directory, name)
         for name in sizes.keys() - self._names:
             source_level = next(each for each in self._earlier if name in each.chunks)
             self._chunks.share_chunk(source_level.blob, self.directory, name, sizes[name])
         self._chunks.put_index(self.directory, encoded.listed)
-        hold(blob_id := blake3_digest(encoded.listed))
+        later(hold, blob_id := blake3_digest(encoded.listed))
         self._chunks.keep(self.directory, blob_id)
         sizes[f"{INDEX} {blob_id}"] = len(encoded.listed)
         return Level(blob_id, tree, sizes, _weight(changes), _data_bytes(changes))

@@ -15,8 +15,9 @@ SMALL_BYTES, SMALL_CPU_S = 1 * MIB, 0.1
 DATA_DISCOUNT: Final = 16
 #: The memory of a worker, which keeps the lists of many sandboxes, and the CPU time of one call.
 WORKER_MEMORY_BYTES, WORKER_CPU_S = 4 * GIB, 3600
-_UNLIMITED: Final = math.inf, math.inf
-#: The size that the current call may have, and the `thread_time` at which it must end.
+_UNLIMITED: Final = math.inf, math.inf, math.inf
+#: The size that the current call may have, and the `thread_time` at which it must end. That
+#: clock needs a system call, so the third value is the earliest monotonic time of the end.
 _allowance: Final = ContextVar("allowance", default=_UNLIMITED)
 _Result = TypeVar("_Result")
 
@@ -32,8 +33,8 @@ def need(size_bytes: int = 0) -> None:
         NeedsWorkerError: The call runs in the agent, and is too large for that.
         OSError: The call runs in a worker, and has used up its CPU time.
     """
-    size_max, end_s = _allowance.get()
-    if size_bytes > size_max or time.thread_time() > end_s:
+    size_max, end_s, earliest_s = _allowance.get()
+    if size_bytes > size_max or (time.monotonic() > earliest_s and time.thread_time() > end_s):
         if size_max < math.inf:
             raise NeedsWorkerError
         raise OSError(errno.E2BIG, "the files take too much CPU time: remove some")
@@ -48,7 +49,7 @@ def stay(size_bytes: int) -> None:
 
 def run_within(size_bytes: float, cpu_s: float, work: Callable[[], _Result]) -> _Result:
     """Call a function with an allowance. In a worker, the size is infinite."""
-    token = _allowance.set((size_bytes, time.thread_time() + cpu_s))
+    token = _allowance.set((size_bytes, time.thread_time() + cpu_s, time.monotonic() + cpu_s))
     try:
         return work()
     finally:

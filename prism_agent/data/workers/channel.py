@@ -2,11 +2,10 @@
 
 Arguments and results are pickled: both processes run the same code with the same privileges.
 What cannot be copied stays in the agent, and the worker gets a proxy whose calls run there. These
-are closures, bound methods, partials, generators, context managers, events and `InAgent` objects.
+are closures, bound methods, partials, generators, events and `InAgent` objects.
 A class can also have a method `for_worker`, which is like `__reduce__`.
 """
 
-import contextlib
 import io
 import itertools
 import os
@@ -17,7 +16,6 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
-from pathlib import Path
 from types import FunctionType, GeneratorType, MethodType
 from typing import Any, Final, NamedTuple
 
@@ -57,6 +55,14 @@ def keep(key: int, make: Callable[..., object], *arguments: object) -> object:
     return kept[key] if key in kept else kept.setdefault(key, make(*arguments))
 
 
+def later(call: Callable[..., None], *arguments: object) -> None:
+    """Call a function that cannot fail. The call of a proxy travels with the next message."""
+    if isinstance(call, _Proxy):
+        current.get().deferred.append((call.key, call.method, arguments))
+    else:
+        call(*arguments)
+
+
 class Channel:
     """One end of a stream socket. Methods block, and raise a ClosedError."""
 
@@ -64,10 +70,12 @@ class Channel:
         self.socket = connection
         #: The objects that have proxies, by `id`. A proxy works in each call that gets its object.
         self.lent: dict[int, Any] = {}
+        self.deferred: list[tuple[int, str, tuple[object, ...]]] = []
 
     def send(self, kind: int, value: object) -> None:
         """Send a message."""
-        _Pickler(data := io.BytesIO(), self.lent).dump((kind, value))
+        _Pickler(data := io.BytesIO(), self.lent).dump((kind, value, self.deferred))
+        self.deferred = []
         moved = [value] if isinstance(value, Descriptor) else []
         parts = [data.tell().to_bytes(_HEADER_BYTES), data.getvalue()]
         try:
@@ -91,7 +99,9 @@ class Channel:
             raise ClosedError from None
         if rest or not data:
             raise ClosedError
-        kind, value = pickle.loads(data)  # noqa: S301
+        kind, value, deferred = pickle.loads(data)  # noqa: S301
+        for key, method, arguments in deferred:
+            getattr(self.lent[key], method)(*arguments)
         return kind, moved[0] if isinstance(value, Descriptor) else value
 
     def ask(self, kind: int, value: object) -> Any:
@@ -109,7 +119,7 @@ class _Pickler(pickle.Pickler):
         self._lent = lent
 
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, type | Path):  # before Python 3.13, a path is a context manager
+        if isinstance(value, type):
             return NotImplemented
         if hasattr(value, "for_worker"):
             return value.for_worker()
@@ -121,33 +131,34 @@ class _Pickler(pickle.Pickler):
         return _Event if isinstance(target, threading.Event) else _Proxy, (id(target),)
 
 
-_LENT_TYPES: Final = (
-    InAgent, Lent, MethodType, partial, GeneratorType, threading.Event,
-    contextlib.AbstractContextManager,
-)  # fmt: skip
+_LENT_TYPES: Final = InAgent, Lent, MethodType, partial, GeneratorType, threading.Event
 
 
 class _Proxy:
-    def __init__(self, key: int) -> None:
-        self._key = key
-
-    def _call(self, method: str, *arguments: object) -> Any:
-        return current.get().ask(CALL, (self._key, method, arguments))
+    def __init__(self, key: int, method: str = "__call__") -> None:
+        self.key, self.method = key, method
 
     def __getattr__(self, method: str) -> Any:
-        return partial(self._call, method)
+        return _Proxy(self.key, method)
 
     def __call__(self, *arguments: object) -> Any:
-        return self._call("__call__", *arguments)
+        return current.get().ask(CALL, (self.key, self.method, arguments))
 
     def __iter__(self) -> Any:
-        return iter(partial(self._call, "__next__"), None)
+        return iter(_Proxy(self.key, "__next__"), None)
 
-    def __enter__(self) -> Any:
-        return self._call("__enter__")
+
+class Block(NamedTuple):
+    """A context manager that a proxy has returned. The agent has entered it already."""
+
+    value: object
+    end: Callable[[], None]
+
+    def __enter__(self) -> object:
+        return self.value
 
     def __exit__(self, *_: object) -> None:
-        self._call("__exit__")
+        self.end()
 
 
 class _Event(_Proxy):
@@ -157,5 +168,5 @@ class _Event(_Proxy):
 
     def is_set(self) -> bool:
         if not self._is_set and time.monotonic() > self._asked_s + _POLL_INTERVAL_S:
-            self._is_set, self._asked_s = self._call("is_set"), time.monotonic()
+            self._is_set, self._asked_s = _Proxy(self.key, "is_set")(), time.monotonic()
         return self._is_set

@@ -38,8 +38,8 @@ _Result = TypeVar("_Result")
 _Part = TypeVar("_Part", bound=bytes | Message)
 
 _parent: Final = Parent()
-#: Guards `_workers`, and the seats of each worker.
-_lock: Final = threading.Lock()
+#: By project: guards its entries in `_workers`, and their seats. `_locks_lock` guards the table.
+_locks, _locks_lock = weakref.WeakValueDictionary[str, threading.Lock](), threading.Lock()
 _workers: Final[list["_Worker"]] = []
 #: The modules of all functions that were called. The parent imports them once for all workers.
 _modules: Final = set[str]()
@@ -110,7 +110,7 @@ class Seat:
 
     def _in_worker(self, work: Callable[..., Any], arguments: object) -> Generator[Any, None, Any]:
         self.state = None
-        with _lock:
+        with _lock_of(self.project):
             _modules.add(work.__module__)
             if self.worker is None or not self.worker.is_usable():
                 self.worker = _choose_worker(self.project)
@@ -128,14 +128,19 @@ def _in_agent(work: Callable[[], _Result]) -> _Result:
     return run_within(allowance.SMALL_BYTES, allowance.SMALL_CPU_S, work)
 
 
+def _lock_of(project: str) -> threading.Lock:
+    with _locks_lock:
+        return _locks.setdefault(project, threading.Lock())
+
+
 def _choose_worker(project: str) -> "_Worker":
     """Return the least busy worker of a project. Add one if all are busy, and a core is left."""
-    own = [it for it in _workers if it.charge.project == project and it.is_usable()]
+    own = [it for it in _workers.copy() if it.charge.project == project and it.is_usable()]
     may_add = len(own) < min(_CORES, PROJECT_TURNS_MAX) and len(_workers) < 2 * _CORES
     if own and not (may_add and all(it.calls for it in own)):
         return min(own, key=lambda it: len(it.calls))
-    _workers.append(_Worker(project))
-    return _workers[-1]
+    _workers.append(worker := _Worker(project))
+    return worker
 
 
 class _Worker:
@@ -164,7 +169,7 @@ class _Worker:
             used_s = time.monotonic()
             while True:
                 has_ended = self._has_ended(_WATCH_INTERVAL_MS)
-                with _lock:
+                with _lock_of(self.charge.project):
                     used_s = time.monotonic() if self.seats else used_s
                     if has_ended or time.monotonic() > used_s + _IDLE_S:
                         _workers.remove(self)
@@ -221,11 +226,10 @@ def _serve_proxy(
     lent: dict[int, Any], blocks: contextlib.ExitStack, key: int, method: str, arguments: Any
 ) -> tuple[int, object]:
     try:
-        if method == "__enter__":
-            lent[-key] = blocks.enter_context(contextlib.ExitStack())
-            return channel.RESULT, lent[-key].enter_context(lent[key])
-        if method == "__exit__":
-            return channel.RESULT, lent.pop(-key).close()
-        return channel.RESULT, getattr(lent[key], method)(*arguments)
+        result = getattr(lent[key], method)(*arguments)
+        if isinstance(result, contextlib.AbstractContextManager):
+            block = blocks.enter_context(contextlib.ExitStack())
+            result = channel.Block(block.enter_context(result), block.close)
     except Exception as error:  # noqa: BLE001 - raised in the worker
         return channel.ERROR, error
+    return channel.RESULT, result

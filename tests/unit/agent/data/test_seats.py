@@ -47,9 +47,9 @@ def stay_and_grow() -> int:
     return process_for(LARGE)
 
 
-def die_in(block: contextlib.AbstractContextManager[object]) -> None:
+def die_in(block: Callable[[], contextlib.AbstractContextManager[object]]) -> None:
     need(LARGE)
-    with block:
+    with block():
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -90,8 +90,9 @@ def test_a_call_that_reaches_a_limit_says_so_and_the_next_one_works(
 
 
 def test_the_agent_releases_what_a_dead_worker_has_held() -> None:
+    lock = threading.Lock()
     with pytest.raises(WorkerLostError):
-        Seat("red").call(die_in, lock := threading.Lock())
+        Seat("red").call(die_in, lambda: lock)
     assert not lock.locked()
 
 
