@@ -45,7 +45,7 @@ def workers(agent: AgentProcess) -> list[psutil.Process]:
     found = []
     for child in psutil.Process(agent.pid).children():
         with contextlib.suppress(psutil.Error):
-            found += child.children() if "worker.main" in " ".join(child.cmdline()) else []
+            found += child.children() if "workers.serving" in " ".join(child.cmdline()) else []
     return found
 
 

@@ -93,8 +93,10 @@ class SnapshotMeter:
         for owner, data in current.items():
             if data != (old := self._by_owner[owner]).data:
                 try:
-                    work = partial(Seat(owner).call, _measure, self._store.layers.chunks)
-                    new, took_s = await asyncio.to_thread(work, owner, data)
+                    work = partial(
+                        Seat(owner).call, _measure, self._store.layers.chunks, owner, data
+                    )
+                    new, took_s = await asyncio.to_thread(work)
                 except (OSError, WorkerLostError) as error:
                     logger.warning("cannot measure snapshots", extra={"error": str(error)})
                     continue

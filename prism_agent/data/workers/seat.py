@@ -16,9 +16,9 @@ from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
 from google.protobuf.message import Message
 
-from prism_agent.data.images.worker.process import Parent
 from prism_agent.data.workers import allowance, channel, serving
 from prism_agent.data.workers.allowance import NeedsWorkerError, need, run_within
+from prism_agent.data.workers.parent import Parent
 from prism_agent.linux.project_processes import charged
 from prism_contract.errors import REPEAT, WrongStateError
 
@@ -37,7 +37,7 @@ _Arguments = TypeVarTuple("_Arguments")
 _Result = TypeVar("_Result")
 _Part = TypeVar("_Part", bound=bytes | Message)
 
-_parent: Final = Parent()
+_parent: Final = Parent(serving.__name__)
 #: By project: guards its entries in `_workers`, and their seats. `_locks_lock` guards the table.
 _locks, _locks_lock = weakref.WeakValueDictionary[str, threading.Lock](), threading.Lock()
 _workers: Final[list["_Worker"]] = []
@@ -152,7 +152,7 @@ class _Worker:
         self._socket, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with other, contextlib.ExitStack() as stack:
             stack.enter_context(self._socket).settimeout(_SILENT_S)
-            task = " ".join((serving.__name__, *_modules))
+            task = " ".join(_modules)
             self._process = stack.enter_context(_parent.fork(task, [other.fileno()]))
             self.charge = stack.enter_context(charged("worker", project, self._process.fileno()))
             threading.Thread(target=self._watch, args=(stack.pop_all(),), daemon=True).start()

@@ -6,9 +6,11 @@ object that the worker may forget. The worker ends as soon as the agent closes i
 
 import contextlib
 import gc
+import importlib
 import math
 import os
 import resource
+import signal
 import socket
 import threading
 import traceback
@@ -18,6 +20,7 @@ from typing import Final
 
 from prism_agent.data.workers import channel
 from prism_agent.data.workers.allowance import WORKER_MEMORY_BYTES, run_within
+from prism_agent.data.workers.parent import make_workers
 
 #: If CPU time is short, the agent gets three times as much as a worker.
 _NICENESS: Final = 5
@@ -26,10 +29,11 @@ _GC_THRESHOLDS: Final = 50_000, 20, 100
 KEY_BYTES: Final = 8
 
 
-def serve() -> None:
+def _serve(_modules: str) -> None:
     """Serve calls until the agent closes the socket."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_DATA, (WORKER_MEMORY_BYTES,) * 2)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # it needs the exit status of scans
     os.nice(_NICENESS)
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)
@@ -63,3 +67,7 @@ def _run(agent: channel.Channel, work: partial[object]) -> object:
     for part in result:
         agent.ask(channel.PART, part)
     return None
+
+
+if __name__ == "__main__":
+    make_workers(_serve, lambda modules: [*map(importlib.import_module, modules.split())])

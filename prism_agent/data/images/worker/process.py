@@ -4,16 +4,12 @@
 """
 
 import asyncio
-import atexit
-import errno
 import fcntl
 import json
 import logging
 import os
 import select
 import signal
-import socket
-import sys
 import tempfile
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -24,6 +20,7 @@ from functools import partial
 from typing import IO, Any, Final, ParamSpec, TypeVar
 
 from prism_agent.data.images.worker.protocol import FRAME, SUCCESS
+from prism_agent.data.workers.parent import Parent
 from prism_agent.linux.project_processes import charged
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import project_of_owner
@@ -38,6 +35,7 @@ _RESULT_BYTES_MAX, _ERROR_BYTES_MAX = 8 * MIB, 4096
 _PART_BYTES: Final = 1 * MIB
 #: Smaller parts of the input are sent together.
 _FEED_BYTES: Final = 64 * 1024
+_parent: Final = Parent(f"{__package__}.main")
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
 
@@ -239,62 +237,6 @@ def _started(task: str, source: IO[bytes]) -> Iterator[IO[bytes]]:
 def _kill(process: IO[bytes]) -> None:
     with suppress(ValueError, OSError):  # it has ended
         signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
-
-
-class Parent:
-    """The process from which workers are forked. It is started when it is needed."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._socket: socket.socket | None = None
-        atexit.register(self.close)
-
-    def fork(self, task: str, descriptors: list[int]) -> IO[bytes]:
-        """Start a worker, as `main.py` describes it, and return a descriptor of its process.
-
-        Raises:
-            OSError: It cannot be started.
-        """
-        # The parent can end at any time.
-        for _ in range(2):
-            agent_socket, worker_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            with self._lock, agent_socket:
-                parent = self._socket = self._socket or self._start()
-                with worker_socket, suppress(ConnectionError):
-                    socket.send_fds(parent, [task.encode()], [*descriptors, worker_socket.fileno()])
-                for process in socket.recv_fds(agent_socket, 1, 1)[1]:
-                    os.set_inheritable(process, False)
-                    return open(process, "rb", buffering=0)
-                self.close()
-        raise OSError(errno.EIO, "the node cannot start a worker")
-
-    def close(self) -> None:
-        """Let the process end."""
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
-
-    @staticmethod
-    def _start() -> socket.socket:
-        agent_socket, parent_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with parent_socket:
-            pid = os.posix_spawn(
-                sys.executable,
-                # Without the module `site`, it starts in half the time.
-                [sys.executable, "-SP", "-m", f"{__package__}.main"],
-                {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                file_actions=[
-                    (os.POSIX_SPAWN_DUP2, parent_socket.fileno(), 0),
-                    (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
-                    (os.POSIX_SPAWN_DUP2, 1, 2),
-                ],
-                setsid=True,
-            )
-        threading.Thread(target=os.waitpid, args=(pid, 0), name="workers", daemon=True).start()
-        return agent_socket
-
-
-_parent: Final = Parent()
 
 
 def _read_error(text: bytes) -> Exception:

@@ -1,0 +1,116 @@
+"""The process from which workers are forked, for images and for the files of sandboxes.
+
+Starting a new Python would take 0.1 s or more per worker. So this process imports everything that
+workers need, and forks. It reads no user data. It exits with the agent, or after an idle timeout.
+
+Its standard input is a socket. Each packet has the name of a task, up to three standard descriptors
+for the worker, and a socket to which the worker sends a descriptor of its process.
+"""
+
+import atexit
+import errno
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import IO, Final
+
+from prism_agent.linux.missing_calls import add_missing_calls
+from prism_agent.linux.project_processes import raise_oom_score
+
+_IDLE_TIMEOUT_S: Final = 60.0
+_NAME_BYTES_MAX: Final = 4096
+
+
+def make_workers(run: Callable[[str], object], prepare: Callable[[str], object] = str) -> None:
+    """Be the parent. For each task, call `prepare` here, and then `run` in a new worker."""
+    add_missing_calls()
+    raise_oom_score()
+    os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+    os.chdir("/")
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    agent = socket.socket(fileno=os.dup(0))
+    agent.settimeout(_IDLE_TIMEOUT_S)
+    while True:
+        try:
+            name, descriptors, _, _ = socket.recv_fds(agent, _NAME_BYTES_MAX, 4)
+        except TimeoutError:
+            return
+        if not name:
+            return
+        prepare(name.decode())
+        if not os.fork():
+            try:
+                agent.close()
+                _set_up_descriptors(descriptors)
+                run(name.decode())
+            except BaseException:  # noqa: BLE001 - the agent logs it
+                sys.excepthook(*sys.exc_info())
+            finally:
+                os._exit(0)
+        for each in descriptors:
+            os.close(each)
+
+
+def _set_up_descriptors(descriptors: list[int]) -> None:
+    """Send this worker's pidfd to the agent, and keep only the three standard descriptors."""
+    with socket.socket(fileno=descriptors.pop()) as answer:
+        socket.send_fds(answer, [b"\0"], [os.pidfd_open(os.getpid())])
+    for number, descriptor in enumerate(descriptors):
+        os.dup2(descriptor, number)
+    os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+
+
+class Parent:
+    """The agent's side. When a worker is needed, it starts a module that calls `make_workers`."""
+
+    def __init__(self, module: str) -> None:
+        self._module, self._lock = module, threading.Lock()
+        self._socket: socket.socket | None = None
+        atexit.register(self.close)
+
+    def fork(self, task: str, descriptors: list[int]) -> IO[bytes]:
+        """Start a worker, and return a descriptor of its process.
+
+        Raises:
+            OSError: It cannot be started.
+        """
+        # The parent can end at any time.
+        for _ in range(2):
+            agent_socket, worker_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with self._lock, agent_socket:
+                parent = self._socket = self._socket or self._start()
+                with worker_socket, suppress(ConnectionError):
+                    socket.send_fds(parent, [task.encode()], [*descriptors, worker_socket.fileno()])
+                for process in socket.recv_fds(agent_socket, 1, 1)[1]:
+                    os.set_inheritable(process, False)
+                    return open(process, "rb", buffering=0)
+                self.close()
+        raise OSError(errno.EIO, "the node cannot start a worker")
+
+    def close(self) -> None:
+        """Let the process end."""
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    def _start(self) -> socket.socket:
+        agent_socket, parent_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with parent_socket:
+            pid = os.posix_spawn(
+                sys.executable,
+                # Without the module `site`, it starts in half the time.
+                [sys.executable, "-SP", "-m", self._module],
+                {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                file_actions=[
+                    (os.POSIX_SPAWN_DUP2, parent_socket.fileno(), 0),
+                    (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+                    (os.POSIX_SPAWN_DUP2, 1, 2),
+                ],
+                setsid=True,
+            )
+        threading.Thread(target=os.waitpid, args=(pid, 0), name="workers", daemon=True).start()
+        return agent_socket
