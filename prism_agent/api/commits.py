@@ -129,7 +129,9 @@ class Committer:
         seat: Seat,
     ) -> Generator[bytes, None, None]:
         """Yield the archive with the changes in a sandbox, from the layers of its last save."""
-        return seat.stream(_read_layers, self._snapshots.layers.levels, blobs, disk, base, exclude)
+        return seat.stream(
+            _read_layers, self._snapshots.layers.levels, blobs, disk, base, [*exclude]
+        )
 
     def _archive_from_disk(
         self, disk: SourceDisk, base: Image, exclude: Sequence[str], seat: Seat

@@ -54,6 +54,7 @@ async def test_an_open_log_that_fills_the_quota_refuses_new_histories(tmp_path: 
     async with start(tmp_path, "one", size=2) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await sandbox.exec("head -c 2M /dev/urandom > a", check=True)
+        await sandbox.history()  # waits until the step is stored
         cluster.run("project update default --snapshot-size 1Mi")
         wait_for(
             "a follower shows the size",
