@@ -1,5 +1,6 @@
 """Where a call runs, who pays for it, and what happens when its worker fails."""
 
+import asyncio
 import contextlib
 import os
 import signal
@@ -9,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from prism_agent.data.images.worker.process import FairWorkerPool
 from prism_agent.data.workers import allowance, channel
 from prism_agent.data.workers.allowance import need, stay
 from prism_agent.data.workers.seat import Seat, WorkerLostError
@@ -109,3 +111,15 @@ def test_a_stream_that_moves_to_a_worker_repeats_no_part_and_can_be_closed() -> 
     worker = seat.worker
     assert seat.call(process_for, 0) != os.getpid()
     assert seat.worker is worker
+
+
+async def test_a_project_with_many_long_calls_leaves_turns_to_others() -> None:
+    pool, end, running = FairWorkerPool(8, 1), threading.Event(), list[str]()
+    async with asyncio.TaskGroup() as tasks:
+        for project in sorted("abcde" * 9):
+            tasks.create_task(pool.run(project, end.wait, 60))
+        other = tasks.create_task(pool.run("other", running.append, "other"))
+        await asyncio.wait({other}, timeout=30)
+        has_run = bool(running)
+        end.set()
+    assert has_run
