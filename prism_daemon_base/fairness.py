@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections import Counter
+from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
@@ -40,27 +40,43 @@ class SharedSlots:
     def __init__(self, limit: int, client_limit: float = math.inf) -> None:
         self._limit, self._client_limit = limit, client_limit
         #: Number of slots that each client uses.
-        self._used: Counter[str] = Counter()
-        self._changed = asyncio.Condition()
+        self._used: dict[str, int] = {}
+        #: The queue of each client that must wait. The client whose turn is next comes first.
+        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
 
     @asynccontextmanager
     async def turn(self, client: str) -> AsyncIterator[None]:
         """Wait until a client may have one more slot, and use it for the duration of the block."""
-
-        def may_start() -> bool:
-            own, used = self._used[client], self._used.total()
-            return own < self._client_limit and is_within_share(own, used, self._limit)
-
-        async with self._changed:
-            await self._changed.wait_for(may_start)
-            self._used[client] += 1
+        granted = asyncio.get_running_loop().create_future()
+        self._waiting.setdefault(client, deque()).append(granted)
+        self._grant(client)
         try:
+            await granted
             yield
         finally:
-            self._used[client] -= 1
-            self._used += Counter()  # forgets clients without slots
-            async with self._changed:
-                self._changed.notify_all()
+            if granted.done() and not granted.cancelled():
+                self._release(client)
+            elif granted in (queue := self._waiting.get(client, deque())):
+                queue.remove(granted)
+
+    def _release(self, client: str) -> None:
+        if own := self._used.pop(client) - 1:
+            self._used[client] = own
+        for each in list(self._waiting):
+            self._grant(each)
+
+    def _grant(self, client: str) -> None:
+        """Wake only the tasks that get a slot, because a thousand may be waiting."""
+        queue = self._waiting[client]
+        while queue:
+            own, used = self._used.get(client, 0), sum(self._used.values())
+            if own >= self._client_limit or not is_within_share(own, used, self._limit):
+                return
+            if not (granted := queue.popleft()).cancelled():
+                granted.set_result(None)
+                self._used[client] = own + 1
+                self._waiting[client] = self._waiting.pop(client)
+        del self._waiting[client]
 
 
 class QuietOwners:

@@ -60,12 +60,13 @@ class Levels:
         known = self._cached.get(blobs) or (level, memory_bytes_of(level.tree))
         with self._lock:
             self._cached.pop(blobs, None)
-            self._cached[blobs], sizes = known, dict[str, int]()
+            self._cached[blobs], sizes, total_bytes = known, dict[str, int](), 0
             for count, (key, (_, size_bytes)) in enumerate(reversed([*self._cached.items()])):
-                if count >= _LEVELS_MAX or sum(sizes.values()) > _CACHE_BYTES_MAX:
+                if count >= _LEVELS_MAX or total_bytes > _CACHE_BYTES_MAX:
                     del self._cached[key]
                 # Trees with the same lowest layer share most of their memory.
-                sizes[key[0]] = max(sizes.get(key[0], 0), size_bytes)
+                if (more_bytes := size_bytes - sizes.get(key[0], 0)) > 0:
+                    sizes[key[0]], total_bytes = size_bytes, total_bytes + more_bytes
         return level
 
     def _cache_all(self, levels: Sequence[Level]) -> None:
