@@ -82,17 +82,20 @@ def lines(other: Values, this: Values) -> Iterator[tuple[str, ...]]:
         yield workload, label, before, format_figure(figure, values)[1], shown, ratio.verdict
 
 
-def _run_round(
-    sides: Sequence[tuple[Path, Values]], arguments: Sequence[str], variables: Mapping[str, str]
+def run_round(
+    sides: Sequence[tuple[Path, Values]],
+    arguments: Sequence[str],
+    variables: Mapping[str, str],
+    program: Path = ROOT / "bench" / "headlines.py",
 ) -> None:
-    """Run `bench/headlines.py` in each checkout, and add its figures to the values of its side."""
+    """Run a program in each checkout, and add its figures to the values of its side."""
     with contextlib.ExitStack() as stack:
         running = []
         for code, _ in sides:
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="prism-bench-"))
             # In a session of its own, it gets no Ctrl-C. It cleans up when its input ends.
             process = subprocess.Popen(
-                [sys.executable, "-P", ROOT / "bench" / "headlines.py", directory, *arguments],
+                [sys.executable, "-P", program, directory, *arguments],
                 env={**harness.environment(code), **variables, "XDG_CONFIG_HOME": directory},
                 cwd=code, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
                 start_new_session=True,
@@ -184,7 +187,7 @@ def main(
         settings = write_settings(Path(directory, "registries.toml"), registry.address)
         sides, began_s = [(code, other), (ROOT, this)], time.monotonic()
         for done in itertools.count(1):
-            _run_round(sides, arguments, {"PRISM_REGISTRIES": str(settings)})
+            run_round(sides, arguments, {"PRISM_REGISTRIES": str(settings)})
             sides.reverse()  # it may be an advantage to come first
             took_s = time.monotonic() - began_s
             sys.stderr.write(f"round {done} has ended after {took_s:.0f} s\n")

@@ -1,6 +1,7 @@
 """The agent's Prometheus metrics. To limit cardinality, no label has a sandbox's ID or name."""
 
 import collections
+import functools
 from collections.abc import Callable, Iterator
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
@@ -26,12 +27,13 @@ class AgentMetrics:
             registry=registry,
             buckets=(0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 20),
         )
-        self.execs = Counter(
+        execs = Counter(
             "prism_agent_exec_total",
             "Ended execs: exited, signaled, timeout, out_of_memory, not_started, lost.",
             ("result",),
             registry=registry,
         )
+        self.execs_with_result = functools.cache(execs.labels)
         self.memory_pressure_stops = Counter(
             "prism_agent_memory_pressure_stops",
             "Sandboxes that were stopped because the node ran out of memory.",

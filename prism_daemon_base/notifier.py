@@ -70,6 +70,30 @@ class Notifier:
             self._batched.discard(waiter)
 
 
+class NextChange:
+    """Gives out an event that the next `notify` sets. Without waiters it costs almost nothing.
+
+    Unlike with `Notifier`, a task can take the event, await other things, and miss no change.
+    """
+
+    __slots__ = ("_event",)
+
+    def __init__(self) -> None:
+        self._event: asyncio.Event | None = None
+
+    @property
+    def changed(self) -> asyncio.Event:
+        """The event of the next change."""
+        self._event = self._event or asyncio.Event()
+        return self._event
+
+    def notify(self) -> None:
+        """Wake all tasks that have taken `changed`."""
+        if self._event is not None:
+            self._event.set()
+            self._event = None
+
+
 class KeyedNotifier:
     """Wakes the tasks that wait for one key, and no others.
 

@@ -21,6 +21,7 @@ from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError, SandboxGoneError
 from prism_contract.names import shorten, validate_env, validate_request_id, validate_user
+from prism_daemon_base.grpc_server.call import ServerCall
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Maximum rows and columns of a terminal: the kernel stores each in 16 bits.
@@ -35,6 +36,7 @@ _START_TIME_NS: Final = time.time_ns()
 _WATCH_PAUSE_S: Final = 0.2
 #: Half of the groups that the supervisor can set. The other half is for the user's own groups.
 _GROUPS_MAX: Final = 32
+_ON_DISCONNECT: Final = frozenset(sandbox_pb2.OnDisconnect.values())
 _ClientRequest = sandbox_pb2.ExecRequest | sandbox_pb2.AttachExecRequest
 
 
@@ -47,28 +49,31 @@ def validate_start(start: sandbox_pb2.ExecStart) -> None:
     if start.HasField("terminal"):
         _validate_size(start.terminal, "start.terminal")
     validate_user(start.user, "start.user")
-    if len(start.groups) > _GROUPS_MAX or not all(it and ":" not in it for it in start.groups):
-        raise InvalidArgumentError(
-            f"start.groups: use at most {_GROUPS_MAX} names or numbers", field="start.groups"
-        )
-    for group in start.groups:
+    for group in start.groups[:]:
+        if len(start.groups) > _GROUPS_MAX or not group or ":" in group:
+            raise InvalidArgumentError(
+                f"start.groups: use at most {_GROUPS_MAX} names or numbers", field="start.groups"
+            )
         validate_user(group, "start.groups")
     if start.request_id:
         validate_request_id(start.request_id, "start.request_id")
     if not start.image_command:
-        _validate_argv(list(start.argv))
+        _validate_argv(start.argv[:])
     elif start.argv:
         raise InvalidArgumentError(
             "start.argv: must be empty with image_command", field="start.argv"
         )
-    validate_env(dict(start.env), "start.env")
+    if start.env:
+        validate_env(dict(start.env), "start.env")
     if "\0" in start.cwd:
         raise InvalidArgumentError(
             f"start.cwd: {shorten(start.cwd)} is not a path, such as /workspace", field="start.cwd"
         )
     if len(start.cwd.encode()) > limits.PATH_LENGTH_MAX:
         raise InvalidArgumentError("start.cwd: the path is too long", field="start.cwd")
-    if start.timeout.ToNanoseconds() < 0 or start.timeout.seconds > limits.TTL_S_MAX:
+    if start.HasField("timeout") and (
+        start.timeout.ToNanoseconds() < 0 or start.timeout.seconds > limits.TTL_S_MAX
+    ):
         raise InvalidArgumentError(
             f"start.timeout: out of range: use 0 (none) to {limits.TTL_S_MAX} s",
             field="start.timeout",
@@ -79,7 +84,7 @@ def validate_start(start: sandbox_pb2.ExecStart) -> None:
             "detach",
             field="start.stdin",
         )
-    if start.on_disconnect not in sandbox_pb2.OnDisconnect.values():
+    if start.on_disconnect not in _ON_DISCONNECT:
         raise InvalidArgumentError(
             f"start.on_disconnect: this node does not know the value {start.on_disconnect}; use "
             "KEEP or KILL, or upgrade prism-agent on the node",
@@ -111,7 +116,7 @@ def _validate_argv(argv: list[str]) -> None:
             "argument: send the data through stdin or a file",
             field="start.argv",
         )
-    if any("\0" in each for each in argv):
+    if "\0" in "".join(argv):
         raise InvalidArgumentError("start.argv: contains a NUL character", field="start.argv")
 
 
@@ -137,9 +142,9 @@ class AgentService(PortService):
         super().__init__(sandboxes)
         self._connections = connections
 
-    async def Exec(
-        self, request_iterator: AsyncIterator[sandbox_pb2.ExecRequest], context: _Context
-    ) -> AsyncIterator[sandbox_pb2.ExecResponse]:
+    async def Exec(  # type: ignore[override]  # the server has its own type of context
+        self, request_iterator: AsyncIterator[sandbox_pb2.ExecRequest], context: ServerCall
+    ) -> AsyncIterator[Any]:
         """Run a command, and stream its output until it ends or the client disconnects."""
         first = await anext(request_iterator, None)
         if first is None or first.WhichOneof("request") != "start":
@@ -153,11 +158,20 @@ class AgentService(PortService):
                 history.raise_if_recovered(start.request_id)
             await history.wait_for_files()
         execs = self._sandboxes.execs(start.sandbox)
-        exec_ = await execs.start(start)
-        yield _started_response(exec_)
+        only_reads = context.is_fully_read and not (start.skip_unread_output or start.detach)
+        exec_ = await execs.start(start, is_quiet=only_reads)
+        try:
+            yield _started_response(exec_)
+        except BaseException:
+            execs.start_timers(exec_)
+            raise
         if start.detach:
             return
-        async for response in _stream(execs, exec_, 0, request_iterator, start):
+        if only_reads:
+            responses = streams.follow(execs, exec_, 0)
+        else:
+            responses = _stream(execs, exec_, 0, request_iterator, start)
+        async for response in responses:
             yield response
 
     async def AttachExec(

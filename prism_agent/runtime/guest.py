@@ -5,7 +5,6 @@ of each guest is Prism's supervisor. All data from a guest is untrusted input.
 """
 
 from collections.abc import Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
@@ -77,8 +76,8 @@ class ExecChannel(Protocol):
     def on_connected(self, rings: Path) -> None:
         """Prepare for execs whose rings are in this directory. Called after each connect."""
 
-    def hand_over(self, files: "ExecFiles", closing: ExitStack) -> tuple[Sequence[int], int]:
-        """Make the files of an exec available. `closing` is closed after the request is sent.
+    def hand_over(self, files: "ExecFiles", closing: list[int]) -> tuple[Sequence[int], int]:
+        """Make the files of an exec available. The caller closes `closing` after the request.
 
         Returns:
             The descriptors to send with the request, and a descriptor that writes to stdin (-1 if
@@ -132,7 +131,7 @@ class Footprint(Protocol):
         """Kill the guest as fast as possible, to free its resources. Raises OSError."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ExecFiles:
     """The files and settings that a supervisor needs for one exec.
 

@@ -35,12 +35,12 @@ class FileRemover:
     """
 
     def __init__(self) -> None:
-        self._directory = Path()
+        self._directory = ""
         self._names: list[str] = []
         self._bytes = 0
         self._thread_busy = False
 
-    def add(self, path: Path, size_bytes: int) -> None:
+    def add(self, path: Path | str, size_bytes: int) -> None:
         """Remove a file soon.
 
         Args:
@@ -48,10 +48,11 @@ class FileRemover:
                 now.
             size_bytes: The disk space of the file.
         """
-        if path.parent != self._directory:
+        directory, name = os.path.split(path)
+        if directory != self._directory:
             self.flush()
-            self._directory = path.parent
-        self._names.append(path.name)
+            self._directory = directory
+        self._names.append(name)
         self._bytes += size_bytes
         if len(self._names) < _BATCH_FILES and self._bytes < _BATCH_BYTES:
             return
@@ -117,7 +118,7 @@ def _raise_unless_gone(_function: object, _path: str, info: Any) -> None:
         raise info[1]
 
 
-def _open(directory: Path) -> int:
+def _open(directory: str) -> int:
     return os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
 
 

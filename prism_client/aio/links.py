@@ -13,7 +13,7 @@ from prism.node.v1 import node_group_pb2_grpc, node_pb2_grpc
 from prism.project.v1 import project_pb2_grpc
 from prism.recording.v1 import recording_pb2_grpc
 from prism.region.v1 import region_pb2_grpc
-from prism.sandbox.v1 import sandbox_pb2_grpc
+from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 from prism.secret.v1 import secret_pb2_grpc
 from prism.snapshot.v1 import files_pb2_grpc, snapshot_pb2_grpc
 from prism.volume.v1 import volume_pb2_grpc
@@ -28,6 +28,7 @@ class Stubs:
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.sandboxes = sandbox_pb2_grpc.SandboxServiceStub(channel)
+        self.single_exec = _single_exec(channel, "prism.sandbox.v1.SandboxService")
         self.nodes = node_pb2_grpc.NodeServiceStub(channel)
         self.node_groups = node_group_pb2_grpc.NodeGroupServiceStub(channel)
         self.regions = region_pb2_grpc.RegionServiceStub(channel)
@@ -53,6 +54,16 @@ class NodeStubs(Stubs):
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.node = direct_pb2_grpc.DirectServiceStub(channel)
         self.sandboxes = self.snapshot_files = cast("Any", self.node)
+        self.single_exec = _single_exec(channel, "prism.direct.v1.DirectService")
+
+
+def _single_exec(channel: grpc.aio.Channel, service: str) -> Any:
+    """Return the method Exec for a client that sends only one request."""
+    return channel.unary_stream(
+        f"/{service}/Exec",
+        sandbox_pb2.ExecRequest.SerializeToString,
+        sandbox_pb2.ExecResponse.FromString,
+    )
 
 
 class DirectCall(NamedTuple):

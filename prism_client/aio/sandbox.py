@@ -308,6 +308,7 @@ class AsyncSandbox(HintsMixin):
             skips_unread=on_disconnect == "keep",
             is_reading=False,
             may_lose_input=terminal is not None,
+            only_receives=on_disconnect == "kill" and not request.stdin,
         )
         with send_known_recoveries(self._known_recoveries()):
             await stream.open()

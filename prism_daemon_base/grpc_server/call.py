@@ -382,6 +382,11 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
             await self.abort(grpc.StatusCode.INTERNAL, "the call has no request")
         return request
 
+    @property
+    def is_fully_read(self) -> bool:
+        """Whether the client has sent its last message, and the handler has read it."""
+        return bool(self._messages) and self._messages[0] is None
+
     def leave_encoded(self) -> None:
         """Make `read` return undecoded bytes from now on, for a handler that forwards them."""
         self._deserialize = None

@@ -36,7 +36,7 @@ class SupervisorClient:
     client rate-limits received messages, and bounds its queue of unsent requests.
 
     Args:
-        on_event: Called with each UPDATE and ERROR.
+        on_event: Called with each UPDATE, REMOVED and ERROR.
         on_lost: Called once if an established connection breaks, but not after `close`.
     """
 
@@ -243,10 +243,14 @@ class SupervisorClient:
         for _ in range(64):
             if self._socket is None or not self._take_token(self._socket):
                 return
+            descriptors: list[int] = []
             try:
-                packet, descriptors, _, _ = socket.recv_fds(
-                    self._socket, protocol.MESSAGE_BYTES + 1, 1, socket.MSG_CMSG_CLOEXEC
-                )
+                if self._stdin:
+                    packet, descriptors, _, _ = socket.recv_fds(
+                        self._socket, protocol.MESSAGE_BYTES + 1, 1, socket.MSG_CMSG_CLOEXEC
+                    )
+                else:  # this is faster, and the kernel closes descriptors that nobody expects
+                    packet = self._socket.recv(protocol.MESSAGE_BYTES + 1)
             except BlockingIOError:
                 return
             except OSError:
@@ -269,7 +273,9 @@ class SupervisorClient:
                     os.close(descriptor)
 
     def _dispatch(self, message: Message, descriptors: list[int]) -> None:
-        if message.kind == Event.STDIN:
+        if message.kind in (Event.REMOVED, Event.UPDATE, Event.ERROR):
+            self._on_event(message)
+        elif message.kind == Event.STDIN:
             waiter = self._stdin.pop(message.exec_number, None)
             if waiter is not None and not waiter.done() and descriptors:
                 waiter.set_result(descriptors.pop())
@@ -280,8 +286,6 @@ class SupervisorClient:
         elif message.kind == Event.PORTS:
             self._ports = protocol.decode_ports(message)
             self._finish_ports_request()
-        elif message.kind in (Event.UPDATE, Event.ERROR):
-            self._on_event(message)
 
     def _finish_ports_request(self) -> None:
         if self._ports_answered is not None:

@@ -23,10 +23,12 @@ class Ring:
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
+        #: The last header, as bytes and decoded. It is read more often than it changes.
+        self._last: tuple[bytes, RingHeader] | None = None
 
     @classmethod
     def create(
-        cls, path: Path, capacity: int = limits.RING_BYTES, prepared: Path | None = None
+        cls, path: Path | str, capacity: int = limits.RING_BYTES, prepared: Path | None = None
     ) -> "Ring":
         """Create a ring as an empty sparse file.
 
@@ -47,7 +49,7 @@ class Ring:
         return cls(descriptor)
 
     @classmethod
-    def open(cls, path: Path) -> "Ring":
+    def open(cls, path: Path | str) -> "Ring":
         """Open a ring for reading."""
         return cls(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
 
@@ -69,10 +71,13 @@ class Ring:
         """
         for _ in range(_READ_ATTEMPTS_MAX):
             content = os.pread(self._descriptor, protocol.HEADER_BYTES, 0)
+            if self._last is not None and self._last[0] == content:
+                return self._last[1]
             if len(content) != protocol.HEADER_BYTES:
                 raise ProtocolError("the ring file has no header")
             header = protocol.decode_header(content)
             if header is not None and _is_plausible(header):
+                self._last = content, header
                 return header
         raise ProtocolError("the ring's header is not valid, or was never completely written")
 

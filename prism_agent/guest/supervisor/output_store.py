@@ -73,23 +73,26 @@ class RingStore:
 
         Existing rings stay where they are.
         """
-        self.directory = self._memory if self._memory.is_dir() else self.records
+        #: Whether new rings are in memory. The space is then limited, so an old ring must be
+        #: deleted before a new one is created.
+        self.in_memory = self._memory.is_dir()
+        self.directory = self._memory if self.in_memory else self.records
         #: False once `take_prepared` has been called; each start prepares a ring again.
         self._may_have_prepared = True
 
-    def ring(self, number: int) -> Path:
+    def ring(self, number: int) -> str:
         """Return the path of an exec's ring. A ring that was moved to the disk stays there."""
-        on_disk = self.records / f"{number}.ring"
-        if not self.in_memory or on_disk.exists():
+        on_disk = f"{self.records}/{number}.ring"
+        if not self.in_memory or os.path.exists(on_disk):
             return on_disk
-        return self._memory / on_disk.name
+        return f"{self._memory}/{number}.ring"
 
     def take_prepared(self) -> Path | None:
         """Return the path of the prepared ring, or None if it was used already."""
-        path = self.records / _PREPARED
-        exists = self._may_have_prepared and not self.in_memory and path.exists()
-        self._may_have_prepared = False
-        return path if exists else None
+        if not self._may_have_prepared or self.in_memory:
+            return None
+        self._may_have_prepared, path = False, self.records / _PREPARED
+        return path if path.exists() else None
 
     def move_output_to_disk(self) -> None:
         """Move the rings that fit the sandbox's limit to the disk, and free the memory.
@@ -103,14 +106,6 @@ class RingStore:
         unmount(self._memory)
         self._memory.rmdir()
         self.detect_location()
-
-    @property
-    def in_memory(self) -> bool:
-        """Whether new rings are in memory.
-
-        The space is then limited, so an old ring must be deleted before a new one is created.
-        """
-        return self.directory is self._memory
 
     def _total_bytes(self) -> int | None:
         """Return the size of the tmpfs, or None if the rings are on the disk."""

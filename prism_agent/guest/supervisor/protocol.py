@@ -6,8 +6,9 @@ of `wire`, which is generated from that file.
 
 import re
 import struct
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from prism_agent.guest.supervisor import wire
 from prism_agent.guest.supervisor.wire import *  # noqa: F403
@@ -30,6 +31,7 @@ _PORTS: Final = struct.Struct(f"={wire.PORTS_MAX}H")
 #: overlap true ones.
 _RECORD_BEGIN: Final = re.compile(rb"(?=..[\x00\x01]\x00[\x01\x02]\x00\x00\x00)", re.DOTALL)
 _STREAMS: Final = frozenset(map(int, wire.Stream))
+_STATES: Final = {int(each): each for each in State}
 _REASONS: Final = {int(each): each for each in Reason}
 
 
@@ -42,8 +44,7 @@ class ProtocolError(Exception):
     """A message or a file of the supervisor is not valid."""
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
+class Message(msgspec.Struct, frozen=True, gc=False):
     """One message in either direction. The meaning of `a` and `b` depends on the kind."""
 
     kind: int
@@ -83,21 +84,16 @@ def decode_message(packet: bytes) -> Message:
     return Message(kind, exec_number, a, b)
 
 
-def decode_state(number: int) -> State:
-    """Decode the state of an exec from field `b` of an UPDATE.
+def decode_update(number: int) -> tuple[State, int]:
+    """Decode field `b` of an UPDATE: the state of an exec, and its number of open output pipes.
 
     Raises:
         ProtocolError: The state is unknown.
     """
-    try:
-        return State(number % (1 << wire.UPDATE_PIPES_SHIFT))
-    except ValueError as problem:
-        raise ProtocolError(str(problem)) from None
-
-
-def decode_open_pipes(number: int) -> int:
-    """Decode the number of open output pipes from field `b` of an UPDATE."""
-    return number >> wire.UPDATE_PIPES_SHIFT
+    open_pipes, state = divmod(number, 1 << wire.UPDATE_PIPES_SHIFT)
+    if state not in _STATES:
+        raise ProtocolError(f"{state} is not a valid state")
+    return _STATES[state], open_pipes
 
 
 def encode_spec(directory: str, argv: list[str], env: dict[str, str], user: str = "") -> bytes:
@@ -109,15 +105,14 @@ def encode_spec(directory: str, argv: list[str], env: dict[str, str], user: str 
         env: The environment.
         user: The user, for an exec with the flag `EXEC_USER`.
     """
-    strings = [directory, *argv, *(f"{key}={value}" for key, value in env.items())]
+    strings = [directory, *argv, *map("=".join, env.items()), ""]
     if user:
         strings.insert(0, user)
-    body = b"".join(text.encode("utf-8", "surrogateescape") + b"\0" for text in strings)
+    body = "\0".join(strings).encode("utf-8", "surrogateescape")
     return wire.SPEC_HEADER.pack(MAGIC, len(argv), len(env), len(body)) + body
 
 
-@dataclass(frozen=True, slots=True)
-class RingHeader:
+class RingHeader(msgspec.Struct, frozen=True, gc=False):
     """Header of a ring file: the state of an exec, and which output the ring holds.
 
     `head`, `tail` and `drained_head` are logical offsets, as in `src/protocol.h`.
@@ -155,17 +150,16 @@ def decode_header(content: bytes) -> RingHeader | None:
     reason = _REASONS.get(fields.reason, Reason.NONE)
     try:
         return RingHeader(
-            State(fields.state), fields.capacity, fields.head, fields.tail, fields.sequence,
+            _STATES[fields.state], fields.capacity, fields.head, fields.tail, fields.sequence,
             fields.drained_head, fields.start_ns / 1e9, fields.exit_ns / 1e9, fields.exit_code,
             fields.signal, reason, fields.error, bool(fields.killed), bool(fields.waits_for_space),
             fields.pid,
         )  # fmt: skip
-    except ValueError as problem:
-        raise ProtocolError(str(problem)) from None
+    except KeyError:
+        raise ProtocolError(f"{fields.state} is not a valid state") from None
 
 
-@dataclass(frozen=True, slots=True)
-class Output:
+class Output(msgspec.Struct, frozen=True, gc=False):
     """One record of output.
 
     Attributes:

@@ -8,7 +8,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 MAGIC: Final = 827151184
-VERSION: Final = 2
+VERSION: Final = 3
 VERSION_MIN: Final = 1
 EXECS_MAX: Final = 640
 SPEC_BYTES_MAX: Final = 4194304
@@ -36,6 +36,7 @@ EXEC_TERMINAL: Final = 4
 EXEC_USER: Final = 8
 EXEC_CONFIRM: Final = 16
 EXEC_ANY_DIRECTORY: Final = 32
+EXEC_QUIET: Final = 64
 
 
 class Request(IntEnum):
@@ -66,6 +67,7 @@ class Event(IntEnum):
     STDIN = 3
     ERROR = 4
     PORTS = 5
+    REMOVED = 6
 
 
 class State(IntEnum):
@@ -157,4 +159,4 @@ RECORD_HEADER: Final = Struct("=IIQQ")
 FRAME_HEADER: Final = Struct("=I")
 #: The version that added a request or a flag, if that is not the first one.
 REQUEST_SINCE: Final[dict[int, int]] = {}
-EXEC_FLAG_SINCE: Final[dict[int, int]] = {}
+EXEC_FLAG_SINCE: Final[dict[int, int]] = {64: 3}

@@ -124,9 +124,7 @@ class SharedChannel:
         self._files = SharedFiles(self._shared, rings)
         self._files.sweep()
 
-    def hand_over(
-        self, files: ExecFiles, closing: contextlib.ExitStack
-    ) -> tuple[Sequence[int], int]:
+    def hand_over(self, files: ExecFiles, closing: list[int]) -> tuple[Sequence[int], int]:
         """Put the files of an exec into the shared directory."""
         del closing
         self._files.put(files.number, files.command, files.has_input)

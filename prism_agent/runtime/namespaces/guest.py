@@ -47,18 +47,15 @@ class DescriptorChannel:
     def on_connected(self, rings: Path) -> None:
         """Do nothing: the supervisor needs no paths."""
 
-    def hand_over(
-        self, files: ExecFiles, closing: contextlib.ExitStack
-    ) -> tuple[Sequence[int], int]:
+    def hand_over(self, files: ExecFiles, closing: list[int]) -> tuple[Sequence[int], int]:
         """Return descriptors of the command, of the ring, and of a pipe for stdin."""
         command = os.memfd_create("exec", os.MFD_CLOEXEC)
-        closing.callback(os.close, command)
+        closing.append(command)
         os.write(command, files.command)
         if not files.has_input or files.has_terminal:
             return (command, files.ring), -1
         read_end, write_end = os.pipe2(os.O_CLOEXEC)
-        closing.callback(os.close, read_end)
-        closing.callback(os.close, write_end)
+        closing += read_end, write_end
         # Programs that open /dev/stdin need permission, because the pipe belongs to the node's
         # root, who is `nobody` in the sandbox. Only processes that have the pipe can open it.
         os.fchmod(read_end, 0o666)

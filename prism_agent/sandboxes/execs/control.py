@@ -22,6 +22,7 @@ from prism_agent.runtime.guest import ExecChannel
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.overdue import OverdueExecs
 from prism_contract.errors import SandboxGoneError, WrongStateError
+from prism_daemon_base.notifier import NextChange
 
 #: Ctrl-D, which ends the input of a terminal.
 _END_OF_INPUT = b"\x04"
@@ -29,8 +30,10 @@ _END_OF_INPUT = b"\x04"
 _IGNORED_OFFSET: Final = 1 << 60
 
 
-class ExecControl:
+class ExecControl(NextChange):
     """Sends the supervisor all requests about running execs. Base class of `ExecManager`.
+
+    `changed` is set when any exec starts or changes.
 
     Args:
         disconnect_grace_s: Time without a client after which execs with `kill_on_disconnect` are
@@ -38,11 +41,40 @@ class ExecControl:
     """
 
     def __init__(self, disconnect_grace_s: float) -> None:
+        super().__init__()
         self._disconnect_grace_s = disconnect_grace_s
         self.link = SupervisorLink()
         #: Passes the files of execs to the supervisor. None before the first connection.
         self._channel: ExecChannel | None = None
         self._overdue = OverdueExecs(self.link.disconnected.set)
+
+    async def _wait_for_start(self, exec_: Exec, end_s: float) -> None:
+        """Wait until the supervisor has started an exec, has failed to, or never will.
+
+        Raises:
+            TimeoutError: The event loop's time is past `end_s`.
+        """
+        is_late = False
+
+        def expire() -> None:  # `asyncio.timeout` would take several times as long
+            nonlocal is_late
+            is_late = True
+            exec_.notify()
+
+        timer = asyncio.get_running_loop().call_at(end_s, expire)
+        try:
+            while not (exec_.header or exec_.start_errno or exec_.lost or exec_.not_received):
+                if not is_late:
+                    await exec_.changed.wait()
+                # A pause can freeze the supervisor before it has reported the start.
+                elif (header := exec_.refresh()) is None or header.state is protocol.State.NEW:
+                    exec_.header = None
+                    raise TimeoutError
+        except BaseException:
+            self.start_timers(exec_)
+            raise
+        finally:
+            timer.cancel()
 
     # ── signals and input ──
 
@@ -150,13 +182,13 @@ class ExecControl:
     def remove_reader(self, exec_: Exec, token: object) -> None:
         """Remove a client. If it was the last client, start the overwrite and kill timers."""
         exec_.readers.pop(token, None)
-        self._start_timers(exec_)
+        self.start_timers(exec_)
 
     def _restore_window(self, exec_: Exec) -> None:
         """Send the window again after a reconnect. Clients may have read more in the meantime."""
         if exec_.readers:
             self._set_window(exec_, exec_.window)
-        self._start_timers(exec_)
+        self.start_timers(exec_)
 
     def _set_window(self, exec_: Exec, window: int) -> None:
         exec_.window = window
@@ -164,7 +196,7 @@ class ExecControl:
 
     # ── execs without a client ──
 
-    def _start_timers(self, exec_: Exec) -> None:
+    def start_timers(self, exec_: Exec) -> None:
         """Start the overwrite and kill timers of a running exec, if it has no client."""
         if exec_.readers or not exec_.running:
             return

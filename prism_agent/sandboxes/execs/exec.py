@@ -25,6 +25,7 @@ from prism_agent.guest.supervisor.protocol import (
 from prism_agent.sandboxes.execs.stdin import ExecInput
 from prism_contract.causes import DATA_UNAVAILABLE
 from prism_daemon_base.files import write_all, write_atomically
+from prism_daemon_base.notifier import NextChange
 
 logger = logging.getLogger(__name__)
 
@@ -102,7 +103,7 @@ def request_digest(start: sandbox_pb2.ExecStart) -> str:
     return hashlib.sha256(copy.SerializeToString(deterministic=True)).hexdigest()
 
 
-class Exec:
+class Exec(NextChange):
     """The state of one exec.
 
     Args:
@@ -111,16 +112,16 @@ class Exec:
     """
 
     def __init__(self, ring_store: RingStore, record: ExecRecord) -> None:
+        super().__init__()
         self.record = record
         self._ring_store = ring_store
+        #: The paths are strings, because a `Path` takes longer to build than its file to open.
         self.ring_path = ring_store.ring(record.number)
-        self.record_path = ring_store.records / f"{record.number}.json"
+        self.record_path = f"{ring_store.records}/{record.number}.json"
         #: Capacity of the ring; 0 until it has been read from the file's size.
         self._ring_bytes = 0
         #: The ring's header when it was last read; None if not read yet, or the ring was deleted.
         self.header: RingHeader | None = None
-        #: Set at each change, and then replaced by a new event.
-        self.changed = asyncio.Event()
         #: The sandbox ended first, so there is no exit status.
         self.lost = False
         #: The connection broke before the supervisor received the request. The exec never ran.
@@ -145,7 +146,7 @@ class Exec:
         """Capacity of the ring."""
         if not self._ring_bytes:
             try:
-                self._ring_bytes = self.ring_path.stat().st_size - RING_HEADER_BYTES
+                self._ring_bytes = os.stat(self.ring_path).st_size - RING_HEADER_BYTES
             except FileNotFoundError:
                 return limits.RING_BYTES
         return self._ring_bytes
@@ -191,19 +192,14 @@ class Exec:
         # file must contain the request id at any time.
         try:
             write_atomically(
-                self.record_path, msgspec.json.encode(self.record) + b"\n", durable=False
+                Path(self.record_path), msgspec.json.encode(self.record) + b"\n", durable=False
             )
         except OSError as error:
             # The disk is full. The file keeps the long command until the sandbox is deleted.
             logger.warning(
                 "cannot truncate the record of an exec",
-                extra={"path": str(self.record_path), "error": str(error)},
+                extra={"path": self.record_path, "error": str(error)},
             )
-
-    def notify(self) -> None:
-        """Wake all tasks that wait for `changed`."""
-        changed, self.changed = self.changed, asyncio.Event()
-        changed.set()
 
     async def wait(self) -> None:
         """Wait until the exec has ended."""
@@ -230,7 +226,7 @@ class Exec:
                 self._unreadable_logged = True
                 logger.error(
                     "cannot read the output of an exec",
-                    extra={"path": str(self.ring_path), "error": str(error)},
+                    extra={"path": self.ring_path, "error": str(error)},
                 )
         finally:
             ring.close()
@@ -238,10 +234,10 @@ class Exec:
 
     def open_ring(self) -> Ring | None:
         """Open the ring for reading. Return None if it was deleted."""
-        with contextlib.suppress(FileNotFoundError):
+        try:
             return Ring.open(self.ring_path)
-        # Another thread may have moved it from memory to the disk.
-        self.ring_path = self._ring_store.ring(self.record.number)
+        except FileNotFoundError:  # another thread may have moved it from memory to the disk
+            self.ring_path = self._ring_store.ring(self.record.number)
         with contextlib.suppress(FileNotFoundError):
             return Ring.open(self.ring_path)
         return None
@@ -255,8 +251,9 @@ class Exec:
 
     def remove(self) -> None:
         """Delete the exec's files."""
-        for path in (self.ring_path, self.record_path, self.ring_path.with_suffix(".in")):
-            path.unlink(missing_ok=True)
+        for path in (self.ring_path, self.record_path, self.ring_path.removesuffix("ring") + "in"):
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(path)
 
     def exit(self) -> sandbox_pb2.ExecExit | None:
         """Return the exit status, or None if the exec runs or has no known exit status."""

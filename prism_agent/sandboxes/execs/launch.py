@@ -1,6 +1,5 @@
 """Sends an exec to the supervisor, with its command, environment, ring and stdin."""
 
-import contextlib
 import errno
 import os
 import posixpath
@@ -15,7 +14,7 @@ from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import Message, Request
 from prism_agent.runtime.guest import ExecChannel, ExecFiles
 from prism_agent.sandboxes.execs.context import ExecContext
-from prism_agent.sandboxes.execs.exec import Exec
+from prism_agent.sandboxes.execs.exec import Exec, ExecRecord
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_contract.errors import DiskFullError
 
@@ -31,6 +30,8 @@ def launch(
     client: SupervisorClient,
     channel: ExecChannel,
     prepared_ring: Path | None,
+    *,
+    is_quiet: bool,
 ) -> None:
     """Create the exec's files and write its record, then send it to the supervisor.
 
@@ -41,45 +42,54 @@ def launch(
         client: The connection to the supervisor.
         channel: Passes the exec's files to the supervisor.
         prepared_ring: The ring that was prepared at the start of the sandbox; if None, create one.
+        is_quiet: Whether to use `EXEC_QUIET`, if the supervisor knows it.
 
     Raises:
         SandboxGoneError: The connection to the supervisor is closed.
         DiskFullError: The node's disk is full. The exec was not sent.
         OSError: The agent has no descriptors left. The exec was not sent.
     """
-    spec = _encode_spec(exec_, start, context)
-    flags = _exec_flags(start) | protocol.EXEC_USER
-    if exec_.record.exec_id == MAIN_ID:
-        flags |= protocol.EXEC_CONFIRM
-    record = exec_.record
+    record, spec = exec_.record, _encode_spec(exec_, start, context)
+    flags = _flags(record, start)
+    if is_quiet and client.version >= protocol.EXEC_FLAG_SINCE[protocol.EXEC_QUIET]:
+        flags |= protocol.EXEC_QUIET
+    request = Message(Request.EXEC, record.number, round(record.timeout_s * 1e9), flags)
+    closing: list[int] = []
     try:
-        with contextlib.ExitStack() as closing:
-            ring = Ring.create(exec_.ring_path, exec_.ring_bytes, prepared_ring).fileno()
-            closing.callback(os.close, ring)
-            exec_.save()
-            exec_.window = protocol.OVERWRITE if start.detach else exec_.ring_bytes
-            files = ExecFiles(record.number, spec, ring, start.stdin, record.terminal)
-            descriptors, stdin = channel.hand_over(files, closing)
-            if stdin >= 0:
-                exec_.input.set_descriptor(os.dup(stdin))
-            # This must be the last step that can fail: once sent, the exec runs, and the caller
-            # must not drop it.
-            client.send(
-                Message(Request.EXEC, record.number, start.timeout.ToNanoseconds(), flags),
-                descriptors,
-            )
+        ring = Ring.create(exec_.ring_path, exec_.ring_bytes, prepared_ring).fileno()
+        closing.append(ring)
+        exec_.save()
+        exec_.window = protocol.OVERWRITE if record.detached else exec_.ring_bytes
+        files = ExecFiles(record.number, spec, ring, record.stdin, record.terminal)
+        descriptors, stdin = channel.hand_over(files, closing)
+        if stdin >= 0:
+            exec_.input.set_descriptor(os.dup(stdin))
+        # This must be the last step that can fail: once sent, the exec runs, and the caller must
+        # not drop it.
+        if DEFER:
+            asyncio.get_running_loop().call_soon(_send, client, request, descriptors, closing); closing=[]
+        else: client.send(request, descriptors)
     except OSError as error:
         if error.errno != errno.ENOSPC:
             raise
         text = "the node has no disk space left for the output of a command"
         raise DiskFullError(text) from None
+    finally:
+        for each in closing:
+            os.close(each)
 
 
+import asyncio
+DEFER=os.environ.get("DEFER")
+def _send(client,request,descriptors,closing):
+    client.send(request, descriptors)
+    for each in closing: os.close(each)
 def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext) -> bytes:
     env = {"PATH": _PATH, "HOME": context.user.home, **context.environment}
     if exec_.record.terminal:
         env["TERM"] = _TERM
-    env.update(start.env)
+    if start.env:
+        env.update(start.env)
     for name, option in context.options.items():
         env[name] = f"{option} {env.get(name, '')}".rstrip()
     directory = context.directory
@@ -88,15 +98,17 @@ def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext
         directory = context.user.home + start.cwd[1:]
     elif start.cwd:
         directory = posixpath.join(directory, start.cwd)
-    return protocol.encode_spec(directory, list(start.argv), env, context.user.encode())
+    return protocol.encode_spec(directory, start.argv[:], env, context.user.encode())
 
 
-def _exec_flags(start: sandbox_pb2.ExecStart) -> int:
-    flags = protocol.EXEC_STDIN if start.stdin else 0
+def _flags(record: ExecRecord, start: sandbox_pb2.ExecStart) -> int:
+    flags = protocol.EXEC_USER | (protocol.EXEC_STDIN if record.stdin else 0)
+    if record.exec_id == MAIN_ID:
+        flags |= protocol.EXEC_CONFIRM
     if not start.cwd:
         flags |= protocol.EXEC_ANY_DIRECTORY
-    if start.detach:
+    if record.detached:
         flags |= protocol.EXEC_OVERWRITE
-    if start.HasField("terminal"):
+    if record.terminal:
         flags |= protocol.exec_terminal(start.terminal.rows, start.terminal.columns)
     return flags

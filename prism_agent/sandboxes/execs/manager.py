@@ -87,10 +87,9 @@ class ExecManager(ExecControl):
         self._last_client: SupervisorClient | None = None
         self._ring_store = RingStore(self.directory)
         self._table = ExecTable(self._ring_store)
-        #: Numbers of the execs that the supervisor has reported on this connection. At most
+        #: Numbers of the execs that the supervisor has reported while connecting. At most
         #: EXECS_MAX, the size of the supervisor's table.
         self._reported: set[int] = set()
-        self._reported_changed = asyncio.Event()
         #: All processes of the sandbox have ended.
         self.ended = False
         self.ended_out_of_memory = False
@@ -103,8 +102,8 @@ class ExecManager(ExecControl):
         self.activity = Activity()
         self._meter = Meter()
         self._oom_kills_seen = 0
-        #: Set when any exec starts or changes, and then replaced by a new event.
-        self.changed = asyncio.Event()
+        #: The context of the execs that name no user, if it cannot change while the sandbox runs.
+        self._default_context: ExecContext | None = None
         #: Called when an exec begins, and when it has ended or is lost, before its record is saved.
         self.on_begin: Callable[[Exec], None] = lambda _: None
         self.on_end: Callable[[Exec], None] = lambda _: None
@@ -128,7 +127,7 @@ class ExecManager(ExecControl):
         if since_s is not None:
             self.activity.reset(since_s)
             self._last_client = None
-        self._running = running
+        self._running, self._default_context = running, None
         self._meter.footprint = running.guest.footprint
         channel = running.guest.execs
         if channel is None:
@@ -170,8 +169,7 @@ class ExecManager(ExecControl):
         try:
             async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
                 while client.connected and len(self._reported) < hello.b:
-                    self._reported_changed.clear()
-                    await self._reported_changed.wait()
+                    await self.changed.wait()
         except TimeoutError:
             raise SandboxGoneError("the sandbox's supervisor does not report its execs") from None
         if not client.connected:
@@ -197,7 +195,7 @@ class ExecManager(ExecControl):
         )
         for exec_ in self._table.all():
             self._adopt_exec(exec_)
-        self._notify()
+        self.notify()
 
     def _adopt_exec(self, exec_: Exec) -> None:
         """Determine whether an exec still runs, has ended, was lost, or was never started."""
@@ -230,8 +228,7 @@ class ExecManager(ExecControl):
 
     def _on_lost(self) -> None:
         self.link.mark_disconnected()
-        self._reported_changed.set()
-        self._notify()
+        self.notify()
 
     def _drop(self, exec_: Exec) -> None:
         """Forget an exec that never ran."""
@@ -275,13 +272,13 @@ class ExecManager(ExecControl):
             else:
                 exec_.lost = True
                 self._meter.forget(exec_)
-                self._metrics.execs.labels("lost").inc()
+                self._metrics.execs_with_result("lost").inc()
                 if not self.is_saved:
                     self.on_end(exec_)
                 if exec_.record.step:
                     self._table.save(exec_)
             exec_.notify()
-        self._notify()
+        self.notify()
 
     def mark_saved(self) -> None:
         """Record that all processes are saved. Their clients attach again after the resume."""
@@ -327,34 +324,26 @@ class ExecManager(ExecControl):
 
     # ── events ──
 
-    def _notify(self) -> None:
-        changed, self.changed = self.changed, asyncio.Event()
-        changed.set()
-
     def _on_event(self, message: Message) -> None:
         exec_ = self._table.find_number(message.exec_number)
-        if message.kind == Event.UPDATE:
-            if len(self._reported) < protocol.EXECS_MAX:
-                self._reported.add(message.exec_number)
-            self._reported_changed.set()
-            state = protocol.decode_state(message.b)
-            if exec_ is not None:
-                self._on_update(exec_, state, protocol.decode_open_pipes(message.b))
-            elif state is State.DRAINED:
-                self.link.send(Message(Request.FORGET, message.exec_number))
-            self._notify()
-        elif message.kind == Event.ERROR and message.b == Request.EXEC and exec_ is not None:
-            exec_.start_errno = message.a
+        if message.kind == Event.ERROR:
+            if message.b == Request.EXEC and exec_ is not None:
+                exec_.start_errno = message.a
+                exec_.notify()
+            return
+        if self.link.client is None and len(self._reported) < protocol.EXECS_MAX:
+            self._reported.add(message.exec_number)
+        self.notify()
+        state, open_pipes = protocol.decode_update(message.b)
+        is_over = state is State.DRAINED and (exec_ is None or not open_pipes)
+        if exec_ is not None:
+            exec_.refresh()
+            if state >= State.EXITED:
+                self.settle(exec_)
+            exec_.removed_by_supervisor |= is_over
             exec_.notify()
-
-    def _on_update(self, exec_: Exec, state: State, open_pipes: int) -> None:
-        exec_.refresh()
-        if state >= State.EXITED:
-            self.settle(exec_)
-        if state is State.DRAINED and not open_pipes:
-            exec_.removed_by_supervisor = True
-            self.link.send(Message(Request.FORGET, exec_.record.number))
-        exec_.notify()
+        if is_over and message.kind != Event.REMOVED:
+            self.link.send(Message(Request.FORGET, message.exec_number))
 
     def settle(self, exec_: Exec) -> None:
         """Record the end of an exec. Calls after the first one do nothing.
@@ -380,29 +369,40 @@ class ExecManager(ExecControl):
         )
         self.activity.record_use(header.exit_s)
         exec_.input.close()
-        self._metrics.execs.labels(exec_.result()).inc()
+        self._metrics.execs_with_result(exec_.result()).inc()
         self.on_end(exec_)
         self._table.save(exec_)
 
     # ── starting ──
 
-    async def start(self, start: sandbox_pb2.ExecStart, exec_id: str = "") -> Exec:
+    async def start(self, start: sandbox_pb2.ExecStart, exec_id: str = "", *, is_quiet: bool = False) -> Exec:
         """Run a command, or return the exec that an earlier copy of the request started.
+
+        If its client is gone before it follows the exec, the caller must call `start_timers`.
 
         Args:
             start: The request.
             exec_id: The id of the exec; empty means a new one.
+            is_quiet: Wait some milliseconds for its end, which makes a short exec cheaper.
 
         Raises:
             QueueFullError: The sandbox cannot run another exec now.
             RequestIdReusedError: A different request with the same id started an exec.
             SandboxGoneError: The sandbox has ended, or its supervisor does not answer.
         """
+        end_s = asyncio.get_running_loop().time() + limits.SUPERVISOR_TIMEOUT_S
+        exec_: Exec | None = None
         try:
-            async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
-                exec_ = await self._start(start, exec_id)
-                while exec_.not_received:
-                    exec_ = await self._start(start, exec_id)
+            while exec_ is None or exec_.not_received:
+                context = None if start.user or start.groups else self._default_context
+                if context is None or self.link.client is None:
+                    async with asyncio.timeout_at(end_s):
+                        context = await self._prepare(start)
+                exec_ = self._table.find_request(start)
+                if exec_ is None and context is not None:
+                    exec_ = self._launch(start, exec_id, context, is_quiet=is_quiet)
+                if exec_ is not None:
+                    await self._wait_for_start(exec_, end_s)
         except TimeoutError:
             raise SandboxGoneError("the sandbox's supervisor does not answer") from None
         if exec_.start_errno:
@@ -452,24 +452,17 @@ class ExecManager(ExecControl):
         self.link.send(Message(Request.SIGNAL, main.record.number, number, 1))
         return main
 
-    async def _start(self, start: sandbox_pb2.ExecStart, exec_id: str) -> Exec:
-        """Return an exec once the supervisor has started it, has failed to, or never will."""
+    async def _prepare(self, start: sandbox_pb2.ExecStart) -> ExecContext | None:
+        """Wait for the connection, and return the context of a request; None if it has run."""
         await self._secrets.wait(self._spec)
-        exec_ = await self._find_earlier(start)
-        if exec_ is None:
+        context = None
+        while True:
+            # While the agent reconnects, it cannot know whether this request has run.
+            while self.link.client is None and not self.ended:
+                await self.changed.wait()
+            if context is not None or self._table.find_request(start) is not None:
+                return context
             context = await self._find_context(start)
-            # Meanwhile the connection may have been lost, or a copy of the request may have run.
-            exec_ = await self._find_earlier(start) or self._launch(start, exec_id, context)
-        while exec_.header is None and not (exec_.start_errno or exec_.lost or exec_.not_received):
-            await exec_.changed.wait()
-        return exec_
-
-    async def _find_earlier(self, start: sandbox_pb2.ExecStart) -> Exec | None:
-        """Return the exec of an earlier copy of a request, or None if no copy has run."""
-        while self.link.client is None and not self.ended:
-            # The agent is reconnecting. Until then it cannot know whether this request has run.
-            await self.changed.wait()
-        return self._table.find_request(start)
 
     async def _find_context(self, start: sandbox_pb2.ExecStart) -> ExecContext:
         variables = {
@@ -478,29 +471,33 @@ class ExecManager(ExecControl):
             **self._secrets.environment(self._spec),
         }
         options = trust_options(self._spec)
-        return await find_context(self._running, start.user, variables, start.groups, options)
+        context = await find_context(self._running, start.user, variables, start.groups, options)
+        if not (start.user or start.groups or self._image_config().user or self._spec.secrets):
+            self._default_context = context
+        return context
 
-    def _launch(self, start: sandbox_pb2.ExecStart, exec_id: str, context: ExecContext) -> Exec:
+    def _launch(self, start: sandbox_pb2.ExecStart, exec_id: str, context: ExecContext, *, is_quiet: bool) -> Exec:
         """Write the record of a new exec, then send it to the supervisor.
 
         This does not await, so a repeated request cannot start a second exec meanwhile.
         """
         if self.link.client is None or self._channel is None:
             raise SandboxGoneError("the sandbox ended")
+        self._table.prune()
         if (running_count := len(self._table.running())) >= limits.EXECS_RUNNING_MAX:
             raise QueueFullError(
                 f"{limits.EXECS_RUNNING_MAX} execs already run in this sandbox, the maximum",
                 retry_after_s=1.0,
             )
-        self._table.prune()
         digest = request_digest(start)
-        start = with_image_command(start, self._spec.image, self._image_config())
+        if start.image_command:
+            start = with_image_command(start, self._spec.image, self._image_config())
         record = ExecRecord(
             exec_id=exec_id or generate_id("ex"),
             number=self._table.next_number,
             request_id=start.request_id or generate_id("rq"),
             digest=digest,
-            argv=truncate_argv(list(start.listed_argv or start.argv), limits.ARGV_KEPT_MAX),
+            argv=truncate_argv(start.listed_argv[:] or start.argv[:], limits.ARGV_KEPT_MAX),
             start_time_s=time.time(),
             oom_kills=self._oom_kills(),
             stdin=start.stdin,
@@ -509,7 +506,7 @@ class ExecManager(ExecControl):
             helper=start.helper,
             omit_from_logs=start.omit_from_logs,
             detached=start.detach,
-            timeout_s=start.timeout.ToNanoseconds() / 1e9,
+            timeout_s=start.timeout.ToNanoseconds() / 1e9 if start.HasField("timeout") else 0.0,
         )
         exec_ = Exec(self._ring_store, record)
         exec_.ring_bytes = self._ring_store.ring_bytes(
@@ -520,14 +517,11 @@ class ExecManager(ExecControl):
             self._meter.begin(exec_, overlaps=running_count > 0)
             self.on_begin(exec_)  # a short command can end before `launch` returns
             prepared_ring = self._ring_store.take_prepared()
-            launch(exec_, start, context, self.link.client, self._channel, prepared_ring)
+            launch(exec_, start, context, self.link.client, self._channel, prepared_ring, is_quiet=is_quiet)
         except BaseException:
             self._drop(exec_)
             raise
         self._overdue.expect_time_limit(exec_)
-        if not start.detach:
-            # The client may be gone before it follows the exec.
-            self._start_timers(exec_)
         return exec_
 
     def default_user(self) -> str:

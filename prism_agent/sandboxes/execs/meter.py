@@ -1,7 +1,6 @@
 """Measures the resource usage of a sandbox while its execs run (docs/adr/0210)."""
 
 import asyncio
-import contextlib
 from dataclasses import dataclass
 from typing import Final
 
@@ -81,8 +80,10 @@ class Meter:
         self._running.pop(exec_, None)
 
     def _read_files(self, footprint: Footprint) -> int:
-        with contextlib.suppress(OSError):  # the sandbox is ending
+        try:
             self._files_bytes = footprint.files_bytes()
+        except OSError:  # the sandbox is ending
+            return self._files_bytes
         return self._files_bytes
 
     def _read_peak(self, footprint: Footprint) -> None:

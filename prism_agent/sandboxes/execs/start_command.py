@@ -29,13 +29,11 @@ def stop_signal(config: ImageConfig) -> int:
 def with_image_command(
     start: sandbox_pb2.ExecStart, image: str, config: ImageConfig
 ) -> sandbox_pb2.ExecStart:
-    """Return the request, with the image's command filled in if it sets `image_command`.
+    """Return the request, with the image's command filled in.
 
     Raises:
         InvalidArgumentError: The image has no command.
     """
-    if not start.image_command:
-        return start
     argv = [*config.entrypoint, *config.command]
     if not argv:
         raise InvalidArgumentError(

@@ -4,10 +4,11 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
 
+from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
@@ -92,7 +93,7 @@ async def follow(
     execs: ExecManager,
     exec_: Exec,
     after_sequence: int,
-    check: Callable[[], None],
+    check: Callable[[], None] = lambda: None,
     *,
     is_reading: Callable[[], bool] | None = None,
 ) -> AsyncIterator[sandbox_pb2.ExecResponse | bytes]:
@@ -114,7 +115,9 @@ async def follow(
         NotFoundError: The exec has ended, and its output and exit status were deleted.
         SandboxGoneError: The sandbox ended before the exec, or its stop ended the exec.
     """
-    ring = exec_.open_ring()
+    header = exec_.header
+    is_empty = header is not None and header.state is State.DRAINED and not header.head
+    ring = None if is_empty and exec_.record.settled else exec_.open_ring()
     token = object()
     try:
         if ring is not None:
@@ -158,7 +161,6 @@ async def _follow_ring(
     offset = ring.header().tail
     execs.set_reader_offset(exec_, token, offset)
     while True:
-        changed = exec_.changed
         check()
         outputs, offset = ring.read(offset)
         if outputs:
@@ -178,9 +180,12 @@ async def _follow_ring(
             # The supervisor sends no more updates for this exec.
             return
         execs.request_update(exec_, offset)
+        if not header.waits_for_space:
+            await exec_.changed.wait()
+            continue
         try:
-            async with asyncio.timeout(limits.DISK_FULL_WAIT_S if header.waits_for_space else None):
-                await changed.wait()
+            async with asyncio.timeout(limits.DISK_FULL_WAIT_S):
+                await exec_.changed.wait()
         except TimeoutError:
             raise DiskFullError(
                 "the node has no disk space left for the output of the command: the command "

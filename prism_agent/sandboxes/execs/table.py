@@ -1,6 +1,7 @@
 """The table of a sandbox's execs. It also deletes the output and records of old execs."""
 
 import logging
+from pathlib import Path
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
@@ -159,7 +160,7 @@ class ExecTable:
                 self._unsaved.append(exec_)
                 logger.warning(
                     "cannot write the record of an exec",
-                    extra={"path": str(exec_.record_path), "error": str(error)},
+                    extra={"path": exec_.record_path, "error": str(error)},
                 )
 
     def prune(self) -> None:
@@ -168,13 +169,13 @@ class ExecTable:
         Nothing is deleted while a changed record is not written. Until then only the ring proves
         that the exec ran, and a repeated request must not run it again.
         """
-        self.save()
+        if self._unsaved:
+            self.save()
         if self._unsaved:
             return
-        for exec_ in [exec_ for exec_ in self._open.values() if not exec_.running]:
-            number = exec_.record.number
-            del self._open[number]
-            self._with_output[number] = self._growing[number] = exec_
+        for number, exec_ in list(self._open.items()):
+            if not exec_.running:
+                self._with_output[number] = self._growing[number] = self._open.pop(number)
         for number, exec_ in list(self._growing.items()):
             self._measure(exec_)
             if exec_.removed_by_supervisor or exec_.lost:
@@ -204,7 +205,7 @@ class ExecTable:
         size = self._sizes.pop(number, 0)
         self._output_bytes -= size
         if self._ring_store.in_memory:
-            exec_.ring_path.unlink(missing_ok=True)
+            Path(exec_.ring_path).unlink(missing_ok=True)
         else:
             self.removals.add(exec_.ring_path, size)
         exec_.truncate_argv(_ARGV_LENGTH_MAX)

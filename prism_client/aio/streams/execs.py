@@ -14,11 +14,11 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.links import Link
-from prism_client.aio.streams.requests import RequestStream
+from prism_client.aio.streams.requests import RequestStream, SingleRequest
 from prism_client.aio.watching import READY, get_latest, starts_now, wait_timeout, will_start
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, resume_delay_s
-from prism_contract.errors import PrismError, SandboxRestoredError, SandboxSavedError
+from prism_contract.errors import PrismError, SandboxRestoredError, SandboxSavedError, WrongStateError
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_contract.rpc.status import RemoteError
 
@@ -50,6 +50,7 @@ class ExecStream:
         may_lose_input: Applies if the connection breaks while input is sent, and the node does not
             know how much has arrived. True: continue with a notice, because a person at a terminal
             sees what is missing. False: raise an error.
+        only_receives: The caller sends no input and no signals, and `skips_unread` is False.
         on_notice: Called with messages for the user, for example when the connection stays broken.
 
     Attributes:
@@ -70,6 +71,7 @@ class ExecStream:
         skips_unread: bool = False,
         is_reading: bool = True,
         may_lose_input: bool = False,
+        only_receives: bool = False,
         on_notice: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.exec_id = exec_id
@@ -86,6 +88,7 @@ class ExecStream:
         #: Number of bytes of output that were received.
         self._sequence = after_sequence
         self._may_lose_input = may_lose_input
+        self._only_receives = only_receives
         self._on_notice = on_notice
         self._link: Link | None = None
         self._call: RequestStream | None = None
@@ -167,11 +170,14 @@ class ExecStream:
 
     async def end_input(self) -> None:
         """Close the command's standard input."""
-        self._is_input_at_end = True
-        await self._send(stdin_eof=Empty())
+        if not self._only_receives:
+            self._is_input_at_end = True
+            await self._send(stdin_eof=Empty())
 
     async def resize(self, rows: int, columns: int) -> None:
         """Change the size of the command's terminal, in characters."""
+        if self._only_receives:
+            raise WrongStateError(f"exec {self.exec_id} has no terminal", reason="NO_TERMINAL")
         self._size = pb.WindowSize(rows=rows, columns=columns)
         await self._send(resize=self._size)
 
@@ -226,10 +232,17 @@ class ExecStream:
         first.not_reading = not is_reading
         request = self._request_type(start=first)
         self._link = link = await self._connection.route(request)
-        stub: Any = link.stubs.sandboxes.AttachExec if self.exec_id else link.stubs.sandboxes.Exec
-        call = RequestStream(self._connection, link, stub(metadata=link.metadata))
+        stubs: Any = link.stubs
+        call: RequestStream
+        if is_single := self._only_receives and not self.exec_id:
+            sent = stubs.single_exec(request, metadata=link.metadata)
+            call = SingleRequest(self._connection, link, sent)
+        else:
+            stub = stubs.sandboxes.AttachExec if self.exec_id else stubs.sandboxes.Exec
+            call = RequestStream(self._connection, link, stub(metadata=link.metadata))
         try:
-            await call.write(request)
+            if not is_single:
+                await call.write(request)
             response = await self._first_response(call, link)
             if response is None:
                 raise self._ended_early()
@@ -256,30 +269,49 @@ class ExecStream:
         Raises:
             ClientError: No response came in time, usually because the sandbox is not READY yet.
         """
-        timeout_s, had_more_time = self._connection.timeout_s, False
-        # The read continues while this task queries the state of the sandbox.
-        reading = asyncio.gather(call.read())
+        loop = asyncio.get_running_loop()
+        reader: Any = asyncio.current_task(loop)
+        watch: asyncio.Task[None] | None = None
+
+        # Nearly all commands start in time, and need no task.
+        def on_timeout() -> None:
+            nonlocal watch
+            watch = loop.create_task(self._watch_start(reader, link))
+
+        timer = loop.call_later(self._connection.timeout_s, on_timeout)
         try:
-            while not (await asyncio.wait((reading,), timeout=timeout_s))[0]:
+            return await call.read()
+        finally:
+            timer.cancel()
+            error = None if watch is None or watch.cancel() else watch.exception()
+            # As in `asyncio.timeout`. Python 3.10 does not count cancellations.
+            if error is not None and not getattr(reader, "uncancel", int)():
+                raise error from None
+
+    async def _watch_start(self, reader: asyncio.Task[Any], link: Link) -> None:
+        """Wait while a late command can still start. Then cancel `reader`, and raise the reason."""
+        timeout_s, had_more_time = self._connection.timeout_s, False
+        try:
+            while True:
                 sandbox = await get_latest(self._connection, pb.Sandbox(id=self._sandbox))
                 # The wait for capacity may have ended a moment ago.
                 has_more_time = will_start(sandbox) or (starts_now(sandbox) and not had_more_time)
                 had_more_time = starts_now(sandbox)
                 # A command that is checkpointed with its sandbox continues afterwards, however long
                 # that takes.
-                if reading.done() or has_more_time or (self.exec_id and sandbox.has_saved_memory):
-                    continue
-                if sandbox.state not in (pb.SANDBOX_STATE_UNSPECIFIED, READY):
-                    raise wait_timeout(timeout_s, sandbox, READY)
-                raise ClientError(
-                    f"{self._connection.config.describe(link.address)} did not start the command "
-                    f"within {timeout_s:g} s",
-                    reason="START_TIMEOUT",
-                )
-            return reading.result()[0]
-        finally:
-            if reading.cancel():
-                await asyncio.gather(reading, return_exceptions=True)
+                if not (has_more_time or (self.exec_id and sandbox.has_saved_memory)):
+                    break
+                await asyncio.sleep(timeout_s)
+            if sandbox.state not in (pb.SANDBOX_STATE_UNSPECIFIED, READY):
+                raise wait_timeout(timeout_s, sandbox, READY)
+            raise ClientError(
+                f"{self._connection.config.describe(link.address)} did not start the command "
+                f"within {timeout_s:g} s",
+                reason="START_TIMEOUT",
+            )
+        except Exception:
+            call.cancel()
+            raise
 
     def _ended_early(self) -> RemoteError:
         """Return the retryable error for a stream that ended before its command did."""

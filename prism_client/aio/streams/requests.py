@@ -1,9 +1,9 @@
-"""Calls whose requests are sent one by one."""
+"""Calls of methods that take a stream of requests."""
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, NoReturn
 
 import grpc
 
@@ -123,11 +123,32 @@ class RequestStream:
 
     async def _raise_error(self) -> None:
         """Raise the error with which the call has ended, if there is one."""
-        if (rpc_error := await self._end.error()) is None:
-            return
+        if (rpc_error := await self._end.error()) is not None:
+            await self._raise(rpc_error)
+
+    async def _raise(self, rpc_error: grpc.RpcError) -> NoReturn:
         error = await self._connection.find_cause(
             rpc_error, self._link, has_answered=self._has_answered
         )
         if error.status_code is grpc.StatusCode.UNAVAILABLE:
             self._connection.discard_link(self._link)
         raise error from None
+
+
+class SingleRequest(RequestStream):
+    """A call that has sent its only request with its start, which is cheaper for both sides."""
+
+    def __init__(self, connection: Connection, link: Link, call: Any) -> None:
+        self._connection, self._link, self._call = connection, link, call
+        self._has_answered = False
+        # This keeps the call alive until its status arrives. gRPC cancels a call that is dropped.
+        call.add_done_callback(id)
+
+    async def read(self) -> Any:
+        """Return the next response; None after the last one. For one task at a time."""
+        try:
+            response = await self._call.read()
+        except grpc.RpcError as error:
+            await self._raise(error)
+        self._has_answered = True
+        return None if response is grpc.aio.EOF else response

@@ -25,8 +25,10 @@ void accept_connection(int listen_fd)
 void drop_connection(void)
 {
     close_fd(&connection_fd);
-    for (int i = 0; i < EXECS_MAX; i++)
+    for (int i = 0; i < EXECS_MAX; i++) {
         execs[i].wait_offset = -1;
+        execs[i].quiet_end_ns = 0;
+    }
 }
 
 static bool send_message(struct message message, int fd)
@@ -71,9 +73,18 @@ void send_updates(void)
         if (!exec->used || !exec->update_due)
             continue;
         int64_t open_pipes = (exec->pipes[0].fd >= 0) + (exec->pipes[1].fd >= 0) + exec->pipes_in_machine;
-        struct message update = {0, EVENT_UPDATE, exec->number, (int64_t)exec->header.head,
+        bool is_quiet = exec->quiet_end_ns && !terminating;
+        if (is_quiet && (exec->header.state != STATE_DRAINED || open_pipes || exec->header_unsaved))
+            continue;
+        bool removes = is_quiet && !in_machine; /* the bridge has the exec in its table too */
+        struct message update = {0, removes ? EVENT_REMOVED : EVENT_UPDATE, exec->number,
+                                 (int64_t)exec->header.head,
                                  exec->header.state | open_pipes << UPDATE_PIPES_SHIFT};
         exec->update_due = !send_message(update, -1);
+        if (removes && !exec->update_due) {
+            close_fd(&exec->ring); /* its last descriptor */
+            exec->used = false;
+        }
         if (exec->update_due && errno != EAGAIN)
             drop_connection();
         blocked = exec->update_due;

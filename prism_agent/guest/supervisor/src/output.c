@@ -3,13 +3,21 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <poll.h>
+#include <sys/ioctl.h>
+#include <sys/param.h>
 #include <unistd.h>
 
 #include "epoll.h"
 #include "rate.h"
 #include "vm/channel.h"
 
-#define ALLOCATE_BYTES (128 * 1024)
+/* The disk space of a ring doubles from the first size to the second, and then grows by the second.
+ * Most execs write little, and a sandbox keeps hundreds of rings. */
+#define ALLOCATE_BYTES_MIN 4096
+#define ALLOCATE_BYTES_MAX (128 * 1024)
+/* The size of a read if the kernel counts no output. A terminal can have some nevertheless. */
+#define PROBE_BYTES 256
 
 static char read_buffer[READ_BYTES];
 
@@ -84,8 +92,8 @@ static bool allocate(struct exec *exec, uint64_t head)
 {
     bool has_space = true;
     while (has_space && exec->allocated < head && exec->allocated < exec->header.capacity) {
-        uint64_t step = exec->header.capacity - exec->allocated;
-        step = step < ALLOCATE_BYTES ? step : ALLOCATE_BYTES;
+        uint64_t step = MIN(MAX(exec->allocated, ALLOCATE_BYTES_MIN), ALLOCATE_BYTES_MAX);
+        step = MIN(step, exec->header.capacity - exec->allocated);
         if (fallocate(exec->ring, 0, RING_HEADER_BYTES + (off_t)exec->allocated, (off_t)step) != 0 &&
             errno != EOPNOTSUPP && errno != ENOSYS)
             has_space = false;
@@ -174,13 +182,35 @@ void check_drained(struct exec *exec)
         close_output(&exec->pipes[0]);
 }
 
+/* Return how many bytes to read from a pipe, and so to allocate before; 0 at the end of the pipe. */
+static size_t next_read_bytes(const struct exec *exec, int fd)
+{
+    struct pollfd end = {fd, POLLIN, 0};
+    int waiting = 0;
+    if (in_machine || exec->allocated >= ALLOCATE_BYTES_MAX || ioctl(fd, FIONREAD, &waiting) != 0)
+        return READ_BYTES;
+    if (waiting > 0)
+        return MIN((size_t)waiting, READ_BYTES);
+    return !exec->terminal && poll(&end, 1, 0) == 1 && end.revents == POLLHUP ? 0 : PROBE_BYTES;
+}
+
+static bool end_output(struct exec *exec, struct output_pipe *pipe)
+{
+    close_output(pipe);
+    exec->update_due |= exec->header.state == STATE_DRAINED;
+    check_drained(exec);
+    return false;
+}
+
 bool copy_output(struct exec *exec, int stream)
 {
     struct output_pipe *pipe = &exec->pipes[stream];
     struct ring_header *header = &exec->header;
-    size_t length = READ_BYTES;
     if (pipe->fd < 0)
         return false;
+    size_t length = next_read_bytes(exec, pipe->fd);
+    if (length == 0)
+        return end_output(exec, pipe);
     if (exec->window >= 0) {
         int64_t left = exec->window - (int64_t)header->head - (int64_t)sizeof(struct record_header);
         length = left < (int64_t)length ? (left > 0 ? (size_t)left : 0) : length;
@@ -202,12 +232,8 @@ bool copy_output(struct exec *exec, int stream)
         check_drained(exec);
         return false;
     }
-    if (got <= 0) {
-        close_output(pipe);
-        exec->update_due |= exec->header.state == STATE_DRAINED;
-        check_drained(exec);
-        return false;
-    }
+    if (got <= 0)
+        return end_output(exec, pipe);
     if (!append_output(exec, stream, read_buffer, (size_t)got)) {
         exec->disk_full = true;
         return false;

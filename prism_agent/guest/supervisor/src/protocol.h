@@ -23,8 +23,8 @@
 #include <stdint.h>
 
 #define PRISM_MAGIC 0x314d5350u /* "PSM1" */
-/* 2: HELLO agrees on a version. */
-#define PRISM_VERSION 2
+/* 2: HELLO agrees on a version. 3: EXEC_QUIET. */
+#define PRISM_VERSION 3
 /* The oldest version that this release speaks. To raise it stops the sandboxes that are older. */
 #define PRISM_VERSION_MIN 1
 
@@ -110,6 +110,9 @@ enum exec_flag {
     EXEC_CONFIRM = 16,
     /* Begin in / if the working directory is missing: the client did not ask for it. */
     EXEC_ANY_DIRECTORY = 32,
+    /* Report the exec only when it has ended, or after some milliseconds. Its last UPDATE can be a
+     * REMOVED. So a short exec needs one message in each direction. Since version 3. */
+    EXEC_QUIET = 64,
 };
 /* Where the flags hold the size of a terminal, in 16 bits each. */
 #define EXEC_ROWS_SHIFT 16
@@ -128,6 +131,8 @@ enum event_kind {
     EVENT_ERROR = 4,
     /* The ports on which programs listen, lowest first: four in each field, and 0 if there are fewer. */
     EVENT_PORTS = 5,
+    /* As UPDATE, and the exec needs no FORGET. Only for EXEC_QUIET, and only on its connection. */
+    EVENT_REMOVED = 6,
 };
 
 /* Field b of an UPDATE has the state in the bits below this one, and the pipes from it on. */

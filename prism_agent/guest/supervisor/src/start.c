@@ -34,6 +34,8 @@ static _Alignas(PAGE_BYTES) char *spec_strings[SPEC_STRINGS_MAX + PAGE_BYTES / s
 /* The memory of a spec up to this size is kept for the next one. */
 #define SPEC_BYTES_KEPT (64 * 1024)
 static bool spec_is_large;
+/* See EXEC_QUIET. It is enough for a shell with a few small programs, and nobody notices it. */
+#define QUIET_NS 20000000
 /* The standard input of execs that have none. */
 static int null_fd = -1;
 /* The user of the program, or NULL. */
@@ -320,6 +322,8 @@ int start_exec(const struct message *request, int *fds, int fd_count)
     }
     if (request->a > 0)
         exec->deadline_ns = now_ns(CLOCK_MONOTONIC) + (uint64_t)request->a;
+    if (request->b & EXEC_QUIET)
+        exec->quiet_end_ns = now_ns(CLOCK_MONOTONIC) + QUIET_NS;
     exec->header.pid = pid_for_programs(exec->pid);
     if (request->b & EXEC_CONFIRM) {
         /* The child's end of the pipe is closed when it executes the program. Until then, handle

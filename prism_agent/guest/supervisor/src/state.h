@@ -44,6 +44,7 @@ struct exec {
     bool throttled;       /* the output rate is used up; continued when there is capacity again */
     bool header_unsaved;  /* writing the ring's header failed; retried after RETRY_NS */
     uint64_t deadline_ns; /* monotonic clock; 0: none */
+    uint64_t quiet_end_ns; /* with EXEC_QUIET: no UPDATE before this monotonic time; 0 after it */
     int64_t oom_kills;    /* count_oom_kills() at its start */
 };
 

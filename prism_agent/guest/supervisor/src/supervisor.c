@@ -116,6 +116,10 @@ static int run_timers(void)
             write_header(exec);
             exec->update_due |= !exec->header_unsaved;
         }
+        if (exec->quiet_end_ns <= now)
+            exec->quiet_end_ns = 0;
+        else if (exec->quiet_end_ns < next)
+            next = exec->quiet_end_ns;
         if (exec->deadline_ns && exec->deadline_ns < next)
             next = exec->deadline_ns;
         if ((exec->disk_full || exec->header_unsaved) && now + RETRY_NS < next)

@@ -1,0 +1,1 @@
+"""Benchmarks of short commands on one real node."""
