@@ -159,6 +159,8 @@ class AgentService(PortService):
             await history.wait_for_files()
         execs = self._sandboxes.execs(start.sandbox)
         only_reads = context.is_fully_read and not (start.skip_unread_output or start.detach)
+        if only_reads:  # an unfinished generator would need a task that closes it
+            await anext(request_iterator, None)
         exec_ = await execs.start(start, is_quiet=only_reads)
         try:
             yield _started_response(exec_)

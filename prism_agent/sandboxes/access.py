@@ -189,8 +189,9 @@ class SandboxAccess:
         """Raise QueueFullError if a sandbox may not open another file call, watch or connection."""
         handles, sandboxes = self._state.handles, self.reconciler.sandboxes
         uses = (
-            OpenCount(each, sandboxes[each].wanted.project, count(handles[each]))
-            for each in handles.keys() & sandboxes.keys()
+            OpenCount(each, sandboxes[each].wanted.project, number)
+            for each, handle in handles.items()
+            if (number := count(handle)) and each in sandboxes
         )
         check_room(share, sandbox_id, sandboxes[sandbox_id].wanted.project, uses)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
+from google.protobuf.timestamp_pb2 import Timestamp
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
@@ -62,7 +63,7 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     digest: str
     #: The command, truncated to `limits.ARGV_KEPT_MAX` characters.
     argv: list[str]
-    start_time_s: float
+    start_time_s: Annotated[float, msgspec.Meta(ge=0, le=2**34)]
     #: The sandbox's count of OOM kills at the time when the exec started.
     oom_kills: int
     stdin: bool
@@ -314,10 +315,15 @@ class Exec(NextChange):
             helper=self.record.helper,
             pid=self.pid,
         )
-        info.start_time.FromNanoseconds(int(self.record.start_time_s * 1e9))
+        set_time(info.start_time, self.record.start_time_s)
         if self.header is not None and self.header.state >= State.EXITED:
-            info.end_time.FromNanoseconds(int(self.header.exit_s * 1e9))
+            set_time(info.end_time, self.header.exit_s)
         return info
+
+
+def set_time(field: Timestamp, time_s: float) -> None:
+    """Set a field of a message to a wall clock time."""
+    field.seconds, field.nanos = divmod(int(time_s * 1e9), 10**9)
 
 
 def truncate_argv(argv: list[str], length_max: int) -> list[str]:

@@ -67,8 +67,10 @@ def launch(
         # This must be the last step that can fail: once sent, the exec runs, and the caller must
         # not drop it.
         if DEFER:
-            asyncio.get_running_loop().call_soon(_send, client, request, descriptors, closing); closing=[]
-        else: client.send(request, descriptors)
+            asyncio.get_running_loop().call_soon(_send, client, request, descriptors, closing)
+            closing = []
+        else:
+            client.send(request, descriptors)
     except OSError as error:
         if error.errno != errno.ENOSPC:
             raise
@@ -80,10 +82,16 @@ def launch(
 
 
 import asyncio
-DEFER=os.environ.get("DEFER")
-def _send(client,request,descriptors,closing):
+
+DEFER = os.environ.get("DEFER")
+
+
+def _send(client, request, descriptors, closing):
     client.send(request, descriptors)
-    for each in closing: os.close(each)
+    for each in closing:
+        os.close(each)
+
+
 def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext) -> bytes:
     env = {"PATH": _PATH, "HOME": context.user.home, **context.environment}
     if exec_.record.terminal:

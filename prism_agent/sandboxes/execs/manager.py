@@ -375,7 +375,9 @@ class ExecManager(ExecControl):
 
     # ── starting ──
 
-    async def start(self, start: sandbox_pb2.ExecStart, exec_id: str = "", *, is_quiet: bool = False) -> Exec:
+    async def start(
+        self, start: sandbox_pb2.ExecStart, exec_id: str = "", *, is_quiet: bool = False
+    ) -> Exec:
         """Run a command, or return the exec that an earlier copy of the request started.
 
         If its client is gone before it follows the exec, the caller must call `start_timers`.
@@ -476,7 +478,9 @@ class ExecManager(ExecControl):
             self._default_context = context
         return context
 
-    def _launch(self, start: sandbox_pb2.ExecStart, exec_id: str, context: ExecContext, *, is_quiet: bool) -> Exec:
+    def _launch(
+        self, start: sandbox_pb2.ExecStart, exec_id: str, context: ExecContext, *, is_quiet: bool
+    ) -> Exec:
         """Write the record of a new exec, then send it to the supervisor.
 
         This does not await, so a repeated request cannot start a second exec meanwhile.
@@ -517,7 +521,15 @@ class ExecManager(ExecControl):
             self._meter.begin(exec_, overlaps=running_count > 0)
             self.on_begin(exec_)  # a short command can end before `launch` returns
             prepared_ring = self._ring_store.take_prepared()
-            launch(exec_, start, context, self.link.client, self._channel, prepared_ring, is_quiet=is_quiet)
+            launch(
+                exec_,
+                start,
+                context,
+                self.link.client,
+                self._channel,
+                prepared_ring,
+                is_quiet=is_quiet,
+            )
         except BaseException:
             self._drop(exec_)
             raise

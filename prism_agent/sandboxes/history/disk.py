@@ -32,6 +32,7 @@ class RecordedDisk:
     ) -> None:
         self._handle, self._state, self._layers, self._images = handle, state, layers, images
         self._directory = state.journal.directory(handle.record.sandbox_id)
+        self._path = self._directory / DISK
         #: A `Record.disk_key`, and the result of `below` for that disk.
         self._below: tuple[str, Image, Checkpoint] | None = None
 
@@ -66,11 +67,8 @@ class RecordedDisk:
                 yield SourceDisk(self._directory, None, threading.Event(), False, step.layers, key)
                 return
             async with handle.disk:
-                path, sandbox = (
-                    self._directory / DISK,
-                    state.reconciler.sandboxes[record.sandbox_id],
-                )
-                if record.disk_key != key or not path.exists():
+                path, sandbox = self._path, state.reconciler.sandboxes[record.sandbox_id]
+                if record.disk_key != key or not (handle.running or path.exists()):
                     raise WrongStateError("the sandbox has lost these files before they were read")
                 running = handle.running
                 if sandbox.phase in UP if running is not None else not handle.has_processes:

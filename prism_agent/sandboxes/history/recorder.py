@@ -23,7 +23,7 @@ from prism_agent.data.logs.tracker import Changes
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SnapshotQuotaError, SourceDisk
 from prism_agent.reconciler.model import LEASE_EXPIRED, Stream
-from prism_agent.sandboxes.execs.exec import Exec
+from prism_agent.sandboxes.execs.exec import Exec, set_time
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.activity import RunningCalls
@@ -212,7 +212,8 @@ class Recorder:
 
     def exec_begins(self, exec_: Exec) -> None:
         """Note the start of an exec."""
-        self._appender.redactor.learn(self._node.secrets.values(self.handle.spec))
+        if self.handle.spec.secrets:
+            self._appender.redactor.learn(self._node.secrets.values(self.handle.spec))
         if not (exec_.record.helper or _is_in_background(exec_)):
             self._begin(exec_)
 
@@ -254,15 +255,15 @@ class Recorder:
             self._add(step)
 
     def _describe(self, exec_: Exec) -> pb.Step:
-        info = exec_.info()
+        record, header, status = exec_.record, exec_.header, exec_.exit()
         step = pb.Step(
-            kind=pb.STEP_KIND_COMMAND, argv=info.argv, start_time=info.start_time,
-            exec_id=info.exec_id, output_bytes=info.sequence,
+            kind=pb.STEP_KIND_COMMAND, argv=record.argv, exec_id=record.exec_id, exit=status,
+            output_bytes=header.sequence if header else 0,
         )  # fmt: skip
-        if info.HasField("exit"):
-            step.exit.CopyFrom(info.exit)
+        set_time(step.start_time, record.start_time_s)
+        if header is not None and status is not None:
             step.exit.step = 0
-            step.end_time.CopyFrom(info.end_time)
+            set_time(step.end_time, header.exit_s)
         else:
             step.message = "the sandbox ended during the command"
         self._running.end(exec_, step)
@@ -378,10 +379,11 @@ class Recorder:
     async def _store(self) -> list[PendingStep]:
         """Append the next steps that share their files, and return them."""
         node, spec, appender = self._node, self.handle.spec, self._appender
-        with contextlib.suppress(PrismError):
-            await node.secrets.wait(spec)
-        appender.redactor.learn(values := node.secrets.values(spec))
-        appender.can_redact = len(values) >= sum(not use.hosts for use in spec.secrets)
+        if spec.secrets:
+            with contextlib.suppress(PrismError):
+                await node.secrets.wait(spec)
+            appender.redactor.learn(values := node.secrets.values(spec))
+            appender.can_redact = len(values) >= sum(not use.hosts for use in spec.secrets)
         ended, log = self._unread[:1], None
         try:
             log = self._open_log()

@@ -18,7 +18,12 @@ from prism_client.aio.streams.requests import RequestStream, SingleRequest
 from prism_client.aio.watching import READY, get_latest, starts_now, wait_timeout, will_start
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, resume_delay_s
-from prism_contract.errors import PrismError, SandboxRestoredError, SandboxSavedError, WrongStateError
+from prism_contract.errors import (
+    PrismError,
+    SandboxRestoredError,
+    SandboxSavedError,
+    WrongStateError,
+)
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_contract.rpc.status import RemoteError
 
@@ -310,7 +315,7 @@ class ExecStream:
                 reason="START_TIMEOUT",
             )
         except Exception:
-            call.cancel()
+            reader.cancel()
             raise
 
     def _ended_early(self) -> RemoteError:

@@ -92,7 +92,7 @@ async def test_false_reports_about_ended_execs_do_not_count_as_use(
     each = make_exec(tmp_path / "execs")
     each.save()
     Ring.create(each.ring_path).close()
-    _write_state(each.ring_path, State.EXITED, 1 << 62)
+    _write_state(Path(each.ring_path), State.EXITED, 1 << 62)
     execs = make_execs(tmp_path)
     running = running_at(hostile.path)
     await asyncio.gather(execs.connect(running, 0.0), hostile.hello())
@@ -101,7 +101,7 @@ async def test_false_reports_about_ended_execs_do_not_count_as_use(
     assert execs.activity.last_s <= connected_s
     assert not execs.busy
     for state in (State.RUNNING, State.EXITED):
-        _write_state(each.ring_path, state, 1 << 62)
+        _write_state(Path(each.ring_path), state, 1 << 62)
         await hostile.send(Message(Event.UPDATE, 1, 0, state).encode())
         await hostile.send(Message(Event.UPDATE, 2, 0, State.DRAINED).encode())
         await hostile.wait_for_request(Request.FORGET)
@@ -126,7 +126,7 @@ async def test_invalid_messages_are_logged_once_and_leak_no_descriptor(
     done = asyncio.Event()
 
     def on_event(message: Message) -> None:
-        seen.append(protocol.decode_state(message.b))
+        seen.append(protocol.decode_update(message.b)[0])
         done.set()
 
     client = SupervisorClient(on_event, lambda: None)

@@ -57,21 +57,21 @@ def test_failed_sandbox_keeps_its_newest_output_on_disk_and_uses_no_memory(
         # After a hole of some megabytes, which must not be copied.
         os.pwrite(ring.fileno(), bytes([number]) * 40_000, 8 * MIB if memory > 8 * MIB else MIB)
         ring.close()
-    expected = {number: store.ring(number).read_bytes() for number in (2, 10)}
+    expected = {number: Path(store.ring(number)).read_bytes() for number in (2, 10)}
     (store.directory / "11.ring").symlink_to("/etc/passwd")
     os.mkfifo(store.directory / "12.ring")
     store.move_output_to_disk()
     assert sorted(path.name for path in tmp_path.iterdir()) == ["10.ring", "2.ring"]
     assert not store.in_memory
     for number, content in expected.items():
-        assert store.ring(number).read_bytes() == content
-        assert store.ring(number).stat().st_blocks * 512 <= 50_000
+        assert Path(store.ring(number)).read_bytes() == content
+        assert Path(store.ring(number)).stat().st_blocks * 512 <= 50_000
     # After another start, new rings are in memory again.
     (tmp_path / MEMORY).mkdir()
     mount_tmpfs(tmp_path / MEMORY, memory, 0)
     store.detect_location()
-    assert store.ring(2) == tmp_path / "2.ring"
-    assert store.ring(13) == tmp_path / MEMORY / "13.ring"
+    assert Path(store.ring(2)) == tmp_path / "2.ring"
+    assert Path(store.ring(13)) == tmp_path / MEMORY / "13.ring"
 
 
 def test_on_disk_rings_get_smaller_so_that_all_of_a_sandbox_stay_below_2_gib(

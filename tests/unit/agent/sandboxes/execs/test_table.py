@@ -24,7 +24,7 @@ def start(table: ExecTable, directory: Path, output_bytes: int = 1) -> Exec:
     each = make_exec(directory, table.next_number, request_digest(START))
     table.add(each)
     each.save()
-    each.ring_path.write_bytes(b"x" * output_bytes)
+    Path(each.ring_path).write_bytes(b"x" * output_bytes)
     each.header = header(State.RUNNING)
     return each
 
@@ -76,9 +76,9 @@ def test_no_output_is_deleted_while_a_changed_record_is_unwritten(
         full.setattr(Exec, "save", refuse)
         table.save(execs[0])
         prune(table)
-        assert all(each.ring_path.exists() for each in execs)
+        assert all(Path(each.ring_path).exists() for each in execs)
     prune(table)
-    assert [each.ring_path.exists() for each in execs] == [False, False, True]
+    assert [Path(each.ring_path).exists() for each in execs] == [False, False, True]
     # A restarted agent knows that the exec ran.
     assert ExecTable(RingStore(tmp_path)).get("ex-1").record.settled
 
@@ -114,17 +114,17 @@ def test_output_is_deleted_when_all_of_it_exceeds_the_limit(
     table = ExecTable(RingStore(tmp_path))
     execs = [end(start(table, tmp_path, 128 * 1024)) for _ in range(3)]
     prune(table)
-    assert [each.ring_path.exists() for each in execs] == [False, True, True]
+    assert [Path(each.ring_path).exists() for each in execs] == [False, True, True]
     table.drop(execs[1])
     execs.append(end(start(table, tmp_path, 128 * 1024)))
     prune(table)
-    assert [each.ring_path.exists() for each in execs] == [False, False, True, True]
+    assert [Path(each.ring_path).exists() for each in execs] == [False, False, True, True]
 
 
 def test_half_written_record_leaves_the_previous_one_valid(tmp_path: Path) -> None:
     table = ExecTable(RingStore(tmp_path))
     each = end(start(table, tmp_path))
-    with each.record_path.open("ab") as file:
+    with Path(each.record_path).open("ab") as file:
         file.write(b'\n{"version":1,"exec_id":"ex-')
     assert ExecTable(RingStore(tmp_path)).get("ex-1").record == each.record
     each.record.settled = True
@@ -132,6 +132,6 @@ def test_half_written_record_leaves_the_previous_one_valid(tmp_path: Path) -> No
     assert ExecTable(RingStore(tmp_path)).get("ex-1").record.settled
 
     # The exec of an unreadable record may run, so its number is not used again.
-    each.record_path.write_bytes(b'\n{"version":1')
+    Path(each.record_path).write_bytes(b'\n{"version":1')
     again = ExecTable(RingStore(tmp_path))
     assert (again.all(), again.next_number) == ([], 2)
