@@ -25,6 +25,7 @@ _SANDBOXES: Final = 32
 _TURNS: Final = 5
 #: For each sandbox in each turn.
 _COMMANDS: Final = 15
+_IDLE_S: Final = 0.5
 _HISTORY: Final = {"plain": 0, "recorded": "1h"}
 
 
@@ -67,6 +68,13 @@ async def _run_commands(sandboxes: Sequence[AsyncSandbox], count: int) -> None:
     await asyncio.gather(*map(repeat, sandboxes))
 
 
+def _idle_ms_per_s(target: LocalTarget, agent: AgentProcess) -> float:
+    began_s, before_ms = time.monotonic(), cpu_ms(target, agent)["control_nodes_cpu_ms"]
+    time.sleep(_IDLE_S)
+    used_ms = cpu_ms(target, agent)["control_nodes_cpu_ms"] - before_ms
+    return used_ms / (time.monotonic() - began_s)
+
+
 def _turns(target: LocalTarget, agent: AgentProcess, mode: str) -> Iterator[Figures]:
     create = target.async_prism.create
     sandboxes = [
@@ -76,9 +84,14 @@ def _turns(target: LocalTarget, agent: AgentProcess, mode: str) -> Iterator[Figu
     yield {}
     for _ in range(_TURNS):
         before = {"disk_kb": exec_files_kb(agent)} | cpu_ms(target, agent)
+        began_s = time.monotonic()
         run(_run_commands(sandboxes, _COMMANDS))
+        took_s = time.monotonic() - began_s
         after = cpu_ms(target, agent) | {"disk_kb": exec_files_kb(agent)}
-        yield {name: (after[name] - before[name]) / _SANDBOXES / _COMMANDS for name in after}
+        used = {name: after[name] - before[name] for name in after}
+        # The part of their time that the control nodes also need without commands, for heartbeats.
+        used["idle_control_nodes_cpu_ms"] = took_s * _idle_ms_per_s(target, agent)
+        yield {name: value / _SANDBOXES / _COMMANDS for name, value in used.items()}
     target.remove_run()
 
 

@@ -162,11 +162,7 @@ class AgentService(PortService):
         if only_reads:  # an unfinished generator would need a task that closes it
             await anext(request_iterator, None)
         exec_ = await execs.start(start, is_quiet=only_reads)
-        try:
-            yield _started_response(exec_)
-        except BaseException:
-            execs.start_timers(exec_)
-            raise
+        yield _started_response(exec_)
         if start.detach:
             return
         if only_reads:

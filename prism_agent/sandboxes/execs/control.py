@@ -70,11 +70,10 @@ class ExecControl(NextChange):
                 elif (header := exec_.refresh()) is None or header.state is protocol.State.NEW:
                     exec_.header = None
                     raise TimeoutError
-        except BaseException:
-            self.start_timers(exec_)
-            raise
         finally:
             timer.cancel()
+            if not (exec_.record.detached or exec_.not_received):
+                self._start_timers(exec_)  # the client may be gone before it follows the exec
 
     # ── signals and input ──
 
@@ -182,13 +181,13 @@ class ExecControl(NextChange):
     def remove_reader(self, exec_: Exec, token: object) -> None:
         """Remove a client. If it was the last client, start the overwrite and kill timers."""
         exec_.readers.pop(token, None)
-        self.start_timers(exec_)
+        self._start_timers(exec_)
 
     def _restore_window(self, exec_: Exec) -> None:
         """Send the window again after a reconnect. Clients may have read more in the meantime."""
         if exec_.readers:
             self._set_window(exec_, exec_.window)
-        self.start_timers(exec_)
+        self._start_timers(exec_)
 
     def _set_window(self, exec_: Exec, window: int) -> None:
         exec_.window = window
@@ -196,7 +195,7 @@ class ExecControl(NextChange):
 
     # ── execs without a client ──
 
-    def start_timers(self, exec_: Exec) -> None:
+    def _start_timers(self, exec_: Exec) -> None:
         """Start the overwrite and kill timers of a running exec, if it has no client."""
         if exec_.readers or not exec_.running:
             return

@@ -380,8 +380,6 @@ class ExecManager(ExecControl):
     ) -> Exec:
         """Run a command, or return the exec that an earlier copy of the request started.
 
-        If its client is gone before it follows the exec, the caller must call `start_timers`.
-
         Args:
             start: The request.
             exec_id: The id of the exec; empty means a new one.

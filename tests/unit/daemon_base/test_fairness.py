@@ -17,6 +17,22 @@ async def test_one_client_leaves_slots_for_others_and_gets_its_own_back() -> Non
         await waiting
 
 
+async def test_clients_take_turns_and_a_cancelled_task_keeps_no_slot() -> None:
+    slots, served = SharedSlots(1), []
+
+    async def use(client: str) -> None:
+        async with slots.turn(client):
+            served.append(client)
+
+    async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+        async with slots.turn("first"):
+            tasks = [group.create_task(use(client)) for client in "xyaaabb"]
+            await asyncio.sleep(0)
+            tasks[0].cancel()  # while it waits
+        tasks[1].cancel()  # when it has got the slot, but does not know that yet
+    assert "".join(served) == "ababa"
+
+
 def test_a_single_piece_of_work_beside_a_burst_is_quiet() -> None:
     owners = QuietOwners()
     burst = [owners.record("busy", number / 1000) for number in range(100)]

@@ -12,7 +12,7 @@ import pytest
 
 from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.output_ring import Ring
-from prism_agent.guest.supervisor.protocol import Message, Request, State
+from prism_agent.guest.supervisor.protocol import Event, Message, Request, State
 from tests.integration.agent.steps import wait_until
 from tests.unit.agent.guest.supervisor.supervised import RING_BYTES, Supervised, output_of
 
@@ -40,6 +40,30 @@ async def test_invalid_requests_are_refused(tmp_path: Path, supervised: Supervis
         supervised.client.send(message, descriptors)
         assert (await supervised.error()).a == error
     os.close(spec)
+
+
+@pytest.mark.parametrize(("size", "disk_bytes"), [(0, 4096), (2000, 8192), (20_000, 36_864)])
+async def test_little_output_needs_little_disk_space(
+    supervised: Supervised, size: int, disk_bytes: int
+) -> None:
+    _, output = await supervised.run(1, ["head", "-c", str(size), "/dev/zero"])
+    assert output == bytes(size)
+    assert os.fstat(supervised.rings[1].fileno()).st_blocks * 512 <= disk_bytes + 4096
+
+
+async def test_quiet_exec_needs_one_message_unless_it_is_slow(supervised: Supervised) -> None:
+    supervised.start(1, ["sleep", "100"], protocol.EXEC_QUIET)
+    await wait_until(lambda: supervised.events)
+    assert supervised.events[0].kind == Event.UPDATE
+    for number in range(2, 50):  # on a busy machine, some are slow
+        supervised.events.clear()
+        ring = supervised.start(number, ["echo", "short"], protocol.EXEC_QUIET)
+        await wait_until(lambda: any(it.b == State.DRAINED for it in supervised.events))
+        assert output_of(ring) == b"short\n"
+        if len(supervised.events) == 1 and supervised.events[0].kind == Event.REMOVED:
+            break
+    supervised.client.send(Message(Request.SIGNAL, number, signal.SIGKILL))
+    assert (await supervised.error()).a == errno.ENOENT
 
 
 async def test_supervisor_finds_the_lowest_ports_on_which_programs_listen(
