@@ -71,6 +71,7 @@ def _phases(
     sandboxes, began_s, available = [], time.monotonic(), psutil.virtual_memory().available
     while size := min(_BATCH, count - len(sandboxes)):
         sandboxes += run(target.async_prism.create_many(size, history="1h", labels=target.labels))
+        run(sandboxes[-1].exec(["true"], helper=True))  # waits for the start
     yield "create", {"took_s": time.monotonic() - began_s}
     yield "first commands", load(1, 1)
     yield "later commands", load(2, 1 + turns)

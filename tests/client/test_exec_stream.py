@@ -1,7 +1,9 @@
 """The stream of one command, over broken connections."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -10,6 +12,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.config import ClientConfig
 from prism_client.errors import ClientError
+from tests.cli import fake_prism
 from tests.cli.fake_prism import BROKEN, FakePrism
 
 
@@ -90,3 +93,19 @@ async def test_input_that_was_not_sent_yet_is_not_lost(
         pb.ExecOutput(sequence=5, stream=pb.OUTPUT_STREAM_STDOUT, data=b"later")
     ]
     stream.close()
+
+
+async def test_command_that_does_not_start_in_time_is_an_error_and_no_cancellation(
+    fake: FakePrism, config: ClientConfig, monkeypatch: pytest.MonkeyPatch, slack: int
+) -> None:
+    fake.put("web")
+    is_over, connection = threading.Event(), Connection(replace(config, timeout_s=0.3 * slack))
+    start = fake_prism.FakeExec
+    monkeypatch.setattr(fake_prism, "FakeExec", lambda *it: is_over.wait() and start(*it))
+    try:
+        with pytest.raises(ClientError, match="did not start the command"):
+            await ExecStream(connection, "web", start_of("echo"), only_receives=True).open()
+        assert not asyncio.current_task().cancelling()
+    finally:
+        is_over.set()
+        await connection.close()

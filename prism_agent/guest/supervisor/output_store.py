@@ -15,6 +15,7 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
+from prism_agent.guest.supervisor import exec_records
 from prism_agent.guest.supervisor.output_move import move_rings
 from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import RING_BYTES_MIN, RING_HEADER_BYTES
@@ -31,8 +32,6 @@ _MEMORY_BYTES_MAX: Final = 4096 * MIB
 _RING_SHARE: Final = 16
 #: Name of an empty ring, created in advance for the first exec of a sandbox.
 _PREPARED: Final = "prepared"
-#: Name of the record of exec 1, created in advance as an empty file.
-_FIRST_RECORD: Final = "1.json"
 
 
 def prepare(execs: Path) -> None:
@@ -45,7 +44,7 @@ def prepare(execs: Path) -> None:
     # The files exist if the sandbox was started before and ran no exec.
     with contextlib.suppress(FileExistsError):
         Ring.create(execs / _PREPARED).close()
-        (execs / _FIRST_RECORD).touch(mode=0o600)
+        Path(exec_records.path_of(execs, 1)).touch(mode=0o600)
 
 
 def memory_bytes(requested: sandbox_pb2.Limits) -> int:

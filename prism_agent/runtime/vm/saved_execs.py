@@ -5,6 +5,7 @@ Each exec is stored as the bridge's entry, two sizes, the record, and the data o
 
 import contextlib
 import errno
+import functools
 import os
 import struct
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ from typing import Final, NamedTuple
 
 from prism_agent import limits
 from prism_agent.data.disks.disk_copy import copy_range
-from prism_agent.guest.supervisor import protocol, wire
+from prism_agent.guest.supervisor import exec_records, protocol, wire
 from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, ProtocolError
 
@@ -21,8 +22,8 @@ from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, ProtocolErr
 _ENTRY: Final = struct.Struct("=Q16x")
 ENTRY_BYTES: Final = _ENTRY.size + wire.RING_HEADER.size
 _SIZES: Final = struct.Struct("=II")
-#: A record is a few lines, each with a command.
-_RECORD_BYTES_MAX: Final = 32 * limits.ARGV_KEPT_MAX
+#: JSON needs up to six bytes for a character of a command.
+_RECORD_BYTES_MAX: Final = 8 * limits.ARGV_KEPT_MAX
 
 
 class HeldExec(NamedTuple):
@@ -39,13 +40,18 @@ def _decode(entry: bytes) -> tuple[int, wire.RingHeaderFields]:
 
 def hold_execs(execs: Path, entries: bytes) -> list[HeldExec]:
     """Return the execs that the bridge has listed, with their records from `execs`."""
-    held = []
+    held, read = [], functools.cache(_last_records)
     for offset in range(0, len(entries) - ENTRY_BYTES + 1, ENTRY_BYTES):
-        entry, record = entries[offset : offset + ENTRY_BYTES], b""
-        with contextlib.suppress(FileNotFoundError):  # only its background processes still run
-            record = (execs / f"{_decode(entry)[0]}.json").read_bytes()
-        held.append(HeldExec(entry, record[-_RECORD_BYTES_MAX:]))
+        entry = entries[offset : offset + ENTRY_BYTES]
+        number = _decode(entry)[0]
+        # An exec has no record any more if only its background processes still run.
+        held.append(HeldExec(entry, read(exec_records.path_of(execs, number)).get(number, b"")))
     return held
+
+
+def _last_records(path: str) -> dict[int, bytes]:
+    found = exec_records.read(path).items()
+    return {number: each for number, lines in found for each in lines if each.endswith(b"}")}
 
 
 def write_execs(execs: Path, held: list[HeldExec], file: int, offset: int) -> int:
@@ -78,7 +84,7 @@ def read_execs(execs: Path, file: int, offset: int, size_bytes: int) -> Iterator
         Each exec's entry for the bridge, and its ring, which stays open until the next iteration.
     """
     execs.mkdir(mode=0o700, exist_ok=True)
-    position, end = offset, offset + size_bytes
+    position, end, read = offset, offset + size_bytes, functools.cache(_last_records)
     for _ in range(protocol.EXECS_MAX):
         if position == end:
             return
@@ -93,8 +99,10 @@ def read_execs(execs: Path, file: int, offset: int, size_bytes: int) -> Iterator
         is_valid = size <= header.capacity <= limits.RING_BYTES and 0 < number < 2**62
         if not is_valid or record_bytes > _RECORD_BYTES_MAX or data_offset + size > end:
             break
-        with open(execs / f"{number}.json", "wb", opener=_open_private) as record:
-            record.write(os.pread(file, record_bytes, position + len(prefix)))
+        record = os.pread(file, record_bytes, position + len(prefix)).replace(b"\n", b"")
+        last = read(exec_records.path_of(execs, number)).get(number)
+        if record.endswith(b"}") and record != last:  # or the file would grow with each resume
+            exec_records.append(execs, number, record)
         # After a failed start, the output of an earlier run must still be there.
         temporary = execs / "resumed"
         temporary.unlink(missing_ok=True)
@@ -105,7 +113,3 @@ def read_execs(execs: Path, file: int, offset: int, size_bytes: int) -> Iterator
         position = data_offset + size
     if position != end:
         raise OSError(errno.EBADMSG, "its saved execs are damaged")
-
-
-def _open_private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)

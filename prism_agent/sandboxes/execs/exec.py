@@ -14,6 +14,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
+from prism_agent.guest.supervisor import exec_records
 from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.output_store import RingStore
 from prism_agent.guest.supervisor.protocol import (
@@ -25,7 +26,6 @@ from prism_agent.guest.supervisor.protocol import (
 )
 from prism_agent.sandboxes.execs.stdin import ExecInput
 from prism_contract.causes import DATA_UNAVAILABLE
-from prism_daemon_base.files import write_all, write_atomically
 from prism_daemon_base.notifier import NextChange
 
 logger = logging.getLogger(__name__)
@@ -116,9 +116,8 @@ class Exec(NextChange):
         super().__init__()
         self.record = record
         self._ring_store = ring_store
-        #: The paths are strings, because a `Path` takes longer to build than its file to open.
+        #: A string, because a `Path` takes longer to build than its file to open.
         self.ring_path = ring_store.ring(record.number)
-        self.record_path = f"{ring_store.records}/{record.number}.json"
         #: Capacity of the ring; 0 until it has been read from the file's size.
         self._ring_bytes = 0
         #: The ring's header when it was last read; None if not read yet, or the ring was deleted.
@@ -168,39 +167,9 @@ class Exec(NextChange):
         return self.header.pid if self.header else 0
 
     def save(self) -> None:
-        """Append the record to its file as a line. The last complete line is valid.
-
-        Creating or replacing a file for each write would be several times slower.
-        """
-        line = b"\n" + msgspec.json.encode(self.record) + b"\n"
-        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-        descriptor = os.open(self.record_path, flags, 0o600)
-        try:
-            write_all(descriptor, line)
-        finally:
-            os.close(descriptor)
-
-    def truncate_argv(self, length_max: int) -> None:
-        """Truncate the command in memory and on disk.
-
-        Repetitions of the request are still recognised by their digest.
-        """
-        argv = truncate_argv(self.record.argv, length_max)
-        if argv == self.record.argv:
-            return
-        self.record.argv = argv
-        # Replace the file, since its older lines contain the long command. This must be atomic: the
-        # file must contain the request id at any time.
-        try:
-            write_atomically(
-                Path(self.record_path), msgspec.json.encode(self.record) + b"\n", durable=False
-            )
-        except OSError as error:
-            # The disk is full. The file keeps the long command until the sandbox is deleted.
-            logger.warning(
-                "cannot truncate the record of an exec",
-                extra={"path": self.record_path, "error": str(error)},
-            )
+        """Append the record to its file. The last complete one is valid."""
+        encoded = msgspec.json.encode(self.record)
+        exec_records.append(self._ring_store.records, self.record.number, encoded)
 
     async def wait(self) -> None:
         """Wait until the exec has ended."""
@@ -251,8 +220,8 @@ class Exec(NextChange):
             return 0
 
     def remove(self) -> None:
-        """Delete the exec's files."""
-        for path in (self.ring_path, self.record_path, self.ring_path.removesuffix("ring") + "in"):
+        """Delete the exec's ring and FIFO."""
+        for path in (self.ring_path, self.ring_path.removesuffix("ring") + "in"):
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
 
@@ -337,51 +306,38 @@ def truncate_argv(argv: list[str], length_max: int) -> list[str]:
     return argv
 
 
-def load_execs(ring_store: RingStore) -> list[Exec]:
-    """Return the execs that have a valid record, in the order of their start."""
-    execs: list[Exec] = []
-    for path in _files(ring_store.records, ".json"):
-        record = _read_record(path)
-        if record is not None and record.version == VERSION:
-            execs.append(Exec(ring_store, record))
-    return sorted(execs, key=lambda exec_: exec_.record.number)
+def load_execs(ring_store: RingStore) -> tuple[list[Exec], int]:
+    """Return the execs with a valid record in the order of their start, and the highest number.
 
-
-def _files(directory: Path, suffix: str) -> list[Path]:
-    """Return the files with this suffix. A new sandbox has no directory yet."""
-    try:
-        return [directory / name for name in os.listdir(directory) if name.endswith(suffix)]
-    except FileNotFoundError:
-        return []
-
-
-def _read_record(path: Path) -> ExecRecord | None:
-    """Return the last complete record of a file, or None.
-
-    The file is untrusted if it comes from a saved virtual machine.
+    This deletes rings without a record. An agent creates the ring, then the record, then sends the
+    request, so their execs were never started. The number of an unreadable record stays in use,
+    since its exec may be running.
     """
+    lines: dict[int, list[bytes]] = {}
+    for first in _numbers(ring_store.records, exec_records.SUFFIX):
+        try:
+            lines |= exec_records.read(exec_records.path_of(ring_store.records, first))
+        except OSError:
+            lines |= {first + each: [] for each in range(exec_records.EXECS_PER_FILE)}
+    for number in _numbers(ring_store.directory, ".ring") - lines.keys():
+        (ring_store.directory / f"{number}.ring").unlink(missing_ok=True)
+    records = (_last_valid(number, lines[number]) for number in sorted(lines))
+    return [Exec(ring_store, each) for each in records if each], max(lines, default=0)
+
+
+def _numbers(directory: Path, suffix: str) -> set[int]:
+    """Return the numbers of the files with this suffix. A new sandbox has no directory yet."""
     try:
-        lines = path.read_bytes().splitlines()
-    except OSError:
-        return None
+        stems = [name.removesuffix(suffix) for name in os.listdir(directory)]
+    except FileNotFoundError:
+        return set()
+    return {int(each) for each in stems if each.isdecimal()}
+
+
+def _last_valid(number: int, lines: list[bytes]) -> ExecRecord | None:
+    """Return the last complete record. It is untrusted if it comes from a saved virtual machine."""
     for line in reversed(lines):
         with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
             record = msgspec.json.decode(line, type=ExecRecord)
-            return record if str(record.number) == path.stem else None
+            return record if (record.number, record.version) == (number, VERSION) else None
     return None
-
-
-def remove_orphaned_rings(ring_store: RingStore) -> int:
-    """Delete rings without a record, and return the highest number that is in use.
-
-    An agent creates the ring, then the record, then sends the request. So a ring without a record
-    belongs to an exec that was never started, because the agent died. The number of an unreadable
-    record stays in use, since its exec may be running.
-    """
-    highest = 0
-    for ring in _files(ring_store.directory, ".ring"):
-        if not (ring_store.records / f"{ring.stem}.json").exists():
-            ring.unlink()
-        elif ring.stem.isdecimal():
-            highest = max(highest, int(ring.stem))
-    return highest

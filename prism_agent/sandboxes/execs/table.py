@@ -1,16 +1,21 @@
 """The table of a sandbox's execs. It also deletes the output and records of old execs."""
 
+import contextlib
 import logging
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
+from prism_agent.guest.supervisor import exec_records
+from prism_agent.guest.supervisor.exec_records import EXECS_PER_FILE
 from prism_agent.guest.supervisor.output_store import RingStore
-from prism_agent.sandboxes.execs.exec import Exec, load_execs, remove_orphaned_rings, request_digest
+from prism_agent.sandboxes.execs.exec import Exec, load_execs, request_digest, truncate_argv
 from prism_agent.storage.file_remover import FileRemover
 from prism_contract.errors import NotFoundError, RequestIdReusedError
+from prism_daemon_base.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -53,8 +58,11 @@ class ExecTable:
         self._ring_store = ring_store
         #: Deletes rings on the disk.
         self.removals = FileRemover()
-        self.next_number = remove_orphaned_rings(ring_store) + 1
-        for exec_ in load_execs(ring_store):
+        #: The files that still have removed records or long commands, by their first number.
+        self._stale: set[int] = set()
+        loaded, highest = load_execs(ring_store)
+        self.next_number = highest + 1
+        for exec_ in loaded:
             exec_.input.sequence = None
             self.add(exec_)
 
@@ -77,18 +85,25 @@ class ExecTable:
             self.save(exec_)
 
     def drop(self, exec_: Exec) -> None:
-        """Remove an exec from the table, and delete its files."""
+        """Remove an exec from the table and from the disk."""
+        self._remove(exec_)
+        self._rewrite_stale()
+
+    def _remove(self, exec_: Exec) -> None:
         exec_.input.close()
         number = exec_.record.number
         self._by_id.pop(exec_.record.exec_id, None)
         self._by_number.pop(number, None)
-        self._by_request.pop(exec_.record.request_id, None)
+        # On a full disk, the record of an exec that never ran can stay beside that of its retry.
+        if self._by_request.get(exec_.record.request_id) is exec_:
+            del self._by_request[exec_.record.request_id]
         self._open.pop(number, None)
         self._with_output.pop(number, None)
         self._growing.pop(number, None)
         self._still_writable.pop(number, None)
         self._without_output.pop(number, None)
         self._output_bytes -= self._sizes.pop(number, 0)
+        self._stale.add(number - number % EXECS_PER_FILE)
         exec_.remove()
 
     def all(self) -> list[Exec]:
@@ -160,7 +175,7 @@ class ExecTable:
                 self._unsaved.append(exec_)
                 logger.warning(
                     "cannot write the record of an exec",
-                    extra={"path": exec_.record_path, "error": str(error)},
+                    extra={"path": str(self._ring_store.records), "error": str(error)},
                 )
 
     def prune(self) -> None:
@@ -190,7 +205,25 @@ class ExecTable:
             oldest = _first_without_readers(self._without_output)
             if oldest is None:
                 break
-            self.drop(oldest)
+            self._remove(oldest)
+        if self._stale and self.next_number % EXECS_PER_FILE == 0:
+            self._rewrite_stale()
+
+    def _rewrite_stale(self) -> None:
+        """Replace files atomically, because they must contain the request ids at any time."""
+        for first in list(self._stale):
+            path = Path(exec_records.path_of(self._ring_store.records, first))
+            content = b"".join(
+                exec_records.encode(number, msgspec.json.encode(exec_.record))
+                for number in range(first, first + EXECS_PER_FILE)
+                if (exec_ := self._by_number.get(number))
+            )
+            with contextlib.suppress(OSError):  # the disk is full; the next call tries again
+                if content:
+                    write_atomically(path, content, durable=False)
+                else:
+                    path.unlink(missing_ok=True)
+                self._stale.remove(first)
 
     def _measure(self, exec_: Exec) -> None:
         number = exec_.record.number
@@ -208,7 +241,10 @@ class ExecTable:
             Path(exec_.ring_path).unlink(missing_ok=True)
         else:
             self.removals.add(exec_.ring_path, size)
-        exec_.truncate_argv(_ARGV_LENGTH_MAX)
+        # Repetitions of the request are still recognised by their digest.
+        if (argv := truncate_argv(exec_.record.argv, _ARGV_LENGTH_MAX)) != exec_.record.argv:
+            exec_.record.argv = argv
+            self._stale.add(number - number % EXECS_PER_FILE)
         self._without_output[number] = exec_
 
 

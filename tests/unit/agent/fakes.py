@@ -147,7 +147,8 @@ class Supervisor:
         elif message.kind == Request.EXEC and not self.ignores_execs:
             self.started.append(message.exec_number)
             os.pwrite(descriptors[1], ring_header(), 0)
-            self.send(Message(Event.UPDATE, message.exec_number, 0, State.RUNNING))
+            if not message.b & protocol.EXEC_QUIET:  # as if it were frozen meanwhile
+                self.send(Message(Event.UPDATE, message.exec_number, 0, State.RUNNING))
         elif message.kind == Request.SIGNAL:
             self.signals.append((message.exec_number, message.a))
             self.changed.set()

@@ -47,7 +47,7 @@ async def test_execs_survive_a_kill_of_the_agent_and_none_runs_twice(
     assert (await agent.run(sandbox, count, request_id="lost")).code == 0
     execs = agent.data_dir / "sandboxes" / sandbox / "execs"
     # The agent deletes output only after it has recorded the exit as settled.
-    await wait_until(lambda: b'"settled":true' in (execs / "1.json").read_bytes())
+    await wait_until(lambda: b'"settled":true' in (execs / "0.records").read_bytes())
     command = ["sh", "-c", "echo before; read x; echo $x; seq 50000; exit 9"]
     call = agent.start_exec(sandbox, command, stdin=True, request_id="once")
     so_far = await call.read_until(b"before\n")

@@ -42,13 +42,13 @@ _CHANGES = [
 #: The agent of the next release. It asks for the new feature for commands with this time limit.
 _NEW_FEATURE_S = 77
 _NEXT_AGENT = """
-import dataclasses, sys
+import msgspec, sys
 sys.path.insert(0, {tree!r})
 from prism_agent.guest.supervisor import client, protocol
 send = client.SupervisorClient.send
 def send_with_flag(self, message, descriptors=()):
     if message.kind == protocol.Request.EXEC and message.a == {limit_s} * 10**9:
-        message = dataclasses.replace(message, b=message.b | protocol.EXEC_NEW)
+        message = msgspec.structs.replace(message, b=message.b | protocol.EXEC_NEW)
     send(self, message, descriptors)
 client.SupervisorClient.send = send_with_flag
 {main}

@@ -82,9 +82,9 @@ def entry(number: int, **fields: int) -> bytes:
 def test_saved_execs_have_the_output_that_was_not_overwritten_meanwhile(tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     old.mkdir()
-    (old / "7.json").write_bytes(b"record")
+    (old / "0.records").write_bytes(b"7 {old}\n7 {record}\n8 {other}\n7 {half")
     held = hold_execs(old, entry(7, head=6) + entry(8, head=9))
-    (old / "7.json").write_bytes(b"it has ended since")
+    (old / "0.records").write_bytes(b"7 {it has ended since}")
     (old / "7.ring").write_bytes(ring_header(head=99, tail=2).ljust(RING_HEADER_BYTES) + b"output!")
     with (tmp_path / "file").open("w+b") as file:
         size = write_execs(old, held, file.fileno(), 100)
@@ -92,7 +92,7 @@ def test_saved_execs_have_the_output_that_was_not_overwritten_meanwhile(tmp_path
         with pytest.raises(OSError, match="damaged"):
             list(read_execs(tmp_path / "cut", file.fileno(), 100, size - 1))
     assert found == [entry(7, head=6, tail=2), entry(8, head=9, tail=9)]
-    assert (new / "7.json").read_bytes() == b"record"
+    assert (new / "0.records").read_bytes() == b"\n7 {record}\n"
     assert (new / "7.ring").read_bytes()[RING_HEADER_BYTES:].rstrip(b"\0") == b"output"
 
 

@@ -26,8 +26,8 @@ _RECORD = {
     ids=["no UTF-8", "the name of another file", "too deep"],
 )
 def test_a_forged_record_of_an_exec_is_left_out(tmp_path: Path, line: bytes) -> None:
-    (tmp_path / "1.json").write_bytes(line)
-    assert load_execs(cast("Any", SimpleNamespace(records=tmp_path))) == []
+    (tmp_path / "0.records").write_bytes(b"1 " + line)
+    assert load_execs(cast("Any", SimpleNamespace(records=tmp_path, directory=tmp_path)))[0] == []
 
 
 def test_a_forged_authority_is_replaced_and_a_real_one_stays(tmp_path: Path) -> None:

@@ -78,3 +78,10 @@ async def test_client_that_stops_reading_does_not_hold_up_the_exec_if_it_wants_t
         await supervisor.until(lambda: supervisor.windows.get(number) == protocol.OVERWRITE)
     execs.set_reader_offset(exec_, "client", 7)  # it reads again
     await supervisor.until(lambda: supervisor.windows.get(number) == 7 + exec_.ring_bytes)
+
+
+async def test_quiet_exec_survives_a_pause_before_its_first_report(
+    execs: ExecManager, monkeypatch: pytest.MonkeyPatch, slack: int
+) -> None:
+    monkeypatch.setattr(limits, "SUPERVISOR_TIMEOUT_S", GRACE_S * slack**2)
+    assert (await execs.start(KEEP, is_quiet=True)).running

@@ -56,10 +56,25 @@ def test_oldest_execs_lose_their_output_and_later_their_requests(
     running = start(table, tmp_path)
     prune(table)
     names = sorted(path.name for path in tmp_path.iterdir())
-    assert names == ["1.json", "1.ring", "4.json", "5.json", "5.ring", "6.json", "6.ring"]
+    assert names == ["0.records", "1.ring", "5.ring", "6.ring"]
     assert [table.find_request(request(number)) for number in (3, 4)] == [None, execs[3]]
     assert table.running() == [running]
     assert ExecTable(RingStore(tmp_path)).next_number == 7
+
+
+def test_records_of_old_execs_and_of_those_that_never_ran_leave_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "EXECS_KEPT_MAX", 2)
+    monkeypatch.setattr(limits, "REQUESTS_KEPT_MAX", 20)
+    table = ExecTable(RingStore(tmp_path))
+    for _ in range(100):
+        end(start(table, tmp_path))
+        prune(table)
+    assert len(list(tmp_path.glob("*.records"))) <= 3
+    table.drop(start(table, tmp_path))
+    numbers = [each.record.number for each in ExecTable(RingStore(tmp_path)).all()]
+    assert numbers == list(range(81, 101))
 
 
 def test_no_output_is_deleted_while_a_changed_record_is_unwritten(
@@ -93,6 +108,7 @@ def test_long_command_is_truncated_when_its_output_is_deleted(
         each.record.argv = argv
         each.save()
         end(each)
+    table.next_number = 16  # files are rewritten when a new one begins
     prune(table)
     for known in (table, ExecTable(RingStore(tmp_path))):
         long, many, last = (each.record.argv for each in known.all())
@@ -104,7 +120,7 @@ def test_long_command_is_truncated_when_its_output_is_deleted(
         found = known.find_request(request(1))
         assert found is not None
         assert found.record.exec_id == "ex-1"
-    assert max(path.stat().st_size for path in tmp_path.glob("*.json")) < 2000
+    assert max(path.stat().st_size for path in tmp_path.glob("*.records")) < 2000
 
 
 def test_output_is_deleted_when_all_of_it_exceeds_the_limit(
@@ -124,14 +140,14 @@ def test_output_is_deleted_when_all_of_it_exceeds_the_limit(
 def test_half_written_record_leaves_the_previous_one_valid(tmp_path: Path) -> None:
     table = ExecTable(RingStore(tmp_path))
     each = end(start(table, tmp_path))
-    with Path(each.record_path).open("ab") as file:
-        file.write(b'\n{"version":1,"exec_id":"ex-')
+    with (tmp_path / "0.records").open("ab") as file:
+        file.write(b'\n1 {"version":1,"exec_id":"ex-')
     assert ExecTable(RingStore(tmp_path)).get("ex-1").record == each.record
     each.record.settled = True
     each.save()
     assert ExecTable(RingStore(tmp_path)).get("ex-1").record.settled
 
     # The exec of an unreadable record may run, so its number is not used again.
-    Path(each.record_path).write_bytes(b'\n{"version":1')
+    (tmp_path / "0.records").write_bytes(b'\n1 {"version":1')
     again = ExecTable(RingStore(tmp_path))
     assert (again.all(), again.next_number) == ([], 2)
