@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -21,6 +21,8 @@ from prism_contract.limits import MIB
 OUTPUT_LIMIT_BYTES: Final = 64 * MIB
 #: Timeout for killing a command whose call was cancelled.
 _KILL_TIMEOUT_S: Final = 5.0
+#: The same if the command may not have started. Its sandbox may still be waiting for a node.
+_EARLY_KILL_TIMEOUT_S: Final = 1.0
 #: The module `signal` has no SIGKILL on Windows.
 _SIGKILL: Final = 9
 
@@ -252,6 +254,17 @@ class AsyncExec(HintsMixin):
                 raise
         finally:
             self.disconnect()
+
+
+async def kill_if_started(connection: Connection, start: pb.ExecStart) -> None:
+    """Try to kill a command whose call was cancelled before the node had sent its id."""
+    request = pb.KillExecRequest(sandbox=start.sandbox, exec_id=start.request_id, signal=_SIGKILL)
+    with suppress(PrismError):
+        await complete(
+            lambda: connection.call(
+                lambda it: it.sandboxes.KillExec, request, _EARLY_KILL_TIMEOUT_S
+            )
+        )
 
 
 def _exit_code(ended: pb.ExecExit) -> int:

@@ -1,7 +1,6 @@
 """The options of new sandboxes."""
 
 import os
-import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from numbers import Integral, Real
 from typing import Final, Literal, TypedDict, TypeVar
@@ -196,7 +195,7 @@ def name_option(message: str) -> str:
 
 def new_request_id() -> str:
     """Return a new idempotency key."""
-    return str(uuid.uuid4())
+    return os.urandom(16).hex()
 
 
 def check_texts(name: str, values: Mapping[str, str] | None) -> Mapping[str, str] | None:

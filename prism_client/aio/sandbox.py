@@ -1,5 +1,6 @@
 """A sandbox, for asyncio."""
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -12,7 +13,7 @@ from typing_extensions import Unpack
 
 from prism_client.aio.batches import fork_sandbox, start_all
 from prism_client.aio.connection import Connection, complete, send_known_recoveries
-from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec
+from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec, kill_if_started
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.forwarding import create_url, forward_port
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission, take_submission
@@ -310,8 +311,13 @@ class AsyncSandbox(HintsMixin):
             may_lose_input=terminal is not None,
             only_receives=on_disconnect == "kill" and not request.stdin,
         )
-        with send_known_recoveries(self._known_recoveries()):
-            await stream.open()
+        try:
+            with send_known_recoveries(self._known_recoveries()):
+                await stream.open()
+        except asyncio.CancelledError:
+            if on_disconnect == "kill":
+                await kill_if_started(self._connection, request)
+            raise
         return AsyncExec(self._connection, self.id, stream)
 
     @awaitable_context_manager

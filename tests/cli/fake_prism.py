@@ -369,7 +369,8 @@ class FakePrism(FakeFiles, grpc.GenericRpcHandler):
         return self.answers.get("GetExec") or self.execs[request.exec_id].info()
 
     def KillExec(self, request: Any) -> Empty:
-        self.execs[request.exec_id].receive(pb.ExecRequest(signal=request.signal))
+        exec_id = self._by_request.get(request.exec_id, request.exec_id)
+        self.execs[exec_id].receive(pb.ExecRequest(signal=request.signal))
         return Empty()
 
     def StreamLogs(self, request: Any) -> Iterator[pb.StreamLogsResponse]:

@@ -10,6 +10,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncPrism
+from prism_client.aio.streams.requests import SingleRequest
 from tests.integration import harness
 from tests.integration.agent.conftest import running
 from tests.integration.agent.process import MAIN, AgentProcess
@@ -73,3 +74,23 @@ async def test_a_command_ends_after_its_client_was_killed(control: harness.Contr
     killed.exit.ClearField("usage")
     assert killed.exit == pb.ExecExit(exit_code=137, signal=9, reason="DISCONNECTED")
     assert kept.running
+
+
+async def test_a_cancelled_command_is_killed_before_its_client_knows_its_id(
+    control: harness.ControlNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = SingleRequest.read
+
+    async def cancel_at_response(call: SingleRequest) -> None:
+        await read(call)
+        call.cancel = lambda: None  # so the node sees no disconnect
+        raise asyncio.CancelledError
+
+    async with AsyncPrism(control.api, request_timeout=60) as prism:
+        sandbox = await prism.create()
+        monkeypatch.setattr(SingleRequest, "read", cancel_at_response)
+        with pytest.raises(asyncio.CancelledError):
+            await sandbox.exec("sleep 20")
+        (started,) = await sandbox.execs()
+        result = await (await sandbox.attach(started.id)).wait()
+        assert (result.signal, result.reason) == (9, "")

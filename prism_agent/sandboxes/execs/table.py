@@ -136,12 +136,12 @@ class ExecTable:
         return list(self._still_writable.values())
 
     def get(self, exec_id: str) -> Exec:
-        """Return the exec with this id.
+        """Return the exec with this id, or else with this request id.
 
         Raises:
             NotFoundError: There is no such exec in the sandbox.
         """
-        exec_ = self._by_id.get(exec_id)
+        exec_ = self._by_id.get(exec_id) or self._by_request.get(exec_id)
         if exec_ is None:
             raise NotFoundError(f"no exec {exec_id} in this sandbox", field="exec_id")
         return exec_

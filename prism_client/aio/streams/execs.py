@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -14,7 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.links import Link
-from prism_client.aio.streams.requests import RequestStream, SingleRequest
+from prism_client.aio.streams.requests import InputLog, RequestStream, SingleRequest
 from prism_client.aio.watching import READY, get_latest, starts_now, wait_timeout, will_start
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, resume_delay_s
@@ -24,15 +23,12 @@ from prism_contract.errors import (
     SandboxSavedError,
     WrongStateError,
 )
-from prism_contract.limits import CHUNK_BYTES_MAX, MIB
+from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.rpc.status import RemoteError
 
 #: Input that was sent at least this long before the connection broke is known to have arrived,
 #: because keep-alive pings detect a dead connection sooner.
 _INPUT_ARRIVED_S: Final = 30.0
-#: Bytes of input that are kept for retransmission: more than the buffers of all connections between
-#: the client and the command can hold.
-_RETRANSMIT_BUFFER_BYTES: Final = 16 * MIB
 #: Time for the control plane to learn that a node has checkpointed a sandbox.
 _SAVED_PAUSE_S: Final = 0.1
 
@@ -463,39 +459,3 @@ class ExecStream:
                 await call.write(self._request_type(stdin=piece, stdin_sequence=sequence))
             if self._is_input_at_end:
                 await call.write(self._request_type(stdin_eof=Empty()))
-
-
-class InputLog:
-    """Gives sequence numbers to the input of a command, and buffers the most recent input.
-
-    Attributes:
-        sequence: Number of bytes of all input.
-    """
-
-    def __init__(self) -> None:
-        self.sequence = 0
-        self._pieces: deque[bytes] = deque()
-        self._kept_bytes = 0
-
-    def add(self, data: bytes) -> None:
-        """Add a piece that is being sent."""
-        self.sequence += len(data)
-        self._pieces.append(data)
-        self._kept_bytes += len(data)
-        while self._kept_bytes - len(self._pieces[0]) >= _RETRANSMIT_BUFFER_BYTES:
-            self._kept_bytes -= len(self._pieces.popleft())
-
-    def after(self, sequence: int) -> list[tuple[bytes, int]] | None:
-        """Return the input after byte `sequence` in pieces; None if it is no longer buffered.
-
-        Each piece comes with the offset of its end in the whole input.
-        """
-        end = self.sequence - self._kept_bytes
-        if sequence < end:
-            return None
-        pieces = []
-        for piece in self._pieces:
-            end += len(piece)
-            if end > sequence:
-                pieces.append((piece, end))
-        return pieces

@@ -1,9 +1,10 @@
 """Calls of methods that take a stream of requests."""
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 import grpc
 
@@ -11,7 +12,12 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.links import Link, Stubs
 from prism_contract.direct import CONFIRM
 from prism_contract.errors import PrismError
+from prism_contract.limits import MIB
 from prism_contract.rpc.call_end import CallEnd
+
+#: Bytes of input that are kept for retransmission: more than the buffers of all connections between
+#: the client and the command can hold.
+_RETRANSMIT_BUFFER_BYTES: Final = 16 * MIB
 
 
 class RequestStream:
@@ -152,3 +158,39 @@ class SingleRequest(RequestStream):
             await self._raise(error)
         self._has_answered = True
         return None if response is grpc.aio.EOF else response
+
+
+class InputLog:
+    """Gives sequence numbers to the input of a command, and buffers the most recent input.
+
+    Attributes:
+        sequence: Number of bytes of all input.
+    """
+
+    def __init__(self) -> None:
+        self.sequence = 0
+        self._pieces: deque[bytes] = deque()
+        self._kept_bytes = 0
+
+    def add(self, data: bytes) -> None:
+        """Add a piece that is being sent."""
+        self.sequence += len(data)
+        self._pieces.append(data)
+        self._kept_bytes += len(data)
+        while self._kept_bytes - len(self._pieces[0]) >= _RETRANSMIT_BUFFER_BYTES:
+            self._kept_bytes -= len(self._pieces.popleft())
+
+    def after(self, sequence: int) -> list[tuple[bytes, int]] | None:
+        """Return the input after byte `sequence` in pieces; None if it is no longer buffered.
+
+        Each piece comes with the offset of its end in the whole input.
+        """
+        end = self.sequence - self._kept_bytes
+        if sequence < end:
+            return None
+        pieces = []
+        for piece in self._pieces:
+            end += len(piece)
+            if end > sequence:
+                pieces.append((piece, end))
+        return pieces

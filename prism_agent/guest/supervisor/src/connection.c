@@ -73,7 +73,7 @@ void send_updates(void)
         if (!exec->used || !exec->update_due)
             continue;
         int64_t open_pipes = (exec->pipes[0].fd >= 0) + (exec->pipes[1].fd >= 0) + exec->pipes_in_machine;
-        bool is_quiet = exec->quiet_end_ns && !terminating;
+        bool is_quiet = exec->quiet_end_ns && exec->header.head < READ_BYTES && !terminating;
         if (is_quiet && (exec->header.state != STATE_DRAINED || open_pipes || exec->header_unsaved))
             continue;
         bool removes = is_quiet && !in_machine; /* the bridge has the exec in its table too */

@@ -231,6 +231,12 @@ static void record_exit(struct exec *exec, int status)
         while (exec->pipes[stream].pending > 0 && copy_output(exec, stream))
             ;
     check_drained(exec);
+    /* Look for the end of the pipes. The report must not wait for background processes. */
+    for (int stream = 0; stream < 2 && exec->quiet_end_ns; stream++) {
+        copy_output(exec, stream);
+        if (exec->pipes[stream].fd >= 0)
+            exec->quiet_end_ns = 0;
+    }
     exec->update_due = true;
     write_header(exec);
 }

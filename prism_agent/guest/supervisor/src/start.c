@@ -34,8 +34,8 @@ static _Alignas(PAGE_BYTES) char *spec_strings[SPEC_STRINGS_MAX + PAGE_BYTES / s
 /* The memory of a spec up to this size is kept for the next one. */
 #define SPEC_BYTES_KEPT (64 * 1024)
 static bool spec_is_large;
-/* See EXEC_QUIET. It is enough for a shell with a few small programs, and nobody notices it. */
-#define QUIET_NS 20000000
+/* See EXEC_QUIET. It is enough for a shell with a few small programs, also on a busy node. */
+#define QUIET_NS 50000000
 /* The standard input of execs that have none. */
 static int null_fd = -1;
 /* The user of the program, or NULL. */

@@ -3475,7 +3475,7 @@ class KillExecRequest(_message.Message):
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     exec_id: _builtins.str
-    """Id of the command."""
+    """Id of the command, or the `request_id` with which it was started."""
     signal: _builtins.int
     """Number of the signal, 1 to 64."""
     first_process_only: _builtins.bool

@@ -82,7 +82,7 @@ def entry(number: int, **fields: int) -> bytes:
 def test_saved_execs_have_the_output_that_was_not_overwritten_meanwhile(tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     old.mkdir()
-    (old / "0.records").write_bytes(b"7 {old}\n7 {record}\n8 {other}\n7 {half")
+    (old / "0.records").write_bytes(b"7 {old}\n7 {record}\n9 {other}\n7 {half")
     held = hold_execs(old, entry(7, head=6) + entry(8, head=9))
     (old / "0.records").write_bytes(b"7 {it has ended since}")
     (old / "7.ring").write_bytes(ring_header(head=99, tail=2).ljust(RING_HEADER_BYTES) + b"output!")

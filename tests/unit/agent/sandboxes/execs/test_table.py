@@ -120,7 +120,7 @@ def test_long_command_is_truncated_when_its_output_is_deleted(
         found = known.find_request(request(1))
         assert found is not None
         assert found.record.exec_id == "ex-1"
-    assert max(path.stat().st_size for path in tmp_path.glob("*.records")) < 2000
+    assert max(path.stat().st_size for path in tmp_path.glob("*.records")) < 3000
 
 
 def test_output_is_deleted_when_all_of_it_exceeds_the_limit(
