@@ -16,11 +16,12 @@ from prism_agent.runtime.guest import ExecChannel, ExecFiles
 from prism_agent.sandboxes.execs.context import ExecContext
 from prism_agent.sandboxes.execs.exec import Exec, ExecRecord
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
-from prism_contract.errors import DiskFullError
+from prism_contract.errors import DiskFullError, PrismError, QueueFullError
 
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 #: Nearly every program supports this terminal type. A client can set another one in `env`.
 _TERM: Final = "xterm-256color"
+_DISK_FULL: Final = "the node has no disk space left for the output of a command"
 
 
 def launch(
@@ -66,30 +67,22 @@ def launch(
             exec_.input.set_descriptor(os.dup(stdin))
         # This must be the last step that can fail: once sent, the exec runs, and the caller must
         # not drop it.
-        if DEFER:
-            asyncio.get_running_loop().call_soon(_send, client, request, descriptors, closing)
-            closing = []
-        else:
-            client.send(request, descriptors)
+        client.send(request, descriptors)
     except OSError as error:
         if error.errno != errno.ENOSPC:
             raise
-        text = "the node has no disk space left for the output of a command"
-        raise DiskFullError(text) from None
+        raise DiskFullError(_DISK_FULL) from None
     finally:
         for each in closing:
             os.close(each)
 
 
-import asyncio
-
-DEFER = os.environ.get("DEFER")
-
-
-def _send(client, request, descriptors, closing):
-    client.send(request, descriptors)
-    for each in closing:
-        os.close(each)
+def start_error(number: int, record: ExecRecord) -> PrismError:
+    """Return the error for the errno with which an exec has failed to start."""
+    if number == errno.ENOSPC and not record.terminal:  # it also means "too many terminals"
+        return DiskFullError(_DISK_FULL)
+    text = f"the sandbox cannot start a process: {os.strerror(number)}"
+    return QueueFullError(text, retry_after_s=1.0)
 
 
 def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext) -> bytes:

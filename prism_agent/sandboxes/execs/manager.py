@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import math
-import os
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -24,7 +23,7 @@ from prism_agent.sandboxes.execs.activity import Activity
 from prism_agent.sandboxes.execs.context import ExecContext, RunningSandbox, find_context
 from prism_agent.sandboxes.execs.control import ExecControl
 from prism_agent.sandboxes.execs.exec import Exec, ExecRecord, request_digest, truncate_argv
-from prism_agent.sandboxes.execs.launch import launch
+from prism_agent.sandboxes.execs.launch import launch, start_error
 from prism_agent.sandboxes.execs.meter import Meter
 from prism_agent.sandboxes.execs.start_command import (
     MAIN_ID,
@@ -406,9 +405,8 @@ class ExecManager(ExecControl):
         except TimeoutError:
             raise SandboxGoneError("the sandbox's supervisor does not answer") from None
         if exec_.start_errno:
-            error = os.strerror(exec_.start_errno)
             self._drop(exec_)
-            raise QueueFullError(f"the sandbox cannot start a process: {error}", retry_after_s=1.0)
+            raise start_error(exec_.start_errno, exec_.record)
         return exec_
 
     async def start_main(self) -> Exec:

@@ -187,7 +187,9 @@ static size_t next_read_bytes(const struct exec *exec, int fd)
 {
     struct pollfd end = {fd, POLLIN, 0};
     int waiting = 0;
-    if (in_machine || exec->allocated >= ALLOCATE_BYTES_MAX || ioctl(fd, FIONREAD, &waiting) != 0)
+    /* On a full disk, both streams ask for the same size. Otherwise one would end the other's wait. */
+    if (in_machine || exec->header.waits_for_space || exec->allocated >= ALLOCATE_BYTES_MAX ||
+        ioctl(fd, FIONREAD, &waiting) != 0)
         return READ_BYTES;
     if (waiting > 0)
         return MIN((size_t)waiting, READ_BYTES);
@@ -219,7 +221,7 @@ bool copy_output(struct exec *exec, int stream)
         exec->throttled = true;
     /* Only resume_output() clears `disk_full`. If a smaller read of one stream cleared it, the
      * other stream would stay unwatched. */
-    if (length > 0 && !reserve_output(exec, length))
+    if (length > 0 && !exec->disk_full && !reserve_output(exec, length))
         exec->disk_full = true;
     if (length == 0 || exec->disk_full) {
         set_output_watched(exec, stream, false);
