@@ -126,7 +126,8 @@ def _read(process: subprocess.Popen[str], values: Values) -> bool:
     return bool(line)
 
 
-def _format_table(against: str, table: Sequence[tuple[str, ...]]) -> str:
+def format_table(against: str, table: Sequence[tuple[str, ...]]) -> str:
+    """Return the result of `lines` as text."""
     rows = [("WORKLOAD", "FIGURE", against, current_commit(), "RATIO", ""), *table]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "".join("  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows) + (
@@ -194,7 +195,7 @@ def main(
             if done >= rounds and took_s + took_s / done / 2 > 60 * minutes:
                 break
     table = list(lines(other, this))
-    print(text := _format_table(against, table))
+    print(text := format_table(against, table))
     if record:
         _record(text, other, this)
     raise typer.Exit(int(any(line[-1] == WORSE for line in table)))

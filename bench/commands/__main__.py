@@ -12,7 +12,7 @@ import typer
 
 from bench.compare import checkout
 from bench.page import ROOT
-from bench.quick import Values, lines, print_table, run_round
+from bench.quick import Values, format_table, lines, run_round
 from prism_cli.bench.report import describe
 
 
@@ -32,7 +32,7 @@ def main(
         for _ in range(rounds):
             run_round(sides, modes, {}, Path(__file__).with_name("turns.py"))
             sides.reverse()  # it may be an advantage to come first
-    print_table(against, list(lines(other, this)))
+    print(format_table(against, list(lines(other, this))))
 
 
 if __name__ == "__main__":

@@ -98,7 +98,7 @@ def main(
     gc.set_threshold(100_000)  # as in prismctl; pauses would count as latency of the cluster
     print("; ".join(f"{key}: {value}" for key, value in describe().items()), flush=True)
     # The sandboxes need far less than a node reserves for them.
-    capacity = f"--slots={count}", f"--cpu={count}", f"--memory={count}Gi"
+    capacity = f"--slots={count}", f"--memory={count}Gi"
     with (
         tempfile.TemporaryDirectory(prefix="prism-bench-") as directory,
         one_node(Path(directory), *capacity, f"--listen=127.0.0.1:{free_port()}") as (
