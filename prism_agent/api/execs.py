@@ -158,14 +158,15 @@ class AgentService(PortService):
                 history.raise_if_recovered(start.request_id)
             await history.wait_for_files()
         execs = self._sandboxes.execs(start.sandbox)
-        only_reads = context.is_fully_read and not (start.skip_unread_output or start.detach)
-        if only_reads:  # an unfinished generator would need a task that closes it
-            await anext(request_iterator, None)
-        exec_ = await execs.start(start, is_quiet=only_reads)
-        yield _started_response(exec_)
-        if start.detach:
+        # Finish the iterator if possible: an unfinished generator needs a task that closes it.
+        only_reads = context.is_fully_read and await anext(request_iterator, None) is None
+        exec_ = await execs.start(start)
+        started = _started_response(exec_)
+        is_complete = start.inline_result and streams.add_result(exec_, started.started)
+        yield started
+        if is_complete or start.detach:
             return
-        if only_reads:
+        if only_reads and not start.skip_unread_output:
             responses = streams.follow(execs, exec_, 0)
         else:
             responses = _stream(execs, exec_, 0, request_iterator, start)

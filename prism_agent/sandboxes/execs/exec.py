@@ -101,7 +101,7 @@ def request_digest(start: sandbox_pb2.ExecStart) -> str:
     copy.CopyFrom(start)
     copy.request_id = ""
     copy.wait_ready = False
-    return hashlib.sha256(copy.SerializeToString(deterministic=True)).hexdigest()
+    return hashlib.blake2b(copy.SerializeToString(deterministic=True), digest_size=16).hexdigest()
 
 
 class Exec(NextChange):

@@ -31,8 +31,6 @@ def launch(
     client: SupervisorClient,
     channel: ExecChannel,
     prepared_ring: Path | None,
-    *,
-    is_quiet: bool,
 ) -> None:
     """Create the exec's files and write its record, then send it to the supervisor.
 
@@ -43,7 +41,6 @@ def launch(
         client: The connection to the supervisor.
         channel: Passes the exec's files to the supervisor.
         prepared_ring: The ring that was prepared at the start of the sandbox; if None, create one.
-        is_quiet: Whether to use `EXEC_QUIET`, if the supervisor knows it.
 
     Raises:
         SandboxGoneError: The connection to the supervisor is closed.
@@ -52,7 +49,7 @@ def launch(
     """
     record, spec = exec_.record, _encode_spec(exec_, start, context)
     flags = _flags(record, start)
-    if is_quiet and client.version >= protocol.EXEC_FLAG_SINCE[protocol.EXEC_QUIET]:
+    if start.inline_result and client.version >= protocol.EXEC_FLAG_SINCE[protocol.EXEC_QUIET]:
         flags |= protocol.EXEC_QUIET
     request = Message(Request.EXEC, record.number, round(record.timeout_s * 1e9), flags)
     closing: list[int] = []

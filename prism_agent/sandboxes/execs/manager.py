@@ -374,15 +374,12 @@ class ExecManager(ExecControl):
 
     # ── starting ──
 
-    async def start(
-        self, start: sandbox_pb2.ExecStart, exec_id: str = "", *, is_quiet: bool = False
-    ) -> Exec:
+    async def start(self, start: sandbox_pb2.ExecStart, exec_id: str = "") -> Exec:
         """Run a command, or return the exec that an earlier copy of the request started.
 
         Args:
             start: The request.
             exec_id: The id of the exec; empty means a new one.
-            is_quiet: Wait some milliseconds for its end, which makes a short exec cheaper.
 
         Raises:
             QueueFullError: The sandbox cannot run another exec now.
@@ -399,7 +396,7 @@ class ExecManager(ExecControl):
                         context = await self._prepare(start)
                 exec_ = self._table.find_request(start)
                 if exec_ is None and context is not None:
-                    exec_ = self._launch(start, exec_id, context, is_quiet=is_quiet)
+                    exec_ = self._launch(start, exec_id, context)
                 if exec_ is not None:
                     await self._wait_for_start(exec_, end_s)
         except TimeoutError:
@@ -474,9 +471,7 @@ class ExecManager(ExecControl):
             self._default_context = context
         return context
 
-    def _launch(
-        self, start: sandbox_pb2.ExecStart, exec_id: str, context: ExecContext, *, is_quiet: bool
-    ) -> Exec:
+    def _launch(self, start: sandbox_pb2.ExecStart, exec_id: str, context: ExecContext) -> Exec:
         """Write the record of a new exec, then send it to the supervisor.
 
         This does not await, so a repeated request cannot start a second exec meanwhile.
@@ -517,15 +512,7 @@ class ExecManager(ExecControl):
             self._meter.begin(exec_, overlaps=running_count > 0)
             self.on_begin(exec_)  # a short command can end before `launch` returns
             prepared_ring = self._ring_store.take_prepared()
-            launch(
-                exec_,
-                start,
-                context,
-                self.link.client,
-                self._channel,
-                prepared_ring,
-                is_quiet=is_quiet,
-            )
+            launch(exec_, start, context, self.link.client, self._channel, prepared_ring)
         except BaseException:
             self._drop(exec_)
             raise

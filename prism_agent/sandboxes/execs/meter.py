@@ -78,6 +78,9 @@ class Meter:
     def forget(self, exec_: Exec) -> None:
         """End the measurement of an exec, if there is one."""
         self._running.pop(exec_, None)
+        if not self._running and self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _read_files(self, footprint: Footprint) -> int:
         try:

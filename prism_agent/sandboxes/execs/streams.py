@@ -3,7 +3,7 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
@@ -27,6 +27,8 @@ from prism_contract.errors import (
 #: The number of bytes that are first read from the end of a ring. If they contain too few lines,
 #: the next attempt reads four times as much.
 _FIRST_READ_BYTES: Final = 64 * 1024
+#: The most bytes of a ring that go into the first response. One read returns all their records.
+_INLINE_BYTES_MAX: Final = 64 * 1024
 #: Protobuf tags of `ExecResponse.output`, and of sequence, stream and data in `ExecOutput`.
 _OUTPUT: Final = b"\x12"
 _SEQUENCE: Final = b"\x08"
@@ -89,6 +91,26 @@ async def find_last_lines(ring: Ring, count: int) -> tuple[LogPosition, int]:
         length *= 4
 
 
+def add_result(exec_: Exec, started: sandbox_pb2.ExecStarted) -> bool:
+    """Add the output and the exit status of a short exec. Return False if it needs `follow`."""
+    header, status = exec_.header, exec_.exit()
+    if header is None or status is None or exec_.record.interrupted or not exec_.record.settled:
+        return False
+    if header.state is not State.DRAINED or header.drained_head > _INLINE_BYTES_MAX:
+        return False
+    if header.drained_head:
+        if (ring := exec_.open_ring()) is None:
+            return False
+        with closing(ring):
+            outputs, end = ring.read(0)
+        if end != header.drained_head:  # background processes have written more
+            return False
+        for each in encode_outputs(outputs, 0):
+            started.output.append(sandbox_pb2.ExecResponse.FromString(each).output)
+    started.exit.CopyFrom(status)
+    return True
+
+
 async def follow(
     execs: ExecManager,
     exec_: Exec,
@@ -115,9 +137,7 @@ async def follow(
         NotFoundError: The exec has ended, and its output and exit status were deleted.
         SandboxGoneError: The sandbox ended before the exec, or its stop ended the exec.
     """
-    header = exec_.header
-    is_empty = header is not None and header.state is State.DRAINED and not header.head
-    ring = None if is_empty and exec_.record.settled else exec_.open_ring()
+    ring = exec_.open_ring()
     token = object()
     try:
         if ring is not None:

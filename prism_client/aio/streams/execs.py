@@ -85,7 +85,9 @@ class ExecStream:
         self._skips_unread = skips_unread
         self._is_reading = is_reading or not skips_unread
         if start is not None:
-            start.skip_unread_output = skips_unread
+            start.skip_unread_output, start.inline_result = skips_unread, only_receives
+        #: What the first response has brought and `receive` has not returned yet, the last first.
+        self._inlined: list[pb.ExecOutput | pb.ExecExit] = []
         #: Number of bytes of output that were received.
         self._sequence = after_sequence
         self._may_lose_input = may_lose_input
@@ -134,6 +136,8 @@ class ExecStream:
             RemoteError: The sandbox is gone.
             ClientError: The connection stayed broken; the reason is CONNECTION_LOST.
         """
+        if self._inlined:
+            return self._inlined.pop()
         while True:
             call = self._opened()
             try:
@@ -255,9 +259,11 @@ class ExecStream:
         except BaseException:
             call.cancel()
             raise
-        self.exec_id = response.started.exec_id or self.exec_id
-        self.pid = response.started.pid
-        self._call, self.is_connected = call, True
+        started = response.started
+        self.exec_id, self.pid = started.exec_id or self.exec_id, started.pid
+        if started.HasField("exit"):
+            self._inlined = [started.exit, *started.output[::-1]]
+        self._call, self.is_connected = call, not self._inlined
         if lost or self._is_input_at_end:
             # Do not send the input in this task: a command that is blocked until its output is read
             # does not read its input.

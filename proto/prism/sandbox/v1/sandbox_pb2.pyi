@@ -2609,6 +2609,7 @@ class ExecStart(_message.Message):
     NOT_READING_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     OMIT_FROM_LOGS_FIELD_NUMBER: _builtins.int
+    INLINE_RESULT_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox. It must be READY unless `wait_ready` is set."""
     request_id: _builtins.str
@@ -2656,6 +2657,10 @@ class ExecStart(_message.Message):
     """If true, the logs of the sandbox omit the command's output, unless a request names the command.
     For output that is not text, such as git's protocol. Lists of commands and the history still
     have the command.
+    """
+    inline_result: _builtins.bool
+    """Makes short commands cheaper. The first response waits up to 50 ms for the end of the command.
+    If the command has ended with little output, that response has its result, and is the only one.
     """
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2712,10 +2717,11 @@ class ExecStart(_message.Message):
         not_reading: _builtins.bool = ...,
         groups: _abc.Iterable[_builtins.str] | None = ...,
         omit_from_logs: _builtins.bool = ...,
+        inline_result: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["terminal", b"terminal", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "inline_result", b"inline_result", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2894,6 +2900,8 @@ class ExecStarted(_message.Message):
     EXEC_ID_FIELD_NUMBER: _builtins.int
     STDIN_SEQUENCE_FIELD_NUMBER: _builtins.int
     PID_FIELD_NUMBER: _builtins.int
+    OUTPUT_FIELD_NUMBER: _builtins.int
+    EXIT_FIELD_NUMBER: _builtins.int
     exec_id: _builtins.str
     """Id of the command. It stays valid after the connection ends."""
     stdin_sequence: _builtins.int
@@ -2902,16 +2910,26 @@ class ExecStarted(_message.Message):
     """
     pid: _builtins.int
     """Id of its first process, as programs in the sandbox see it."""
+    @_builtins.property
+    def output(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExecOutput]:
+        """With `exit`: the output of the command."""
+
+    @_builtins.property
+    def exit(self) -> Global___ExecExit:
+        """Only with `inline_result`: the command has already ended, and no other response follows."""
+
     def __init__(
         self,
         *,
         exec_id: _builtins.str = ...,
         stdin_sequence: _builtins.int | None = ...,
         pid: _builtins.int = ...,
+        output: _abc.Iterable[Global___ExecOutput] | None = ...,
+        exit: Global___ExecExit | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_stdin_sequence", b"_stdin_sequence", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_stdin_sequence", b"_stdin_sequence", "exit", b"exit", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stdin_sequence", b"_stdin_sequence", "exec_id", b"exec_id", "pid", b"pid", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stdin_sequence", b"_stdin_sequence", "exec_id", b"exec_id", "exit", b"exit", "output", b"output", "pid", b"pid", "stdin_sequence", b"stdin_sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__stdin_sequence: _TypeAlias = _typing.Literal["stdin_sequence"]  # noqa: Y015
     _WhichOneofArgType__stdin_sequence: _TypeAlias = _typing.Literal["_stdin_sequence", b"_stdin_sequence"]  # noqa: Y015

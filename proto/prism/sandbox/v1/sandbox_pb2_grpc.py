@@ -322,8 +322,7 @@ class SandboxServiceServicer(object):
 
     def Exec(self, request_iterator, context):
         """Runs a command in a READY sandbox. The first request must be `start`. The last response is
-        `exit`. If the client closes its request stream at once, the first responses can wait up to
-        50 ms for the end of the command.
+        `exit`, unless the request sets `inline_result`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -98,8 +98,7 @@ class SandboxServiceStub:
     """Deletes up to 1,000 sandboxes. Each item succeeds or fails on its own."""
     Exec: _grpc.StreamStreamMultiCallable[_sandbox_pb2.ExecRequest, _sandbox_pb2.ExecResponse]
     """Runs a command in a READY sandbox. The first request must be `start`. The last response is
-    `exit`. If the client closes its request stream at once, the first responses can wait up to
-    50 ms for the end of the command.
+    `exit`, unless the request sets `inline_result`.
     """
     AttachExec: _grpc.StreamStreamMultiCallable[_sandbox_pb2.AttachExecRequest, _sandbox_pb2.ExecResponse]
     """Attaches to a command, and replays its output after a given sequence number."""
@@ -234,8 +233,7 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     """Deletes up to 1,000 sandboxes. Each item succeeds or fails on its own."""
     Exec: _aio.StreamStreamMultiCallable[_sandbox_pb2.ExecRequest, _sandbox_pb2.ExecResponse]  # type: ignore[assignment]
     """Runs a command in a READY sandbox. The first request must be `start`. The last response is
-    `exit`. If the client closes its request stream at once, the first responses can wait up to
-    50 ms for the end of the command.
+    `exit`, unless the request sets `inline_result`.
     """
     AttachExec: _aio.StreamStreamMultiCallable[_sandbox_pb2.AttachExecRequest, _sandbox_pb2.ExecResponse]  # type: ignore[assignment]
     """Attaches to a command, and replays its output after a given sequence number."""
@@ -463,8 +461,7 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_sandbox_pb2.ExecResponse], _abc.AsyncIterator[_sandbox_pb2.ExecResponse]]:
         """Runs a command in a READY sandbox. The first request must be `start`. The last response is
-        `exit`. If the client closes its request stream at once, the first responses can wait up to
-        50 ms for the end of the command.
+        `exit`, unless the request sets `inline_result`.
         """
 
     @_abc_1.abstractmethod

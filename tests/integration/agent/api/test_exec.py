@@ -32,6 +32,22 @@ async def test_exec_has_its_arguments_environment_directory_and_input(
     assert (await agent.run(sandbox, ["cat"], stdin=data)).stdout == data
 
 
+async def test_short_result_comes_in_the_first_response(agent: AgentProcess, sandbox: str) -> None:
+    async def responses(script: str, key: str) -> list[sandbox_pb2.ExecResponse]:
+        fields = {"inline_result": True, "request_id": key}
+        # The repetition finds that the command has ended, however busy the machine is.
+        await agent.sh(sandbox, script, **fields)
+        return [each async for each in agent.start_exec(sandbox, ["sh", "-c", script], **fields)]
+
+    (only,) = await responses("echo out; echo error >&2; exit 3", "short")
+    assert {it.stream: it.data for it in only.started.output} == {1: b"out\n", 2: b"error\n"}
+    assert only.started.exit.exit_code == 3
+    first, *outputs, last = await responses("head -c 100000 /dev/zero", "long")
+    assert not first.started.HasField("exit")
+    assert b"".join(each.output.data for each in outputs) == bytes(100_000)
+    assert last.HasField("exit")
+
+
 async def test_a_tilde_is_the_home_directory_of_the_user(agent: AgentProcess, sandbox: str) -> None:
     await agent.sh(sandbox, "mkdir /root/a '~a'")
     for cwd, directory in (("~", "/root"), ("~/a", "/root/a"), ("~a", "/workspace/~a")):

@@ -84,4 +84,4 @@ async def test_quiet_exec_survives_a_pause_before_its_first_report(
     execs: ExecManager, monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
     monkeypatch.setattr(limits, "SUPERVISOR_TIMEOUT_S", GRACE_S * slack**2)
-    assert (await execs.start(KEEP, is_quiet=True)).running
+    assert (await execs.start(sandbox_pb2.ExecStart(argv=["sleep"], inline_result=True))).running
