@@ -70,7 +70,9 @@ def _phases(
 
     sandboxes, began_s, available = [], time.monotonic(), psutil.virtual_memory().available
     while size := min(_BATCH, count - len(sandboxes)):
-        sandboxes += run(target.async_prism.create_many(size, history="1h", labels=target.labels))
+        sandboxes += run(
+            target.async_prism.create_many(size, history="1h", disk="1Gi", labels=target.labels)
+        )
         run(sandboxes[-1].exec(["true"], helper=True))  # waits for the start
     yield "create", {"took_s": time.monotonic() - began_s}
     yield "first commands", load(1, 1)
@@ -98,7 +100,7 @@ def main(
     gc.set_threshold(100_000)  # as in prismctl; pauses would count as latency of the cluster
     print("; ".join(f"{key}: {value}" for key, value in describe().items()), flush=True)
     # The sandboxes need far less than a node reserves for them.
-    capacity = f"--slots={count}", f"--memory={count}Gi"
+    capacity = f"--slots={count}", f"--memory={count}Gi", f"--disk={count}Gi"
     with (
         tempfile.TemporaryDirectory(prefix="prism-bench-") as directory,
         one_node(Path(directory), *capacity, f"--listen=127.0.0.1:{free_port()}") as (
