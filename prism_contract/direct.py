@@ -4,6 +4,8 @@ from typing import Final
 
 from prism.direct.v1 import direct_pb2
 
+from prism_contract.errors import NodeUnreachableError
+
 #: Metadata keys; see prism.direct.v1.DirectService.
 GRANT: Final = "prism-grant"
 GENERATION: Final = "prism-generation"
@@ -18,3 +20,9 @@ METHODS: Final = {
     for each in direct_pb2.DESCRIPTOR.services_by_name["DirectService"].methods
     if each.name != "GetGrant"
 }
+
+
+def refusal() -> NodeUnreachableError:
+    """Return the error of a node for a call that it leaves to the control plane."""
+    text = "this node cannot serve the call now: use the API of a control node"
+    return NodeUnreachableError(text, reason=USE_CONTROL_PLANE)

@@ -19,6 +19,7 @@ import grpc.aio
 
 from prism_contract import trace_context
 from prism_contract.causes import KNOWN_RECOVERIES
+from prism_contract.direct import GRANT
 from prism_contract.errors import PermissionDeniedError
 from prism_contract.rpc.tls import PeerRole
 
@@ -129,6 +130,11 @@ def accept_known_recoveries(text: str) -> str:
 def known_recoveries() -> str:
     """Return the sandbox's recovery count that the client sent; empty if it sent none."""
     return accept_known_recoveries(metadata_text(metadata.get(), KNOWN_RECOVERIES))
+
+
+def is_direct() -> bool:
+    """Return whether a client makes the current call to a node itself, with a grant."""
+    return bool(metadata_text(metadata.get(), GRANT))
 
 
 def agent_metadata() -> tuple[tuple[str, str], ...]:

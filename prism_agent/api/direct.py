@@ -144,9 +144,9 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
                     await sandboxes.wait_until(sandbox_id, is_started)
             sandbox = self._find(sandbox_id)
         if sandbox is None or sandbox.phase is not Phase.READY or not sandboxes.is_up(sandbox_id):
-            raise _refusal()
+            raise direct.refusal()
         if sandbox.wanted.desired is not Desired.RUNNING or sandbox.awaits_restore:
-            raise _refusal()
+            raise direct.refusal()
         return sandbox.wanted
 
     def _find(self, sandbox_id: str) -> Sandbox | None:
@@ -161,16 +161,11 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
 def _resolve_since(request: _DiffRequest, wanted: WantedSandbox) -> None:
     """Accept only a comparison with the start of the sandbox. Other names need the catalogue."""
     if request.snapshot or wanted.recovery is not None:
-        raise _refusal()
+        raise direct.refusal()
     if request.since:
         if not wanted.pin or request.since_object_id != wanted.pin.rpartition("/")[2]:
-            raise _refusal()
+            raise direct.refusal()
         request.since = wanted.pin
-
-
-def _refusal() -> NodeUnreachableError:
-    text = "this node cannot serve the call now: use the API of a control node"
-    return NodeUnreachableError(text, reason=direct.USE_CONTROL_PLANE)
 
 
 def _interrupt(call: ServerCall) -> None:

@@ -16,7 +16,6 @@ from prism_agent.guest.files.checks import check_attributes, split_path
 from prism_agent.guest.ports.open_limits import DirectoryCounts
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract import limits
-from prism_contract.direct import GRANT
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.rpc.status import failure_metadata
 from prism_daemon_base import caller
@@ -191,7 +190,7 @@ async def send_failure(
     error: PrismError, requests: AsyncIterator[object], context: _Context
 ) -> None:
     """Send an error to a client that is still sending, and discard its data until it stops."""
-    if caller.metadata_text(caller.metadata.get(), GRANT):
+    if caller.is_direct():
         return  # only control nodes look for an early error
     with contextlib.suppress(grpc.aio.BaseError, asyncio.InvalidStateError):
         await context.send_initial_metadata(failure_metadata(error))

@@ -21,9 +21,11 @@ from prism_agent.data.views.diff import Comparison, Difference, walk
 from prism_agent.data.views.patch import Binaries, write_patch
 from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View
 from prism_agent.guest.files.errors import translate_os_errors
-from prism_contract.errors import InvalidArgumentError, WrongStateError
+from prism_contract import direct
+from prism_contract.errors import InvalidArgumentError, PrismError, WrongStateError
 from prism_contract.limits import KIB
 from prism_contract.names import shorten
+from prism_daemon_base import caller
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Target size of one message with changes, and the overhead of each change besides its path.
@@ -79,7 +81,11 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
     ) -> None:
         path = _validate_path(request.path.encode() or b"/")
         async with self._reading(request.sandbox, request.snapshot, path) as reader:
-            since = await reader.snapshot(request.since) if request.since else None
+            try:
+                since = await reader.snapshot(request.since) if request.since else None
+            except PrismError as error:
+                # Only the control plane knows whether the snapshot is gone, or elsewhere.
+                raise (direct.refusal() if caller.is_direct() else error) from None
             if request.sandbox:
                 new, record = await reader.sandbox(request.sandbox)
                 old = since or await reader.initial_files_of(new, record)
