@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import random
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -45,6 +46,8 @@ NOT_THERE: Final = frozenset({"IMAGE_NOT_FOUND", "SNAPSHOT_NOT_FOUND"})
 _REPORT_TIMEOUT_S: Final = 2.0
 #: Timeout for the removal of an object. The object may be large.
 _REMOVE_TIMEOUT_S: Final = 60.0
+#: How many nodes are asked first for a source of an object. All nodes may have a popular one.
+_SOURCES_MAX: Final = 3
 #: Digests and ids from agents. They are replicated and shown to users.
 _ID: Final = re.compile(r"[-:a-z0-9]{0,140}")
 
@@ -247,7 +250,7 @@ async def ask_for_copy(
     machine: Machine,
     row: SavedRow,
     ask: Callable[[NodeRow], Awaitable[Answer]],
-    is_enough: Callable[[Answer], bool] = lambda _: True,
+    is_enough: Callable[[Answer], bool] | None = None,
 ) -> list[Answer]:
     """Ask the nodes that have a replica. The response of the node that created it comes first.
 
@@ -255,21 +258,23 @@ async def ask_for_copy(
         machine: The replicated state.
         row: The image or the snapshot.
         ask: Asks one node. Raises a PrismError if it does not have what the row describes.
-        is_enough: If this function accepts none of the responses, all other nodes are asked too.
+        is_enough: If given, a few nodes are asked first, and more until it accepts a response.
     """
     likely_holders = {row.node_id, *machine.catalogue.holders(row)}
     nodes = ready_nodes(machine)
+    likely = [node for node in nodes if node.id in likely_holders]
+    likely.sort(key=lambda it: (it.id != row.node_id, random.random()))  # noqa: S311
+    count = _SOURCES_MAX if is_enough else len(likely)
 
     async def ask_one(node: NodeRow) -> tuple[bool, Answer]:
         return node.id != row.node_id, await ask(node)
 
-    answers, _ = await ask_some((node for node in nodes if node.id in likely_holders), ask_one)
+    answers, _ = await ask_some(likely[:count], ask_one)
     # Another node may have just received a replica, may have pulled the same image, or may have
     # more data than it has reported.
-    if not any(is_enough(answer) for _, answer in answers):
-        answers += (
-            await ask_some((node for node in nodes if node.id not in likely_holders), ask_one)
-        )[0]
+    for others in (likely[count:], (node for node in nodes if node.id not in likely_holders)):
+        if not any(is_enough is None or is_enough(answer) for _, answer in answers):
+            answers += (await ask_some(others, ask_one))[0]
     return [answer for _, answer in sorted(answers, key=lambda each: each[0])]
 
 

@@ -239,11 +239,12 @@ class LogKeeper:
                 self._start((log.id, image), partial(self._pin_image, log, image), _POLL_S)
             if log.store and not (source or log.is_complete or machine.node(log.writer)):
                 self._start(log.id, partial(self._measure_orphan, log), _POLL_S)
+        rooms = self._room_bytes({project_of_owner(logs.rows[it].owner) for it in logs.busy})
         for node_id, each in orders.items():
             if (node := machine.node(node_id)) is None or node.state is NodeState.LOST:
                 self._delivered.pop(node_id, None)
             else:
-                self._deliver_if_due(node, each)
+                self._deliver_if_due(node, each, rooms)
 
     def _remover_of(self, log: LogRow, place: str) -> str:
         """Return the id of the node that removes a replica now; empty if none does."""
@@ -256,10 +257,10 @@ class LogKeeper:
         ]
         return min(nodes, key=lambda it: rank_for(log.id, it)).id if nodes else ""
 
-    def _deliver_if_due(self, node: NodeRow, orders: _Orders) -> None:
+    def _deliver_if_due(self, node: NodeRow, orders: _Orders, rooms: dict[str, int]) -> None:
         machine, now_s = self._api.machine(), asyncio.get_running_loop().time()
         written = [it for it in orders.sent if it.writer == node.id and not it.is_complete]
-        room = self._room_bytes({project_of_owner(it.owner) for it in written})
+        room = {key: rooms[key] for it in written if (key := project_of_owner(it.owner)) in rooms}
         epochs = [[(it.id, it.epoch) for it in each] for each in (orders.received, orders.sent)]
         # The room changes all the time. Nodes get it early only if it has doubled or halved.
         summary = node.incarnation, epochs, {key: it.bit_length() for key, it in room.items()}

@@ -279,10 +279,13 @@ class ClusterView:
         )
         eligible = self._eligible.get(key)
         if eligible is None:
-            suitable = [
-                view for view in self.nodes.values() if view.is_schedulable and view.matches(shape)
-            ]
-            image = shape.image
+            if image := shape.image:
+                # A training run has thousands of images, and the other checks are the same for all.
+                nodes, _ = self._eligible_nodes(shape._replace(image=""))
+                suitable = [it for it in nodes if it.can_fetch_image(image) or it.has_image(image)]
+            else:
+                nodes = [view for view in self.nodes.values() if view.is_schedulable]
+                suitable = [view for view in nodes if view.matches(shape)]
             with_image = [view for view in suitable if view.has_image(image)] if image else []
             eligible = suitable, [] if len(with_image) == len(suitable) else with_image
             if len(self._eligible) >= _ELIGIBLE_CACHE_MAX:

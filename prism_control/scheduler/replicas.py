@@ -105,9 +105,9 @@ class NodeRoles:
         # A copy that the node could not report would not count.
         takes = takes and len(self._machine.catalogue.reported(node.id)) < INVENTORY_OBJECTS_MAX
         self.sources.add(node.id)
-        if takes and (PULLS_IMAGES_LABEL, "") in node.labels:
+        if takes and node.label(PULLS_IMAGES_LABEL) is not None:
             self._targets.append(node)
-            if (SNAPSHOTS_LABEL, "") in node.labels:
+            if node.label(SNAPSHOTS_LABEL) is not None:
                 self._targets_with_root.append(node)
 
     def targets_for(self, row: SavedRow) -> list[NodeRow]:

@@ -107,7 +107,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             address=command.address,
             capacity=command.capacity,
             runtimes=command.runtimes,
-            labels=command.labels,
+            labels=tuple(sorted(command.labels)),
             version=command.version,
             lease_ms=command.lease_ms,
             heartbeat_ms=command.heartbeat_ms,
@@ -287,8 +287,10 @@ def set_images(tables: Tables, command: SetNodeImages) -> Applied:
     node = tables.nodes.get(command.node_id)
     if node is None or node.incarnation != command.incarnation:
         return Applied()
-    others = {label for label in node.labels if not label[0].startswith(IMAGE_LABEL)}
-    labels = tuple(sorted(others | {(IMAGE_LABEL + image, "") for image in command.images}))
+    # Reuse the old labels, because the ring of events keeps thousands of versions of node rows.
+    images = {(IMAGE_LABEL + image, "") for image in command.images}
+    kept = [it for it in node.labels if it in images or not it[0].startswith(IMAGE_LABEL)]
+    labels = tuple(sorted((*kept, *images.difference(kept))))
     tables.set_report(node.id, command.inventory, command.gone)
     if labels != node.labels:
         tables.put_node(replace(node, labels=labels))

@@ -6,6 +6,7 @@ See `state.model` before you change a row.
 from __future__ import annotations
 
 import enum
+from bisect import bisect_left
 from typing import Final
 
 from msgspec import Struct
@@ -131,7 +132,12 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     @property
     def is_certified(self) -> bool:
         """Whether the agent has presented a certificate with the name of this node."""
-        return any(key == CERTIFIED_LABEL for key, _ in self.labels)
+        return self.label(CERTIFIED_LABEL) is not None
+
+    def label(self, key: str) -> str | None:
+        """Return the value of a label. The labels are sorted, and hundreds of them name images."""
+        labels, at = self.labels, bisect_left(self.labels, (key,))
+        return labels[at][1] if at < len(labels) and labels[at][0] == key else None
 
 
 def offers(node: NodeRow, capability: Capability) -> bool:
@@ -141,4 +147,4 @@ def offers(node: NodeRow, capability: Capability) -> bool:
 
 def object_store_of(node: NodeRow) -> str:
     """Return the object store that a node has; empty if there is none."""
-    return next((value for key, value in node.labels if key == OBJECT_STORE_LABEL), "")
+    return node.label(OBJECT_STORE_LABEL) or ""

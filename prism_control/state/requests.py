@@ -11,8 +11,11 @@ from prism_control.state.results import RequestRow
 from prism_control.state.sizes import spec_bytes
 from prism_control.state.specs import Spec
 
-#: Request ids are kept for this time, unless one of the following two limits is exceeded.
+#: Request ids are kept for this time, unless one of the following limits is exceeded.
 REQUEST_KEPT_MS: Final = 3600 * 1000
+#: A project with more ids than this loses those that are older than this time. Retries arrive
+#: sooner, and the ids of an hour of training would take more memory than all its sandboxes.
+PROJECT_IDS_MAX, RECENT_MS = 50_000, 300_000
 #: Maximum number of request ids, at about 800 bytes each. Above it, the project with the most ids
 #: loses its oldest ids early: retries arrive after seconds, and refusing all creates would be
 #: worse.
@@ -47,6 +50,8 @@ class RequestTable:
         #: time.
         self._oldest: list[tuple[int, str]] = []
         self._large_bytes = 0
+        #: The prefixes of all projects with more than PROJECT_IDS_MAX ids, and perhaps of others.
+        self._large_projects: set[str] = set()
 
     def add(self, request: RequestRow) -> None:
         """Store the answer to a new request id."""
@@ -58,15 +63,23 @@ class RequestTable:
             heapq.heappush(self._oldest, (request.at_ms, prefix))
         project.rows.append(request)
         self._count_large_spec(project, request.spec, 1)
+        if len(project.rows) > PROJECT_IDS_MAX:
+            self._large_projects.add(prefix)
 
     def compact(self, now_ms: int, budget: int) -> None:
         """Remove up to `budget` request ids that exceed the limits."""
+        for prefix in sorted(self._large_projects):
+            rows = (project := self._projects[prefix]).rows
+            while budget and len(rows) > PROJECT_IDS_MAX and rows[0].at_ms <= now_ms - RECENT_MS:
+                self._remove_oldest(project)
+                budget -= 1
         while budget and self._oldest and self._oldest[0][0] <= now_ms - REQUEST_KEPT_MS:
             at_ms, prefix = self._oldest[0]
             project = self._projects[prefix]
             if not project.rows:
                 heapq.heappop(self._oldest)
                 del self._projects[prefix]
+                self._large_projects.discard(prefix)
             elif project.rows[0].at_ms > at_ms:
                 heapq.heapreplace(self._oldest, (project.rows[0].at_ms, prefix))
             else:

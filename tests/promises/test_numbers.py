@@ -41,6 +41,7 @@ _LOST_S = (_LIVENESS.lease_ms_min * 11 // 10 + _LIVENESS.margin_ms) // 1000
     ("page", "words"),
     [
         ("concepts", f"(at most {requests.REQUESTS_MAX:,})"),
+        ("concepts", f"more than {requests.PROJECT_IDS_MAX:,} ids"),
         ("concepts", f"last {agent.REQUESTS_KEPT_MAX:,} execs of each sandbox"),
         ("concepts", f"After about {_LOST_S} s its sandboxes are `LOST`"),
         ("security", f"of a daemon, and {ANONYMOUS_CLIENTS_MAX:,} connections"),

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
 
 import grpc
 from prism.agent.v1 import agent_pb2_grpc
@@ -32,6 +33,9 @@ _PROBE_TIMEOUT_S: Final = 2.0
 _PROBE_PAUSE_S: Final = 0.5
 #: How often a call without a response checks whether its sandbox is still on the node.
 _LOOK_INTERVAL_S: Final = 0.5
+#: By the channel to a silent agent: the loop time of the next probe. Hundreds of calls may wait for
+#: one agent, so only one of them probes it.
+_next_probe_s: Final[WeakKeyDictionary[grpc.aio.Channel, float]] = WeakKeyDictionary()
 
 
 class RestorableCall:
@@ -119,13 +123,21 @@ class RestorableCall:
     async def _agent_answers(self) -> bool:
         # An agent can come back at another address.
         node = self._api.machine().node(self._node.id) or self._node
-        agent = agent_pb2_grpc.AgentServiceStub(self._api.channel_to(node))
+        channel, loop = self._api.channel_to(node), asyncio.get_running_loop()
+        if channel in _next_probe_s:
+            if loop.time() < _next_probe_s[channel]:
+                return False
+            _next_probe_s[channel] = loop.time() + _PROBE_TIMEOUT_S
+        agent = agent_pb2_grpc.AgentServiceStub(channel)
         request = sandbox_pb2.MeasureSandboxesRequest(sandbox_ids=[self._row.id])
         try:
             call = agent.MeasureSandboxes(request, **call_options(_PROBE_TIMEOUT_S))
             await call_agent(call, node.name)
         except PrismError as error:
-            return error.reason not in (NodeUnreachableError.reason, DeadlineError.reason)
+            if error.reason in (NodeUnreachableError.reason, DeadlineError.reason):
+                _next_probe_s[channel] = loop.time() + _PROBE_PAUSE_S / 2
+                return False
+        _next_probe_s.pop(channel, None)
         return True
 
     async def _result_or_error(self, work: Awaitable[_Result]) -> _Result | PrismError:

@@ -71,6 +71,15 @@ def test_request_ids_are_removed_after_an_hour_in_small_steps_or_above_the_limit
     assert kept() == []
 
 
+def test_a_project_with_many_request_ids_keeps_the_surplus_for_five_minutes(driver, monkeypatch):
+    monkeypatch.setattr(requests, "PROJECT_IDS_MAX", 10)
+    driver.run(*(create(f"s{k}", f"r{k}") for k in range(30)))
+    for after_ms, first in ((300_000 - 1, 0), (1, 20), (3_000_000, 20)):
+        driver.run(after_ms=after_ms)
+        kept = [k for k in range(30) if driver.machine.is_answered(f"r{k}", "")]
+        assert kept == list(range(first, 30))
+
+
 def test_time_does_not_decrease_under_a_leader_with_an_earlier_clock(driver):
     driver.run(create("s1"))
     highest_ms = driver.now_ms

@@ -1,0 +1,53 @@
+"""The work of a control node does not grow with the number of nodes, or of calls that wait."""
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from prism_contract.errors import NodeUnreachableError
+from prism_control.api.records import ask_for_copy
+from prism_control.api.sandboxes.node_loss import RestorableCall
+from prism_control.state.commands import SetNodeImages
+from tests.unit.control.state.builders import Driver, create, register
+
+
+@pytest.mark.parametrize(("is_enough", "count"), [(True, 3), (False, 20)])
+async def test_all_nodes_are_asked_for_an_object_only_if_a_few_holders_are_not_enough(
+    is_enough: bool, count: int
+) -> None:
+    driver, ids = Driver(), [f"n{it}" for it in range(20)]
+    driver.run(*map(register, ids))
+    row, ask = SimpleNamespace(node_id="n7"), mock.AsyncMock(side_effect=lambda node: node.id)
+    with mock.patch.object(driver.machine.catalogue, "holders", return_value=ids[:15]):
+        answers = await ask_for_copy(driver.machine, row, ask, lambda _: is_enough)
+    assert answers[0] == "n7"
+    assert len(set(answers)) == ask.call_count == count
+
+
+async def test_calls_that_wait_for_a_silent_agent_share_their_probes() -> None:
+    driver, channel = Driver(), mock.Mock()
+    driver.run(register(), create("s1"))
+    driver.place()
+    probe = channel.unary_unary.return_value = mock.AsyncMock(side_effect=NodeUnreachableError(""))
+    api = SimpleNamespace(machine=lambda: driver.machine, channel_to=lambda _: channel)
+    context, node = SimpleNamespace(time_remaining=lambda: 0.3), driver.machine.node("n1")
+    calls = (
+        RestorableCall(api, driver.sandbox(), node, context, contextlib.nullcontext, None)
+        for _ in range(100)
+    )
+    errors = await asyncio.gather(*(it.wait_for_outcome() for it in calls))
+    assert all(isinstance(it, NodeUnreachableError) for it in errors)
+    assert 0 < probe.call_count < 20
+
+
+def test_the_versions_of_a_node_share_the_labels_of_their_images() -> None:
+    driver = Driver()
+    driver.run(register(), SetNodeImages("n1", "i1", ("b", "c")))
+    before = driver.machine.node("n1")
+    driver.run(SetNodeImages("n1", "i1", ("a", "b")))
+    after = driver.machine.node("n1")
+    assert [after.label(f"prism/image/{it}") for it in "abc"] == ["", "", None]
+    assert after.labels[1] is before.labels[0]
