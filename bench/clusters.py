@@ -85,7 +85,13 @@ class SimulatedAgents:
     """The agents of bench/simulated_agents.py, which all run in one child process."""
 
     def __init__(
-        self, cluster: harness.Cluster, count: int, prefix: str = "simulated", *, thin: bool = False
+        self,
+        cluster: harness.Cluster,
+        count: int,
+        prefix: str = "simulated",
+        *,
+        thin: bool = False,
+        store: Path | None = None,
     ) -> None:
         self.count = count
         self.prefix = prefix
@@ -100,7 +106,7 @@ class SimulatedAgents:
                 sys.executable, str(harness.ROOT / "bench" / "simulated_agents.py"),
                 f"--control={','.join(node.api for node in cluster.nodes)}",
                 f"--agents={count}", f"--prefix={prefix}", f"--data-dir={self._directory.name}",
-                *(["--thin"] if thin else []),
+                *(["--thin"] if thin else []), *([f"--store={store}"] if store else []),
             ],
             env=harness.environment(), stdin=subprocess.DEVNULL,
         )  # fmt: skip

@@ -1,6 +1,6 @@
 """Runs many simulated agents in one process, to load the control plane without real sandboxes.
 
-    .venv/bin/python bench/simulated_agents.py --control=127.0.0.1:8008 --data-dir=/dev/shm/agents
+    .venv/bin/python -m bench.simulated_agents --control=127.0.0.1:8008 --data-dir=/dev/shm/agents
 
 Each agent has a real session and a real journal, but its runtime is "fake": it reports sandboxes as
 READY without starting anything. The agents do not serve the node API, so an exec in such a sandbox
@@ -8,6 +8,8 @@ fails. If the process is killed, all its agents are lost at once.
 
 With --thin, they only have the session, and need much less CPU time: for long runs with thousands
 of changes a second, in which whole agents would measure this process instead of the control plane.
+
+With --store, they also serve the calls of episodes and recoveries, for `bench.fleet`.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ import logging
 import random
 import signal
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -31,6 +34,7 @@ from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.node.v1 import node_pb2
 from prometheus_client import CollectorRegistry
 
+from bench.fleet.node import EpisodeAgent
 from prism_agent.cluster.registration import registration_messages
 from prism_agent.cluster.session import (
     ACCEPT_TIMEOUT_S,
@@ -225,7 +229,7 @@ class ThinAgent:
 
 
 async def wait_for_joins(
-    started: Sequence[SimulatedAgent | ThinAgent], stop: asyncio.Event
+    started: Sequence[SimulatedAgent | ThinAgent | EpisodeAgent], stop: asyncio.Event
 ) -> None:
     """Wait until fewer than JOINING_MAX agents are connecting, or until `stop` is set."""
     while sum(not agent.is_connected for agent in started) >= JOINING_MAX:
@@ -235,16 +239,19 @@ async def wait_for_joins(
                 return
 
 
-async def run(count: int, control: list[str], directory: Path, prefix: str, thin: bool) -> None:
+async def run(
+    count: int, control: list[str], directory: Path, prefix: str, thin: bool, store: Path | None
+) -> None:
     """Run `count` agents until SIGTERM or SIGINT."""
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     joining = asyncio.Semaphore(JOINING_MAX)
+    make = partial(EpisodeAgent, store=store) if store else SimulatedAgent
     agents = [
         ThinAgent(f"{prefix}-{index:04d}", control, joining)
         if thin
-        else SimulatedAgent(f"{prefix}-{index:04d}", directory / f"{index:04d}", control)
+        else make(f"{prefix}-{index:04d}", directory / f"{index:04d}", control)
         for index in range(count)
     ]
     async with asyncio.TaskGroup() as group:
@@ -269,6 +276,7 @@ def main() -> None:
     parser.add_argument("--prefix", default="simulated", help="nodes are named PREFIX-0000, …")
     parser.add_argument("--data-dir", type=Path, required=True, help="an empty directory")
     parser.add_argument("--thin", action="store_true", help="agents that only have a session")
+    parser.add_argument("--store", type=Path, help="a directory that stands for an object store")
     arguments = parser.parse_args()
     process.raise_open_files_limit()
     if not 0 <= arguments.agents <= AGENTS_MAX:
@@ -279,10 +287,21 @@ def main() -> None:
     # Each agent would write a line when the leader is killed.
     logging.disable(logging.WARNING)
     control = [part.strip() for part in arguments.control.split(",") if part.strip()]
-    agents = run(arguments.agents, control, arguments.data_dir, arguments.prefix, arguments.thin)
+    agents = run(
+        arguments.agents,
+        control,
+        arguments.data_dir,
+        arguments.prefix,
+        arguments.thin,
+        arguments.store,
+    )
     # To close a channel, gRPC searches all tasks of the process for its calls. With 1,000 agents
     # that takes longer than all else after a change of leader. Agents cancel their own calls.
-    with mock.patch("grpc.aio._channel._all_tasks", tuple):
+    options = OWN_CONNECTION if arguments.store else SESSION_CHANNEL_OPTIONS
+    with (
+        mock.patch("grpc.aio._channel._all_tasks", tuple),
+        mock.patch("prism_agent.cluster.session.SESSION_CHANNEL_OPTIONS", options),
+    ):
         uvloop.run(agents)
 
 

@@ -1,0 +1,1 @@
+"""Real control nodes and the real SDK, with hundreds of simulated nodes."""
