@@ -24,6 +24,7 @@ from prism_cli.bench.report import describe, format_figure
 from prism_client import AsyncSandbox
 from prism_client.sync.event_loop import run
 from tests.integration.agent.process import AgentProcess
+from tests.integration.harness import wait_for
 from tests.ports import free_port
 
 _BATCH: Final = 50
@@ -83,9 +84,12 @@ def _phases(
     run(sandboxes[-1].exec(["true"], check=True, helper=True))
     yield "restart", {"took_s": time.monotonic() - began_s, "agent_cpu_s": processor_s(agent.pid)}
     yield "after the restart", load(2 + turns, 2 + turns)
+    began_s = time.monotonic()
+    wait_for("the last step", lambda: run(sandboxes[-1].history())[-1].number == 2 + turns, 120)
+    yield "until the last step is stored", {"took_s": time.monotonic() - began_s}
     for each in sandboxes[::_BATCH]:
-        gaps = [step.gap for step in run(each.history())]
-        assert gaps == [""] * (3 + turns), f"a history is not complete: {gaps}"
+        gaps = {step.number: step.gap for step in run(each.history())}
+        assert gaps == dict.fromkeys(range(3 + turns), ""), f"a history is not complete: {gaps}"
     began_s = time.monotonic()
     target.remove_run()
     yield "delete", {"took_s": time.monotonic() - began_s}
