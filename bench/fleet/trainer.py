@@ -13,7 +13,6 @@ from prism.sandbox.v1.sandbox_pb2 import ExecRequest
 from bench.fleet.services import COMMANDS, CONTENT, DIRECTORY, FILE
 from prism_cli.bench.episodes import GROUP_SIZE
 from prism_client import AsyncPrism, AsyncSandbox, PrismError, SandboxRestoredError, Submission
-from tests.integration import harness
 
 _COMMAND: Final = f"echo {CONTENT.decode().strip()} >{DIRECTORY}/{FILE}"
 _LABELS: Final = {"run": "fleet", "model": "m-8b"}
@@ -88,13 +87,7 @@ class Trainer:
         async def add(_: int) -> None:
             self._first += await self._create_group()
 
-        async def connect(sandbox: AsyncSandbox) -> None:
-            await harness.until(lambda: _goes_to_node(sandbox))
-
         await for_each(range(0, self._count, GROUP_SIZE), add)
-        # Their earlier commands would have opened the links to the nodes. Without these, the first
-        # thousands of commands would pass a control node.
-        await for_each(self.playing.values(), connect)
 
     async def run(self, groups: int | None = None) -> None:
         """Run some groups to their end, or run until `is_stopping` is set."""

@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, ref
 
@@ -303,7 +304,9 @@ class Connection:
         if sandbox := direct_sandbox(first):
             use_grpc()
             self._enter_loop()
-            if link := await self._direct.find(sandbox, METHODS[first.DESCRIPTOR], self.connect):
+            method, connect = METHODS[first.DESCRIPTOR], partial(self.connect, deadline)
+            wait_s = (deadline.left_s if deadline else self.timeout_s) / 2
+            if link := await self._direct.find(sandbox, method, connect, wait_s):
                 return link
         link = await self.connect(deadline)
         return self._choose_relay(link) if self._direct.is_blocked(sandbox) else link

@@ -6,9 +6,9 @@ All of this is a cache. A node refuses a call that it should not get, and a cont
 import asyncio
 import os
 import re
+import sys
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
@@ -25,7 +25,7 @@ from prism_contract.addresses import is_local
 from prism_contract.errors import PrismError
 from prism_contract.rpc.status import from_rpc_error
 
-#: How long a call waits for a new link. After that, a control node takes the call.
+#: How long a call with a grant waits for a new link. After that, a control node takes the call.
 _WAIT_S: Final = 0.1
 #: Timeout for a grant, and for the first answer of its node.
 _TIMEOUT_S: Final = 10.0
@@ -63,6 +63,13 @@ class _Route(NamedTuple):
 
 
 _UNKNOWN: Final = _Route(float("-inf"))
+
+
+class _Asking(NamedTuple):
+    """A request for a grant in progress. The task goes on to connect to the node."""
+
+    task: asyncio.Task[None]
+    answered: asyncio.Future[None]
 
 
 @dataclass(eq=False)
@@ -109,7 +116,7 @@ class DirectPath:
         #: The nodes that this client cannot use, with the monotonic time of the next attempt.
         self._blocked: dict[str, float] = {}
         #: The requests for grants in progress, by the id of a node or of a sandbox.
-        self._asking: dict[str, asyncio.Task[None]] = {}
+        self._asking: dict[str, _Asking] = {}
         #: False after a useless wait. So a firewall delays one call, and not one for each node.
         self._is_worth_waiting = True
 
@@ -138,9 +145,13 @@ class DirectPath:
         return route.is_blocked or route.node_id in self._blocked
 
     async def find(
-        self, sandbox: str, method: str, connect: Callable[[], Awaitable[Link]]
+        self, sandbox: str, method: str, connect: Callable[[], Awaitable[Link]], timeout_s: float
     ) -> Link | None:
-        """Return the link for one call to the node of a sandbox; None if there is none now."""
+        """Return the link for one call to the node of a sandbox; None if there is none now.
+
+        This waits up to `timeout_s` for a grant. A control node that is too busy to give one would
+        not be faster with the call, and the calls of all sandboxes would keep it that busy.
+        """
         route, now_s = self._routes.get(sandbox, _UNKNOWN), time.monotonic()
         if (link := self._link(sandbox, method)) is not None:
             if now_s > route.until_s - _RENEWAL_S:
@@ -151,8 +162,10 @@ class DirectPath:
         is_known = now_s < route.until_s
         if is_known and (not route.node_id or now_s < self._blocked.get(route.node_id, now_s)):
             return None
-        asking = self._ask(route.node_id if is_known else sandbox, sandbox, connect)
-        if self._is_worth_waiting and not (await asyncio.wait((asking,), timeout=_WAIT_S))[0]:
+        await connect()  # if it fails, the caller need not try again
+        task, answered = self._ask(route.node_id if is_known else sandbox, sandbox, connect)
+        await asyncio.wait((task, answered), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        if self._is_worth_waiting and not (await asyncio.wait((task,), timeout=_WAIT_S))[0]:
             self._is_worth_waiting = False
         return self._link(sandbox, method)
 
@@ -177,16 +190,17 @@ class DirectPath:
         self._routes.pop(sandbox, None)  # the newest route comes last
         self._routes[sandbox] = route
 
-    def _ask(
-        self, key: str, sandbox: str, connect: Callable[[], Awaitable[Link]]
-    ) -> asyncio.Task[None]:
+    def _ask(self, key: str, sandbox: str, connect: Callable[[], Awaitable[Link]]) -> _Asking:
         if key not in self._asking:
-            task = asyncio.get_running_loop().create_task(self._get_grant(sandbox, connect))
+            answered = (loop := asyncio.get_running_loop()).create_future()
+            task = loop.create_task(self._get_grant(sandbox, connect, answered))
             task.add_done_callback(lambda _: self._asking.pop(key, None))
-            self._asking[key] = task
+            self._asking[key] = _Asking(task, answered)
         return self._asking[key]
 
-    async def _get_grant(self, sandbox: str, connect: Callable[[], Awaitable[Link]]) -> None:
+    async def _get_grant(
+        self, sandbox: str, connect: Callable[[], Awaitable[Link]], answered: asyncio.Future[None]
+    ) -> None:
         before, request = self._routes.get(sandbox), direct_pb2.CreateGrantRequest(sandbox=sandbox)
         began_s = time.monotonic()
         try:
@@ -197,6 +211,7 @@ class DirectPath:
             if self._link(sandbox, "") is None:
                 self._set(sandbox, _Route(time.monotonic() + _PAUSE_S))
             return
+        answered.set_result(None)
         route = _Route(began_s + _ROUTE_S, grant.node_id, grant.generation)
         # The response may be older than a delete of this client.
         if self._routes.get(sandbox) is before:
@@ -252,7 +267,7 @@ class DirectPath:
 
     async def close(self) -> None:
         """Close the links, and cancel their calls."""
-        nodes, asking = list(self._nodes.values()), list(self._asking.values())
+        nodes, asking = list(self._nodes.values()), [it.task for it in self._asking.values()]
         self.reset()
         for task in asking:
             task.cancel()
@@ -263,6 +278,7 @@ class DirectPath:
 
 
 def _descriptors_max() -> int:
-    with suppress(AttributeError):  # Windows
-        return os.sysconf("SC_OPEN_MAX")
-    return 4096
+    count = 4096
+    if sys.platform != "win32":
+        count = os.sysconf("SC_OPEN_MAX")
+    return count

@@ -37,7 +37,9 @@ def _stays_with_image(shape: Shape, holder: NodeView, other: NodeView) -> bool:
     """Whether a node with the image of a sandbox is better than one that may have to fetch it."""
     if not shape.image.startswith(SNAPSHOT):
         return holder.score >= other.score - _IMAGE_SCORE_BONUS
-    if shape.memory_format or shape.runtime == "vm" or Capability.PRIVILEGED in shape.capabilities:
+    runtime = holder.runtimes.get(shape.runtime)
+    capabilities = runtime.capabilities if runtime else shape.capabilities
+    if shape.memory_format or Capability.PRIVILEGED in capabilities:
         return True  # the other node would have to copy the whole disk of a virtual machine first
     lead = holder.allocated.slots - other.allocated.slots
     return lead < _SNAPSHOT_LEAD_MAX or holder.score >= other.score

@@ -30,7 +30,8 @@ class Calls:
         for begin in range(offset, len(self.contents), 4):
             yield pb.ReadFileResponse(data=self.contents[begin : begin + 4])
 
-    async def open_write(self) -> "Calls":
+    async def open_write(self, first: pb.WriteFileRequest) -> "Calls":
+        self.requests.append(first)
         return self
 
     async def write(self, request: pb.WriteFileRequest) -> bool:

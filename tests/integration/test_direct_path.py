@@ -99,6 +99,20 @@ async def test_commands_files_and_diffs_need_no_control_node(lab: Lab, tmp_path:
                     node.signal(signal.SIGCONT)
 
 
+async def test_calls_wait_for_the_grant_of_a_slow_control_node_and_add_no_load(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, slack: int
+) -> None:
+    monkeypatch.setattr("prism_client.aio.direct._WAIT_S", 0.1 * slack)
+    follower = lab.cluster.followers()[0]
+    async with AsyncPrism(follower.api, token=lab.cluster.leader().token) as prism:
+        await (sandbox := await prism.create()).info()
+        before = lab.calls()
+        follower.signal(signal.SIGSTOP)
+        asyncio.get_running_loop().call_later(0.1 * slack + 0.5, follower.signal, signal.SIGCONT)
+        await asyncio.gather(*(sandbox.exec("true") for _ in range(10)))
+        assert "Exec" not in lab.calls() - before
+
+
 @pytest.mark.parametrize("change", ["RevokeToken", "RotateToken"])
 async def test_calls_end_with_their_token(lab: Lab, change: str, slack: int) -> None:
     leader, name = lab.cluster.leader(), f"{change.lower()}-{slack}"

@@ -27,7 +27,7 @@ async def tick():
     with open(sys.argv[1].removeprefix("--data-dir=") + ".lag", "a", 1) as file:
         while began_s := time.process_time():
             await asyncio.sleep(0.05)
-            print(time.process_time() - began_s, file=file)
+            file.write(f"{time.process_time() - began_s}\\n")
 async def both(self, run=Histories.run):
     await asyncio.gather(tick(), run(self))
 Histories.run = both
@@ -64,12 +64,12 @@ async def unnoticed(cluster: Cluster) -> AsyncIterator[None]:
     control.call("CreateProject", name="other")
     async with AsyncPrism(control.api, project="other") as prism:
         other, before_bytes = await prism.create(), peak_bytes()
-        (lag := agent.data_dir.with_suffix(".lag")).write_text("0\n")
+        (lag := agent.data_dir.with_suffix(".lag")).write_text("")
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(go_on())
             yield
             is_done.set()
-    lags = [*map(float, lag.read_text().split())]
+    lags = [0.0, *map(float, lag.read_text().split())]
     print(f"+{(peak_bytes() - before_bytes) // MIB} MiB, {max(lags)=:.2f} s, {sum(lags)=:.2f} s")
     assert peak_bytes() - before_bytes < 150 * MIB
     assert max(lags) < 0.5

@@ -12,7 +12,7 @@ from prism_contract.rpc.tls import PeerRole
 from tests.integration.control.tokens import call, methods
 
 _PORTS = {8008: PeerRole.CONTROL, 4200: PeerRole.CONTROL, 7117: PeerRole.AGENT}
-_REFUSED = ("UNAUTHENTICATED", "PERMISSION_DENIED")
+_REFUSED = ("UNAUTHENTICATED", "PERMISSION_DENIED", "USE_CONTROL_PLANE")
 #: They serve people who have no token yet, if the cluster has an identity provider.
 _LOGIN = ("/StartLogin", "/FinishLogin")
 #: What control nodes send. An attacker can send it too.

@@ -17,7 +17,7 @@ from prism_client.aio.files import AsyncFiles
 from prism_client.aio.lifecycle import start_sandbox
 from prism_client.aio.options import SandboxOptions, make_request
 from prism_client.aio.sandbox import AsyncSandbox
-from prism_client.aio.watching import list_sandboxes
+from prism_client.aio.watching import READY, list_sandboxes, wait_until
 from prism_contract.errors import (
     AlreadyExistsError,
     InvalidArgumentError,
@@ -70,7 +70,8 @@ async def create_record(
     }
     _, record = await start_sandbox(connection, make_request(image, options))
     await write_state(connection, record, state)
-    return record
+    # The node takes calls before the control plane knows of the start. Other gateways ask there.
+    return await wait_until(connection, record, READY)
 
 
 def _name(build_id: str) -> str:

@@ -110,7 +110,8 @@ FILE *fuzz_fopen(const char *path, const char *mode)
 /* The supervisor waits until a program was executed. */
 int fuzz_poll(struct pollfd *sources, nfds_t count, int timeout)
 {
-    (void)count, (void)timeout;
+    if (timeout == 0) /* It only looks for the end of a pipe. */
+        return (int)syscall(SYS_ppoll, sources, count, &(struct timespec){0}, NULL, 0);
     int error = take_byte(&input);
     if (error && write(newest->ends[2], &error, sizeof error) < 0)
         abort();
@@ -204,7 +205,7 @@ static void read_events(void)
         ssize_t size = recvmsg(agent, &header, MSG_CMSG_CLOEXEC);
         if (size <= 0)
             return;
-        if (size != sizeof event || event.magic != PRISM_MAGIC || event.kind > EVENT_PORTS)
+        if (size != sizeof event || event.magic != PRISM_MAGIC || event.kind > EVENT_REMOVED)
             abort();
         if (CMSG_FIRSTHDR(&header))
             close(*(int *)CMSG_DATA(CMSG_FIRSTHDR(&header)));

@@ -31,5 +31,7 @@ async def test_other_users_of_the_machine_cannot_call_an_agent(fake_agent: Agent
     allowed = await asyncio.to_thread(_reasons, fake_agent.address, 0)
     services = {path for path in refused if path.startswith("/prism.")}
     assert "/prism.agent.v1.AgentService/Exec" in services
-    assert {refused[path] for path in services} == {"PERMISSION_DENIED"}
+    need_grants = {path for path in services if ".DirectService/" in path}
+    assert {refused[path] for path in need_grants} == {"USE_CONTROL_PLANE"}
+    assert {refused[path] for path in services - need_grants} == {"PERMISSION_DENIED"}
     assert "PERMISSION_DENIED" not in {allowed[path] for path in services}

@@ -27,11 +27,14 @@ class Exec:
     """A command that has written the file with a name. It survives the agent."""
 
     def __init__(self, file: str) -> None:
-        self._file, now_s = file, EPOCH_S + running_loop().time()
-        self.record = Fake(helper=False, detached=False, exec_id=file, step=0, start_time_s=now_s)
+        now_s = EPOCH_S + running_loop().time()
+        self.header = Fake(sequence=0, exit_s=now_s)
+        self.record = Fake(
+            helper=False, detached=False, exec_id=file, argv=[file], step=0, start_time_s=now_s
+        )
 
-    def info(self) -> sandbox_pb2.ExecInfo:
-        return sandbox_pb2.ExecInfo(argv=[self._file], exit={"exit_code": 0})
+    def exit(self) -> sandbox_pb2.ExecExit:
+        return sandbox_pb2.ExecExit(exit_code=0)
 
     def refresh(self) -> None:
         pass

@@ -33,4 +33,5 @@ def test_each_program_of_the_agent_adds_the_calls() -> None:
     sources = {path: path.read_text() for path in Path(prism_agent.__file__).parent.rglob("*.py")}
     programs = [path for path, text in sources.items() if '__name__ == "__main__"' in text]
     assert programs
-    assert [path for path in programs if "add_missing_calls()" not in sources[path]] == []
+    calls = "add_missing_calls()", "make_workers("  # the second begins with the first
+    assert [path for path in programs if not any(it in sources[path] for it in calls)] == []

@@ -9,7 +9,7 @@ from tests.unit.control.api.leader import Leader
 
 
 def test_calls_without_a_token_need_the_certificate_of_an_agent() -> None:
-    server = Mock()
+    server = Mock(audit=None)
     add_services(server, Leader().api, *(Mock() for _ in range(9)))
     roles = {call.args[0].__name__: call.args[2:] for call in server.add.call_args_list}
     for path in rules.AGENTS:

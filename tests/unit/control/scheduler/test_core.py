@@ -137,7 +137,8 @@ def test_a_snapshot_goes_only_to_nodes_that_can_fetch_it():
 )
 def test_a_burst_from_a_snapshot_spreads_unless_it_needs_whole_disks(count, runtime, elsewhere):
     leader, labels = Leader(), ((PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, ""))
-    capacity, runtimes = ResourceAmounts(10**7, 2**44, 2**44, 1000), (RuntimeRow(runtime, True),)
+    capacity = ResourceAmounts(10**7, 2**44, 2**44, 1000)
+    runtimes = (RuntimeRow(runtime, True, capabilities=("privileged",) * (runtime == "vm")),)
     for node in ("n0", "n1"):
         leader.run(register(node, labels=labels, capacity=capacity, runtimes=runtimes))
     leader.scheduler.cluster.expect_image("n0", "snapshot://task")

@@ -12,7 +12,7 @@ from prism_daemon_base.caller import Role
 _ADDED = {
     Role.VIEWER: """
         GetCaller EndLogin GetSandbox ListSandboxes WatchSandboxes MeasureSandboxes ListExecs
-        ListConnections
+        ListConnections CreateGrant
         WatchExecs GetExec StreamLogs GetProject ListProjects ListUsage ListSnapshots GetSnapshot
         ListRecordings GetRecording ListHistories CountHistories GetHistory ListSteps
         SummarizeHistories
@@ -26,7 +26,7 @@ _ADDED = {
         RemoveFile MakeLink ReadArchive WriteArchive CreateSnapshot DeleteSnapshot CreateVolume
         DeleteRecording SyncHistory DeleteHistory AnnotateHistory
         DeleteVolume ListSecrets PullImage ImportImage ExportImage CommitSandbox ListLogins
-        PrepareImport
+        PrepareImport FindCause
         ForkSandbox RestoreSandbox
         ListChanges ReadChanges ReadSnapshotFile ListSnapshotFiles StatSnapshotFile
         ReadSnapshotArchive
