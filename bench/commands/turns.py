@@ -16,7 +16,6 @@ from bench.clusters import LocalTarget
 from bench.faults import processor_s
 from prism_client import AsyncSandbox
 from prism_client.sync.event_loop import run
-from prism_contract.errors import StartupError
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 
@@ -27,8 +26,6 @@ _TURNS: Final = 5
 #: For each sandbox in each turn.
 _COMMANDS: Final = 15
 _IDLE_S: Final = 0.5
-#: One purge gives up after a minute, which can be too short for a full node.
-_CLEAR_S: Final = 600
 _HISTORY: Final = {"plain": 0, "recorded": "1h"}
 
 
@@ -44,14 +41,7 @@ def one_node(directory: Path, *flags: str) -> Iterator[tuple[LocalTarget, AgentP
             with contextlib.closing(LocalTarget(control)) as target:
                 yield target, agent
         finally:
-            harness.wait_for("the removal of all sandboxes", lambda: _clear(agent), _CLEAR_S)
-
-
-def _clear(agent: AgentProcess) -> bool:
-    with contextlib.suppress(StartupError):
-        run(agent.clear())
-        return True
-    return False
+            run(agent.clear())
 
 
 def cpu_ms(target: LocalTarget, agent: AgentProcess) -> Figures:

@@ -29,6 +29,8 @@ _CONTROL: Final = "/dev/loop-control"
 _NO_DRIVER: Final = frozenset({errno.ENOENT, errno.ENODEV, errno.ENXIO})
 #: The device that was last attached to a file, by the file's device and inode; empty if none was.
 _device_names: dict[tuple[int, int], str] = {}
+#: The same from the last scan of all devices, so that a restarted agent needs only one. It may be old.
+_scanned_names: dict[tuple[int, int] | None, str] = {}
 #: Another program can take a free device first.
 _ATTEMPTS: Final = 64
 #: Randomized backoff: the maximum delay grows by this much after each failure. Otherwise 20 agents
@@ -138,11 +140,18 @@ def find(path: Path) -> str | None:
     """
     status = path.stat()
     file = (status.st_dev, status.st_ino)
-    names = [_device_names[file]] if file in _device_names else os.listdir("/sys/block")
-    for name in names:
-        if name.startswith("loop") and _backing_file_by_name(name) == file:
-            _device_names[file] = name
-            return f"/dev/{name}"
+    name = _device_names.get(file, _scanned_names.get(file))
+    if name and _backing_file_by_name(name) != file:
+        name = None
+    if not name and file not in _device_names:
+        names = (it for it in os.listdir("/sys/block") if it.startswith("loop"))
+        scanned = {_backing_file_by_name(it): it for it in names}
+        _scanned_names.clear()
+        _scanned_names.update(scanned)
+        name = scanned.get(file)
+    if name:
+        _device_names[file] = name
+        return f"/dev/{name}"
     _device_names.pop(file, None)
     return None
 

@@ -22,7 +22,9 @@ from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal
 from prism_contract.errors import StartupError
 
+#: The time for all deletes: a fixed part, and a part for each sandbox.
 _TIMEOUT_S: Final = 60.0
+_SANDBOX_S: Final = 0.5
 
 
 async def purge(data_dir: Path) -> None:
@@ -49,10 +51,11 @@ async def purge(data_dir: Path) -> None:
             AgentMetrics(CollectorRegistry()),
         )
         await sandboxes.adopt()
+        count = len(os.listdir(journal.path))
         async with asyncio.TaskGroup() as group:
             group.create_task(sandboxes.run())
             await sandboxes.started.wait()
-            all_deleted = await sandboxes.delete_all(_TIMEOUT_S)
+            all_deleted = await sandboxes.delete_all(_TIMEOUT_S + count * _SANDBOX_S)
             sandboxes.close()
         for runtime in known.values():
             await runtime.close()
