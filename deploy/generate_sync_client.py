@@ -29,7 +29,7 @@ MODULES = (
     "prism",
 )
 #: Names that the sync classes do not have.
-_HIDDEN = {"__init__", "__new__", "__repr__"}
+_HIDDEN = {"__init__", "__new__", "__repr__", "__getstate__", "__setstate__"}
 
 
 def to_sync_text(text: str) -> str:
@@ -123,7 +123,7 @@ class Method:
         """Return an argument for the async method; sync objects become async objects."""
         annotation = ast.unparse(argument.annotation) if argument.annotation else ""
         if any(name in annotation for name in self._async_classes):
-            return f"[each._async for each in {argument.arg}]"
+            return f"[it._async if isinstance(it, Sandbox) else it for it in {argument.arg}]"
         return argument.arg
 
 

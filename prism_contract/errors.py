@@ -1,7 +1,7 @@
 """Errors that Prism reports to its users. `rpc/status.py` maps each class to a gRPC status."""
 
 import sys
-from typing import Any, Final
+from typing import Any, Final, cast
 
 #: Values of `PrismError.retry`.
 REPEAT: Final = "repeat"
@@ -55,8 +55,16 @@ class PrismError(Exception):
 
     @property
     def cause(self) -> str:
-        """Why the sandbox does not run, such as PREEMPTED; empty if that is not the problem."""
-        return self.metadata.get("cause", "")
+        """Why the sandbox does not run, such as PREEMPTED; empty if that is not the problem.
+
+        In an error from `ray.get`, it is the original error, as Ray requires. Use its `cause`.
+        """
+        return cast("str", vars(self).get("cause") or self.metadata.get("cause", ""))
+
+    @cause.setter
+    def cause(self, original: Any) -> None:
+        # Ray makes an instance of a subclass without calling our constructor, and sets only this.
+        vars(self).update(vars(original), cause=original)
 
     @property
     def retry(self) -> str | None:

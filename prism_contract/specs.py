@@ -1,14 +1,17 @@
 """Derives the spec of a copy of a sandbox, such as a fork, from the spec of the original."""
 
-from typing import Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_contract.names import NODE_LABEL
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.names import NODE_LABEL, shorten
 
 #: Prefix of the labels that make ports public.
 PUBLIC_PORT_LABEL: Final = "public.prism/"
+_RESETS_MAX: Final = 512
 
 
 def inherit(
@@ -24,6 +27,7 @@ def inherit(
     """
     spec = pb.SandboxSpec()
     spec.CopyFrom(original)
+    reset(spec, changes.reset_fields)
     spec.without_memory = False  # this applied only to the original's snapshot
     spec.node_selector.pop(NODE_LABEL, None)  # a snapshot outlives that node
     if NODE_LABEL in changes.node_selector or is_near:
@@ -45,4 +49,21 @@ def inherit(
     spec.ClearField("secrets")
     spec.secrets.extend(use for use in original.secrets if (use.path or use.env) not in targets)
     spec.MergeFrom(changes)
+    spec.ClearField("reset_fields")
     return spec
+
+
+def reset(spec: pb.SandboxSpec, paths: Sequence[str]) -> None:
+    """Clear what `SandboxSpec.reset_fields` names. Raises an InvalidArgumentError."""
+    if len(paths) > _RESETS_MAX:
+        raise InvalidArgumentError(f"reset: at most {_RESETS_MAX} options", field="reset")
+    for path in paths:
+        name, _, key = path.partition(".")
+        if key and name in ("env", "labels", "node_selector", "devices"):
+            getattr(spec, name).pop(key, None)
+            continue
+        message: Any = spec.limits if key and name == "limits" else spec
+        if (field := path.removeprefix("limits.")) not in message.DESCRIPTOR.fields_by_name:
+            text = f"reset: {shorten(path)} is not an inherited option, such as ttl or env.TOKEN"
+            raise InvalidArgumentError(text, field="reset")
+        message.ClearField(field)

@@ -19,6 +19,7 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from tests import forks, parts
+from tests.expired import is_expired_wait
 from tests.registry import Registry, run_registry, write_settings
 
 #: These need programs that `make test-full` does not install. They run if they are named.
@@ -74,6 +75,7 @@ def _collect_garbage() -> Iterator[None]:
 
 
 _SLACK = pytest.StashKey[int]()
+_HAS_WRONG_RESULT = pytest.StashKey[bool]()
 _REPEATED = ("slack", 5)
 
 
@@ -81,10 +83,15 @@ _REPEATED = ("slack", 5)
 def slack(request: pytest.FixtureRequest) -> int:
     """A factor for the times of a test that cannot do without a short limit that must not expire.
 
-    It is 1. If the test fails, it runs again with 5, and only that result counts: a busy machine
-    needs more time, but a bug fails again. Prefer to wait for a condition.
+    It is 1. If a wait of the test expires, it runs again with 5, because a busy machine needs more
+    time. Any other failure is final. Prefer to wait for a condition.
     """
     return request.node.stash.get(_SLACK, 1)
+
+
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+    if call.excinfo and not is_expired_wait(call.excinfo.value):
+        item.stash[_HAS_WRONG_RESULT] = True
 
 
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
@@ -92,7 +99,8 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     reports = runtestprotocol(item, log=False, nextitem=nextitem)
-    if any(each.failed and each.when == "call" for each in reports):
+    has_failed = any(each.failed and each.when == "call" for each in reports)
+    if has_failed and _HAS_WRONG_RESULT not in item.stash:
         item.stash[_SLACK] = 5
         item.user_properties.append(_REPEATED)
         reports = runtestprotocol(item, log=False, nextitem=nextitem)

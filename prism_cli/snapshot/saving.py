@@ -17,9 +17,11 @@ from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import spinner, write_change
 from prism_client.aio.batches import fork_sandbox
 from prism_client.aio.images import create_snapshot, restore_sandbox
+from prism_client.aio.lifecycle import find_sandbox
 from prism_client.aio.options import new_request_id
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
+from prism_contract.image_names import step_name
 
 _WithoutMemory = Annotated[
     bool, typer.Option("--without-memory", help="Take only the files, not the running programs.")
@@ -69,7 +71,7 @@ def snapshot(
                 name,
                 new_request_id(),
                 snapshot_name,
-                memory=not without_memory,
+                memory=False if without_memory else None,
                 ttl=ttl,
                 labels=labels,
             )
@@ -91,7 +93,9 @@ def restore(
     snapshot_name: Annotated[
         str,
         typer.Argument(
-            metavar="SNAPSHOT", help="Name of the snapshot.", autocompletion=complete_snapshot
+            metavar="SNAPSHOT",
+            help="Name of the snapshot. For a sandbox with a history, a number means that step.",
+            autocompletion=complete_snapshot,
         ),
     ],
 ) -> None:
@@ -102,6 +106,10 @@ def restore(
     nothing changes.
     """
     with Client(settings.client_config()) as client, spinner(f"restoring {name}"):
+        if snapshot_name.isdecimal():
+            _, sandbox = run(find_sandbox(client.connection, name))
+            if sandbox.spec.history.ToNanoseconds():
+                snapshot_name = step_name(sandbox.id, int(snapshot_name[:20]))
         restored = run(restore_sandbox(client.connection, name, snapshot_name))
     write_change(settings.format, restored, restored.name)
 
@@ -117,7 +125,8 @@ def restore(
 )
 @takes_options(
     flags.parameters(
-        *("cpu", "memory", "env", "label", "ttl", "idle_timeout", "allow", "allow_dns", "history")
+        *("cpu", "memory", "env", "label", "ttl", "idle_timeout", "allow", "allow_dns", "history"),
+        *("network", "on_node_loss", "reset"),
     )
 )
 def fork(
@@ -147,7 +156,9 @@ def fork(
     """
     request = make_request(new_name, **given)
     client = Client(settings.client_config())
-    batch = fork_sandbox(client.connection, name, request, count, memory=not without_memory)
+    batch = fork_sandbox(
+        client.connection, name, request, count, memory=False if without_memory else None
+    )
     run_creates(settings, client, batch, wait=True, fails_as_a_whole=True)
     forks = batch.succeeded.values()
     if not without_memory and any(it.runtime == "vm" and not it.can_save_memory for it in forks):

@@ -198,7 +198,7 @@ def fork_sandbox(
     count: int,
     *,
     only_disk: bool = False,
-    memory: bool = True,
+    memory: bool | None = None,
 ) -> Batch[pb.CreateSandboxRequest]:
     """Return a batch that forks a sandbox. It is one call, which creates all forks or none.
 
@@ -209,7 +209,7 @@ def fork_sandbox(
             sandbox.
         count: The number of forks, at least 1.
         only_disk: Copy only the disk, not the settings of the source sandbox.
-        memory: Copy the running processes into each fork, if they can be checkpointed.
+        memory: Copy the running processes into each fork. None means: if that is possible.
 
     Raises:
         InvalidArgumentError: The count or an option is not possible for forks.
@@ -225,7 +225,8 @@ def fork_sandbox(
         name=request.name,
         spec=request.spec,
         only_disk=only_disk,
-        without_memory=not memory,
+        without_memory=memory is False,
+        require_memory=bool(memory),
         near=request.near,
     )
 

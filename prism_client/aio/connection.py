@@ -2,14 +2,15 @@
 
 import asyncio
 import copy
+import os
 import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
 import grpc
 import grpc.aio
@@ -124,6 +125,23 @@ class Connection:
         self._connecting = asyncio.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closing: AsyncGenerator[None, None] | None = None
+        #: Identifies this connection and its copies in other processes.
+        self._key = os.urandom(16)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Support pickle. The token stays here, because programs also write pickles to files."""
+        _pickled[self._key] = self
+        return self._unpickle, (self._key, replace(self.config, token="", tls_ca=""))
+
+    @staticmethod
+    @lru_cache(maxsize=16)  # so that a worker does not connect again for each task
+    def _unpickle(key: bytes, config: ClientConfig) -> "Connection":
+        if (connection := _pickled.get(key)) is None:
+            own = load_config(",".join(config.addresses))
+            kept = ("project", "region", "timeout_s", "connect_timeout_s", "gateway")
+            connection = Connection(replace(own, **{it: getattr(config, it) for it in kept}))
+            connection._key, _pickled[key] = key, connection
+        return connection
 
     @classmethod
     def shared(cls) -> "Connection":
@@ -605,6 +623,8 @@ class Connection:
             del self.recoveries[next(iter(self.recoveries))]
 
 
+#: The connections that were pickled or unpickled, by their keys.
+_pickled: WeakValueDictionary[bytes, Connection] = WeakValueDictionary()
 #: The shared connection of each event loop.
 _shared: WeakKeyDictionary[asyncio.AbstractEventLoop, Connection] = WeakKeyDictionary()
 

@@ -220,7 +220,7 @@ async def create_snapshot(
     request_id: str,
     name: str = "",
     *,
-    memory: bool = True,
+    memory: bool | None = None,
     ttl: float | str | None = None,
     labels: Mapping[str, str] | None = None,
 ) -> snapshot_pb2.Snapshot:
@@ -231,7 +231,7 @@ async def create_snapshot(
         sandbox: Id or exact name of the sandbox.
         request_id: Idempotency key.
         name: Name of the snapshot. If empty, the cluster chooses one.
-        memory: Also checkpoint the running processes, if that is possible.
+        memory: Also checkpoint the running processes. None means: if that is possible.
         ttl: Time after which the snapshot is deleted. If None, it does not expire.
         labels: Labels of the snapshot.
     """
@@ -239,7 +239,8 @@ async def create_snapshot(
         sandbox=sandbox,
         name=check_text("name", name),
         request_id=request_id,
-        without_memory=not memory,
+        without_memory=memory is False,
+        require_memory=bool(memory),
         ttl=positive_duration("ttl", ttl),
         labels=check_texts("labels", labels),
     )

@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from numbers import Integral, Real
-from typing import Final, Literal, TypedDict, TypeVar
+from typing import Any, Final, Literal, TypedDict, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from prism.sandbox.v1 import sandbox_pb2 as pb
@@ -21,6 +21,7 @@ from prism_client.quantities import (
 from prism_client.spec_texts import parse_mount, parse_network, parse_secret, parse_volumes
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import NODE_LABEL
+from prism_contract.specs import reset
 
 _Value = TypeVar("_Value")
 
@@ -46,6 +47,7 @@ class StageOptions(TypedDict, total=False):
     name: str
     snapshot: str
     without_memory: bool
+    reset: Sequence[str]
     cpu: float | str
     memory: int | str
     disk: int | str
@@ -91,6 +93,7 @@ class SandboxOptions(StageOptions, total=False):
             the snapshot. It also inherits the limits, environment, labels and network access of the
             original sandbox, unless other options override them.
         without_memory: Take only the files of the snapshot, not its running programs.
+        reset: Options that a copy does not inherit, such as ["ttl", "secrets", "env.TOKEN"].
         cpu: Limit of CPU time, in cores: 0.5, or "500m". Default: 1.
         memory: Limit of memory, in bytes or such as "512Mi". Default: 2 GiB.
         disk: Size of the writable disk, in bytes or such as "20Gi". Default: 10 GiB.
@@ -182,6 +185,27 @@ _OPTION_OF_FIELD: Final = {
     "network.allow_dns": "allow_dns",
     "start_command.args": "start_command",
 }
+_FIELD_OF_OPTION: Final = {option: field for field, option in _OPTION_OF_FIELD.items()} | {
+    "allow": "network",
+    "allow_dns": "network",
+    "start_command": "start_command",
+    "wake_on_request": f"labels.{next(iter(WAKE))}",
+}
+#: In a request, these values look like a missing option. So a copy would inherit the option.
+_DEFAULTS: Final[dict[str, list[object]]] = {
+    "on_node_loss": ["lost"], "on_preemption": ["keep"], "priority": [0, "normal"],
+    "privileged": [False], "start_command": [False], "wake_on_request": [False],
+    "allow": [[], ()], "allow_dns": [[], ()], "network": ["none"],
+}  # fmt: skip
+
+
+def reset_fields(options: Mapping[str, Any]) -> list[str]:
+    """Return `SandboxSpec.reset_fields` for some options. Raises an InvalidArgumentError."""
+    names = [check_text("reset", it) for it in options.get("reset") or ()]
+    names += (name for name, it in options.items() if it in _DEFAULTS.get(name, ()))
+    paths = [_FIELD_OF_OPTION.get(it, it) for it in names]
+    reset(pb.SandboxSpec(), paths)
+    return paths
 
 
 def name_option(message: str) -> str:
@@ -353,6 +377,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         runtime=options.get("runtime", ""),
         privileged=options.get("privileged", False),
         without_memory=options.get("without_memory", False),
+        reset_fields=reset_fields(options),
         network=parse_network(allow, allow_dns) if allow or allow_dns else None,
         downloads=options.get("downloads", ""),
         priority=parse_priority(options.get("priority", 0)),
@@ -405,7 +430,15 @@ def _check_types(options: SandboxOptions) -> None:
     Raises:
         TypeError: A value has a wrong type.
     """
-    for name in ("allow", "allow_dns", "mounts", "secrets", "public_ports", "start_command"):
+    for name in (
+        "allow",
+        "allow_dns",
+        "mounts",
+        "secrets",
+        "public_ports",
+        "start_command",
+        "reset",
+    ):
         value = options.get(name)
         if isinstance(value, str) or not isinstance(value, Iterable | bool | None):
             raise TypeError(f"{name}: {value!r} must be in a list: [{value!r}]")

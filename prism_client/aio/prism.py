@@ -159,8 +159,8 @@ class AsyncPrism(HintsMixin):
         )
         return [AsyncSandbox(self._connection, sandbox, snapshot) for sandbox in created]
 
-    async def delete_many(self, sandboxes: Iterable[AsyncSandbox]) -> None:
-        """Delete sandboxes with few calls."""
+    async def delete_many(self, sandboxes: Iterable[AsyncSandbox | SandboxInfo]) -> None:
+        """Delete sandboxes with few calls, such as those of `create_many` or of `sandboxes`."""
         for error in await delete_all(self._connection, (each.id for each in sandboxes)):
             raise error
 

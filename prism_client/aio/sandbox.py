@@ -120,6 +120,15 @@ class AsyncSandbox(HintsMixin):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} ({self.id})>"
 
+    def __getstate__(self) -> tuple[dict[str, object], int]:
+        # A worker must not get the error for a recovery that this program has handled.
+        return vars(self), self._connection.recoveries.get(self.id, 0)
+
+    def __setstate__(self, state: tuple[dict[str, object], int]) -> None:
+        vars(self).update(state[0])
+        if state[1] > self._connection.recoveries.get(self.id, 0):
+            self._connection.recoveries[self.id] = state[1]
+
     # ── Create and find ──────────────────────────────────────────────────────────────────────────
 
     @classmethod
@@ -572,7 +581,7 @@ class AsyncSandbox(HintsMixin):
         *,
         ttl: float | str | None = None,
         labels: Mapping[str, str] | None = None,
-        with_memory: bool = True,
+        with_memory: bool | None = None,
     ) -> AsyncSnapshot:
         """Save the sandbox, and return the name of the snapshot.
 
@@ -585,11 +594,11 @@ class AsyncSandbox(HintsMixin):
                 day. Such a snapshot is not replicated. Default: the snapshot does not expire.
             labels: Labels of the snapshot, by which `snapshots.list` can find it.
             with_memory: Also checkpoint the running processes, so that they continue in each new
-                sandbox. If that is not possible (`SandboxInfo.can_save_memory`), only the files are
-                saved.
+                sandbox. Default: only if that is possible (`SandboxInfo.can_save_memory`).
 
         Raises:
             AlreadyExistsError: There is a snapshot with this name.
+            WrongStateError: `with_memory` is True, but the processes cannot be saved.
         """
         with send_known_recoveries(self._known_recoveries()):
             saved = await create_snapshot(
@@ -712,7 +721,7 @@ class AsyncSandbox(HintsMixin):
         return cast("str", getattr(snapshot, "name", snapshot))
 
     async def fork(
-        self, count: int = 1, *, with_memory: bool = True, **options: Unpack[SandboxOptions]
+        self, count: int = 1, *, with_memory: bool | None = None, **options: Unpack[SandboxOptions]
     ) -> "list[AsyncSandbox]":
         """Create copies of this sandbox. All accept commands and other calls.
 

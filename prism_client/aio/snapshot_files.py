@@ -336,8 +336,13 @@ class AsyncSnapshot(str):
         return snapshot
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
-        # A connection can be neither copied nor sent to another process.
+        # Programs store names, and load them where there is no cluster.
         return str, (str(self),)
+
+    @property
+    def name(self) -> str:
+        """The name as a plain text."""
+        return str(self)
 
     @property
     def files(self) -> AsyncSnapshotFiles:

@@ -13,6 +13,7 @@ from prism_client.aio import options
 from prism_client.compose.service import PRISM_OPTIONS
 from prism_client.spec_texts import describe_mount, parse_mount
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.specs import inherit
 
 #: Keys of a service in a compose file that have an option of the SDK.
 OF_COMPOSE = {
@@ -20,7 +21,7 @@ OF_COMPOSE = {
     *("reserved_cpu", "reserved_memory", "privileged"),
     *("name", "ttl", "idle_timeout"),  # of the whole project
     *("start_command", "snapshot", "wait_for_quota", "wait_for_node"),  # chosen by the project
-    "without_memory",  # only for a snapshot
+    *("without_memory", "reset"),  # only for a snapshot
     *("on_node_loss", "node", "near"),  # all services stay on one node
 }
 
@@ -33,7 +34,7 @@ def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path:
         "on_node_loss": "reschedule", "start_command": True, "on_preemption": "requeue",
         "reserved_cpu": 1, "reserved_memory": "1Gi", "devices": {"a.b/c": 1},
         "mounts": ["/c:seal"], "downloads": "cache", "privileged": True, "without_memory": True,
-        "node": "worker1", "history": "7d", "history_output": "0",
+        "node": "worker1", "history": "7d", "history_output": "0", "reset": ["cpu"],
     }  # fmt: skip
     spec = options.make_request("a", every | {"ttl": 1, "volumes": {"a": "/b"}}).spec
     assert len(spec.ListFields()) == len(spec.DESCRIPTOR.fields) - 1  # Prism sets `parent`
@@ -52,6 +53,35 @@ def test_a_priority_of_a_wrong_type_in_a_file_is_a_usage_error(tmp_path: Path, v
     file.write_text(json.dumps({"priority": value}))
     with pytest.raises(typer.BadParameter, match="priority: "):
         spec_file.read_specs(str(file))
+
+
+_ORIGINAL: Any = {
+    "on_node_loss": "restore", "on_preemption": "delete", "priority": 5, "privileged": True,
+    "start_command": True, "wake_on_request": True, "allow_dns": ["a.b:1"], "ttl": 9, "cpu": 2,
+    "env": {"A": "1", "B": "2"}, "secrets": ["A"],
+}  # fmt: skip
+
+
+def test_each_inherited_option_can_return_to_its_default() -> None:
+    original = options.make_request("host", _ORIGINAL).spec
+    defaults: Any = {
+        "on_node_loss": "lost", "on_preemption": "keep", "priority": "normal", "privileged": False,
+        "start_command": False, "wake_on_request": False, "allow": [],
+        "reset": ["ttl", "cpu", "env.A", "secrets"],
+    }  # fmt: skip
+
+    def copy_with(given: Any) -> pb.SandboxSpec:
+        return inherit(original, options.make_request("host", given).spec)
+
+    assert copy_with({}) == original
+    assert copy_with(defaults) == pb.SandboxSpec(limits={}, env={"B": "2"})
+    assert copy_with({"reset": [*_ORIGINAL]}) == pb.SandboxSpec(limits={})
+    with pytest.raises(InvalidArgumentError, match="'tll' is not an inherited option"):
+        copy_with({"reset": ["tll"]})
+    flags = request.make_request(network="none", priority=0, on_node_loss="lost", reset=["ttl"])
+    copy = inherit(original, flags.spec)
+    assert not {"network", "priority", "ttl"} & {field.name for field, _ in copy.ListFields()}
+    assert copy.on_node_loss == pb.ON_NODE_LOSS_LOST
 
 
 def test_the_sdk_has_the_options_of_compose_files() -> None:

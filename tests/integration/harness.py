@@ -39,6 +39,7 @@ from prism.volume.v1 import volume_pb2
 from prism_contract.rpc import tls
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 from tests import forks
+from tests.expired import ExpiredWaitError
 from tests.ports import free_port
 
 ROOT: Final = Path(__file__).parents[2]
@@ -66,7 +67,7 @@ def wait_for(what: str, look: Callable[[], T | None], timeout_s: float = WAIT_S)
     """Call `look` until it returns a true value, and return that.
 
     Raises:
-        AssertionError: The timeout has passed; the message contains `what`.
+        ExpiredWaitError: The timeout has passed; the message contains `what`.
     """
     ends = time.monotonic() + timeout_s
     while True:
@@ -74,7 +75,7 @@ def wait_for(what: str, look: Callable[[], T | None], timeout_s: float = WAIT_S)
         if found:
             return found
         if time.monotonic() > ends:
-            raise AssertionError(f"not within {timeout_s:g} s: {what}")
+            raise ExpiredWaitError(f"not within {timeout_s:g} s: {what}")
         time.sleep(0.02)
 
 

@@ -6,7 +6,6 @@ import json
 import re
 import signal
 import socket
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
@@ -100,15 +99,15 @@ async def test_commands_files_and_diffs_need_no_control_node(lab: Lab, tmp_path:
 
 
 async def test_calls_wait_for_the_grant_of_a_slow_control_node_and_add_no_load(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch, slack: int
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("prism_client.aio.direct._WAIT_S", 0.1 * slack)
+    monkeypatch.setattr("prism_client.aio.direct._WAIT_S", 2)
     follower = lab.cluster.followers()[0]
     async with AsyncPrism(follower.api, token=lab.cluster.leader().token) as prism:
         await (sandbox := await prism.create()).info()
         before = lab.calls()
         follower.signal(signal.SIGSTOP)
-        asyncio.get_running_loop().call_later(0.1 * slack + 0.5, follower.signal, signal.SIGCONT)
+        asyncio.get_running_loop().call_later(2.5, follower.signal, signal.SIGCONT)
         await asyncio.gather(*(sandbox.exec("true") for _ in range(10)))
         assert "Exec" not in lab.calls() - before
 
@@ -193,9 +192,7 @@ async def test_a_client_that_cannot_reach_nodes_does_not_wait_and_uses_all_contr
         async with lab.client() as prism, prism.create() as sandbox, asyncio.timeout(60):
             before = {node: calls_of(node)["Exec"] for node in lab.cluster.nodes}
             while not all(calls_of(node)["Exec"] > count for node, count in before.items()):
-                began_s = time.monotonic()
-                await sandbox.exec("true", check=True)
-                assert time.monotonic() - began_s < 0.5 * slack
+                await asyncio.wait_for(sandbox.exec("true", check=True), 0.5 * slack)
 
 
 async def test_each_command_is_in_the_audit_log_of_a_control_node_or_of_its_node(

@@ -24,6 +24,11 @@ _READ_BYTES_MAX: Final = 4 * MIB
 #: terminal changes line endings.
 _LINE_BYTES_MIN: Final = 8
 _REDACTED: Final = b"***"
+#: What a terminal does not show (ECMA-48): control sequences, links and titles, other escape
+#: sequences, and characters that a backspace overwrites.
+_INVISIBLE: Final = re.compile(
+    rb"\x1b(?:\[[0-?]*+[ -/]*+[@-~]|\][^\0\a\x1b]*+(?:\a|\x1b\\)|[ -/]*+[0-~])|[ -~]\x08|[\x0e\x0f]"
+)
 _TRUNCATION_MARK: Final = re.compile("(['\"]…)")
 
 
@@ -44,9 +49,18 @@ class Redactor:
     def data(self, data: bytes, *, lacks_begin: bool = False, lacks_end: bool = False) -> bytes:
         """Return the redacted data.
 
-        If the data is truncated, partial values at that end are removed too.
+        If the data is truncated, partial values at that end are removed too. If escape
+        sequences split a value, as the colours of grep do, the result has none.
         """
         data = self._hide(data)
+        if self._values and (plain := _INVISIBLE.sub(b"", data)) != data:
+            hidden = self._hide(plain)
+            cut_bytes = len(plain) - len(self._trim(plain, lacks_begin, lacks_end))
+            if hidden != plain or cut_bytes > 1:
+                data = hidden
+        return self._trim(data, lacks_begin, lacks_end)
+
+    def _trim(self, data: bytes, lacks_begin: bool, lacks_end: bool) -> bytes:
         for value in self._values:
             sizes = range(min(len(value), len(data)), 0, -1)
             if lacks_begin:

@@ -19,6 +19,7 @@ from prism_cli.sandbox.create.start import (
 )
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import write_change
+from prism_client.aio.options import reset_fields
 
 
 @command(
@@ -113,6 +114,8 @@ def _create_from_file(settings: Settings, file: str, wait: bool, given: dict[str
     specs = read_specs(file)
     snapshots = [spec.pop("snapshot", "") for spec in specs]
     requests = [make_request(**spec, wait_for_node=waits_for_node) for spec in specs]
+    for request, spec in zip(requests, specs, strict=True):  # unlike a flag, a key can say "false"
+        request.spec.reset_fields.extend(reset_fields(spec))
     if any(snapshots):
         start_from_snapshots(settings, zip(requests, snapshots, strict=True))
     create_many(settings, requests, wait)

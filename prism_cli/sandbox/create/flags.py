@@ -16,6 +16,7 @@ from prism_cli.completion import complete_image, complete_sandbox, complete_secr
 from prism_cli.option_kinds import cpu_option, node_option, size_option, time_option
 from prism_cli.sandbox import options
 from prism_cli.terminal import quantities
+from prism_client.aio.options import reset_fields
 from prism_client.ports import WAKE, public_labels
 from prism_client.spec_texts import parse_mount, parse_secret, parse_volume
 from prism_contract.names import NODE_LABEL, shorten
@@ -253,6 +254,20 @@ FLAGS: Final = (
         default=False,
     ),
     Flag(
+        "reset",
+        "spec.reset_fields",
+        Annotated[
+            list[str] | None,
+            typer.Option(
+                "--reset",
+                metavar="OPTION",
+                help="In a copy: do not inherit this, such as ttl, idle_timeout, secrets or "
+                "env.TOKEN; repeatable.",
+            ),
+        ],
+        convert=lambda names: reset_fields({"reset": names}),
+    ),
+    Flag(
         "privileged",
         "spec.privileged",
         Annotated[
@@ -414,22 +429,22 @@ FLAGS: Final = (
         "on_node_loss",
         "spec.on_node_loss",
         Annotated[
-            Literal["lost", "reschedule", "restore"],
+            Literal["lost", "reschedule", "restore"] | None,
             typer.Option(
                 "--on-node-loss",
                 help="What to do if the node is lost: lost waits until the node comes back; "
                 "reschedule starts the sandbox again on another node, without its files; "
-                "restore starts it there with the files of its last replicated step.",
+                "restore starts it there with the files of its last replicated step.  "
+                "[default: lost]",
             ),
         ],
-        default="lost",
         in_run=False,
     ),
     Flag(
         "priority",
         "spec.priority",
         Annotated[
-            int,
+            int | None,
             typer.Option(
                 "--priority",
                 metavar="PRIORITY",
@@ -439,21 +454,19 @@ FLAGS: Final = (
                 show_default=False,
             ),
         ],
-        default=0,
     ),
     Flag(
         "on_preemption",
         "spec.on_preemption",
         Annotated[
-            Literal["keep", "requeue", "delete"],
+            Literal["keep", "requeue", "delete"] | None,
             typer.Option(
                 "--on-preemption",
                 help="What to do if a sandbox with a higher priority preempts this one: keep its "
                 "files, and start it again when there is capacity; requeue it for any node, "
-                "without its files; or delete it.",
+                "without its files; or delete it.  [default: keep]",
             ),
         ],
-        default="keep",
         in_run=False,
     ),
     Flag(

@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.create.flags import FLAGS, Flag
 from prism_cli.sandbox.options import make_network
-from prism_client.aio.options import history_option, new_request_id, to_duration
+from prism_client.aio.options import history_option, new_request_id, reset_fields, to_duration
 from prism_client.sync.client import Client
 from prism_contract.errors import InvalidArgumentError
 
@@ -34,6 +34,9 @@ def make_request(name: str = "", args: Sequence[str] = (), **given: Any) -> pb.C
         name=name,
         spec=pb.SandboxSpec(limits=pb.Limits()),
         wait_until=pb.WAIT_UNTIL_COMMITTED,
+    )
+    request.spec.reset_fields.extend(
+        reset_fields({it: given.get(it) for it in ("network", "priority")})
     )
     # Three flags describe the network together.
     mode, allow, allow_dns = (given.pop(key, None) for key in ("network", "allow", "allow_dns"))

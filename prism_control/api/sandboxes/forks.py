@@ -108,6 +108,7 @@ class ForkHandler:
             name=snapshot_name,
             kind=snapshot_pb2.SNAPSHOT_KIND_FORK,
             without_memory=request.without_memory or request.only_disk or spec.without_memory,
+            require_memory=request.require_memory,
         )
         async with (
             self._quota.snapshot(machine, current_project()) as room,

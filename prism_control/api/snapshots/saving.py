@@ -71,6 +71,11 @@ async def save_disk(
         snapshot = await call_agent(call, node.name)
     if snapshot.name != agent_request.name:
         raise WrongAnswerError(f"node {node.name} has stored the snapshot under another name")
+    if request.require_memory and not snapshot.memory_format:
+        raise WrongStateError(
+            f"the programs of sandbox {sandbox.name} cannot be saved. That needs a running virtual "
+            "machine with an image and without volumes; leave out with_memory to save only files"
+        )
 
     # Trust the node only to describe the data. The leader sets all other fields.
     snapshot.id, snapshot.kind = snapshot_id or generate_id("snap"), request.kind

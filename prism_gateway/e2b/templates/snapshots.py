@@ -75,7 +75,7 @@ class Snapshots:
             sandbox.id,
             request_id_of(request.headers),
             to_snapshot(name),
-            memory=memory is not False,
+            memory=False if memory is False else None,
         )
         return JSONResponse({"snapshotID": saved.name, "names": [name] if name else []}, 201)
 

@@ -12,6 +12,7 @@ from prism_contract.addresses import Address
 from prism_contract.errors import NotLeaderError
 from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.server import RpcServer
+from tests.expired import ExpiredWaitError
 
 
 class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
@@ -192,7 +193,7 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
         try:
             await self.wait(reached, timeout_s)
         except TimeoutError:
-            raise AssertionError(f"{sandbox_id}: {self.reports.get(sandbox_id)}") from None
+            raise ExpiredWaitError(f"{sandbox_id}: {self.reports.get(sandbox_id)}") from None
         return self.reports[sandbox_id]
 
     def registered(self) -> dict[str, int]:

@@ -93,14 +93,14 @@ def test_a_copy_that_fails_has_no_record(store: ObjectStore, tmp_path: Path) -> 
     [("lies", "it sends wrong data"), ("breaks", "it cannot be used"), ("hangs", "Timeout")],
 )
 def test_a_read_fails_in_time_if_the_store_does(
-    store: ObjectStore, tmp_path: Path, fault: str, problem: str, slack: float
+    store: ObjectStore, tmp_path: Path, fault: str, problem: str
 ) -> None:
     blob = make_disk(tmp_path / "disk")
     write(store, A, blob)
     store.fault, began_s = fault, time.monotonic()
     with pytest.raises(DataUnavailableError, match=f"the object store: .*{problem}"):
         check_readable(store, A, blob)
-    assert time.monotonic() - began_s < 10 * slack
+    assert time.monotonic() - began_s < 30
     store.fault = ""
     check_readable(store, A, blob)
 

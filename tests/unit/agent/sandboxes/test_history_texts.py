@@ -50,3 +50,15 @@ def test_values_that_overlap_are_both_hidden() -> None:
     redactor = Redactor()
     redactor.learn(["first-and-shared", "shared-and-2nd"])
     assert redactor.text("<first-and-shared-and-2nd>") == "<***>"
+
+
+@pytest.mark.parametrize(
+    "marked",
+    [b"\x1b[01;31m\x1b[Ksk-\x1b[m\x1b[K", b"sk\x1b(B-", b"sk-\x1b]8;;\x1b\\", b"s\bsk\bk-\b-"],
+    ids=["grep", "tput", "link", "man"],
+)
+def test_what_a_terminal_does_not_show_hides_no_value(marked: bytes) -> None:
+    redactor = knowing("0-sk-123456")
+    assert redactor.data(b"KEY=0-%s123456\n" % marked) == b"KEY=***\n"
+    assert redactor.data(b"%s123456\n" % marked, lacks_begin=True) == b"\n"
+    assert redactor.data(marked) == marked

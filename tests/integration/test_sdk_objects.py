@@ -1,0 +1,62 @@
+"""The objects of the SDK work where a user would try them, and no option is ignored."""
+
+import asyncio
+import pickle
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+
+import pytest
+import pytest_asyncio
+
+from prism_client import Prism, PrismError
+from tests.integration import test_catalogue
+from tests.integration.test_catalogue import Cluster, start
+
+pytestmark = [test_catalogue.pytestmark, pytest.mark.asyncio(loop_scope="module")]
+_WORKER = """
+import pickle, sys
+sandbox, step = pickle.load(sys.stdin.buffer)
+pickle.dump((sandbox.exec("cat /a").stdout, step.diff().added, sandbox), sys.stdout.buffer)
+"""
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    async with start(tmp_path_factory.mktemp("objects"), "one") as started:
+        yield started
+
+
+async def test_a_sandbox_and_a_step_travel_to_a_worker_and_back(cluster: Cluster) -> None:
+    with Prism(cluster.control.api) as prism:
+        sandbox = prism.create(history="1h", labels={"run": "travel"})
+        sandbox.exec("echo -n 1 >/a")
+        task = pickle.dumps((sandbox, sandbox.history()[1]))
+        command = [sys.executable, "-c", _WORKER]
+        answer = await asyncio.to_thread(subprocess.check_output, command, input=task)
+        output, added, again = pickle.loads(answer)
+        assert (output, added, again.files.read("/a")) == ("1", ["/a"], "1")
+        prism.delete_many(prism.sandboxes(labels={"run": "travel"}))
+        with pytest.raises(PrismError, match="deleted"):
+            sandbox.exec("true")
+    with Prism(cluster.control.api, token="not-for-pickles") as prism:
+        assert b"not-for-pickles" not in pickle.dumps(prism)
+
+
+async def test_a_copy_gets_the_options_that_were_asked_for_or_fails(cluster: Cluster) -> None:
+    async with cluster.prism.create(on_node_loss="restore", env={"A": "1"}) as sandbox:
+        (fork,) = await sandbox.fork(on_node_loss="lost", history=0, reset=["env"])
+        assert (fork.has_history, (await fork.exec("echo -n $A")).stdout) == (False, "")
+        for save in (sandbox.fork, sandbox.snapshot):
+            with pytest.raises(PrismError, match="cannot be saved"):
+                await save(with_memory=True)
+        name = (await sandbox.snapshot()).name
+        cluster.run(f"create --snapshot {name} --on-node-loss lost --history 0")
+
+
+async def test_restore_takes_the_number_of_a_step(cluster: Cluster) -> None:
+    async with cluster.prism.create(history="1h") as sandbox:
+        for number in (1, 2):
+            await sandbox.exec(f"echo -n {number} >/a")
+        cluster.run(f"sandbox restore {sandbox.name} 1")
+        assert await sandbox.files.read("/a") == "1"
