@@ -588,6 +588,8 @@ class Connection:
         error = explain(
             rpc_error, self.config.describe(link.address), timeout_s, uses_tls=self.config.uses_tls
         )
+        if link.direct and error.metadata.get("sandbox_id") != link.direct.sandbox:
+            return error  # a node must not hide the recoveries of sandboxes on other nodes
         return self._count_recoveries(error)
 
     def _count_recoveries(self, error: RemoteError) -> RemoteError:
