@@ -141,9 +141,13 @@ class Prism(HintsMixin):
             )
         ]
 
-    def delete_many(self, sandboxes: Iterable[Sandbox]) -> None:
-        """Delete sandboxes with few calls."""
-        run(self._async.delete_many([each._async for each in sandboxes]))
+    def delete_many(self, sandboxes: Iterable[Sandbox | SandboxInfo]) -> None:
+        """Delete sandboxes with few calls, such as those of `create_many` or of `sandboxes`."""
+        run(
+            self._async.delete_many(
+                [it._async if isinstance(it, Sandbox) else it for it in sandboxes]
+            )
+        )
 
     def connect(self, name: str) -> Sandbox:
         """Return an existing sandbox, as `Sandbox.connect` does."""

@@ -410,7 +410,7 @@ class Sandbox(HintsMixin):
         *,
         ttl: float | str | None = None,
         labels: Mapping[str, str] | None = None,
-        with_memory: bool = True,
+        with_memory: bool | None = None,
     ) -> Snapshot:
         """Save the sandbox, and return the name of the snapshot.
 
@@ -423,11 +423,11 @@ class Sandbox(HintsMixin):
                 day. Such a snapshot is not replicated. Default: the snapshot does not expire.
             labels: Labels of the snapshot, by which `snapshots.list` can find it.
             with_memory: Also checkpoint the running processes, so that they continue in each new
-                sandbox. If that is not possible (`SandboxInfo.can_save_memory`), only the files are
-                saved.
+                sandbox. Default: only if that is possible (`SandboxInfo.can_save_memory`).
 
         Raises:
             AlreadyExistsError: There is a snapshot with this name.
+            WrongStateError: `with_memory` is True, but the processes cannot be saved.
         """
         return Snapshot(
             run(self._async.snapshot(name, ttl=ttl, labels=labels, with_memory=with_memory))
@@ -514,7 +514,7 @@ class Sandbox(HintsMixin):
         run(self._async.restore(snapshot))
 
     def fork(
-        self, count: int = 1, *, with_memory: bool = True, **options: Unpack[SandboxOptions]
+        self, count: int = 1, *, with_memory: bool | None = None, **options: Unpack[SandboxOptions]
     ) -> "list[Sandbox]":
         """Create copies of this sandbox. All accept commands and other calls.
 

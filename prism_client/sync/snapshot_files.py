@@ -151,6 +151,11 @@ class Snapshot(str):
         return self._async.__reduce__()
 
     @property
+    def name(self) -> str:
+        """The name as a plain text."""
+        return self._async.name
+
+    @property
     def files(self) -> SnapshotFiles:
         """The files of the snapshot."""
         return SnapshotFiles(self._async.files)

@@ -1092,6 +1092,7 @@ class SandboxSpec(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     PARENT_FIELD_NUMBER: _builtins.int
     HISTORY_OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
+    RESET_FIELDS_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Image of the root filesystem: a reference as Docker reads it, such as "python:3.12-slim" or
     "localhost:5000/team/app@sha256:…", up to 512 characters. If the node does not have the image,
@@ -1213,6 +1214,12 @@ class SandboxSpec(_message.Message):
         history, and the SDK for a grader.
         """
 
+    @_builtins.property
+    def reset_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only in the overrides of a copy, as in ForkSandbox: what it does not inherit. Each entry is a
+        field, such as `ttl` or `limits.memory_bytes`, or a key, such as `env.TOKEN`. It is not stored.
+        """
+
     def __init__(
         self,
         *,
@@ -1239,10 +1246,11 @@ class SandboxSpec(_message.Message):
         history: _duration_pb2.Duration | None = ...,
         parent: Global___StepReference | None = ...,
         history_output_bytes: _builtins.int | None = ...,
+        reset_fields: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "parent", b"parent", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "reset_fields", b"reset_fields", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_output_bytes: _TypeAlias = _typing.Literal["history_output_bytes"]  # noqa: Y015
     _WhichOneofArgType__history_output_bytes: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes"]  # noqa: Y015
@@ -1784,6 +1792,7 @@ class ForkSandboxRequest(_message.Message):
     ONLY_DISK_FIELD_NUMBER: _builtins.int
     NEAR_FIELD_NUMBER: _builtins.int
     WITHOUT_MEMORY_FIELD_NUMBER: _builtins.int
+    REQUIRE_MEMORY_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Idempotency key, as for CreateSandbox."""
     sandbox: _builtins.str
@@ -1798,6 +1807,8 @@ class ForkSandboxRequest(_message.Message):
     """As for CreateSandbox."""
     without_memory: _builtins.bool
     """Copy only the files, even if the programs of the original can be saved. `only_disk` implies it."""
+    require_memory: _builtins.bool
+    """Fail if the programs of the original cannot be saved."""
     @_builtins.property
     def spec(self) -> Global___SandboxSpec:
         """Overrides for the spec of the original. Environment variables, labels, limits, volumes and
@@ -1816,10 +1827,11 @@ class ForkSandboxRequest(_message.Message):
         only_disk: _builtins.bool = ...,
         near: _builtins.str = ...,
         without_memory: _builtins.bool = ...,
+        require_memory: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "name", b"name", "near", b"near", "only_disk", b"only_disk", "request_id", b"request_id", "sandbox", b"sandbox", "spec", b"spec", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "name", b"name", "near", b"near", "only_disk", b"only_disk", "request_id", b"request_id", "require_memory", b"require_memory", "sandbox", b"sandbox", "spec", b"spec", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -353,6 +353,7 @@ class CreateSnapshotRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     DATA_BYTES_MAX_FIELD_NUMBER: _builtins.int
     WITHOUT_MEMORY_FIELD_NUMBER: _builtins.int
+    REQUIRE_MEMORY_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
@@ -367,6 +368,8 @@ class CreateSnapshotRequest(_message.Message):
     """
     without_memory: _builtins.bool
     """Save only the files, even if the programs of the sandbox can be saved."""
+    require_memory: _builtins.bool
+    """Fail if the programs of the sandbox cannot be saved."""
     kind: Global___SnapshotKind.ValueType
     """The purpose of the snapshot. Clients can only set TEMPLATE, together with `ttl`."""
     @_builtins.property
@@ -388,12 +391,13 @@ class CreateSnapshotRequest(_message.Message):
         request_id: _builtins.str = ...,
         data_bytes_max: _builtins.int = ...,
         without_memory: _builtins.bool = ...,
+        require_memory: _builtins.bool = ...,
         kind: Global___SnapshotKind.ValueType = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes_max", b"data_bytes_max", "kind", b"kind", "labels", b"labels", "name", b"name", "request_id", b"request_id", "sandbox", b"sandbox", "ttl", b"ttl", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_bytes_max", b"data_bytes_max", "kind", b"kind", "labels", b"labels", "name", b"name", "request_id", b"request_id", "require_memory", b"require_memory", "sandbox", b"sandbox", "ttl", b"ttl", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
