@@ -99,7 +99,7 @@ class Trainer:
                     end_s = due_s + self._length_s * self._random.uniform(0.9, 1.1)
                     running.create_task(self._run_episode(sandbox, task, end_s))
             except PrismError as error:
-                self.errors[f"create: {error.reason}"] += GROUP_SIZE
+                self._count_error(error, GROUP_SIZE)
 
         async with asyncio.TaskGroup() as running:
             self._random.shuffle(self._first)
@@ -135,7 +135,12 @@ class Trainer:
             self.grading_s.append(time.monotonic() - end_s)
         except PrismError as error:
             self.playing.pop(sandbox.id, None)
-            self.errors[error.reason] += 1
+            self._count_error(error, 1)
+
+    def _count_error(self, error: PrismError, episodes: int) -> None:
+        if error.reason not in self.errors:
+            print(f"the first {error.reason}: {error}", *getattr(error, "__notes__", ()), sep="; ")
+        self.errors[error.reason] += episodes
 
     async def _play(self, sandbox: AsyncSandbox, end_s: float) -> None:
         pause_s = self._length_s / COMMANDS

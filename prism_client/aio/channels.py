@@ -4,7 +4,9 @@ import asyncio
 import logging
 import os
 import sys
+import time
 from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import grpc.aio
@@ -110,6 +112,18 @@ async def first_reachable(
             task.cancel()
         if attempts:
             await asyncio.wait(attempts)
+
+
+async def is_connected(channel: grpc.aio.Channel, timeout_s: float) -> bool:
+    """Let a new channel connect, and return whether its first attempt has succeeded."""
+    states, end_s = grpc.ChannelConnectivity, time.monotonic() + timeout_s
+    state = channel.get_state(try_to_connect=True)
+    with suppress(asyncio.TimeoutError):
+        for waiting in (states.IDLE, states.CONNECTING):
+            if state is waiting:
+                await wait_for(channel.wait_for_state_change(state), end_s - time.monotonic())
+                state = channel.get_state()
+    return state is states.READY
 
 
 async def find_authority(address: str, fingerprint: str, timeout_s: float) -> Authorities:

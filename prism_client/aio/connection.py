@@ -20,7 +20,7 @@ from prism.direct.v1 import direct_pb2
 from prism.region.v1 import region_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_client.aio.channels import find_authority, first_reachable, open_channel
+from prism_client.aio.channels import find_authority, first_reachable, is_connected, open_channel
 from prism_client.aio.direct import DirectPath, direct_sandbox
 from prism_client.aio.links import Link, Stubs
 from prism_client.compat import wait_for
@@ -122,7 +122,8 @@ class Connection:
         self._former_link: Link | None = None
         #: Connections to other regions through the same addresses.
         self._regions: dict[str, Connection] = {}
-        self._connecting = asyncio.Lock()
+        #: Is set when the current attempt to connect ends; None if there is no attempt.
+        self._connecting: asyncio.Event | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closing: AsyncGenerator[None, None] | None = None
         #: Identifies this connection and its copies in other processes.
@@ -403,19 +404,35 @@ class Connection:
         """
         use_grpc()
         self._enter_loop()
-        if self._link is not None:
-            return self._link
-        async with self._connecting:
-            if self._link is None:
-                self._link = await self._open(deadline or Deadline(self.timeout_s))
-                # Without TLS the list of control nodes is not stored, so a short program has no use
-                # for it.
-                self._schedule_member_refresh(0.0 if self.config.uses_tls else 1.0)
-                if self.region and self._search is None:
-                    self._search = asyncio.get_running_loop().create_task(
-                        self._go_direct(self._link)
-                    )
-            return self._link
+        while self._link is None:
+            deadline = deadline or Deadline(self.timeout_s)
+            if self._connecting is None:
+                self._connecting = ended = asyncio.Event()
+                try:
+                    return await self._use(await self._open(deadline), deadline)
+                finally:
+                    self._connecting = None
+                    ended.set()
+            try:
+                await wait_for(self._connecting.wait(), deadline.left_s)
+            except asyncio.TimeoutError:
+                raise UnreachableError("no answer from any control node") from None
+        return self._link
+
+    async def _use(self, link: Link, deadline: Deadline) -> Link:
+        """Give a new link to all calls if it connects. Otherwise only the caller gets its error.
+
+        Thousands of calls that fail and retry would keep gRPC too busy to finish any handshake.
+        """
+        if not await is_connected(link.channel, deadline.left_s):
+            self._addresses.append(self._addresses.pop(0))
+            return link
+        self._link = link
+        # Without TLS the list of control nodes is not stored, so a short program has no use for it.
+        self._schedule_member_refresh(0.0 if self.config.uses_tls else 1.0)
+        if self.region and self._search is None:
+            self._search = asyncio.get_running_loop().create_task(self._go_direct(link))
+        return link
 
     def _schedule_member_refresh(self, delay_s: float) -> None:
         """Schedule a refresh of the list of control nodes. The timer holds no strong reference."""
@@ -488,7 +505,7 @@ class Connection:
                 "create another one here",
                 reason="OTHER_EVENT_LOOP",
             )
-        self._loop, self._link, self._connecting = loop, None, asyncio.Lock()
+        self._loop, self._link, self._connecting = loop, None, None
         self._search = self._former_link = self._timer = self._member_refresh = None
         self._direct.reset()
         self._relays = {}

@@ -1,6 +1,9 @@
-"""Which of the addresses that a cluster names get the token of a client."""
+"""Which addresses get the token and the calls of a client."""
 
 import asyncio
+import socket
+from collections import Counter
+from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -32,6 +35,7 @@ async def test_a_token_goes_to_a_region_on_another_machine_only_with_tls(
     open_channel = Mock(return_value=Mock(unary_unary=Mock(return_value=call), close=AsyncMock()))
     monkeypatch.setattr(connection, "open_channel", open_channel)
     monkeypatch.setattr(connection, "first_reachable", AsyncMock(return_value=given))
+    monkeypatch.setattr(connection, "is_connected", AsyncMock(return_value=True))
 
     client = connection.Connection(ClientConfig((given,), token="secret", region="west"))
     others = asyncio.all_tasks()
@@ -42,3 +46,12 @@ async def test_a_token_goes_to_a_region_on_another_machine_only_with_tls(
     trusted = Authorities(authority.encode()) if authority else None
     opened = [each.args[:2] for each in open_channel.call_args_list[1:]]
     assert opened == ([(named, trusted)] if is_direct else [])
+
+
+async def test_calls_do_not_pile_up_on_a_link_that_cannot_connect(config: ClientConfig) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        silent = "{}:{}".format(*server.getsockname())
+        client = connection.Connection(replace(config, addresses=(silent, *config.addresses)))
+        links = await asyncio.gather(*(client.connect(Deadline(60)) for _ in range(1000)))
+        await client.close()
+    assert Counter(it.address for it in links)[silent] < 10
