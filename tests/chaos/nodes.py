@@ -8,7 +8,9 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import AsyncExitStack
 from typing import Final
+from unittest.mock import patch
 
 import grpc.aio
 import pytest
@@ -202,8 +204,11 @@ async def command_through_frozen(cluster: ChaosCluster) -> float:
     async with (
         AsyncPrism(",".join([victim.api, cluster.leader().api])) as prism,
         prism.create() as sandbox,
-        counting(sandbox) as counter,
+        AsyncExitStack() as stack,
     ):
+        # As for a client that cannot reach nodes. Other clients would notice nothing.
+        stack.enter_context(patch("prism_client.aio.connection.direct_sandbox", return_value=""))
+        counter = await stack.enter_async_context(counting(sandbox))
         victim.signal(signal.SIGSTOP)
         await counter.wait_for_more(90)
         assert counter.gap_s > 1, "no effect"
