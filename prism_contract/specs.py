@@ -1,5 +1,6 @@
 """Derives the spec of a copy of a sandbox, such as a fork, from the spec of the original."""
 
+import copy
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -25,9 +26,8 @@ def inherit(
             merged with the original's.
         is_near: Whether the copy is placed near another sandbox.
     """
-    spec = pb.SandboxSpec()
-    spec.CopyFrom(original)
-    reset(spec, changes.reset_fields)
+    reset(original := copy.copy(original), changes.reset_fields)
+    spec = copy.copy(original)
     spec.without_memory = False  # this applied only to the original's snapshot
     spec.node_selector.pop(NODE_LABEL, None)  # a snapshot outlives that node
     if NODE_LABEL in changes.node_selector or is_near:

@@ -29,7 +29,7 @@ _CONTROL: Final = "/dev/loop-control"
 _NO_DRIVER: Final = frozenset({errno.ENOENT, errno.ENODEV, errno.ENXIO})
 #: The device that was last attached to a file, by the file's device and inode; empty if none was.
 _device_names: dict[tuple[int, int], str] = {}
-#: The same from the last scan of all devices, so that a restarted agent needs only one. It may be old.
+#: The same from the last scan, which may be old. So a restarted agent needs only one scan.
 _scanned_names: dict[tuple[int, int] | None, str] = {}
 #: Another program can take a free device first.
 _ATTEMPTS: Final = 64

@@ -348,7 +348,9 @@ def state_error(row: SandboxRow, required: str = "") -> WrongStateError:
         text += f": {why}"
     if required:
         text += f"; this call needs {required}"
-    return condition_of(row).explain(WrongStateError(text))
+    # A create can return before the start fails. Then this call has the reason of the create.
+    reason = row.reason if row.state is SandboxState.FAILED and not row.ready_ms else ""
+    return condition_of(row).explain(WrongStateError(text, reason=reason))
 
 
 def _not_ready(sandbox_id: str, row: SandboxRow | None) -> WrongStateError | SandboxGoneError:

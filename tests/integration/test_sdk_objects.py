@@ -60,3 +60,12 @@ async def test_restore_takes_the_number_of_a_step(cluster: Cluster) -> None:
             await sandbox.exec(f"echo -n {number} >/a")
         cluster.run(f"sandbox restore {sandbox.name} 1")
         assert await sandbox.files.read("/a") == "1"
+
+
+async def test_a_start_that_fails_after_its_create_has_the_same_reason(cluster: Cluster) -> None:
+    with pytest.raises(PrismError) as at_create:
+        await (await cluster.prism.create(test_catalogue.APP)).info()
+    created = cluster.control.call("CreateSandbox", spec={"image": test_catalogue.APP})
+    with pytest.raises(PrismError) as later:
+        await (await cluster.prism.connect(created.id)).exec("true")
+    assert later.value.reason == at_create.value.reason == "REGISTRY_CLOSED"

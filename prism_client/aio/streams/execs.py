@@ -295,7 +295,9 @@ class ExecStream:
             if error is not None and not getattr(reader, "uncancel", int)():
                 raise error from None
 
-    async def _watch_start(self, reader: asyncio.Task[Any], call: RequestStream, link: Link) -> None:
+    async def _watch_start(
+        self, reader: asyncio.Task[Any], call: RequestStream, link: Link
+    ) -> None:
         """Wait while a late command can still start. Then cancel `reader`, and raise the reason."""
         timeout_s, had_more_time = self._connection.timeout_s, False
         try:
@@ -304,7 +306,7 @@ class ExecStream:
                 # The wait for capacity may have ended a moment ago.
                 has_more_time = will_start(sandbox) or (starts_now(sandbox) and not had_more_time)
                 had_more_time = starts_now(sandbox)
-                # The node has failed, and `find_cause` waits for the recovery, with its own timeout.
+                # The node has failed. `find_cause` waits for the recovery, with its own timeout.
                 has_more_time |= call.has_ended and self._sandbox in self._connection.recoveries
                 # A command that is checkpointed with its sandbox continues afterwards, however long
                 # that takes.
