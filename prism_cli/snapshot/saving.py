@@ -1,5 +1,6 @@
 """`prismctl sandbox snapshot`, `restore` and `fork`."""
 
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
@@ -16,12 +17,13 @@ from prism_cli.terminal import quantities
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import spinner, write_change
 from prism_client.aio.batches import fork_sandbox
-from prism_client.aio.images import create_snapshot, restore_sandbox
+from prism_client.aio.images import create_snapshot, get_snapshot, restore_sandbox
 from prism_client.aio.lifecycle import find_sandbox
 from prism_client.aio.options import new_request_id
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
-from prism_contract.image_names import step_name
+from prism_contract.errors import NotFoundError
+from prism_contract.image_names import SNAPSHOT, step_name
 
 _WithoutMemory = Annotated[
     bool, typer.Option("--without-memory", help="Take only the files, not the running programs.")
@@ -109,7 +111,17 @@ def restore(
         if snapshot_name.isdecimal():
             _, sandbox = run(find_sandbox(client.connection, name))
             if sandbox.spec.history.ToNanoseconds():
-                snapshot_name = step_name(sandbox.id, int(snapshot_name[:20]))
+                number, snapshot_name = (
+                    snapshot_name,
+                    step_name(sandbox.id, int(snapshot_name[:20])),
+                )
+                with suppress(NotFoundError):
+                    run(get_snapshot(client.connection, number))
+                    raise typer.BadParameter(
+                        f"{number} is also the name of a snapshot: write {snapshot_name} for the "
+                        f"step, or {SNAPSHOT}{number}"
+                    )
+        snapshot_name = snapshot_name.removeprefix(SNAPSHOT)
         restored = run(restore_sandbox(client.connection, name, snapshot_name))
     write_change(settings.format, restored, restored.name)
 

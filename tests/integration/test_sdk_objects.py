@@ -60,6 +60,10 @@ async def test_restore_takes_the_number_of_a_step(cluster: Cluster) -> None:
             await sandbox.exec(f"echo -n {number} >/a")
         cluster.run(f"sandbox restore {sandbox.name} 1")
         assert await sandbox.files.read("/a") == "1"
+        await sandbox.snapshot("2")
+        assert "snapshot://2" in cluster.run(f"sandbox restore {sandbox.name} 2", status=2)
+        cluster.run(f"sandbox restore {sandbox.name} snapshot://2")
+        assert await sandbox.files.read("/a") == "1"
 
 
 async def test_a_start_that_fails_after_its_create_has_the_same_reason(cluster: Cluster) -> None:
