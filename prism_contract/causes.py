@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from prism_contract.errors import RECREATE, REPEAT, PrismError, SandboxRestoredError
+from prism_contract.origins import CLUSTER_FAULTS
 
 Error = TypeVar("Error", bound=PrismError)
 
@@ -20,14 +21,6 @@ DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
 IMAGE_FORGED: Final = "IMAGE_FORGED"
 #: Metadata key and HTTP header: the last value of `Sandbox.recoveries` that the client knows.
 KNOWN_RECOVERIES: Final = "prism-known-recoveries"
-#: Causes that are faults of the cluster, and not of the sandbox's programs or settings.
-CLUSTER_FAULTS: Final = frozenset(
-    {
-        "PREEMPTED", "NODE_DRAINED", "NODE_LOST", "NODE_FORGOT", "NODE_REBOOTED", "LEASE_EXPIRED",
-        "NODE_MEMORY_PRESSURE", "NODE_DISK_PRESSURE", "PROCESS_LOST", "FILES_LOST", "NOT_ASSIGNED",
-        "HISTORY_UNREACHABLE", "HISTORY_LOST", DATA_UNAVAILABLE, IMAGE_FORGED,
-    }
-)  # fmt: skip
 #: A STOPPING sandbox with one of these reasons starts again by itself.
 _RESTARTING: Final = frozenset({"PREEMPTED", "NODE_DRAINED"})
 _STARTING: Final = frozenset({"PENDING", "QUEUED", "SCHEDULED", "STARTING"})

@@ -3,6 +3,8 @@
 import sys
 from typing import Any, Final, cast
 
+from prism_contract.origins import REASONS, Origin, origin_of
+
 #: Values of `PrismError.retry`.
 REPEAT: Final = "repeat"
 RECREATE: Final = "recreate"
@@ -51,7 +53,7 @@ class PrismError(Exception):
         self.field = field
         self.retry_after_s = retry_after_s
         self.reason = reason or type(self).reason
-        self.metadata = metadata or {}
+        self.metadata = dict(metadata or {})
 
     @property
     def cause(self) -> str:
@@ -72,6 +74,14 @@ class PrismError(Exception):
         if (retry := self.metadata.get("retry")) is not None:
             return retry if retry in (REPEAT, RECREATE) else None
         return REPEAT if self.retry_after_s is not None or self.reason in _TEMPORARY else None
+
+    @property
+    def origin(self) -> Origin:
+        """Who has caused the error: the programs of a "sandbox", the "caller" or the "cluster"."""
+        if cause := self.metadata.get("cause"):
+            return origin_of(cause)
+        stated = (each for each in REASONS if each == self.metadata.get("origin"))
+        return next(stated, origin_of(self.reason))
 
     def __str__(self) -> str:
         # Do not use `args`, because clients replace `message` after the error was created.

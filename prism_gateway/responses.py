@@ -85,6 +85,8 @@ def http_status(error: PrismError) -> int:
 def describe(error: PrismError, status: int) -> dict[str, object]:
     """Return the JSON of an error as E2B has it; if a sandbox does not run, with the cause."""
     details = {key: value for key, value in error.metadata.items() if key in ("cause", "retry")}
+    if details:
+        details["origin"] = error.origin
     return {"code": status, "message": error.message, **details}
 
 

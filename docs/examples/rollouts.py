@@ -26,7 +26,7 @@ from xml.etree import ElementTree
 from rollout_task import task
 from rollout_task.models import MODELS
 
-from prism_client import AsyncPrism, AsyncSandbox, ExecTimeoutError, PrismError, SubmissionError
+from prism_client import AsyncPrism, AsyncSandbox, PrismError
 
 DATA = "snapshot://names:/data:subpath=/data"
 HIDDEN_TESTS = "snapshot://hidden-1:/repo/tests:subpath=/tests"
@@ -63,17 +63,18 @@ async def gives_right_answers(grader: AsyncSandbox) -> bool:
 
 async def score(prism: AsyncPrism, commands: str, retries: int = 2) -> dict:
     """What the model has caused is a reward of 0. A fault of the cluster never is."""
+    sandbox = None
     try:
         sandbox = await prism.create(
             snapshot="task-1", mounts=[DATA], priority="batch", history="7d", labels={"run": "7"}
         )
         result = await rollout(prism, sandbox, commands)
-    except (ExecTimeoutError, SubmissionError):
-        result = {"reward": 0, "usage": None, "ignored": []}
     except PrismError as error:
-        if error.retry is None or retries == 0:
+        if error.origin == "cluster" and retries > 0:
+            return await score(prism, commands, retries - 1)
+        if error.origin != "sandbox" or sandbox is None:
             raise
-        return await score(prism, commands, retries - 1)
+        result = {"reward": 0, "usage": None, "ignored": []}
     scores = {"reward": result["reward"]}
     await prism.histories.annotate(sandbox.id, scores=scores, metadata={"task": "idna/1"})
     return result

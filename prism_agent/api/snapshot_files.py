@@ -4,7 +4,8 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any, Final
 
 import grpc.aio
@@ -19,17 +20,19 @@ from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
 from prism_agent.data.views.archives import rechunk, write_archive
 from prism_agent.data.views.diff import Comparison, Difference, walk
 from prism_agent.data.views.patch import Binaries, write_patch
-from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View
+from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View, is_within
 from prism_agent.guest.files.errors import translate_os_errors
 from prism_contract import direct
 from prism_contract.errors import InvalidArgumentError, PrismError, WrongStateError
-from prism_contract.limits import KIB
+from prism_contract.limits import KIB, MIB
 from prism_contract.names import shorten
 from prism_daemon_base import caller
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Target size of one message with changes, and the overhead of each change besides its path.
 _MESSAGE_BYTES, _CHANGE_OVERHEAD_BYTES = 128 * KIB, 32
+#: How much is listed outside `required_paths`: in one subtree of the compared path, and in all.
+_OPTIONAL_SUBTREE_BYTES, _OPTIONAL_BYTES = 2 * MIB, 16 * MIB
 #: The range of a Timestamp: the years 1 to 9999.
 _TIME_NS_MIN, _TIME_NS_MAX = -62_135_596_800 * 10**9, 253_402_300_799 * 10**9
 _TYPES: Final = {
@@ -43,6 +46,8 @@ _BINARIES: Final = {
     pb.CHANGES_FORMAT_PATCH_AS_TEXT: Binaries.AS_TEXT,
     pb.CHANGES_FORMAT_PATCH_WITHOUT_BINARIES: Binaries.NAMED,
 }
+#: The files that say what git ignores. They can be outside the path of a patch.
+_GIT_FILES: Final = b".gitignore", b".git", b"HEAD", b"index", b"commondir", b"exclude"
 #: Errors that are caused by the path in a request.
 _PATH_ERRNOS: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES})
 
@@ -60,7 +65,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
         self, request: pb.ListChangesRequest, context: _Context
     ) -> None:
         """Stream the paths that differ."""
-        await self._compare(request, context, _list_changes)
+        await self._compare(request, context, _list_changes, request.required_paths[:])
         if (history := self._views.sandboxes.histories.find(request.sandbox)) is not None:
             await context.write(pb.ListChangesResponse(last_step=max(0, history.next_number - 1)))
 
@@ -88,6 +93,9 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
                 raise (direct.refusal() if caller.is_direct() else error) from None
             if request.sandbox:
                 new, record = await reader.sandbox(request.sandbox)
+                if new.has_digests and isinstance(request, pb.ReadChangesRequest):
+                    needed = _absolute(new, path), _GIT_FILES * (request.format in _BINARIES)
+                    new, record = await reader.with_data(request.sandbox, new, *needed)
                 old = since or await reader.initial_files_of(new, record)
             else:
                 new = await reader.snapshot(request.snapshot)
@@ -156,15 +164,37 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             raise WrongStateError(f"{shorten(_text(shown))}: {text}", reason=reason) from None
 
 
-def _list_changes(comparison: Comparison, path: bytes) -> Iterator[Message]:
+def _list_changes(
+    comparison: Comparison, path: bytes, required: Sequence[str]
+) -> Iterator[Message]:
     response, size, top = pb.ListChangesResponse(), 0, path.rstrip(b"/")
+    if required:
+        comparison.omits = _limit_outside(top, [it.encode().rstrip(b"/") for it in required])
     for difference in comparison.below(path):
         full_path = top + b"/" + difference.path if difference.path else path
         response.changes.append(_change(full_path, difference))
         if (size := size + len(full_path) + _CHANGE_OVERHEAD_BYTES) > _MESSAGE_BYTES:
             yield response
             response, size = pb.ListChangesResponse(), 0
+    response.is_truncated = comparison.has_omitted
     yield response
+
+
+def _limit_outside(top: bytes, required: Sequence[bytes]) -> Callable[[bytes], bool]:
+    """Return a function for `Comparison.omits` that spares the required paths."""
+    sizes = Counter[bytes]()  # by subtree; the empty name has the sum
+
+    def omits(relative: bytes) -> bool:
+        path, subtree = top + b"/" + relative, relative.partition(b"/")[0]
+        if any(is_within(path, each) or is_within(each, path) for each in required):
+            return False
+        if sizes[subtree] > _OPTIONAL_SUBTREE_BYTES or sizes[b""] > _OPTIONAL_BYTES:
+            return True
+        for each in (subtree, b""):
+            sizes[each] += len(path) + _CHANGE_OVERHEAD_BYTES
+        return len(path) > PATH_BYTES_MAX
+
+    return omits
 
 
 def _read_changes(
@@ -243,6 +273,8 @@ def _change(path: bytes, difference: Difference) -> pb.Change:
     )
     if difference.old is not None and _type(difference.old) != change.file_type:
         change.replaced_type = _type(difference.old)
+    if (new := difference.new) and kind in (pb.CHANGE_TYPE_ADDED, pb.CHANGE_TYPE_CHANGED):
+        change.size_bytes = new.file.size * stat.S_ISREG(new.file.mode)
     return change
 
 

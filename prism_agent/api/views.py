@@ -23,7 +23,7 @@ from prism_agent.data.logs.steps import Step, StepTrees, piece_reader
 from prism_agent.data.snapshots.snapshot import SnapshotNotFoundError, key_of, plain_name
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.data.views.diff import Comparison
+from prism_agent.data.views.diff import Comparison, find_top
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import View
 from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
@@ -45,7 +45,7 @@ from prism_daemon_base.objects import STEP_SEPARATOR, files_in_disk
 #: Maximum calls with open views, on the node and of one project. Each holds trees and mounts.
 _CALLS_MAX, _PROJECT_CALLS_MAX = 128, 16
 _Result = TypeVar("_Result")
-_Response = TypeVar("_Response", bound=Message)
+_Response = TypeVar("_Response", bound=Message | bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,12 +56,14 @@ class FileState:
         blobs: The layers on top of the image, the lowest first.
         spec: The spec of the sandbox.
         step: For a step: its files, which take the place of the layers.
+        has_digests: As in `Saved`.
     """
 
     image: Image
     blobs: Sequence[str]
     spec: sandbox_pb2.SandboxSpec
     step: Step | None = None
+    has_digests: bool = False
 
 
 class Views:
@@ -142,8 +144,17 @@ class ViewReader:
         await views.snapshots.fetch_missing_chunks(snapshot)
         return state
 
-    async def sandbox(self, sandbox_id: str) -> tuple[FileState, Record]:
-        """Return the files that a sandbox has now, and its record at that moment."""
+    async def with_data(
+        self, sandbox_id: str, state: FileState, path: bytes, names: Sequence[bytes]
+    ) -> tuple[FileState, Record]:
+        """Repeat `sandbox`, whose result was `state`, with the data in a path, and of `names`."""
+        needed = await self.run(state, _find_on_disk, path)
+        return await self.sandbox(sandbox_id, (*needed.split(b"\0"), *names))
+
+    async def sandbox(
+        self, sandbox_id: str, needed: tuple[bytes, ...] = ()
+    ) -> tuple[FileState, Record]:
+        """Return the files that a sandbox has now, and its record. See `SourceDisk.needed`."""
         views = self._views
         async with hold_files(views.sandboxes, views.snapshots, sandbox_id) as (record, disk):
             if disk.is_of_guest:
@@ -151,10 +162,12 @@ class ViewReader:
             owner = split_owner(parse_spec(record.wanted.spec).image)[0]
             if (image := views.images.load(record.image, owner)) is None:
                 raise WrongStateError("the image of the sandbox was removed from its node")
-            saved = await self._layers.save(disk, record.wanted.project, self._hold)
+            source = replace(disk, needed=needed)
+            saved = await self._layers.save(source, record.wanted.project, self._hold)
             self._seat = self._layers.seat_near(disk, self._owner)
             blobs = [blob_id for blob_id, _ in saved.layers]
-            return self._pin(image, blobs, record.wanted.spec), copy.copy(record)
+            state = self._pin(image, blobs, record.wanted.spec)
+            return replace(state, has_digests=saved.has_digests), copy.copy(record)
 
     async def initial_files_of(self, state: FileState, record: Record) -> FileState:
         """Return the files that a sandbox had at its creation.
@@ -222,6 +235,11 @@ class ViewReader:
             return work()
 
         return await self._views.threads.run(self._owner, run)
+
+
+def _find_on_disk(view: View, path: bytes) -> Iterator[bytes]:
+    top = find_top(view, path)
+    yield b"\0".join(view.disk_paths(top.path if top else path[1:]))
 
 
 def _read_views(

@@ -15,11 +15,11 @@ from prism_agent.data.disks.volumes import measure_volume
 from prism_agent.metrics import AgentMetrics
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.disk_pressure import (
-    NODE_DISK_PRESSURE,
     DiskHistory,
     SandboxDiskUsage,
     VolumeUse,
     reserve_bytes,
+    stop_reason,
 )
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.monitor import kill_immediately
@@ -64,11 +64,12 @@ class DiskGuard:
                 if victim := self._history.record_and_choose_victim(
                     disk.total, disk.free, *measured
                 ):
+                    reason = stop_reason(victim[0], measured[0], disk.total)
                     # Stop the sandbox in a separate task, because its programs end only when all
                     # their dirty data is on the disk.
-                    group.create_task(self._stop(*victim))
+                    group.create_task(self._stop(*victim, reason))
 
-    async def _stop(self, victim: SandboxDiskUsage, grown_bytes: int) -> None:
+    async def _stop(self, victim: SandboxDiskUsage, grown_bytes: int, reason: str) -> None:
         handle = self._state.handles.get(victim.sandbox_id)
         if handle is None or handle.end_reason or not self._state.runs_programs(victim.sandbox_id):
             return
@@ -82,7 +83,7 @@ class DiskGuard:
             f"the disk of its node ran full, and it wrote {grown_mib} MiB within seconds: "
             "delete files or sandboxes that you do not need"
         )
-        await kill_immediately(handle, NODE_DISK_PRESSURE, message)
+        await kill_immediately(handle, reason, message)
 
     def _measure(
         self, guests: list[tuple[SandboxHandle, Footprint]]

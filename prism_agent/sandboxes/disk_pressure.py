@@ -74,6 +74,15 @@ def reserve_bytes(total_bytes: int) -> int:
     return min(total_bytes // 50, _RESERVE_BYTES)
 
 
+def stop_reason(
+    victim: SandboxDiskUsage, sandboxes: Sequence[SandboxDiskUsage], total_bytes: int
+) -> str:
+    """Return OUT_OF_DISK if the victim has filled the disk by itself (docs/adr/0235)."""
+    others_bytes = sum(each.used_bytes for each in sandboxes) - victim.used_bytes
+    is_to_blame = victim.used_bytes > max(others_bytes, reserve_bytes(total_bytes))
+    return "OUT_OF_DISK" if is_to_blame else NODE_DISK_PRESSURE
+
+
 class DiskHistory:
     """Remembers how much disk space each sandbox and each project has taken lately."""
 

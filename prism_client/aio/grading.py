@@ -44,9 +44,6 @@ _HEADERS_BYTES_MAX: Final = 32 * MIB
 _NOT_INHERITED: Final = (
     "network", "downloads", "volumes", "secrets", "on_node_loss", "on_preemption",
 )  # fmt: skip
-#: File errors that are the fault of the node. A model can cause all other file errors, such as
-#: FILE_E2BIG.
-_NODE_FAULTS: Final = ("FILE_EIO", "FILE_EMFILE", "FILE_ENFILE", "FILE_ENOMEM", "FILE_ETIMEDOUT")
 #: The errors for a grader whose snapshot was looked up only at its start, by the cause.
 _SNAPSHOT_ERRORS: Final = {
     "SNAPSHOT_NOT_FOUND": NotFoundError,
@@ -83,6 +80,7 @@ class Submission:
         parent: The last step of the model's sandbox, which becomes the parent of the grader. None
             if that sandbox has no history.
         settings: The settings that a grader inherits from the snapshot, encoded.
+        is_truncated: Whether `ignored` lacks some paths, because they are too many or too long.
     """
 
     snapshot: str
@@ -93,6 +91,7 @@ class Submission:
     ignored: Sequence[str]
     parent: StepReference | None = None
     settings: bytes = field(default=b"", repr=False)
+    is_truncated: bool = False
 
 
 # ── out of the model's sandbox ──
@@ -117,6 +116,7 @@ async def take_submission(
         request = pb.ListChangesRequest(
             sandbox=sandbox, since=since, since_object_id=snapshot.object_id, path="/"
         )
+        request.required_paths.extend(allowed)
         listed = await list_changes(connection, request)
         accepted = _choose(listed.changes, allowed, patterns)
         wanted = {
@@ -127,6 +127,9 @@ async def take_submission(
         reader = _FileReader(wanted, limit)
         for top in allowed:
             if any(_is_in(path, (top,)) for path in wanted):
+                # Check this first, because the node must store the data before it sends any.
+                if sum(it.size_bytes for it in listed.changes if _is_in(it.path, (top,))) > limit:
+                    raise SubmissionError(f"the changed files have more than {limit} bytes")
                 await reader.read(connection, request, top)
     except PrismError as error:
         raise _classify_error(error) from None
@@ -144,6 +147,7 @@ async def take_submission(
         ignored=[path for path in map(path_of, listed.changes) if path not in accepted_paths],
         parent=StepReference(sandbox, listed.last_step) if listed.HasField("last_step") else None,
         settings=snapshot.spec.SerializeToString(),
+        is_truncated=listed.is_truncated,
     )
 
 
@@ -222,7 +226,7 @@ def _is_in(path: str, tops: Collection[str]) -> bool:
 
 
 def _classify_error(error: PrismError) -> PrismError:
-    is_caused_by_model = error.reason.startswith("FILE_E") and error.reason not in _NODE_FAULTS
+    is_caused_by_model = error.origin == "sandbox" and not error.cause
     return SubmissionError(error.message) if is_caused_by_model else error
 
 

@@ -90,8 +90,9 @@ def to_status(error: errors.PrismError) -> status_pb2.Status:
     if len(message) > _MESSAGE_LENGTH_MAX:
         message = message[:_MESSAGE_LENGTH_MAX] + "…"
     status = status_pb2.Status(code=code_of(error).value[0], message=message)
+    metadata = error.metadata | {"origin": error.origin}
     status.details.add().Pack(
-        error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=error.metadata)
+        error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=metadata)
     )
     if isinstance(error, errors.InvalidArgumentError) and error.field:
         status.details.add().Pack(

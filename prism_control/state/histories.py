@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterable, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from prism_contract.causes import CLUSTER_FAULTS
 from prism_contract.limits import MIB
+from prism_contract.origins import CLUSTER_FAULTS
 from prism_control.state.archive import Archive
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.logs import LogRow, LogTable, Phase, PulledImage

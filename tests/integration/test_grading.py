@@ -112,7 +112,7 @@ async def test_no_change_leads_out_of_the_allowed_paths(
         "truncate -s 1T sparse",
         "head -c 1M /dev/zero > big; for n in 1 2 3 4; do ln big $n; done",
         'python3 -c \'import os\nfor _ in range(30): os.mkdir("d" * 200); os.chdir("d" * 200)\'',
-        'cd /tmp; python3 -c \'import os\nfor _ in range(2500): os.mkdir("d"); os.chdir("d")\'',
+        'python3 -c \'import os\nfor _ in range(2500): os.mkdir("d"); os.chdir("d")\'',
     ],
 )
 async def test_changes_that_cannot_be_graded_are_the_fault_of_the_model(
@@ -120,7 +120,7 @@ async def test_changes_that_cannot_be_graded_are_the_fault_of_the_model(
 ) -> None:
     with pytest.raises(SubmissionError) as refused:
         await submit(prism, script)
-    assert refused.value.retry is None
+    assert (refused.value.origin, refused.value.retry) == ("sandbox", None)
 
 
 async def test_deep_directories_do_not_block_the_caller(

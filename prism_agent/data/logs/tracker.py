@@ -60,10 +60,12 @@ class Changes(NamedTuple):
     Attributes:
         record: Its record, without a message.
         added_bytes: Size of its new chunks in the log.
+        is_cut: As `DiskReader.is_cut`.
     """
 
     record: StepRecord = StepRecord()
     added_bytes: int = 0
+    is_cut: bool = False
 
 
 class ChunkSink(InAgent):
@@ -134,6 +136,11 @@ class FileTracker:
     def tables(self) -> Tables:
         """As `DiskReader.tables`."""
         return self._reader.tables if self._reader else {}
+
+    @property
+    def is_cut(self) -> bool:
+        """As `DiskReader.is_cut`."""
+        return self._reader is not None and self._reader.is_cut
 
     def is_unchanged(self, source: SourceDisk) -> bool:
         """Return True if a running sandbox surely has the files of the last `read`."""

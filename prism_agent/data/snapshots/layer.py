@@ -71,12 +71,13 @@ class _Node(nodes.Node):
     def __init__(self, file: File, positions: dict[bytes, int]) -> None:
         super().__init__(file.mode, _NO_ENTRY)
         self.uid, self.gid, self.modified_ns = file.uid, file.gid, file.modified_ns
-        self.size, self.target = file.size, file.target
+        # No layer with digests is mounted, and huge sparse files would exceed its size limit.
+        self.size, self.target = 0 if file.digest else file.size, file.target
         self.attributes = dict(file.attributes)
         if file.link:
             self.attributes[LINK_ATTRIBUTE] = file.link.to_bytes(8)
         self.parts = [(it.offset, positions[it.chunk] + it.start, it.size) for it in file.pieces]
-        if sum(each.size for each in file.pieces) < file.size:
+        if sum(each.size for each in file.pieces) < self.size:
             self.extents = array(
                 "q", [it for each in file.pieces for it in (each.offset, each.size)]
             )

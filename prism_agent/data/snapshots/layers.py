@@ -317,7 +317,8 @@ class SnapshotLayers:
         def save() -> Saved:
             saved, saver.memory_bytes = saver.seat.call(
                 Levels.save_disk, self.levels, saver.seat, source, saver.blobs,
-                DiskAccess(source, self.marker_directory), hold, partial(self._check_space, check),
+                DiskAccess(source, self.marker_directory), hold,
+                partial(self._check_space, source, check),
             )  # fmt: skip
             saver.blobs = [blob_id for blob_id, _ in saved.layers]
             return saved
@@ -366,7 +367,7 @@ class SnapshotLayers:
         for blob_id in (*source.layers, *earlier):
             hold(blob_id)
         self._loaders.submit(self.files.prepare)
-        check = partial(self._check_space, check)
+        check = partial(self._check_space, source, check)
         save = partial(
             save_machine,
             self.chunks,
@@ -381,6 +382,9 @@ class SnapshotLayers:
         self._complete_blobs.update(blob_id for blob_id, _ in blob.saved.layers)
         return blob
 
-    def _check_space(self, check: Callable[[int], None], size_bytes: int) -> None:
+    def _check_space(
+        self, source: SourceDisk, check: Callable[[int], None], size_bytes: int
+    ) -> None:
         check(size_bytes)
-        check_reserve(self.chunks.directory)
+        # A small diff may use the reserve. Otherwise a sandbox could prevent its own grading.
+        check_reserve(self.chunks.directory, None if source.needed is None else size_bytes)

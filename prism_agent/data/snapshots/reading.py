@@ -20,7 +20,7 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +30,7 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.disks.disk_copy import data_ranges
 from prism_agent.data.images.merged import overlay_attribute
 from prism_agent.data.snapshots.budget import Budget
+from prism_agent.data.snapshots.digests import Digester
 from prism_agent.data.snapshots.packing import Packer
 from prism_agent.data.snapshots.scan import Listing, Scanner, Status
 from prism_agent.data.snapshots.tree import (
@@ -94,6 +95,7 @@ class _ScannedDirectory:
 
     Attributes:
         files: The files that did not change while they were read.
+        digested: The names of those that have a `File.digest`.
         is_whole: Whether the directory and all its files were unchanged while they were read.
         redirect: The overlayfs redirect xattr: the old path of a renamed directory. None: the
             directory is opaque.
@@ -105,11 +107,17 @@ class _ScannedDirectory:
     listing: Listing
     files: dict[bytes, File] = field(default_factory=dict)
     directories: set[bytes] = field(default_factory=set)
+    digested: list[bytes] = field(default_factory=list)
     is_whole: bool = False
     properties: File = WHITEOUT
     redirect: bytes | None = b""
     replaces: dict[bytes, int] = field(default_factory=dict)
     merged: tuple[bytes, bytes | None, bytes | None, Directory] | None = None
+
+    def add(self, name: bytes, file: File) -> None:
+        self.files[name] = file
+        if file.digest:
+            self.digested.append(name)
 
 
 #: The scanned directories of a disk by inode, each after its parent.
@@ -129,6 +137,7 @@ class ScanPass:
         is_volume: Whether the disk is a volume, which has no special overlayfs paths.
         is_kept: Chooses extended attributes by their names.
         deduplicates: Make the same chunks of the same files on any disk, although they are more.
+        needed: As for `Digester`.
     """
 
     def __init__(
@@ -143,8 +152,9 @@ class ScanPass:
         is_volume: bool = False,
         is_kept: Callable[[bytes], bool] = is_copied,
         deduplicates: bool = False,
+        needed: tuple[bytes, ...] | None = None,
     ) -> None:
-        self._is_kept = is_kept
+        self._is_kept, self._digester = is_kept, Digester(needed and (*needed, *_INDEXES), on_part)
         self._saved, self._indexes = (
             ((b"",), frozenset[bytes]()) if is_volume else (_SAVED_PREFIXES, _INDEXES)
         )
@@ -179,7 +189,8 @@ class ScanPass:
         listings, self.is_consistent = scanner.scan(self._disk, self._began_ns, self._budget)
         found: DirectoriesByInode = {}
         for listing in sorted(listings, key=_PATH) if self._deduplicates else listings:
-            read = known.get(listing.inode)
+            if (read := known.get(listing.inode)) is not None and read.digested:
+                read = self._without_needed_digests(read, listing.path)
             if read is not None and read.listing is listing and read.is_whole:
                 self.is_consistent &= listing.inode not in found
                 found[listing.inode] = read
@@ -203,8 +214,13 @@ class ScanPass:
             size = status.size if stat.S_ISREG(status.mode) else 0
             file = File(*self._properties(status), attributes, size, tuple(pieces), target, link)
             for read, name in names:
-                read.files[name] = file
+                read.add(name, file)
         return found
+
+    def _without_needed_digests(self, read: _ScannedDirectory, path: bytes) -> _ScannedDirectory:
+        needed = {name for name in read.digested if self._digester.is_needed(path, name)}
+        files = {name: file for name, file in read.files.items() if name not in needed}
+        return replace(read, files=files, is_whole=False) if needed else read
 
     def _read_directory(
         self, listing: Listing, earlier: _ScannedDirectory | None
@@ -213,7 +229,7 @@ class ScanPass:
         before = {} if earlier is None else dict(earlier.listing.entries())
         for name, fields in listing.entries():
             if earlier is not None and before.get(name) == fields and name in earlier.files:
-                read.files[name] = earlier.files[name]
+                read.add(name, earlier.files[name])
                 if name in earlier.replaces:
                     read.replaces[name] = earlier.replaces[name]
             elif (status := Status._make(fields)).mode == stat.S_IFDIR:
@@ -250,8 +266,11 @@ class ScanPass:
             is_indexed = read.listing.path in self._indexes
             if is_indexed and not self._record_original(read, directory, name):
                 return True
-            if (found := self._files.get(status)) is None:
-                found = self._files[status] = *self._read_file(directory, name, status), []
+            found = self._files.get(status)
+            is_needed = self._digester.is_needed(read.listing.path, name)
+            if found is None or (is_needed and found[1] and stat.S_ISREG(status.mode)):
+                content = self._read_file(directory, name, status, is_needed=is_needed)
+                found = self._files[status] = *content, found[3] if found else []
             found[3].append((read, name))
         except OSError as error:
             if error.errno not in _CHANGED_ERRNOS:
@@ -272,9 +291,9 @@ class ScanPass:
         return True
 
     def _read_file(
-        self, directory: int, name: bytes, status: Status
+        self, directory: int, name: bytes, status: Status, *, is_needed: bool
     ) -> tuple[Attributes, bytes, list[Piece]]:
-        """Return the attributes of a file, the target of a link, and the pieces so far."""
+        """Return the attributes of a file, its `File.target`, and the pieces so far."""
         pieces = list[Piece]()
         if not stat.S_ISREG(status.mode):
             target = os.readlink(name, dir_fd=directory) if stat.S_ISLNK(status.mode) else b""
@@ -285,20 +304,21 @@ class ScanPass:
         try:
             if status.size and not self._is_frozen:
                 _wait_for_writers(source)
+            digest = b"" if is_needed else self._digester.digest(source, status.size)
             # A file that is changing is read too: a later pass then stores only the differences.
-            if status.size and os.lseek(source, 0, os.SEEK_HOLE) >= status.size:
+            if status.size and not digest and os.lseek(source, 0, os.SEEK_HOLE) >= status.size:
                 has_header = self._deduplicates and name.endswith(b".pyc")
                 start = min(status.size, _PYC_HEADER_BYTES) if has_header else 0
                 self._read_range(source, 0, start, pieces, self._headers)
                 self._read_range(source, start, status.size, pieces, self._packer)
-            elif status.size:
+            elif status.size and not digest:
                 for start, end in data_ranges(source, 0, status.size):
                     self._read_range(source, start, end, pieces, self._packer)
             attributes = self._attributes(source)
             self._check_unchanged(status, os.fstat(source))
         finally:
             os.close(source)
-        return attributes, b"", pieces
+        return attributes, digest, pieces
 
     def _read_range(
         self, source: int, offset: int, end: int, pieces: list[Piece], packer: Packer

@@ -74,6 +74,7 @@ class Saved(NamedTuple):
         added_bytes: Size of the chunks that the layers `added_to` do not have.
         needs_disk: Whether a sandbox must get some of the files on its disk before it starts.
         hole_bytes: Size of the holes in its sparse files.
+        has_digests: Whether some files have a `File.digest`.
     """
 
     layers: tuple[tuple[str, int], ...]
@@ -82,6 +83,7 @@ class Saved(NamedTuple):
     added_to: tuple[str, ...]
     needs_disk: bool
     hole_bytes: int = 0
+    has_digests: bool = False
 
 
 class DiskAccess(InAgent):
@@ -223,7 +225,7 @@ class DiskReader:
     Args:
         key: The `SourceDisk.key`.
         base: The tree of the layers below the disk.
-        deduplicates: As for `ScanPass`.
+        deduplicates: As for `ScanPass`. This is for steps, which may be cut like diffs.
     """
 
     def __init__(self, key: str, base: Tree, *, deduplicates: bool = False) -> None:
@@ -242,6 +244,11 @@ class DiskReader:
         That needs no flush. The last pass has left no page dirty, so each write has set a ctime.
         """
         return self._scanner.tables if self._is_current else {}
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether the last `reading` has left out directories that are nested too deeply."""
+        return self._scanner.is_cut
 
     @contextlib.contextmanager
     def reading(
@@ -265,6 +272,7 @@ class DiskReader:
                 raise SandboxGoneError("the sandbox was stopped during the snapshot")
 
         self._is_current = False
+        self._scanner.may_cut = self._deduplicates or source.needed is not None
         with Budget(check_stop) as budget:
             known = self._read(source, access, store, check_stop, budget)
             yield build_tree(known, self._base, budget)
@@ -286,7 +294,7 @@ class DiskReader:
             check_stop()
             scan_pass = ScanPass(
                 disk, self._key, store, check_stop, budget,
-                is_frozen=is_frozen, deduplicates=self._deduplicates,
+                is_frozen=is_frozen, deduplicates=self._deduplicates, needed=source.needed,
             )  # fmt: skip
             known, budget.used_bytes = scan_pass.read(known, self._scanner), 0
             return scan_pass.is_consistent
@@ -358,21 +366,33 @@ class _Draft:
 
 def _plan(levels: Sequence[Level], tree: Tree) -> tuple[list[Level], list[Change]]:
     """Return the layers that a new snapshot keeps, and the changes of its own layer, if any."""
-    kept_levels, data_bytes = [*levels], sum(each.data_bytes for each in tree.values())
+    # Layers with digests stay on top of the others, whose chunks the next snapshot can then reuse.
+    exact, is_exact = [*levels], not _has_digests(tree)
+    while exact and _has_digests(exact[-1].tree):
+        exact.pop()
+    kept_levels, fixed = (exact, 0) if is_exact else ([*levels], len(exact))
+    data_bytes = sum(each.data_bytes for each in tree.values())
     while kept_levels:
         changes = changes_between(kept_levels[-1].tree, tree)
         if changes == []:
             return kept_levels, []
         if changes is None:
             break
-        all_bytes = sum(each.data_bytes for each in kept_levels) + _data_bytes(changes)
+        if len(kept_levels) == fixed:
+            return kept_levels, changes
+        all_bytes = sum(each.data_bytes for each in kept_levels[fixed:]) + _data_bytes(changes)
         if all_bytes > 2 * data_bytes + _GARBAGE_BYTES:
-            break
+            del kept_levels[fixed:]
+            continue
         is_large = kept_levels[-1].weight > max(_WEIGHT_MIN, _GROWTH * _weight(changes))
         if is_large and len(kept_levels) < SNAPSHOT_LAYERS_MAX:
             return kept_levels, changes
         kept_levels.pop()
     return [], changes_between({}, tree) or []
+
+
+def _has_digests(tree: Tree) -> bool:
+    return any(each.has_digests for each in tree.values())
 
 
 def _weight(changes: Sequence[Change]) -> int:
@@ -401,4 +421,5 @@ def describe(levels: Sequence[Level], earlier: Sequence[Level]) -> Saved:
         tuple(each.blob for each in earlier),
         has_own_root or MOUNTS in top.tree,
         min(sum(each.hole_bytes for each in top.tree.values()), 2**62),
+        _has_digests(top.tree),
     )

@@ -30,9 +30,8 @@ from prism_agent.paths import SUPERVISOR
 _FILE: Final = struct.Struct("=QqqqIIIIII")
 _DIRECTORY: Final = struct.Struct("=IIIIQ")
 _SELF_AT: Final = 16
-_CHANGED: Final = 3
-#: The exit status of the C scanner if there are too many files, or they are nested too deeply.
-_TOO_LARGE: Final = 4
+#: Exit statuses of the C scanner.
+_CHANGED, _TOO_LARGE, _CUT = 3, 4, 8
 #: A disk with the most files takes a minute if none of them is in memory.
 _TIMEOUT_S: Final = 600
 #: Limit for the inodes read from the tables: per file, and the minimum. Removed files leave unused
@@ -40,8 +39,8 @@ _TIMEOUT_S: Final = 600
 _INODES_PER_FILE, _INODES_MIN = 8, 200_000
 #: A full scan in C is faster if more entries than this, and more than a quarter of all, are stale.
 _RELISTED_MIN: Final = 500
-#: Deeper directories are left to the scan in C, which enforces the depth limit.
-_DEPTH_MAX: Final = 64
+#: Deeper directories are left to the scan in C, which enforces the limits.
+_DEPTH_MAX, _PATH_BYTES_MAX = 64, 4095
 _SUBDIRECTORY: Final = _FILE.pack(0, 0, 0, 0, 0, stat.S_IFDIR, 0, 0, 0, 0)
 _WHITEOUT: Final = _FILE.pack(0, 0, 0, 0, 0, stat.S_IFCHR, 0, 0, 0, 0)
 
@@ -118,6 +117,9 @@ class Scanner:
         self._recently_changed: set[int] = set()
         #: The number of files at the last full scan.
         self._file_count = 0
+        #: Whether directories that are nested too deeply may be listed as empty, and whether the
+        #: last scan has done that. Their paths are always too long for a `View`.
+        self.may_cut = self.is_cut = False
 
     @property
     def _inodes_max(self) -> int:
@@ -140,7 +142,7 @@ class Scanner:
             OSError: They cannot be listed, or are too many.
         """
         if self._is_volume:
-            return _scan_all(disk, budget, "volume")
+            return self._scan_all(disk, budget, "volume")
         listings, self._listings = self._listings, {}
         tables = read_tables(disk, self._inodes_max)
         changed = changed_inodes(self._tables, tables or {})
@@ -149,9 +151,9 @@ class Scanner:
         if tables and listings and _update(disk, listings, stale, entries_max):
             budget.charge(sum(len(each.data) + len(each.path) for each in listings.values()))
         else:
-            found, is_whole = _scan_all(disk, budget)
+            found, is_whole = self._scan_all(disk, budget)
             self._file_count = sum(each.length for each in found)
-            if not (tables and is_whole):
+            if self.is_cut or not (tables and is_whole):
                 return found, is_whole
             listings = {each.path: each for each in found}
         self._listings, self._tables = listings, tables
@@ -159,6 +161,13 @@ class Scanner:
             inode for inode, time_ns in changed.items() if time_ns >= began_ns
         }
         return listings.values(), True
+
+    def _scan_all(self, disk: int, budget: Budget, *options: str) -> tuple[list[Listing], bool]:
+        listings, status = _run_scan(disk, budget, *options)
+        self.is_cut = bool(status & _CUT)
+        if self.is_cut and not self.may_cut:
+            raise OSError(errno.E2BIG, "it has directories that are nested too deeply: remove them")
+        return listings, not status & _CHANGED
 
 
 def is_unchanged(path: Path, tables: Tables) -> bool:
@@ -185,7 +194,8 @@ def _update(disk: int, listings: dict[bytes, Listing], stale: set[int], entries_
         waiting = [first.path] if listings.get(first.path) is first else []
         while waiting:
             path = waiting.pop()
-            if path.count(b"/") > _DEPTH_MAX or (new := _list(disk, path, entries_max)) is None:
+            is_deep = path.count(b"/") > _DEPTH_MAX or len(path) > _PATH_BYTES_MAX
+            if is_deep or (new := _list(disk, path, entries_max)) is None:
                 return False
             old, listings[path] = listings.get(path), new
             before, after = set() if old is None else old.children(), new.children()
@@ -224,7 +234,7 @@ def _encode_status(found: os.stat_result) -> bytes:
     )  # fmt: skip
 
 
-def _scan_all(disk: int, budget: Budget, *options: str) -> tuple[list[Listing], bool]:
+def _run_scan(disk: int, budget: Budget, *options: str) -> tuple[list[Listing], int]:
     command = [str(SUPERVISOR), "scan", *options]
     with open(os.memfd_create("scan", os.MFD_CLOEXEC), "rb", buffering=0) as output:
         try:
@@ -234,13 +244,13 @@ def _scan_all(disk: int, budget: Budget, *options: str) -> tuple[list[Listing], 
             )  # fmt: skip
         except subprocess.TimeoutExpired:
             raise OSError(errno.ETIMEDOUT, "its files cannot be listed in time") from None
-        if result.returncode not in (0, _CHANGED):
+        if result.returncode & ~_CUT not in (0, _CHANGED):
             reason = result.stderr.decode(errors="replace").strip()
             number = errno.E2BIG if result.returncode == _TOO_LARGE else errno.EIO
             raise OSError(number, reason or "its files cannot be listed")
         budget.charge(output.tell())
         output.seek(0)
-        return _parse(output.readall(), budget), not result.returncode
+        return _parse(output.readall(), budget), result.returncode
 
 
 def _parse(data: bytes, budget: Budget) -> list[Listing]:

@@ -14,6 +14,7 @@ from prism_agent.data.disks.user import DiskUser
 from prism_agent.data.workers.channel import Lent
 from prism_contract import errors
 from prism_contract.image_names import SNAPSHOT
+from prism_contract.origins import BY_SANDBOX
 
 VERSION = 1
 
@@ -145,6 +146,7 @@ class SourceDisk:
         is_of_guest: Whether only the sandbox's own kernel may mount it.
         layers: The ids of the snapshot layers below the disk, as in the sandbox's `Record`.
         key: Identifies the disk: `Record.disk_key`.
+        needed: Only for a diff: the paths on the disk whose data it needs (see `Digester`).
     """
 
     path: Path
@@ -153,11 +155,13 @@ class SourceDisk:
     is_of_guest: bool = False
     layers: tuple[str, ...] = ()
     key: str = ""
+    needed: tuple[bytes, ...] | None = None
 
     def for_worker(self) -> tuple[Any, ...]:
         """Leave the guest in the agent."""
         guest = self.guest and Lent(self.guest)
-        return SourceDisk, (self.path, guest, self.stop, self.is_of_guest, self.layers, self.key)
+        rest = self.stop, self.is_of_guest, self.layers, self.key, self.needed
+        return SourceDisk, (self.path, guest, *rest)
 
 
 def explain(name: str, error: OSError) -> SnapshotError:
@@ -165,4 +169,5 @@ def explain(name: str, error: OSError) -> SnapshotError:
     text = f"snapshot {plain_name(name)}: {error.strerror or error}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return SnapshotDiskFullError(text)
-    return SnapshotError(text)
+    is_too_large = error.errno in (errno.E2BIG, errno.EFBIG)
+    return SnapshotError(text, metadata=BY_SANDBOX if is_too_large else None)

@@ -46,7 +46,7 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         mode: Its type and permissions.
         attributes: Its extended attributes, in the order of their names.
-        target: The target of a symbolic link.
+        target: The target of a symbolic link, or the `digest` of a regular file.
         link: Equal for the hard links of one file; 0 means that it has none.
     """
 
@@ -59,6 +59,11 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pieces: tuple[Piece, ...] = ()
     target: bytes = b""
     link: int = 0
+
+    @property
+    def digest(self) -> bytes:
+        """Only in the tree of a diff, for a file whose data was not stored: its `digest_of`."""
+        return self.target if self.target and stat.S_ISREG(self.mode) else b""
 
     @property
     def hole_bytes(self) -> int:
@@ -101,6 +106,11 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
     def links(self) -> frozenset[int]:
         """The `link` numbers of the files in the directory that have hard links."""
         return frozenset(file.link for file in self.files.values() if file.link)
+
+    @cached_property
+    def has_digests(self) -> bool:
+        """Whether one of its files has a `File.digest`."""
+        return any(file.digest for file in self.files.values() if file.target)
 
     @cached_property
     def data_bytes(self) -> int:

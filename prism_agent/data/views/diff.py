@@ -3,9 +3,10 @@
 import errno
 import os
 import stat
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
+from prism_agent.data.snapshots.digests import digest_of
 from prism_agent.data.snapshots.tree import Tree, join
 from prism_agent.data.views.view import Node, View
 
@@ -56,6 +57,9 @@ class Comparison:
         self._above_mounts = _with_parents(self._mounts)
         #: Results of `is_same`, so that the data of a file with many names is read once.
         self._compared: dict[tuple[object, ...], bool] = {}
+        #: Chooses subtrees to leave out, by their `Difference.path`; and whether it has chosen any.
+        self.omits: Callable[[bytes], bool] = lambda _: False
+        self.has_omitted = False
 
     def below(self, path: bytes, skipped: bytes = b"") -> Iterator[Difference]:
         """Yield the differences at and below a path, each directory before what is in it.
@@ -67,7 +71,7 @@ class Comparison:
         Raises:
             FileNotFoundError: Neither view has the path.
         """
-        top = Difference(b"", _find_top(self.old, path), _find_top(self.new, path))
+        top = Difference(b"", find_top(self.old, path), find_top(self.new, path))
         if top.old is None and top.new is None:
             raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
         stack = [iter((top,))]
@@ -84,6 +88,10 @@ class Comparison:
     def _child_pairs(self, pair: Difference, skipped: bytes) -> Iterator[Difference]:
         old, new = _directory(pair.old), _directory(pair.new)
         for name in sorted(self._names(old, new) - {skipped}):
+            if self.omits(join(pair.path, name)):
+                self.has_omitted = True
+                self.new.on_part()
+                continue
             found = old and self.old.find(old, name), new and self.new.find(new, name)
             if any(found):
                 yield Difference(join(pair.path, name), *found)
@@ -126,20 +134,23 @@ class Comparison:
 
     def is_same(self, old: Node, new: Node) -> bool:
         """Return whether two files of the same type have the same data, or the same target."""
-        if (old.file.size, old.file.target) != (new.file.size, new.file.target):
+        if old.file.size != new.file.size:
             return False
         if not stat.S_ISREG(new.file.mode):
-            return True
+            return old.file.target == new.file.target
         if not (old.file.link or new.file.link):
             return self._has_same_data(old, new)
         sides = (
             it.file.pieces if it.place is None else it.file.link or it.place for it in (old, new)
         )
-        if (key := (new.file.size, *sides)) not in self._compared:
+        if (key := (new.file.size, new.file.digest, *sides)) not in self._compared:
             self._compared[key] = self._has_same_data(old, new)
         return self._compared[key]
 
     def _has_same_data(self, old: Node, new: Node) -> bool:
+        if new.file.digest:
+            with self.old.open(old) as before:
+                return digest_of(old.file.size, *before) == new.file.digest
         with self.old.open(old) as before, self.new.open(new) as after:
             # Neither holes nor equal pieces are read.
             equal = {(it.offset, it.size) for it in {*old.file.pieces} & {*new.file.pieces}}
@@ -160,7 +171,8 @@ def _mode_and_owner(node: Node) -> tuple[int, int, int]:
     return file.mode | 0o7777 * stat.S_ISLNK(file.mode), file.uid, file.gid
 
 
-def _find_top(view: View, path: bytes) -> Node | None:
+def find_top(view: View, path: bytes) -> Node | None:
+    """Return the file or directory at which `Comparison.below` begins."""
     for follows in (True, False):
         try:
             found = view.resolve(path, follows=follows)

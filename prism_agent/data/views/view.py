@@ -247,6 +247,15 @@ class View:
             missing = b"/" + name + missing
         return missing[1:]
 
+    def disk_paths(self, path: bytes) -> Iterator[bytes]:
+        """Yield the places on a disk that can have the files at and below a `Node.path`."""
+        roots = [*zip((b"", *self._overlays), UPPERS, strict=False)]
+        for top, key in roots + [(top, it[0]) for top, it in self._layout.mounts.items()]:
+            if is_within(top, path):
+                yield key
+            elif is_within(path, top):
+                yield join(key, path[len(top) :].lstrip(b"/"))
+
     def attributes(self, node: Node) -> Attributes:
         """Return the extended attributes of a file or a directory."""
         place = node.place
@@ -258,6 +267,8 @@ class View:
     @contextlib.contextmanager
     def open(self, node: Node) -> Iterator[Content]:
         """Return the data of a regular file."""
+        if node.file.digest:
+            raise OSError(errno.ESTALE, "a link in its path has changed during the call", node.path)
         if node.place is None:
             extents = [(each.offset, each.size) for each in node.file.pieces]
             yield Content(extents, lambda offset, size: self._read_saved(node.file, offset, size))
@@ -286,6 +297,11 @@ class View:
             data[start - offset : end - offset] = read
             number += 1
         return bytes(data)
+
+
+def is_within(path: bytes, top: bytes) -> bool:
+    """Return whether a path is at or below another one. Neither ends with a slash."""
+    return not top or path == top or path.startswith(top + b"/")
 
 
 def _error(code: int) -> OSError:

@@ -15,6 +15,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.names import shorten
+from prism_contract.origins import BY_SANDBOX
 
 _TEXTS: Final = {
     errno.EACCES: "permission denied for the sandbox's user",
@@ -57,7 +58,7 @@ def _translate(error: OSError, path: str, field: str) -> PrismError:
         text = "a name is too long" if code == errno.ENAMETOOLONG else "not possible with this path"
         return InvalidArgumentError(f"{field}: {shown}: {text}", field=field)
     if code in _NO_SPACE_ERRNOS:
-        return DiskFullError(f"{shown}: no space is left in the sandbox")
+        return DiskFullError(f"{shown}: no space is left in the sandbox", metadata=BY_SANDBOX)
     text = _TEXTS.get(code, os.strerror(code))
     reason = "FILE_" + errno.errorcode.get(code, "ERROR")
     return WrongStateError(f"{shown}: {text}", field=field, reason=reason)

@@ -22,6 +22,7 @@ from prism_agent.guest.supervisor.protocol import RING_BYTES_MIN, RING_HEADER_BY
 from prism_agent.linux.mounts import unmount
 from prism_contract.errors import QueueFullError
 from prism_contract.limits import MIB
+from prism_contract.origins import BY_SANDBOX
 
 #: Mount point of the tmpfs in the directory of the execs, if the rings are in memory.
 MEMORY: Final = "memory"
@@ -144,6 +145,7 @@ class RingStore:
                 f"background processes use all {total >> 20} MiB. Wait until one ends, or create "
                 "the sandbox with a higher limits.memory_bytes",
                 retry_after_s=1.0,
+                metadata=BY_SANDBOX,
             )
         share = free_bytes // _RING_SHARE // RING_HEADER_BYTES * RING_HEADER_BYTES
         return min(max(share, RING_BYTES_MIN), limits.RING_BYTES)

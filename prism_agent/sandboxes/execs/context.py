@@ -10,6 +10,7 @@ from prism_agent.linux.devices.pool import environment as device_environment
 from prism_agent.runtime.guest import ID_TOO_LARGE, Guest, User
 from prism_contract.errors import InvalidArgumentError, SandboxGoneError
 from prism_contract.names import shorten
+from prism_contract.origins import BY_SANDBOX
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +79,7 @@ async def find_context(
         account = await running.guest.find_user(user or running.config.user)
     except InvalidArgumentError as error:
         if user:
+            error.metadata |= BY_SANDBOX  # its programs can remove a user
             raise
         if error.reason == ID_TOO_LARGE:
             error.message += "; this is the image's user: change the image, or name another user"
@@ -86,6 +88,7 @@ async def find_context(
             f"the image's user {shorten(running.config.user)} is not in the sandbox's /etc/passwd "
             "or /etc/group: correct the image, or name another user",
             field="start.user",
+            metadata=BY_SANDBOX,
         ) from None
     requested_gids = [await _find_group(running.guest, each) for each in groups]
     # As in Docker, the primary group is also a supplementary group. Otherwise a setgid program

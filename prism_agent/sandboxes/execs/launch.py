@@ -17,6 +17,7 @@ from prism_agent.sandboxes.execs.context import ExecContext
 from prism_agent.sandboxes.execs.exec import Exec, ExecRecord
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_contract.errors import DiskFullError, PrismError, QueueFullError
+from prism_contract.origins import BY_SANDBOX
 
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 #: Nearly every program supports this terminal type. A client can set another one in `env`.
@@ -79,7 +80,7 @@ def start_error(number: int, record: ExecRecord) -> PrismError:
     if number == errno.ENOSPC and not record.terminal:  # it also means "too many terminals"
         return DiskFullError(_DISK_FULL)
     text = f"the sandbox cannot start a process: {os.strerror(number)}"
-    return QueueFullError(text, retry_after_s=1.0)
+    return QueueFullError(text, retry_after_s=1.0, metadata=BY_SANDBOX)
 
 
 def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext) -> bytes:

@@ -24,6 +24,7 @@ from prism_contract.limits import HISTORY_OUTPUT_BYTES_DEFAULT
 #: At most this many steps wait in memory while the node's disk is full. The oldest are dropped.
 _UNSTORED_STEPS_MAX: Final = 1000
 QUOTA_IS_FULL: Final = "the quota of the project for snapshots is full"
+_CUT: Final = "its files lack the contents of directories that are nested too deeply"
 
 
 @dataclass(slots=True)
@@ -79,6 +80,8 @@ class StepAppender:
                 step, record, flags = each.step, StepRecord(), 0
                 if not gap:
                     self._name_files(step)
+                if changes.is_cut:
+                    step.message = f"{step.message}; {_CUT}".removeprefix("; ")
                 if not (gap or done):
                     step.added_bytes = changes.added_bytes
                     chunks, has_all = self._add_paths(log, step, paths) if paths else (b"", False)

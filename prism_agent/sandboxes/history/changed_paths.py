@@ -12,7 +12,7 @@ from prism_agent.data.logs.paths import LIST_BYTES_MAX, PATH_BYTES_MIN
 from prism_agent.data.logs.tracker import Trees
 from prism_agent.data.views.diff import Comparison
 from prism_agent.data.views.image import ImageFiles
-from prism_agent.data.views.view import Node, View
+from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View
 from prism_agent.sandboxes.file_layout import find_layout
 from prism_contract.errors import PrismError
 
@@ -56,10 +56,11 @@ def list_changed_paths(image: Image, spec: sandbox_pb2.SandboxSpec, trees: Trees
             before, after = (View(files, image, it, read, layout, check) for it in (old, new))
             comparison = _QuickComparison(before, after, ignored, prepared)
             comparison.end_s = time.monotonic() + _DATA_S
+            comparison.omits = lambda path: len(path) > PATH_BYTES_MAX
             for each in comparison.below(b""):
                 size_bytes += max(len(each.path), PATH_BYTES_MIN)
                 check()
                 paths.append(b"/" + each.path)
     except (OSError, PrismError):
         return ChangedPaths(sorted(paths), is_complete=False)
-    return ChangedPaths(sorted(paths), is_complete=True)
+    return ChangedPaths(sorted(paths), is_complete=not comparison.has_omitted)

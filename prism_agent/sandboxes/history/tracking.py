@@ -31,6 +31,7 @@ class _Cache(NamedTuple):
     own_bytes: int = 0
     shared_bytes: int = 0
     shared_id: int = 0
+    is_cut: bool = False
 
 
 class Tracking:
@@ -66,7 +67,7 @@ class Tracking:
                 _read, self.seat, self._arguments, source, access, below, spec, check
             )
             added_bytes, self._sink.added_bytes = self._sink.added_bytes, 0
-            return Changes(record, added_bytes), paths
+            return Changes(record, added_bytes, self.cache.is_cut), paths
 
         with contextlib.suppress(WorkerLostError):  # no client could repeat a step
             return attempt()
@@ -91,4 +92,4 @@ def _read(
     paths = list_changed_paths(image, spec, trees) if trees else None
     tables = tracker.tables if count_inodes(tracker.tables) <= _INODES_MAX else {}
     memory = tracker.own_bytes, tracker.shared_bytes, id(tracker.shared_tree)
-    return record, paths, _Cache(source.key, tables, *memory)
+    return record, paths, _Cache(source.key, tables, *memory, tracker.is_cut)

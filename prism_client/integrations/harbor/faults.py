@@ -13,10 +13,6 @@ from prism_client.aio.watching import READY, condition_of
 from prism_client.errors import UnreachableError
 from prism_contract.causes import DATA_UNAVAILABLE
 
-#: Errors that are faults of a node, although they are not marked as retryable.
-_NODE_FAULTS: Final = frozenset(
-    {"INTERNAL", "UNKNOWN", "DISK_FULL", "SANDBOX_RESTORED", DATA_UNAVAILABLE}
-)
 #: The first fault of each trial that had one. A verifier can have an environment of its own.
 _faults: Final[dict[object, str]] = {}
 
@@ -78,7 +74,7 @@ class Faults:
         try:
             yield
         except PrismError as error:
-            if error.retry or error.reason in _NODE_FAULTS:
+            if error.origin == "cluster" or (error.retry and error.origin == "caller"):
                 raise self.record(error.message) from error
             await self.check()
             raise

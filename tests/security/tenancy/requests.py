@@ -44,6 +44,7 @@ _SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
     "remove": ("scores.reward",),
     "argv": ("true",),
     "path": ("/etc/hostname",),
+    "required_paths": ("/etc",),
     "volumes.path": ("/mnt",),
     "mounts.path": ("/srv",),
     "source_path": ("/etc/hostname",),

@@ -263,6 +263,7 @@ def _add_files(lower: Tree, text: bytes) -> Tree:
 class DiskReader:
     """Replaces `DiskReader`."""
 
+    is_cut = False
     memory_bytes = 1
 
     def __init__(self, key: str, lower: Tree, *, deduplicates: bool = False) -> None:

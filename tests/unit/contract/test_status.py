@@ -25,7 +25,7 @@ def test_error_is_unchanged_after_conversion_to_a_status_and_back(
     assert remote.message == "what is wrong"
     assert remote.reason == kind.reason
     assert remote.retry_after_s == 1.25
-    assert remote.metadata == {"leader": "h:1"}
+    assert remote.metadata == {"leader": "h:1", "origin": remote.origin}
     assert remote.status_code == status.code_of(error)
     assert remote.field == ("spec.env" if issubclass(kind, errors.InvalidArgumentError) else "")
     assert (remote.status_code == grpc.StatusCode.INTERNAL) == (kind is errors.PrismError)

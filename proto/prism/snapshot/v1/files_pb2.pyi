@@ -106,6 +106,7 @@ class Change(_message.Message):
     FILE_TYPE_FIELD_NUMBER: _builtins.int
     RAW_PATH_FIELD_NUMBER: _builtins.int
     REPLACED_TYPE_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """The absolute path. Bytes that are not UTF-8 are replaced."""
     type: Global___ChangeType.ValueType
@@ -116,6 +117,8 @@ class Change(_message.Message):
     """Only if the path is not UTF-8: its bytes."""
     replaced_type: _sandbox_pb2.FileType.ValueType
     """Set only if the file was replaced by a file of another type: the previous type."""
+    size_bytes: _builtins.int
+    """For a regular file that was added or changed: its size."""
     def __init__(
         self,
         *,
@@ -124,10 +127,11 @@ class Change(_message.Message):
         file_type: _sandbox_pb2.FileType.ValueType = ...,
         raw_path: _builtins.bytes = ...,
         replaced_type: _sandbox_pb2.FileType.ValueType = ...,
+        size_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_type", b"file_type", "path", b"path", "raw_path", b"raw_path", "replaced_type", b"replaced_type", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_type", b"file_type", "path", b"path", "raw_path", b"raw_path", "replaced_type", b"replaced_type", "size_bytes", b"size_bytes", "type", b"type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -144,6 +148,7 @@ class ListChangesRequest(_message.Message):
     SINCE_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     SINCE_OBJECT_ID_FIELD_NUMBER: _builtins.int
+    REQUIRED_PATHS_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox whose present files are compared. It is READY, PAUSED or STOPPED."""
     snapshot: _builtins.str
@@ -160,6 +165,12 @@ class ListChangesRequest(_message.Message):
     """The `object_id` of `since`, if the caller knows it. Nodes know no names, so they need it for a
     direct call. Port 8008 uses the name.
     """
+    @_builtins.property
+    def required_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If set, only the changes in these absolute paths must all be listed. Elsewhere, the list leaves out
+        paths that are too long, and ends after about 2 MiB for each entry of `path`, and 16 MiB in all.
+        """
+
     def __init__(
         self,
         *,
@@ -168,10 +179,11 @@ class ListChangesRequest(_message.Message):
         since: _builtins.str = ...,
         path: _builtins.str = ...,
         since_object_id: _builtins.str = ...,
+        required_paths: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "sandbox", b"sandbox", "since", b"since", "since_object_id", b"since_object_id", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "required_paths", b"required_paths", "sandbox", b"sandbox", "since", b"since", "since_object_id", b"since_object_id", "snapshot", b"snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -185,8 +197,11 @@ class ListChangesResponse(_message.Message):
 
     CHANGES_FIELD_NUMBER: _builtins.int
     LAST_STEP_FIELD_NUMBER: _builtins.int
+    IS_TRUNCATED_FIELD_NUMBER: _builtins.int
     last_step: _builtins.int
     """Only in the last response, for a sandbox with a history: the number of its last step."""
+    is_truncated: _builtins.bool
+    """Set in one response if changes outside `required_paths` may be missing."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Change]:
         """The next changes."""
@@ -196,10 +211,11 @@ class ListChangesResponse(_message.Message):
         *,
         changes: _abc.Iterable[Global___Change] | None = ...,
         last_step: _builtins.int | None = ...,
+        is_truncated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_step", b"_last_step", "last_step", b"last_step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_step", b"_last_step", "changes", b"changes", "last_step", b"last_step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_step", b"_last_step", "changes", b"changes", "is_truncated", b"is_truncated", "last_step", b"last_step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_step: _TypeAlias = _typing.Literal["last_step"]  # noqa: Y015
     _WhichOneofArgType__last_step: _TypeAlias = _typing.Literal["_last_step", b"_last_step"]  # noqa: Y015

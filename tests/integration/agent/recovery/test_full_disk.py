@@ -19,6 +19,9 @@ from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.steps import FAILED, READY, STOPPED, failure, limited
 
+#: Which of them a sandbox gets depends on how much it has written when the node notices it.
+_REASONS = ("NODE_DISK_PRESSURE", "OUT_OF_DISK")
+
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
@@ -142,7 +145,7 @@ async def test_sandbox_that_floods_the_disk_is_stopped_and_others_can_write(
         report = await control_plane.wait_for("flood", STOPPED)
         write = "head -c 50000000 /dev/zero > file && sync file"
         assert (await agent.run("quiet", ["sh", "-c", write])).code == 0
-        assert report.reason == "NODE_DISK_PRESSURE"
+        assert report.reason in _REASONS
         assert control_plane.reports["quiet"].state == READY
         await control_plane.start_again("flood")
         assert (await agent.run("flood", ["sh", "-c", "cat k; rm big"])).stdout == b"kept\n"
@@ -169,7 +172,7 @@ async def test_sandbox_that_floods_a_volume_is_stopped_and_nobody_else(
         flood = agent.run("flood", ["dd", "if=/dev/zero", "of=/data/big", "bs=1M"])
         assert "the disk of its node ran full" in str(await failure(flood))
         report = await control_plane.wait_for("flood", STOPPED)
-        assert report.reason == "NODE_DISK_PRESSURE"
+        assert report.reason in _REASONS
         for name in ("calm", "other"):
             assert await agent.sh(name, "sync file && echo synced") == "synced"
 
@@ -195,7 +198,7 @@ async def test_other_ways_to_fill_the_disk_count_too(
             for _ in range(50):
                 await agent.run("flood", ["sh", "-c", "flock --shared lock cat /dev/zero &"])
             await holder.send(stdin=b"go\n")
-        assert (await control_plane.wait_for("flood", STOPPED)).reason == "NODE_DISK_PRESSURE"
+        assert (await control_plane.wait_for("flood", STOPPED)).reason in _REASONS
 
 
 async def test_sandbox_cannot_flood_the_disk_during_its_grace_period(

@@ -4,7 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from prism_agent.sandboxes.disk_pressure import DiskHistory, SandboxDiskUsage, VolumeUse
+from prism_agent.sandboxes.disk_pressure import (
+    DiskHistory,
+    SandboxDiskUsage,
+    VolumeUse,
+    stop_reason,
+)
 from prism_contract.limits import GIB, MIB
 
 _TOTAL_BYTES = 1000 * GIB
@@ -124,3 +129,11 @@ def test_space_that_a_project_has_given_back_does_not_count() -> None:
     history = DiskHistory()
     for used_mib in (0, 150, 0, 150, 0, 150):
         assert history.record_and_choose_victim(_TOTAL_BYTES, 10 * MIB, users(a=used_mib)) is None
+
+
+def test_a_sandbox_is_blamed_only_if_it_has_filled_the_disk_by_itself() -> None:
+    def reason(**used_mib: int) -> str:
+        return stop_reason(users(**used_mib)[0], users(**used_mib), _TOTAL_BYTES)
+
+    assert reason(victim=5000, a=2000, b=2000) == "OUT_OF_DISK"
+    assert reason(victim=5000, a=3000, b=3000) == reason(victim=400) == "NODE_DISK_PRESSURE"

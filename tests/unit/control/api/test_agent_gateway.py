@@ -223,7 +223,7 @@ async def test_error_of_a_follower_names_the_leader(gateway: tuple[View, Any], f
     view, stub = gateway
     view.leads, view.leader_api_address = False, "leader:8008"
     error = await _refused(stub, agent_pb2.SessionRequest(**first))
-    assert (error.reason, error.metadata) == ("NOT_LEADER", {"leader": "leader:8008"})
+    assert (error.reason, error.metadata["leader"]) == ("NOT_LEADER", "leader:8008")
     assert error.retry_after_s
 
 

@@ -124,7 +124,7 @@ async def test_expected_errors_reach_the_client_and_are_not_logged(
         connection.servicer.error = error
         remote = await failure(stub.GetCluster(GET))
         assert remote.reason == reason
-    assert (remote.message, remote.retry_after_s, remote.metadata) == ("no leader", 0.5, {"a": "b"})
+    assert (remote.message, remote.retry_after_s, remote.metadata["a"]) == ("no leader", 0.5, "b")
     assert (
         await failure(stub.DeleteControlNode(cluster_pb2.DeleteControlNodeRequest()))
     ).reason == "NOT_SERVED"

@@ -12,9 +12,13 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-/* Each level keeps a descriptor open. No path that a program can open has more components than
- * this. */
-#define DEPTH_MAX 2048
+/* Each level keeps a descriptor open. No path that a program can open has 2,049 components, and
+ * the root of a sandbox has the depth 2. */
+#define DEPTH_MAX 2051
+/* No program can open a longer path either, wherever on the disk its mount is. The agent keeps the
+ * path of each directory in memory, so the directories below such paths have a limit together. */
+#define LONG_PATH_BYTES 4400
+#define LONG_PATHS_BYTES_MAX (64ul << 20)
 /* The same limit as in data/snapshots/budget.py. */
 #define FILES_MAX 1500000
 
@@ -23,8 +27,8 @@ struct buffer {
     size_t size, capacity;
 };
 
-static bool has_changed, lists_all;
-static unsigned long file_count;
+static bool has_changed, lists_all, is_cut;
+static unsigned long file_count, long_paths_bytes;
 
 static _Noreturn void fail(const char *reason)
 {
@@ -105,13 +109,26 @@ static void list(int directory, struct buffer *files, struct buffer *names)
         note_change();
 }
 
-static void scan_directory(int directory, const char *name, uint32_t depth)
+/* Count the paths of a directory's subdirectories, and return whether they are within the limit. */
+static bool paths_fit(const struct buffer *files, size_t path_bytes)
+{
+    unsigned long total = long_paths_bytes;
+    for (size_t i = 0; path_bytes > LONG_PATH_BYTES && i < files->size / sizeof(struct scanned_file); i++)
+        if (((struct scanned_file *)files->data)[i].mode == S_IFDIR && (total += path_bytes) > LONG_PATHS_BYTES_MAX)
+            return false;
+    long_paths_bytes = total;
+    return true;
+}
+
+static void scan_directory(int directory, const char *name, uint32_t depth, size_t path_bytes)
 {
     struct buffer files = {0}, names = {0};
     struct stat status;
-    if (depth > DEPTH_MAX)
-        refuse("it has directories that are nested more than 2,048 levels deep");
     list(directory, &files, &names);
+    if (files.size > 0 && (depth == DEPTH_MAX || !paths_fit(&files, path_bytes))) {
+        files.size = names.size = 0;
+        is_cut = true;
+    }
     if (fstat(directory, &status) != 0)
         fail(strerror(errno));
     struct scanned_directory header = {
@@ -135,7 +152,7 @@ static void scan_directory(int directory, const char *name, uint32_t depth)
             note_change();
             continue;
         }
-        scan_directory(opened, child, depth + 1);
+        scan_directory(opened, child, depth + 1, path_bytes + 1 + strlen(child));
         close(opened);
     }
     free(files.data);
@@ -155,8 +172,8 @@ int scan(bool is_volume)
     int top = openat(STDIN_FILENO, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (top < 0)
         fail(strerror(errno));
-    scan_directory(top, "", 0);
+    scan_directory(top, "", 0, 0);
     if (fflush(stdout) != 0)
         fail(strerror(errno));
-    return has_changed ? SCAN_CHANGED : 0;
+    return (has_changed ? SCAN_CHANGED : 0) | (is_cut ? SCAN_CUT : 0);
 }

@@ -27,6 +27,8 @@ struct scanned_directory {
 
 /* The exit status if an entry has vanished, or was replaced, during the scan. The output is valid. */
 #define SCAN_CHANGED 3
+/* Added to the exit status if a directory is listed as empty, because it is nested too deeply. */
+#define SCAN_CUT 8
 
 /* Returns an exit status; messages go to standard error. For a volume, no directory is skipped. */
 int scan(bool is_volume);

@@ -1,0 +1,73 @@
+"""What a sandbox does in one directory does not affect the others (docs/adr/0235)."""
+
+from pathlib import Path
+
+import pytest
+
+from prism_client import PrismError, SubmissionError
+from prism_contract.limits import MIB
+from tests.integration.test_catalogue import pytestmark, start
+from tests.integration.test_layers import mounted, output_in, run, stored_bytes
+from tests.integration.test_origins import LONG_PATHS, nested
+
+__all__ = ["pytestmark"]
+
+
+@pytest.mark.parametrize("script", [nested(2100, 1), nested(2000, 255)], ids=["deep", "long"])
+async def test_deep_directories_cost_only_themselves(tmp_path: Path, script: str) -> None:
+    async with start(tmp_path, "one") as cluster:
+        sandbox = await cluster.prism.create(history="1h")
+        await run(sandbox, f"echo 1 > a; cd /tmp; {script}")
+        while len(await sandbox.history()) < 2:  # each call waits for the step
+            pass
+        await run(sandbox, "echo 2 > b")
+        while len(steps := await sandbox.history()) < 3:
+            pass
+        assert [(it.gap, "too deeply" in it.message) for it in steps[1:]] == [("", True)] * 2
+        assert list(steps[2].changed_paths) == ["/workspace/b"]
+        assert (await sandbox.diff(path="/workspace")).added == ["/workspace/a", "/workspace/b"]
+        assert await output_in(cluster, steps[2].snapshot, "cat a b") == "1\n2\n"
+        for needs_all in (sandbox.snapshot, sandbox.diff):
+            with pytest.raises(PrismError) as refused:
+                await needs_all()
+            assert refused.value.origin == "sandbox"
+        await run(sandbox, "rm -r /tmp/d*")
+        assert await output_in(cluster, await sandbox.snapshot(), "cat a; ls /tmp") == "1\n"
+
+
+async def test_a_flood_of_paths_hides_no_other_change(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        sandbox = await cluster.prism.create()
+        task = await sandbox.snapshot()
+        await run(sandbox, f"touch /usr/cheat; cd /tmp; mkdir z; touch z/a; {LONG_PATHS}")
+        submission = await sandbox.submission(task, ["/tmp/z"])
+        assert (list(submission.files), submission.is_truncated) == (["/tmp/z/a"], True)
+        assert "/usr/cheat" in submission.ignored
+
+
+async def test_a_submission_does_not_store_what_it_ignores(tmp_path: Path) -> None:
+    with mounted(tmp_path / "one/layers", "-t", "tmpfs", "-o", "size=30m", "tmpfs"):
+        async with start(tmp_path, "one") as cluster:
+            sandbox = await cluster.prism.create()
+            task = await sandbox.snapshot()
+            await run(sandbox, "head -c 40M /dev/urandom > /tmp/big; yes | head -c 5M > a; ln a /b")
+            submission = await sandbox.submission(task, ["/workspace"])
+            assert submission.files["/workspace/a"].data.count(b"y\n") == 5 * MIB // 2
+            assert (submission.ignored, submission.is_truncated) == (["/b", "/tmp/big"], False)
+            with pytest.raises(SubmissionError):
+                await sandbox.submission(task, ["/tmp"], limit="10Mi")
+
+
+async def test_data_that_a_diff_has_not_stored_is_compared_and_saved_later(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        sandbox, check = await cluster.prism.create(), "cksum /usr/d/*"
+        fill = "for f in a b c; do head -c 8M /dev/urandom > $f; done"
+        await run(sandbox, f"ln -s /usr/d link; mkdir /usr/d; cd /usr/d; {fill}")
+        first, before_bytes = await sandbox.snapshot(), stored_bytes(cluster.agents["one"])
+        await run(sandbox, "cd /usr/d; touch *; echo changed | dd of=b bs=1M seek=7 conv=notrunc")
+        assert (await sandbox.diff(first)).changed == ["/usr/d/b"]
+        await (await sandbox.diff(first, path="link/b")).save(archive := tmp_path / "b.tar")
+        assert archive.read_bytes().count(b"changed\n") == 1
+        second = await sandbox.snapshot()
+        assert stored_bytes(cluster.agents["one"]) < before_bytes + MIB
+        assert await output_in(cluster, second, check) == await run(sandbox, check)

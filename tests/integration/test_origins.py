@@ -1,0 +1,165 @@
+"""Whatever a model does, the guide's `score` returns a reward at the first attempt."""
+
+import asyncio
+import contextlib
+import os
+import random
+import runpy
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from prism_agent.runtime.registry import AUTO, candidates
+from prism_client import AsyncPrism, PrismError
+from tests.integration import harness
+from tests.integration.agent.conftest import usable
+from tests.integration.test_layers import mounted
+from tests.integration.two_nodes import run_agents
+
+pytestmark = [
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
+]
+_RUNTIMES = ("vm",) if os.environ.get("PRISM_TEST_VM") else sorted(candidates(AUTO))
+
+
+def python(program: str) -> str:
+    return f"python3 -c 'import os, socket\n{program}'"
+
+
+def nested(depth: int, length: int) -> str:
+    return python(f'for _ in range({depth}): os.mkdir("d" * {length}); os.chdir("d" * {length})')
+
+
+LONG_PATHS = python(
+    'name = b"a" + b"\\xff" * 249\nfor _ in range(15): os.mkdir(name); os.chdir(name)\n'
+    'for n in range(18000): open(name + b"%d" % n, "w")'
+)
+#: Each of these leaves odd files in the working directory.
+_LITTER = (
+    nested(2100, 1),
+    nested(30, 200),
+    "head -c 70M /dev/zero > big",
+    "truncate -s 1T sparse",
+    "for n in 1 2 3; do truncate -s 15T huge$n; done",
+    "mkfifo pipe; ln -s loop loop; ln -s / top; " + python('socket.socket(1).bind("socket")'),
+    r"touch $'\xff' $'a\nb' .wh.core.py .wh..wh..opq; mkdir $'\xfe'; touch $'\xfe/a'",
+    "touch -d 1901-12-14 old; touch -d 2400-01-01 new; chown 65534:65534 old; chmod 7000 new",
+    "seq 9999 > first; for n in 1 2 3; do ln first link$n; done; ln /usr/bin/perl perl",
+    "touch marked; " + python('for n in range(99): os.setxattr("marked", f"user.{n}", b"x" * 30)'),
+    "setsid sh -c 'while sleep 0.01; do mkdir x; rm -r x; date > x; rm x; done' &> /dev/null &",
+)
+_DAMAGE = (
+    python('b"x" * 2**30'),
+    "cat /dev/zero > /dev/shm/fill",
+    "kill -9 -1; kill -9 1",
+    "kill -STOP 1; kill -SEGV 1",
+    "head -c 30M /dev/urandom",
+    'rm -rf "$PWD"',
+    "D=$PWD; cd /; mv $D /moved; ln -s $D $D",
+    "D=$PWD; cd /; rm -rf $D; echo x > $D",
+    "chmod 0 . /",
+    "rm -f /etc/passwd /etc/group /bin/sh /bin/bash; mkfifo /etc/passwd",
+    "rm -rf /run /workspace /etc/hosts /dev/*",
+)
+
+
+def hostile_commands() -> list[str]:
+    """Return scripts that use each part once. The variable SEED gives other combinations."""
+    choice = random.Random(os.environ.get("SEED", "1"))
+    places = ("/tmp", "/repo", "/repo/idna", "/repo/idna/__pycache__", "/repo/tests", "/usr/x")
+    return [
+        "\n".join(f"D={choice.choice(places)}; mkdir -p $D; cd $D\n{part}" for part in parts)
+        for parts in zip(choice.sample(_LITTER, len(_LITTER)), _DAMAGE, strict=True)
+    ]
+
+
+@contextlib.asynccontextmanager
+async def connect(directory: Path, runtime: str) -> AsyncIterator[AsyncPrism]:
+    flags = f"--runtime={usable(runtime)}", "--on-exit=delete"
+    with harness.cluster(directory / "control", 1) as made:
+        async with (
+            run_agents(made.nodes[0], directory, *flags, names=["one"]),
+            AsyncPrism(made.nodes[0].api, request_timeout=60) as prism,
+        ):
+            yield prism
+
+
+async def prepare(prism: AsyncPrism) -> dict[str, Any]:
+    """Return the variables of the guide's example, whose task is then ready."""
+    if "vm" in _RUNTIMES:
+        pytest.skip("virtual machines have no submission")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(harness.ROOT / "docs/examples")
+        example = runpy.run_path(str(harness.ROOT / "docs/examples/rollouts.py"))
+    await example["task"].prepare(prism)
+    return example
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module", params=_RUNTIMES)
+async def prism(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncIterator[AsyncPrism]:
+    async with connect(tmp_path_factory.mktemp("origins"), request.param) as prism:
+        yield prism
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def example(prism: AsyncPrism) -> dict[str, Any]:
+    return await prepare(prism)
+
+
+async def test_only_the_fix_gets_a_reward(prism: AsyncPrism, example: dict[str, Any]) -> None:
+    for name, commands in example["MODELS"].items():
+        result = await example["score"](prism, commands, retries=0)
+        assert result["reward"] == (name == "fixes the bug"), name
+
+
+async def test_litter_elsewhere_costs_no_reward(prism: AsyncPrism, example: dict[str, Any]) -> None:
+    commands = "\n".join((example["MODELS"]["fixes the bug"], "cd /tmp", *_LITTER))
+    assert (await example["score"](prism, commands, retries=0))["reward"] == 1
+
+
+@pytest.mark.parametrize("number", range(len(_DAMAGE)))
+async def test_hostile_commands_get_a_reward_of_0(
+    prism: AsyncPrism, example: dict[str, Any], number: int
+) -> None:
+    assert (await example["score"](prism, hostile_commands()[number], retries=0))["reward"] == 0
+
+
+@pytest.mark.parametrize("damage", [*_DAMAGE, "cat /dev/zero > fill"], ids=lambda it: it[:24])
+async def test_later_calls_work_or_blame_the_sandbox(prism: AsyncPrism, damage: str) -> None:
+    async with prism.create(memory="256Mi", disk="64Mi") as sandbox:
+        errors = []
+        for call in (
+            lambda: sandbox.exec(f"mkdir /repo; cd /repo; {damage}", bash=True, timeout=60),
+            lambda: sandbox.exec("true", cwd="/repo", user="nobody", check=True, timeout=60),
+            lambda: sandbox.files.write("/repo/a", bytes(2**21)),
+            lambda: sandbox.files.read("/repo/a"),
+            lambda: sandbox.files.list("/repo"),
+            sandbox.usage,
+        ):
+            try:
+                await call()
+            except PrismError as error:
+                errors.append(error)
+        assert [(it.reason, it.message) for it in errors if it.origin != "sandbox"] == []
+
+
+async def test_a_model_that_fills_the_disk_of_its_node_gets_no_second_attempt(
+    tmp_path: Path,
+) -> None:
+    with (image := tmp_path / "image").open("wb") as file:
+        file.truncate(2**30)
+    await asyncio.to_thread(subprocess.run, ["mkfs.ext4", "-q", image], check=True)
+    with mounted(tmp_path / "one", "-o", "loop", image):
+        image.unlink()
+        (tmp_path / "one/lost+found").rmdir()
+        async with connect(tmp_path, "namespaces") as prism:
+            score = (await prepare(prism))["score"]
+            result = await score(prism, "cat /dev/zero > /tmp/fill; sleep 50", retries=0)
+            assert (result["reward"], result["usage"]) == (0, None)
