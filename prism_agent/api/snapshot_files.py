@@ -18,7 +18,7 @@ from prism_agent import limits
 from prism_agent.api.views import FileState, ViewReader, Views
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
 from prism_agent.data.views.archives import rechunk, write_archive
-from prism_agent.data.views.diff import Comparison, Difference, walk
+from prism_agent.data.views.diff import Comparison, Difference, Touched, walk
 from prism_agent.data.views.patch import Binaries, write_patch
 from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View, is_within
 from prism_agent.guest.files.errors import translate_os_errors
@@ -65,7 +65,9 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
         self, request: pb.ListChangesRequest, context: _Context
     ) -> None:
         """Stream the paths that differ."""
-        await self._compare(request, context, _list_changes, request.required_paths[:])
+        await self._compare(
+            request, context, _list_changes, request.required_paths[:], request.with_times
+        )
         if (history := self._views.sandboxes.histories.find(request.sandbox)) is not None:
             await context.write(pb.ListChangesResponse(last_step=max(0, history.next_number - 1)))
 
@@ -75,7 +77,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
         """Stream a patch or an archive."""
         if request.format != pb.CHANGES_FORMAT_TAR and request.format not in _BINARIES:
             raise InvalidArgumentError(f"format: {request.format} is unknown", field="format")
-        await self._compare(request, context, _read_changes, request.format)
+        await self._compare(request, context, _read_changes, request.format, request.with_ignored)
 
     async def _compare(
         self,
@@ -165,14 +167,16 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
 
 
 def _list_changes(
-    comparison: Comparison, path: bytes, required: Sequence[str]
+    comparison: Comparison, path: bytes, required: Sequence[str], with_times: bool
 ) -> Iterator[Message]:
     response, size, top = pb.ListChangesResponse(), 0, path.rstrip(b"/")
     if required:
         comparison.omits = _limit_outside(top, [it.encode().rstrip(b"/") for it in required])
-    for difference in comparison.below(path):
+    for difference in comparison.below(path, with_touched=with_times):
         full_path = top + b"/" + difference.path if difference.path else path
         response.changes.append(_change(full_path, difference))
+        if with_times and difference.new and stat.S_ISREG(difference.new.file.mode):
+            response.changes[-1].modify_time.FromNanoseconds(_time_ns(difference.new))
         if (size := size + len(full_path) + _CHANGE_OVERHEAD_BYTES) > _MESSAGE_BYTES:
             yield response
             response, size = pb.ListChangesResponse(), 0
@@ -198,17 +202,17 @@ def _limit_outside(top: bytes, required: Sequence[bytes]) -> Callable[[bytes], b
 
 
 def _read_changes(
-    comparison: Comparison, path: bytes, kind: pb.ChangesFormat.ValueType
+    comparison: Comparison, path: bytes, kind: pb.ChangesFormat.ValueType, with_ignored: bool
 ) -> Iterator[Message]:
     if kind in _BINARIES:
-        parts = write_patch(comparison, path, _BINARIES[kind])
+        parts = write_patch(comparison, path, _BINARIES[kind], with_ignored)
     else:
         files = (
             (name or path.rpartition(b"/")[2], new)
             for name, _, new in comparison.below(path)
             if new is not None and (name or not new.is_directory)
         )
-        parts = write_archive(comparison.new, files)
+        parts = write_archive(comparison.new, files, with_privileges=False)
     return (pb.ReadChangesResponse(data=data) for data in rechunk(parts))
 
 
@@ -267,6 +271,8 @@ def _change(path: bytes, difference: Difference) -> pb.Change:
     text, kind = _text(path), pb.CHANGE_TYPE_CHANGED
     if difference.old is None or difference.new is None:
         kind = pb.CHANGE_TYPE_ADDED if difference.old is None else pb.CHANGE_TYPE_REMOVED
+    elif isinstance(difference, Touched):
+        kind = pb.CHANGE_TYPE_TOUCHED
     raw = b"" if text.encode() == path else path
     change = pb.Change(
         path=text, type=kind, file_type=_type(difference.new or difference.old), raw_path=raw
@@ -275,6 +281,8 @@ def _change(path: bytes, difference: Difference) -> pb.Change:
         change.replaced_type = _type(difference.old)
     if (new := difference.new) and kind in (pb.CHANGE_TYPE_ADDED, pb.CHANGE_TYPE_CHANGED):
         change.size_bytes = new.file.size * stat.S_ISREG(new.file.mode)
+    if difference.new is not None and (difference.old is None or change.replaced_type):
+        change.user_id = difference.new.file.uid
     return change
 
 
@@ -291,5 +299,9 @@ def _info(path: bytes, node: Node) -> sandbox_pb2.FileInfo:
         user_id=file.uid,
         group_id=file.gid,
     )
-    info.modify_time.FromNanoseconds(min(max(file.modified_ns, _TIME_NS_MIN), _TIME_NS_MAX))
+    info.modify_time.FromNanoseconds(_time_ns(node))
     return info
+
+
+def _time_ns(node: Node) -> int:
+    return min(max(node.file.modified_ns, _TIME_NS_MIN), _TIME_NS_MAX)

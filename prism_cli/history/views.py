@@ -10,6 +10,7 @@ from prism.history.v1 import history_pb2 as pb
 
 from prism_cli.sandbox.protection import describe_protection
 from prism_cli.signals import signal_name
+from prism_cli.terminal.errors import escape_controls
 from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_duration
 from prism_client.aio.histories import command_of
@@ -193,8 +194,5 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
 def block(title: str, data: bytes) -> str:
     """Return output or a patch under a title, escaped and indented because it is untrusted."""
     text = _COLORS.sub("", data.decode(errors="replace")).replace("\r\n", "\n")
-    lines = (
-        "".join(it if it.isprintable() or it == "\t" else repr(it)[1:-1] for it in line)
-        for line in text.removesuffix("\n").split("\n")
-    )
+    lines = escape_controls(text, "\t\n").removesuffix("\n").split("\n")
     return f"\n{title}:\n" + "".join(f"  {line}\n" for line in lines)

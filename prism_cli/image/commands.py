@@ -29,7 +29,7 @@ from prism_cli.terminal.progress import progress
 from prism_cli.terminal.quantities import format_bytes
 from prism_client.aio.data_sets import import_data_set
 from prism_client.aio.images import import_image, list_images, pull_image
-from prism_client.data_sets.sources import S3
+from prism_client.data_sets.sources import S3, Links
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 from prism_contract.image_names import parse_image, snapshot_name
@@ -227,6 +227,14 @@ def import_(
         bool,
         typer.Option("--dir", help="FILE is a directory with a data set, which sandboxes mount."),
     ] = False,
+    links: Annotated[
+        Links,
+        typer.Option(
+            "--links",
+            help="Symbolic links of --dir: allow only those that stay inside the directory, "
+            "follow all, or keep all.",
+        ),
+    ] = "inside",
     node: Annotated[
         str, node_option("The node that stores the first copy.  [default: one with free space]")
     ] = "",
@@ -246,7 +254,7 @@ def import_(
             raise typer.BadParameter("a data set is not a tar file: leave out --rootfs")
         if not image and not name:
             raise typer.BadParameter("a data set needs a name: add it after the directory")
-        _import_data_set(settings, file, image or name, node, shared=shared)
+        _import_data_set(settings, file, image or name, node, links, shared=shared)
         return
     if os.path.isdir(file):
         raise typer.BadParameter(f"{file} is a directory: add --dir", param_hint="'FILE'")
@@ -268,7 +276,7 @@ def import_(
 
 
 def _import_data_set(
-    settings: Settings, source: str, image: str, node: str, *, shared: bool
+    settings: Settings, source: str, image: str, node: str, links: Links, *, shared: bool
 ) -> None:
     shown_bytes = 0
 
@@ -281,7 +289,11 @@ def _import_data_set(
         Client(settings.client_config()) as client,
         progress(f"importing {source}", None, "bytes") as advance,
     ):
-        result = run(import_data_set(client.connection, source, image, node, show, shared=shared))
+        result = run(
+            import_data_set(
+                client.connection, source, image, node, show, shared=shared, links=links
+            )
+        )
     sent, unchanged = format_bytes(result.sent_bytes), format_bytes(result.unchanged_bytes)
     print_message(f"bytes sent: {sent}, unchanged: {unchanged}")
     write_each(settings.format, [result.image], [name_of(result.image)])

@@ -1,5 +1,6 @@
 """`prismctl sandbox diff`, and the code that it shares with `prismctl snapshot diff`."""
 
+import codecs
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
@@ -13,6 +14,7 @@ from prism_cli.command import command
 from prism_cli.completion import complete_snapshot
 from prism_cli.sandbox import options
 from prism_cli.settings import Format, Settings
+from prism_cli.terminal.errors import escape_controls
 from prism_cli.terminal.output import spinner, write_all, write_each, write_lines
 from prism_client.aio.options import check_text
 from prism_client.aio.snapshot_files import LETTERS, list_changes, read_changes
@@ -44,6 +46,9 @@ Text = Annotated[
         help="Print a unified diff in which binary files count as text, for `patch -p1`.",
     ),
 ]
+WithIgnored = Annotated[
+    bool, typer.Option("--with-ignored", help="In a patch, include the files that git ignores.")
+]
 Tar = Annotated[
     bool, typer.Option("--tar", help="Write a tar archive with the added and changed files.")
 ]
@@ -65,17 +70,25 @@ def diff(
     patch: Patch = False,
     text: Text = False,
     tar: Tar = False,
+    with_ignored: WithIgnored = False,
 ) -> None:
     """List the paths that a sandbox has added (A), changed (C) and deleted (D) since its start.
 
     Its node compares the files, so no program in the sandbox can hide a change. Timestamps and
     volumes are not compared.
     """
-    write_diff(settings, {"sandbox": name, "since": since, "path": path}, patch, text, tar)
+    write_diff(
+        settings, {"sandbox": name, "since": since, "path": path}, patch, text, tar, with_ignored
+    )
 
 
 def write_diff(
-    settings: Settings, given: dict[str, str], patch: bool, text: bool, tar: bool
+    settings: Settings,
+    given: dict[str, str],
+    patch: bool,
+    text: bool,
+    tar: bool,
+    with_ignored: bool,
 ) -> None:
     """Write the changes as a list, a patch or an archive. `given` has the request's fields."""
     fields: dict[str, Any] = {key: check_text(key, value) for key, value in given.items()}
@@ -87,6 +100,7 @@ def write_diff(
         if patch or text or tar:
             request = pb.ReadChangesRequest(**fields, format=pb.CHANGES_FORMAT_TAR)
             if not tar:
+                request.with_ignored = with_ignored
                 request.format = (
                     pb.CHANGES_FORMAT_PATCH_AS_TEXT if text else pb.CHANGES_FORMAT_PATCH
                 )
@@ -118,6 +132,10 @@ def _line(change: pb.Change) -> str:
 
 
 def write_parts(responses: AsyncIterator[Any]) -> None:
-    """Write the data of responses to standard output."""
-    for response in iterate(responses):
-        write_all(1, response.data)
+    """Write the data of responses to standard output. A terminal gets no control characters."""
+    parts: Iterator[bytes] = (response.data for response in iterate(responses))
+    if sys.stdout.isatty():
+        texts = codecs.iterdecode(parts, "utf-8", "backslashreplace")
+        parts = (escape_controls(text, "\t\n").encode() for text in texts)
+    for part in parts:
+        write_all(1, part)

@@ -6,7 +6,16 @@ import typer
 
 from prism_cli.command import command
 from prism_cli.completion import complete_snapshot
-from prism_cli.sandbox.diff import ComparedPath, Patch, Since, Tar, Text, write_diff, write_parts
+from prism_cli.sandbox.diff import (
+    ComparedPath,
+    Patch,
+    Since,
+    Tar,
+    Text,
+    WithIgnored,
+    write_diff,
+    write_parts,
+)
 from prism_cli.settings import Settings
 from prism_client.aio.options import check_text
 from prism_client.aio.snapshot_files import read_snapshot_file
@@ -33,12 +42,15 @@ def diff(
     patch: Patch = False,
     text: Text = False,
     tar: Tar = False,
+    with_ignored: WithIgnored = False,
 ) -> None:
     """List the paths that a snapshot has added (A), changed (C) and deleted (D).
 
     Without --since, the snapshot is compared with its image.
     """
-    write_diff(settings, {"snapshot": name, "since": since, "path": path}, patch, text, tar)
+    write_diff(
+        settings, {"snapshot": name, "since": since, "path": path}, patch, text, tar, with_ignored
+    )
 
 
 @command("cat", examples=["prismctl snapshot cat ready /repo/main.py"])

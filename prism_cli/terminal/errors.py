@@ -198,10 +198,12 @@ def print_failures(settings: Settings, failures: Sequence[tuple[str, PrismError]
 
 def printable(text: str) -> str:
     """Return a text in one line, with control characters escaped."""
-    return "".join(
-        character if character.isprintable() else repr(character)[1:-1]
-        for character in text.strip().replace("\n", "; ")
-    )
+    return escape_controls(text.strip().replace("\n", "; "))
+
+
+def escape_controls(text: str, kept: str = "") -> str:
+    """Return a text in which all control characters are escaped, except those in `kept`."""
+    return "".join(it if it.isprintable() or it in kept else repr(it)[1:-1] for it in text)
 
 
 def format_error(error: PrismError) -> str:

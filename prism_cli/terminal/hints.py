@@ -84,6 +84,7 @@ _FLAG_OF_FIELD: Final = {
     "tail_lines": "--tail",
     "data": "standard input",
     "keep_owners": "--archive",
+    "links": "--links",
     "port": "PORT",
     "size_bytes": "--size",
     "value": "the secret",

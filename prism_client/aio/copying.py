@@ -39,6 +39,7 @@ from prism_formats.archive import local
 from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.parts import Part
 from prism_formats.archive.problems import Problem
+from prism_formats.archive.reader import PrivilegeFilter
 
 #: Called with the number of bytes copied since the last call, and the total if it is known. The
 #: number is negative if the connection broke and the copy starts again.
@@ -297,6 +298,7 @@ class Copier:
         """Read a file or a directory as a tar archive, and call `write` with each piece."""
         result = CopyResult()
         parts = self._receive_parts(_read_request(sandbox, path, name_of_copy(path)))
+        write = write if self._keep_owners else PrivilegeFilter(write).feed
         for part in parts:
             result.add_problems(f"{sandbox}:{path}", part.problems)
             write(part.data)

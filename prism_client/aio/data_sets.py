@@ -13,7 +13,7 @@ from prism.image.v1 import image_pb2 as pb
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.data_sets.archive import Archive, Read, find_parts
-from prism_client.data_sets.sources import Source, open_source
+from prism_client.data_sets.sources import Links, Source, open_source
 from prism_client.errors import UnreachableError
 from prism_client.failures import Deadline, error_of
 from prism_contract.image_names import parse_image
@@ -50,10 +50,11 @@ async def import_data_set(
     on_progress: OnProgress = lambda _done, _total: None,
     *,
     shared: bool = False,
+    links: Links = "inside",
 ) -> Imported:
     """Implement `AsyncImages.import_dir`. The import resumes after a broken connection."""
     parse_image(image)
-    files = await asyncio.to_thread(open_source, source)
+    files = await asyncio.to_thread(open_source, source, links)
     is_cancelled = threading.Event()
     listed = itertools.takewhile(lambda _: not is_cancelled.is_set(), files.list())
     try:

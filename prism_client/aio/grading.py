@@ -5,8 +5,8 @@ module writes a new archive, which has only validated paths and the contents of 
 (docs/adr/0211).
 """
 
+import heapq
 import posixpath
-import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -81,6 +81,9 @@ class Submission:
             if that sandbox has no history.
         settings: The settings that a grader inherits from the snapshot, encoded.
         is_truncated: Whether `ignored` lacks some paths, because they are too many or too long.
+        times: The modification times of `files` in nanoseconds, and of the allowed files of which
+            only the time has changed. A grader keeps their order.
+        owners: The user ids of new paths. A grader uses an id only in a directory of that user.
     """
 
     snapshot: str
@@ -92,6 +95,8 @@ class Submission:
     parent: StepReference | None = None
     settings: bytes = field(default=b"", repr=False)
     is_truncated: bool = False
+    times: Mapping[str, int] = field(default_factory=dict, repr=False)
+    owners: Mapping[str, int] = field(default_factory=dict, repr=False)
 
 
 # ── out of the model's sandbox ──
@@ -117,8 +122,10 @@ async def take_submission(
             sandbox=sandbox, since=since, since_object_id=snapshot.object_id, path="/"
         )
         request.required_paths.extend(allowed)
+        request.with_times = True
         listed = await list_changes(connection, request)
-        accepted = _choose(listed.changes, allowed, patterns)
+        changes = [it for it in listed.changes if it.type != pb.CHANGE_TYPE_TOUCHED]
+        accepted = _choose(changes, allowed, patterns)
         wanted = {
             it.path
             for it in accepted
@@ -144,11 +151,28 @@ async def take_submission(
         removed=[
             it.path for it in accepted if it.type == pb.CHANGE_TYPE_REMOVED or it.replaced_type
         ],
-        ignored=[path for path in map(path_of, listed.changes) if path not in accepted_paths],
+        ignored=[path for path in map(path_of, changes) if path not in accepted_paths],
         parent=StepReference(sandbox, listed.last_step) if listed.HasField("last_step") else None,
         settings=snapshot.spec.SerializeToString(),
         is_truncated=listed.is_truncated,
+        times=_times(listed.changes, reader.files, allowed, patterns),
+        owners={it.path: it.user_id for it in accepted if it.user_id},
     )
+
+
+def _times(
+    changes: Sequence[pb.Change], files: Collection[str], allowed: list[str], patterns: list[str]
+) -> dict[str, int]:
+    """Return `Submission.times`. If an edit was undone after a build, only its time shows that."""
+    times = {it.path: it.modify_time.ToNanoseconds() for it in changes if it.path in files}
+    excluded: dict[str, bool] = {}
+    touched = (
+        (it.modify_time.ToNanoseconds(), it.path)
+        for it in changes
+        if it.type == pb.CHANGE_TYPE_TOUCHED and not it.raw_path
+        if _is_in(it.path, allowed) and not _is_excluded(it.path, patterns, excluded)
+    )
+    return times | {path: time_ns for time_ns, path in heapq.nlargest(_PATHS_MAX, touched)}
 
 
 def _checked_paths(paths: Sequence[str]) -> list[str]:
@@ -188,7 +212,9 @@ def _choose(
         path, is_removed = change.path, change.type == pb.CHANGE_TYPE_REMOVED
         is_allowed = _is_in(path, allowed) and not _is_excluded(path, patterns, excluded)
         if not is_allowed or change.raw_path or path in protected:
-            if is_removed:
+            # Python's cache goes with its package: Python would import the remaining directory.
+            is_kept = (not is_allowed or path in protected) and "/__pycache__/" not in f"{path}/"
+            if is_removed and is_kept:
                 protected.add(posixpath.dirname(path))
         elif is_removed or change.file_type == _FILE or _is_new_directory(change):
             accepted.append(change)
@@ -348,7 +374,7 @@ async def start_grader(
         for path in submission.removed:
             if posixpath.dirname(path) not in removed and not _is_in(path, hidden):
                 await AsyncFiles(regional, sandbox.id).remove(path, recursive=True)
-        await _write(regional, sandbox.id, submission, hidden)
+        await _write(regional, sandbox, submission, hidden)
     except BaseException as error:
         await delete_quietly(regional, sandbox.id)
         if isinstance(error, PrismError):
@@ -358,24 +384,32 @@ async def start_grader(
 
 
 async def _write(
-    connection: Connection, sandbox: str, submission: Submission, hidden: Collection[str]
+    connection: Connection,
+    sandbox: sandbox_pb2.Sandbox,
+    submission: Submission,
+    hidden: Collection[str],
 ) -> None:
     """Write the files and directories. The node follows no symbolic link in their paths."""
-    # With the current time as the modification time, `make` and Python see that their earlier
-    # results are out of date.
-    pieces, now_ns = list[bytes](), time.time_ns()
-    for path in sorted((*submission.directories, *submission.files), key=lambda it: it.split("/")):
+    # For `make`, the files are newer than those of the task, and keep their order (docs/adr/0236).
+    pieces, start_ns = list[bytes](), sandbox.create_time.ToNanoseconds()
+    times, directories = submission.times, {*submission.directories}
+    ranks = {time_ns: rank for rank, time_ns in enumerate(sorted({*times.values()}))}
+    for path in sorted({*directories, *submission.files, *times}, key=lambda it: it.split("/")):
         if _is_in(path, hidden):
             continue
-        entry, data = Entry(path[1:].encode(), Kind.DIRECTORY, 0o755, modified_ns=now_ns), b""
+        time_ns = start_ns + 1000 * (ranks[times[path]] if path in times else len(ranks))
+        entry, data = Entry(path[1:].encode(), Kind.DIRECTORY, 0o755, modified_ns=time_ns), b""
+        entry.uid = submission.owners.get(path, 0)
         if (file := submission.files.get(path)) is not None:
             data, entry.kind, entry.size = file.data, Kind.FILE, len(file.data)
             entry.mode = 0o755 if file.is_executable else 0o644
+        elif path not in directories:  # set only the time
+            entry.kind, entry.target = Kind.HARD_LINK, entry.path
         pieces += encode(entry), data, padding(len(data))
     if not pieces:
         return
     archive, reconnection = b"".join((*pieces, END)), Reconnection(connection)
-    first = sandbox_pb2.WriteArchiveRequest(sandbox=sandbox, path=b"/")
+    first = sandbox_pb2.WriteArchiveRequest(sandbox=sandbox.id, path=b"/", as_edits=True)
     while True:
         offsets = range(0, len(archive), CHUNK_BYTES_MAX)
         parts = (Part(archive[at : at + CHUNK_BYTES_MAX]) for at in offsets)

@@ -186,23 +186,32 @@ class AsyncDiff:
         """The paths that are gone."""
         return self._paths[pb.CHANGE_TYPE_REMOVED]
 
-    async def patch(self, path: str = "", *, limit: int | None = DIFF_BYTES_MAX) -> str:
+    async def patch(
+        self, path: str = "", *, limit: int | None = DIFF_BYTES_MAX, with_ignored: bool = False
+    ) -> str:
         """Return the changes as a unified diff, for `git apply`. Files in `.git` are left out.
 
         Args:
             path: Include only this directory, and make the file names relative to it. Default: the
                 `path` of `diff`.
             limit: The largest size to accept, in bytes.
+            with_ignored: Also include the files that git ignores, such as `__pycache__`.
 
         Raises:
             ClientError: The patch is larger than `limit`; the reason is DIFF_TOO_LARGE.
             WrongStateError: A file has more than 256 MiB; the reason is FILE_EFBIG.
         """
+        request = self._read_request(path, "patch", with_ignored)
         with send_known_recoveries(self._known_recoveries()):
-            return await read_patch(self._connection, self._read_request(path, "patch"), limit)
+            return await read_patch(self._connection, request, limit)
 
     async def save(
-        self, destination: str | os.PathLike[str], path: str = "", *, format: Format = "tar"
+        self,
+        destination: str | os.PathLike[str],
+        path: str = "",
+        *,
+        format: Format = "tar",
+        with_ignored: bool = False,
     ) -> None:
         """Write the changes to a file on this machine. After an error, the file is incomplete.
 
@@ -212,8 +221,9 @@ class AsyncDiff:
             format: "tar": an archive with all that was added or changed. "patch": as `patch`
                 returns it. "text-patch": binary files are compared line by line too, which the
                 program `patch` needs.
+            with_ignored: As for `patch`. An archive always has these files.
         """
-        request = self._read_request(path, format)
+        request = self._read_request(path, format, with_ignored)
         try:
             with send_known_recoveries(self._known_recoveries()):
                 async with aclosing(read_changes(self._connection, request)) as responses:
@@ -224,7 +234,7 @@ class AsyncDiff:
         except OSError as error:
             raise ClientError(f"{destination}: {error.strerror}") from None
 
-    def _read_request(self, path: str, form: Format) -> pb.ReadChangesRequest:
+    def _read_request(self, path: str, form: Format, with_ignored: bool) -> pb.ReadChangesRequest:
         if form not in _FORMATS:
             raise InvalidArgumentError(f"format: use one of {', '.join(_FORMATS)}", field="format")
         compared = self._request
@@ -234,6 +244,7 @@ class AsyncDiff:
             since=compared.since,
             path=check_text("path", path) or compared.path,
             format=_FORMATS[form],
+            with_ignored=with_ignored,
         )
 
 

@@ -18,6 +18,7 @@ from prism_client.aio.models import ImageInfo, SnapshotInfo, WarmedImage
 from prism_client.aio.options import check_text, check_texts, to_bytes
 from prism_client.aio.snapshot_files import AsyncSnapshot
 from prism_client.aio.warming import JOBS, JOBS_MAX, warm_images
+from prism_client.data_sets.sources import Links
 from prism_client.failures import error_of
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import SNAPSHOT
@@ -112,6 +113,7 @@ class AsyncImages:
         image: str,
         *,
         node: str = "",
+        links: Links = "inside",
         on_progress: Callable[[int, int], None] | None = None,
     ) -> ImageInfo:
         """Make a data set of a directory, or of objects in S3. Sandboxes can mount it on any node.
@@ -127,6 +129,8 @@ class AsyncImages:
                 credentials, and needs the extra `s3` for that.
             image: Reference for the data set.
             node: The node that stores the first copy. Default: one that has the last version.
+            links: What to do with symbolic links. "inside": keep them, but fail if one leads out of
+                the directory. "follow": import their targets instead. "keep": keep all of them.
             on_progress: Called with the bytes that are done, and the total. The function must not
                 block.
 
@@ -141,6 +145,7 @@ class AsyncImages:
             check_text("image", image),
             check_text("node", node),
             on_progress or (lambda _done, _total: None),
+            links=links,
         )
         return ImageInfo.from_proto(imported.image)
 

@@ -22,11 +22,11 @@ from prism_contract.limits import (
     LAYER_FILES_MAX,
     OWN_CHUNKS_BYTES,
 )
-from prism_formats.archive.entry import BLOCK, END, Entry, Kind, encode, padding
+from prism_formats.archive.entry import BLOCK, END, TIME_MARKER, Entry, Kind, encode, padding
 
-#: The modification time of all files: 2000-01-01. With their real times, a copy of a data set would
-#: share few chunks with the original. Zip files cannot have a time before 1980.
-MODIFIED_S: Final = 946_684_800
+#: The time in the headers of all files: 2000-01-01. With their real times, a copy of a data set
+#: would share few chunks with the original. Sandboxes see the time of `_time_marker` instead.
+_HEADER_NS: Final = 946_684_800 * 10**9
 #: The minimum target size of a part, and the number of parts above which that size doubles.
 _PART_BYTES, _PARTS = 4 * 1024 * 1024, 8192
 #: A row of the table: the key and the size of a part.
@@ -34,7 +34,7 @@ _ROW: Final = struct.Struct("<16sQ")
 #: Whiteouts: in the layer of an image, a name with this prefix removes a file.
 _RESERVED: Final = b".wh."
 #: A name that starts with `.wh..wh.` creates no file. The number is the version of the layout.
-_TABLE: Final = b".wh..wh.prism-parts-1"
+_TABLE: Final = b".wh..wh.prism-parts-2"
 #: A filler entry that makes the node begin a new chunk. Without it, one more byte in a small file
 #: would shift all later chunks. The node stores these zeros only once.
 _CUT: Final = encode(Entry(b".wh..wh.prism-cut", Kind.FILE, size=OWN_CHUNKS_BYTES)) + bytes(
@@ -110,7 +110,8 @@ class Archive:
         while BLOCK + len(self.parts) * _ROW.size > IMPORT_HEAD_BYTES:
             self.parts = list(_divide(ordered, part_bytes := 2 * part_bytes))
         table = b"".join(_ROW.pack(each.key, each.size_bytes) for each in self.parts)
-        self.beginning = _table_header(len(table)) + table + padding(len(table)) + _CUT
+        marker = _time_marker(table, max(each.changed_ns for each in ordered))
+        self.beginning = _table_header(len(table)) + table + padding(len(table)) + marker + _CUT
         self.size_bytes = (
             len(self.beginning) + sum(each.size_bytes for each in self.parts) + len(END)
         )
@@ -132,6 +133,7 @@ def find_parts(head: bytes, size_bytes: int) -> dict[tuple[bytes, int], int]:
     if not is_table or len(table) != table_bytes or table_bytes % _ROW.size:
         return {}
     positions, position = {}, BLOCK + table_bytes + len(padding(table_bytes)) + len(_CUT)
+    position += len(_time_marker(b"", 0))
     for key, part_bytes in _ROW.iter_unpack(table):
         if position + part_bytes <= size_bytes:
             positions[key, part_bytes] = position
@@ -194,7 +196,7 @@ def _part(files: list[File], span: range | None = None) -> Part:
     key = hashlib.sha256(b"" if span is None else b"%d %d " % (span.start, span.stop))
     size_bytes = len(_CUT) if span is None else 0
     for file in files:
-        path, kind, size, version, is_executable = file
+        path, kind, size, version, is_executable, _ = file
         key.update(b"%s\0%s %d %d %s\0" % (path, kind.value, size, is_executable, version))
         start, stop = (0, size) if span is None else (span.start, span.stop)
         size_bytes += stop - start + (-size % BLOCK if stop == size else 0)
@@ -208,7 +210,17 @@ def _header(file: File) -> bytes:
     """Return the header of a file. All users of a sandbox may read the file."""
     mode = 0o644 if file.kind is Kind.FILE and not file.is_executable else 0o755
     target = file.version if file.kind is Kind.SYMLINK else b""
-    return encode(Entry(file.path, file.kind, mode, 0, 0, MODIFIED_S * 10**9, file.size, target))
+    return encode(Entry(file.path, file.kind, mode, 0, 0, _HEADER_NS, file.size, target))
+
+
+def _time_marker(table: bytes, changed_ns: int) -> bytes:
+    """Return the entry with the modification time of all files in this version.
+
+    The checksum separates versions whose last changes have the same time. An odd time always needs
+    a pax header, so the entry has a fixed size.
+    """
+    time_ns = max(changed_ns, _HEADER_NS) + zlib.crc32(table) % 10**9
+    return encode(Entry(TIME_MARKER, Kind.FILE, modified_ns=time_ns | 1))
 
 
 def _table_header(size_bytes: int) -> bytes:

@@ -4,12 +4,15 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Literal, NamedTuple, Protocol, get_args
 
 from prism_client.errors import ClientError
+from prism_contract.errors import InvalidArgumentError
 from prism_formats.archive import links
 from prism_formats.archive.entry import Kind
 
+#: What an import does with symbolic links; see `AsyncImages.import_dir`.
+Links = Literal["inside", "follow", "keep"]
 S3: Final = "s3://"
 #: Number of concurrent requests to S3. Each takes tens of milliseconds, even for a small object.
 _S3_READERS: Final = 32
@@ -25,6 +28,7 @@ class File(NamedTuple):
     Attributes:
         path: Its path in the data set.
         version: Changes whenever the content of a file changes. For a link: its target.
+        changed_ns: When a regular file was last changed.
     """
 
     path: bytes
@@ -32,6 +36,7 @@ class File(NamedTuple):
     size: int = 0
     version: bytes = b""
     is_executable: bool = False
+    changed_ns: int = 0
 
 
 class Source(Protocol):
@@ -47,9 +52,11 @@ class Source(Protocol):
         """Return a part of a file. It fails if the file has changed since it was listed."""
 
 
-def open_source(source: str) -> Source:
+def open_source(source: str, link_mode: Links = "inside") -> Source:
     """Return a directory, or the objects below s3://BUCKET[/PREFIX]."""
-    return _Bucket(source) if source.startswith(S3) else _Directory(source)
+    if link_mode not in (modes := get_args(Links)):
+        raise InvalidArgumentError(f"links: use one of {', '.join(modes)}", field="links")
+    return _Bucket(source) if source.startswith(S3) else _Directory(source, link_mode)
 
 
 def _changed(name: str) -> ClientError:
@@ -57,11 +64,12 @@ def _changed(name: str) -> ClientError:
 
 
 class _Directory:
-    """A directory of this machine. Links in it stay links, and are never followed."""
+    """A directory of this machine."""
 
     readers = 1
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, link_mode: Links) -> None:
+        self._link_mode = link_mode
         with _reading(path):
             self._root = os.path.join(os.fsencode(links.resolve(path)), b"")
 
@@ -72,24 +80,45 @@ class _Directory:
             with _reading(self._root + parent), os.scandir(self._root + parent) as entries:
                 for entry in entries:
                     # On Windows, the result of `entry.stat` lacks the inode number.
-                    path, status = parent + entry.name, os.lstat(entry.path)
+                    path, status = parent + entry.name, os.lstat(self._locate(entry.path))
                     if stat.S_ISDIR(status.st_mode):
                         waiting.append(path + b"/")
                         yield File(path, Kind.DIRECTORY)
                     elif stat.S_ISLNK(status.st_mode):
-                        yield File(path, Kind.SYMLINK, 0, os.readlink(entry.path))
+                        yield File(path, Kind.SYMLINK, 0, self._target(path))
                     elif stat.S_ISREG(status.st_mode):
                         is_executable = bool(status.st_mode & stat.S_IXUSR)
-                        yield File(path, Kind.FILE, status.st_size, _version(status), is_executable)
+                        changed_ns = status.st_mtime_ns if os.name == "nt" else status.st_ctime_ns
+                        size, version = status.st_size, _version(status)
+                        yield File(path, Kind.FILE, size, version, is_executable, changed_ns)
                     else:
                         raise ClientError(
                             f"{os.fsdecode(entry.path)} is a pipe, a socket or a device: a data "
                             "set can have only files, directories and links"
                         )
 
+    def _locate(self, path: bytes) -> bytes | str:
+        return links.resolve(os.fsdecode(path)) if self._link_mode == "follow" else path
+
+    def _target(self, path: bytes) -> bytes:
+        target = os.readlink(link := self._root + path)
+        named = os.path.normpath(os.path.join(os.path.dirname(path), target))
+        if self._link_mode == "inside" and (
+            os.path.isabs(named)
+            or named.split(os.sep.encode())[0] == b".."
+            or not os.path.join(os.path.realpath(link), b"").startswith(self._root)
+        ):
+            raise InvalidArgumentError(
+                f"links: in a sandbox, the link {os.fsdecode(link)} would lead out of the data "
+                f'set, to {os.fsdecode(target)}: choose "follow" to import the targets of links, '
+                'or "keep" if they exist in the sandbox',
+                field="links",
+            )
+        return target
+
     def read(self, file: File, offset: int, size: int) -> bytes:
         path = self._root + file.path
-        with _reading(path), open(os.open(path, _OPEN), "rb", buffering=0) as opened:
+        with _reading(path), open(os.open(self._locate(path), _OPEN), "rb", buffering=0) as opened:
             opened.seek(offset)
             data = b""
             while len(data) < size and (more := opened.read(size - len(data))):
@@ -143,7 +172,9 @@ class _Bucket:
                 for each in page.get("Contents", ()):
                     path = each["Key"].removeprefix(self._prefix).encode()
                     if each["Size"] or (path and not path.endswith(b"/")):
-                        yield File(path, Kind.FILE, each["Size"], each["ETag"].encode())
+                        time_ns = int(each["LastModified"].timestamp()) * 10**9
+                        version = each["ETag"].encode()
+                        yield File(path, Kind.FILE, each["Size"], version, changed_ns=time_ns)
                     # S3 consoles create such objects for empty folders.
                     elif path:
                         yield File(path[:-1], Kind.DIRECTORY)

@@ -49,22 +49,30 @@ class Diff:
         """The paths that are gone."""
         return self._async.removed
 
-    def patch(self, path: str = "", *, limit: int | None = DIFF_BYTES_MAX) -> str:
+    def patch(
+        self, path: str = "", *, limit: int | None = DIFF_BYTES_MAX, with_ignored: bool = False
+    ) -> str:
         """Return the changes as a unified diff, for `git apply`. Files in `.git` are left out.
 
         Args:
             path: Include only this directory, and make the file names relative to it. Default: the
                 `path` of `diff`.
             limit: The largest size to accept, in bytes.
+            with_ignored: Also include the files that git ignores, such as `__pycache__`.
 
         Raises:
             ClientError: The patch is larger than `limit`; the reason is DIFF_TOO_LARGE.
             WrongStateError: A file has more than 256 MiB; the reason is FILE_EFBIG.
         """
-        return run(self._async.patch(path, limit=limit))
+        return run(self._async.patch(path, limit=limit, with_ignored=with_ignored))
 
     def save(
-        self, destination: str | os.PathLike[str], path: str = "", *, format: Format = "tar"
+        self,
+        destination: str | os.PathLike[str],
+        path: str = "",
+        *,
+        format: Format = "tar",
+        with_ignored: bool = False,
     ) -> None:
         """Write the changes to a file on this machine. After an error, the file is incomplete.
 
@@ -74,8 +82,9 @@ class Diff:
             format: "tar": an archive with all that was added or changed. "patch": as `patch`
                 returns it. "text-patch": binary files are compared line by line too, which the
                 program `patch` needs.
+            with_ignored: As for `patch`. An archive always has these files.
         """
-        run(self._async.save(destination, path, format=format))
+        run(self._async.save(destination, path, format=format, with_ignored=with_ignored))
 
 
 class SnapshotFiles:

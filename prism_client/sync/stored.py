@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from prism_client.aio.models import ImageInfo, SnapshotInfo, WarmedImage
 from prism_client.aio.stored import AsyncImages, AsyncSnapshots
 from prism_client.aio.warming import JOBS
+from prism_client.data_sets.sources import Links
 from prism_client.sync.event_loop import run
 from prism_client.sync.snapshot_files import Snapshot
 
@@ -94,6 +95,7 @@ class Images:
         image: str,
         *,
         node: str = "",
+        links: Links = "inside",
         on_progress: Callable[[int, int], None] | None = None,
     ) -> ImageInfo:
         """Make a data set of a directory, or of objects in S3. Sandboxes can mount it on any node.
@@ -109,6 +111,8 @@ class Images:
                 credentials, and needs the extra `s3` for that.
             image: Reference for the data set.
             node: The node that stores the first copy. Default: one that has the last version.
+            links: What to do with symbolic links. "inside": keep them, but fail if one leads out of
+                the directory. "follow": import their targets instead. "keep": keep all of them.
             on_progress: Called with the bytes that are done, and the total. The function must not
                 block.
 
@@ -117,7 +121,9 @@ class Images:
             PrismError: The node does not have enough disk space, or the project's quota is
                 exceeded.
         """
-        return run(self._async.import_dir(source, image, node=node, on_progress=on_progress))
+        return run(
+            self._async.import_dir(source, image, node=node, links=links, on_progress=on_progress)
+        )
 
     def warm(
         self,

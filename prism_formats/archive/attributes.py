@@ -8,10 +8,12 @@ user ids, which are stored as the sandbox sees them, like the ids of owners. Wit
 import contextlib
 import errno
 import os
+import stat
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
+from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.system import system
 
 #: Maximum total size of a file's attributes. They must fit into the headers that a reader accepts.
@@ -47,6 +49,13 @@ def is_copied(name: bytes) -> bool:
 def is_user_settable(name: bytes) -> bool:
     """Return whether the programs of a sandbox can set this attribute."""
     return name.startswith(b"user.") or name in _ACLS or name == _CAPABILITY
+
+
+def drop_privileges(entry: Entry) -> None:
+    """Remove the set-id bits and the capabilities of a file. `tar x` as root would keep them."""
+    if entry.kind is not Kind.DIRECTORY:
+        entry.mode &= ~(stat.S_ISUID | stat.S_ISGID)
+        entry.attributes.pop(_CAPABILITY, None)
 
 
 def read_attributes(

@@ -8,7 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import files_pb2
 
 from prism_contract.causes import restored
-from tests.cli.conftest import Run
+from tests.cli.conftest import Run, StartTerminal
 from tests.cli.fake_prism import FakePrism
 
 #: Clears the screen, sets the title of the window, and turns the direction of the text.
@@ -56,6 +56,17 @@ def test_no_text_of_a_step_controls_the_terminal(inline: Run, fake: FakePrism, l
     # JSON and YAML are for programs, and need not escape the direction.
     assert set(text).isdisjoint("\x1b\x07\x9b\r" + "\u202e" * (line in ("web", "web 0")))
     assert text.count("\nDiff:\n") == (line == "web 0")
+
+
+def test_a_patch_is_escaped_only_on_a_terminal(
+    cli: Run, fake: FakePrism, start_terminal: StartTerminal
+) -> None:
+    data = f"+\tü{HOSTILE}".encode() + b"\x9bend\n"
+    fake.answers["ReadChanges"] = [files_pb2.ReadChangesResponse(data=bytes([it])) for it in data]
+    assert cli("sandbox", "diff", "web", "--patch").stdout == data
+    session = start_terminal("sandbox", "diff", "web", "--patch")
+    session.wait_for_output(b"end\r\n")
+    assert session.output.decode() == f"+\tü{ascii(HOSTILE)[1:-1]}\\x9bend\r\n"
 
 
 def test_of_a_large_diff_only_the_beginning_is_shown(inline: Run, fake: FakePrism) -> None:

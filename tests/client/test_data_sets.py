@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import ClientError
+from prism_client import ClientError, InvalidArgumentError
 from prism_client.data_sets.archive import Archive, Read, find_parts
 from prism_client.data_sets.sources import File, open_source
 from prism_contract.limits import GIB, MIB
@@ -95,3 +95,35 @@ def test_pipes_and_links_from_sandboxes_are_not_read(tmp_path: Path) -> None:
     links.place_marked(str(tmp_path / "new"), str(tmp_path / "link"))
     with pytest.raises(ClientError, match="cannot be read"):
         open_source(str(tmp_path / "link"))
+    (tmp_path / "pipe").unlink()
+    with pytest.raises(ClientError, match="that a sandbox has made"):
+        Archive(open_source(str(tmp_path), "follow").list())
+
+
+def test_versions_that_were_written_at_the_same_time_get_different_times() -> None:
+    def time_s(version: bytes) -> float:
+        archive = Archive([File(b"a", Kind.FILE, 1, version, changed_ns=2 * 10**18)])
+        with tarfile.open(fileobj=io.BytesIO(archive.beginning + END)) as opened:
+            return opened.getmember(".wh..wh.prism-time").mtime
+
+    assert 2e9 < time_s(b"1") == time_s(b"1") != time_s(b"2") < 2e9 + 1
+
+
+@pytest.mark.parametrize("target", ["../blob", "../set/own", "{}/set/own", "d/up/../../blob"])
+def test_link_that_would_dangle_is_refused_unless_it_is_followed(
+    tmp_path: Path, target: str
+) -> None:
+    ((top := tmp_path / "set") / "d").mkdir(parents=True)
+    (top / "e").mkdir()
+    for name in ("blob", "set/own"):
+        (tmp_path / name).write_text("data")
+    (top / "d/up").symlink_to("../e")
+    Archive(open_source(str(top)).list())
+    (top / "link").symlink_to(target.format(tmp_path))
+    with pytest.raises(InvalidArgumentError, match="would lead out of the data set"):
+        Archive(open_source(str(top)).list())
+    source = open_source(str(top), "follow")
+    assert [source.read(it, 0, 4) for it in source.list() if it.path == b"link"] == [b"data"]
+    (top / "loop").symlink_to(".")
+    with pytest.raises(ClientError, match="levels of symbolic links"):
+        Archive(source.list())

@@ -100,8 +100,8 @@ def read_bytes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return the size of each read of a source. All that is read is also sent."""
     sizes, open_source = list[int](), sources.open_source
 
-    def counting(name: str) -> Any:
-        source: Any = open_source(name)
+    def counting(*arguments: Any) -> Any:
+        source: Any = open_source(*arguments)
         read = source.read
         source.read = lambda file, offset, size: sizes.append(size) or read(file, offset, size)
         return source
@@ -122,7 +122,7 @@ async def test_new_version_sends_and_stores_only_what_differs(
         for summary in (r"70\S*Mi, unchanged: 0", r"[\d.]+(Ki)?, unchanged: 70\S*Mi"):
             done = await asyncio.to_thread(
                 harness.run_prismctl, f"--api={cluster.control.api}",
-                "image", "import", "--dir", str(data), "data/set:v1", "--node=two",
+                "image", "import", "--dir", str(data), "data/set:v1", "--node=two", "--links=keep",
             )  # fmt: skip
             assert (done.returncode, done.stdout) == (0, "data/set:v1\n"), done.stderr
             assert re.search(f"prismctl: bytes sent: {summary}\n$", done.stderr)
@@ -131,7 +131,7 @@ async def test_new_version_sends_and_stores_only_what_differs(
 
         progress = list[tuple[int, int]]()
         made = await cluster.prism.images.import_dir(
-            data, "data/set:v2", on_progress=lambda *each: progress.append(each)
+            data, "data/set:v2", links="keep", on_progress=lambda *each: progress.append(each)
         )
         assert made.nodes == ("two",)
         assert progress == sorted(progress)
@@ -139,14 +139,17 @@ async def test_new_version_sends_and_stores_only_what_differs(
         assert sum(read_bytes) < 12 * MIB
         assert cluster.chunk_bytes("two") - before_bytes < 12 * MIB
         assert await cluster.run("data/set:v1", "one") == first
+        script = "stat -c %.9Y /data /data/dev /data/train/1 | uniq"
+        old, new = [float(await cluster.run(f"data/set:v{n}", "one", script)) for n in (1, 2)]
+        assert old != new > (data / "train/1/new").stat().st_mtime
         with pytest.raises(PrismError, match="is a data set: use --mount"):
             await (await cluster.prism.create("data/set:v1")).exec("true")
         await cluster.prism.images.delete("data/set:v1")
         assert await cluster.run("data/set:v2", "one") == sums(data)
-        script = "cd /data; LC_ALL=C ls -A | cut -c-5; stat -c '%a %Y' dev empty; readlink link"
+        script = "cd /data; LC_ALL=C ls -A | cut -c-5; stat -c %a dev empty; readlink link"
         assert (await cluster.run("data/set:v2", "two", script)).split() == [
             "dev", "empty", "link", "none", "train", "xxxxx",
-            "755", "946684800", "644", "946684800", "/etc/passwd",
+            "755", "644", "/etc/passwd",
         ]  # fmt: skip
 
 

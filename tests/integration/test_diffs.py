@@ -59,7 +59,7 @@ def expected(old: Facts, new: Facts) -> tuple[list[str], ...]:
     return sorted(new.keys() - old.keys()), sorted(changed), sorted(old.keys() - new.keys())
 
 
-#: Removes the paths in one file, and unpacks an archive. Pipes and sockets come with their facts.
+#: Removes the paths in one file, and unpacks an archive. It lacks pipes, sockets and set-id bits.
 _APPLY = """
 import json, os, shutil, stat, subprocess
 orders = json.load(open("/tmp/orders"))
@@ -79,6 +79,8 @@ for path, (mode, uid, gid) in orders["special"].items():
     os.mknod(path, mode)
     os.chown(path, uid, gid)
     os.chmod(path, mode)
+for path, bits in orders["set-id"].items():
+    os.chmod(path, os.stat(path).st_mode | bits)
 """
 
 
@@ -103,6 +105,11 @@ async def test_a_snapshot_and_a_diff_give_the_files_of_the_sandbox_under_random_
             orders = {
                 "removed": diff.removed,
                 "changed": {path: now[path][0] for path in diff.changed},
+                "set-id": {
+                    path: bits
+                    for path in (*diff.added, *diff.changed)
+                    if (bits := now[path][0] & 0o6000)  # type: ignore[operator]
+                },
                 "special": {
                     path: now[path]
                     for path in (*diff.added, *diff.changed)
@@ -153,10 +160,8 @@ async def test_only_real_changes_count_and_no_program_of_the_sandbox_is_asked(
             ["/bin/busybox", "/data/replaced", "/data/replaced/old"],
         )
         assert paths(await sandbox.diff()) == found
-        assert await (await sandbox.diff(path="/data/moved")).patch() == (
-            "diff --git a/a b/a\nindex ebdbe55..6178079 100644\n--- a/a\n+++ b/a\n"
-            "@@ -1 +1 @@\n-moved/a\n+b\n"
-        )
+        patch = await (await sandbox.diff(path="/data/moved")).patch()
+        assert patch.endswith(" 100644\n--- a/a\n+++ b/a\n@@ -1 +1 @@\n-moved/a\n+b\n")
         await sandbox.stop()
         assert paths(await sandbox.diff()) == found
         assert cluster.run("sandbox diff box /own") == "A /own/\nA /own/new/\nA /own/new/c\n"
@@ -232,6 +237,24 @@ async def test_the_files_of_a_snapshot_are_read_without_a_sandbox(tmp_path: Path
             again.diff().save(tmp_path / "changes", "/workspace")
         with tarfile.open(tmp_path / "changes") as archive:
             assert archive.getnames() == ["holes", "in", "main.py", "out"]
+
+
+async def test_changes_leave_a_sandbox_without_privileges_and_ignored_files(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        sandbox = await cluster.prism.create(name="box")
+        script = (
+            "git init -q; echo '*.o' > .gitignore; git add .; touch a.o; chmod 6755 a.o; ln a.o b"
+        )
+        await sandbox.exec(script, check=True)
+        diff = await sandbox.diff(path="/workspace")
+        assert "a.o" not in await diff.patch()
+        assert "a.o" in await diff.patch(with_ignored=True)
+        assert "a.o" in cluster.run("sandbox diff box --patch --with-ignored")
+        await diff.save(tmp_path / "changes")
+        with tarfile.open(tmp_path / "changes") as archive:
+            assert [archive.getmember(name).mode for name in ("a.o", "b")] == [0o755] * 2
+        assert "0000755\0" in cluster.run("cp box:/workspace/b -")
+        assert "0006755\0" in cluster.run("cp -a box:/workspace/b -")
 
 
 #: The agent saves the disk of each sandbox, as it does for a virtual machine.

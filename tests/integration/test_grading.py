@@ -80,6 +80,52 @@ async def test_a_grader_has_the_allowed_changes(prism: AsyncPrism, untouched: st
 
 
 @pytest.mark.parametrize(
+    ("script", "output"),
+    [
+        ("echo 1 > a; build; echo 2 > a", "2 task"),
+        ("echo 1 > a; echo debug > b; build; echo task > b", "1 task"),
+        ("echo 1 > a; build; echo not built again > z", "not built again"),
+    ],
+)
+async def test_a_grader_builds_what_was_out_of_date(
+    prism: AsyncPrism, untouched: str, script: str, output: str
+) -> None:
+    build = "build() { make; until [ /tmp/tick -nt z ]; do touch /tmp/tick; done; }"
+    submission = await submit(prism, f"echo 'z: a b; cat a b > z' > Makefile; {build}; {script}")
+    assert "/repo/src/b" not in (*submission.files, *submission.ignored)
+    async with prism.create_grader(submission) as grader:
+        result = await grader.exec("make -s; cat z", cwd="/repo/src")
+        assert (result.stdout.split(), result.stderr) == (output.split(), "")
+
+
+async def test_a_grader_has_the_owners_of_the_task_and_no_removed_package(
+    prism: AsyncPrism,
+) -> None:
+    async with prism.create() as sandbox:
+        await sandbox.exec(
+            "mkdir -p home pkg/sub/__pycache__; touch key run id pkg/sub/__pycache__/a.pyc kept;"
+            "touch pkg/$(printf '\\377'); chown 1000:1001 key home; chmod 600 key; chmod 640 run;"
+            "chmod 4750 id; touch -d @5 kept",
+            check=True,
+        )
+        task = await sandbox.snapshot()
+        await sandbox.exec(
+            "mkdir home/new; echo x | tee key id home/new/a new; chown 7 key new; chmod 777 run;"
+            "touch -d @1 key; touch kept; rm -r pkg; chown -R 1000 home/new",
+            check=True,
+        )
+        submission = await sandbox.submission(task, ["/workspace"], exclude=["__pycache__", "kept"])
+    async with prism.create_grader(submission) as grader:
+        result = await grader.exec("stat -c '%n %u:%g %a' * home/new home/new/a; stat -c %Y kept")
+        assert result.stdout.splitlines() == [
+            "home 1000:1001 755", "id 0:0 750", "kept 0:0 644", "key 1000:1001 600", "new 0:0 644",
+            "run 0:0 750", "home/new 1000:1001 755", "home/new/a 1000:1001 644", "5",
+        ]  # fmt: skip
+        built = await task.files.stat("/workspace/id")
+        assert (await grader.files.stat("key")).modify_time > built.modify_time
+
+
+@pytest.mark.parametrize(
     "script",
     [
         "ln -s /outside new; ln -sf /repo/tests/t a; echo model > new/secret",

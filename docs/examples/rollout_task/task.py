@@ -12,10 +12,16 @@ import idna
 
 from prism_client import AsyncPrism, AsyncSandbox, NotFoundError
 
-WORDS = ("faß", "straße", "bücher", "groß", "βόλος", "例え", "maße", "plain")
-NAMES = [f"{first}.{second}.example" for first, second in itertools.product(WORDS, repeat=2)]
+
+def names_of(*words: str) -> list[str]:
+    return [f"{first}.{second}.example" for first, second in itertools.product(words, repeat=2)]
+
+
 # The model gets the first names as a data set. The answers for the last ones are in no sandbox.
-DATA, HIDDEN, HELD_OUT = NAMES[:32], NAMES[32:36], NAMES[36:]
+# The three sets share no word, because each word of a name is encoded by itself.
+DATA = names_of("faß", "straße", "bücher", "βόλος", "例え", "plain")
+HIDDEN = names_of("groß", "λόγος")
+HELD_OUT = names_of("maße", "grüße", "κόσμος", "café", "試験", "other")
 REQUIRED_TESTS = {f"test_{number}" for number in range(len(HIDDEN))}
 ANSWERS = [idna.encode(name).decode() for name in HELD_OUT]
 
@@ -26,6 +32,12 @@ git checkout -q --orphan task; git commit -qam 'The task'
 """
 # Deleting a branch is not enough: tags, the reflog and unreachable objects have the solution too.
 FORGET_HISTORY = "rm -rf .git; git init -q; git add .; git commit -qm 'The task'"
+# The image has the solution too: pip includes idna, also in its wheel, and libidn2 does the same.
+# These are the usual places. Search your own image for more: `find / -name 'idna*'`.
+REMOVE_COPIES = """
+rm -rf /usr/{,local/}lib*/python3*/{*-packages/{,*/_vendor/}idna,ensurepip}
+rm -rf /usr/share/python-wheels /usr/lib*/{,*/}libidn2.*
+"""
 ENV = {
     "PYTHONPATH": "/repo:/opt/tools",
     "EMAIL": "task@example.org",
@@ -51,6 +63,7 @@ async def copy_module(sandbox: AsyncSandbox, name: str, directory: str) -> None:
 
 async def install(sandbox: AsyncSandbox) -> None:
     """Give a sandbox the repository, whose history has the solution."""
+    await sandbox.exec(REMOVE_COPIES, bash=True, check=True)
     for name in ("pytest", "_pytest", "py", "pluggy", "iniconfig", "packaging", "pygments"):
         await copy_module(sandbox, name, "/opt/tools")
     await copy_module(sandbox, "idna", "/repo")

@@ -16,6 +16,7 @@ from prism_agent.data.images.changes import (
 from prism_agent.data.snapshots.tree import join
 from prism_agent.data.views.view import Node, View
 from prism_contract.limits import CHUNK_BYTES_MAX, GIB
+from prism_formats.archive.attributes import drop_privileges
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.reader import EXTENTS_MAX
 
@@ -40,7 +41,7 @@ class _Writer:
         self._hard_links: dict[int, bytes] = {}
         self._zeros_bytes = 0
 
-    def write(self, path: bytes, node: Node) -> Iterator[bytes]:
+    def write(self, path: bytes, node: Node, with_privileges: bool = True) -> Iterator[bytes]:
         file = node.file
         if (kind := _KINDS.get(stat.S_IFMT(file.mode))) is None:
             return
@@ -51,6 +52,8 @@ class _Writer:
             entry.kind, entry.target = Kind.HARD_LINK, self._hard_links[file.link]
         else:
             entry.attributes = dict(self._view.attributes(node))
+        if not with_privileges:
+            drop_privileges(entry)
         if entry.kind is not Kind.FILE:
             yield encode(entry)
             return
@@ -84,11 +87,13 @@ def _merge_extents(extents: Iterable[tuple[int, int]], size_bytes: int) -> list[
     return joined
 
 
-def write_archive(view: View, files: Iterable[tuple[bytes, Node]]) -> Iterator[bytes]:
+def write_archive(
+    view: View, files: Iterable[tuple[bytes, Node]], *, with_privileges: bool = True
+) -> Iterator[bytes]:
     """Yield an archive with the given files, each under the path that comes with it."""
     writer = _Writer(view, is_layer=False)
     for path, node in files:
-        yield from writer.write(path, node)
+        yield from writer.write(path, node, with_privileges)
     yield END
 
 

@@ -26,6 +26,10 @@ class Difference(NamedTuple):
     new: Node | None
 
 
+class Touched(Difference):
+    """A regular file of which only the modification time has changed."""
+
+
 class Comparison:
     """Compares two views. Methods block, and raise the errors of `View`.
 
@@ -61,12 +65,15 @@ class Comparison:
         self.omits: Callable[[bytes], bool] = lambda _: False
         self.has_omitted = False
 
-    def below(self, path: bytes, skipped: bytes = b"") -> Iterator[Difference]:
+    def below(
+        self, path: bytes, skipped: bytes = b"", *, with_touched: bool = False
+    ) -> Iterator[Difference]:
         """Yield the differences at and below a path, each directory before what is in it.
 
         Args:
             path: A link at its end is followed only if it leads to a directory.
             skipped: A name under which nothing is compared, in any directory.
+            with_touched: Also yield the files that are `Touched`.
 
         Raises:
             FileNotFoundError: Neither view has the path.
@@ -82,6 +89,8 @@ class Comparison:
             elif (full_path := (path + b"/" + pair.path).strip(b"/")) not in self._ignored:
                 if self._differs(pair.old, pair.new, full_path in self._prepared):
                     yield pair
+                elif with_touched and _file_time(pair.old) != _file_time(pair.new):
+                    yield Touched(*pair)
                 if _directory(pair.old) or _directory(pair.new):
                     stack.append(self._child_pairs(pair, skipped))
 
@@ -163,6 +172,10 @@ class Comparison:
 
 def _directory(node: Node | None) -> Node | None:
     return node if node is not None and node.is_directory else None
+
+
+def _file_time(node: Node | None) -> int | None:
+    return node.file.modified_ns if node is not None and stat.S_ISREG(node.file.mode) else None
 
 
 def _mode_and_owner(node: Node) -> tuple[int, int, int]:

@@ -4,6 +4,7 @@ import base64
 import enum
 import errno
 import hashlib
+import posixpath
 import re
 import stat
 import zlib
@@ -11,6 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from prism_agent.data.views.diff import Comparison
+from prism_agent.data.views.git_ignore import IgnoredFiles
 from prism_agent.data.views.lines import hunks, split_lines
 from prism_agent.data.views.view import Node, View
 from prism_agent.data.workers.allowance import need
@@ -81,18 +83,30 @@ class _Version:
         return None
 
 
-def write_patch(comparison: Comparison, path: bytes, binaries: Binaries) -> Iterator[bytes]:
+def write_patch(
+    comparison: Comparison, path: bytes, binaries: Binaries, with_ignored: bool = False
+) -> Iterator[bytes]:
     """Yield the patch for a directory or a file, with names that are relative to the directory.
 
     As in git, the patch has only regular files and links, and records only the executable bit.
-    Unless `binaries` is AS_TEXT, it is valid UTF-8.
+    Unless `binaries` is AS_TEXT, it is valid UTF-8. A patch for people (NAMED) always has the files
+    that git ignores, so that a sandbox cannot hide a file from its reviewer.
 
     Raises:
         OSError: `Comparison.below` failed, or a file is too large for a patch (EFBIG).
     """
+    old_top, new_top = (b"/" + it.real_path(path) for it in (comparison.old, comparison.new))
+    old_ignored = IgnoredFiles(comparison.old, old_top)
+    new_ignored = IgnoredFiles(comparison.new, new_top)
     for relative, before, after in comparison.below(path, _GIT):
         name = relative or path.rstrip(b"/").rpartition(b"/")[2]
         old, new = _version(comparison.old, before), _version(comparison.new, after)
+        if relative and not with_ignored and binaries is not Binaries.NAMED:
+            if old and posixpath.join(old_top, relative) in old_ignored:
+                old = None
+            # A new rule does not hide the change of a file that was not ignored before.
+            if new and not old and posixpath.join(new_top, relative) in new_ignored:
+                new = None
         if old and new and old.is_link != new.is_link:
             yield from _write_file(name, old, None, binaries)
             old = None
@@ -132,20 +146,22 @@ def _write_file(
         return
     ids = tuple(each.git_id() if each else _NO_FILE for each in (old, new))
     mode = b" " + old.mode if old and new and old.mode == new.mode else b""
-    if before is None or after is None:  # git needs the full blob ids for a binary patch
-        yield b"index %s..%s%s\n" % (*ids, mode)
+    # git needs the full ids for a binary patch, and for `--3way` if a short id is ambiguous.
+    digits = 7 if binaries is Binaries.NAMED else None
+    yield b"index %s..%s%s\n" % (ids[0][:digits], ids[1][:digits], mode)
+    if before is None or after is None:
+        yield b"GIT binary patch\n"
         yield from _literal(new)
-        return
-    yield b"index %.7s..%.7s%s\n" % (*ids, mode)
-    if before or after:
+        yield from _literal(old)  # for `git apply --reverse`
+    elif before or after:
         yield b"--- %s\n+++ %s\n" % labels
         yield from hunks(before, after)
 
 
-def _literal(new: _Version | None) -> Iterator[bytes]:
-    yield b"GIT binary patch\nliteral %d\n" % (new.size if new else 0)
+def _literal(file: _Version | None) -> Iterator[bytes]:
+    yield b"literal %d\n" % (file.size if file else 0)
     compressor, rest = zlib.compressobj(1), b""
-    for block in new.blocks() if new else ():
+    for block in file.blocks() if file else ():
         rest += compressor.compress(block)
         end = len(rest) - len(rest) % _LINE_BYTES
         yield _base85(rest[:end])

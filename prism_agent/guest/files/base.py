@@ -95,7 +95,7 @@ class Files(Protocol):
         """Yield an archive of a file or a directory. `name` is its name in the archive."""
 
     async def write_archive(
-        self, path: bytes, name: bytes, owner: str, *, keep_owners: bool
+        self, path: bytes, name: bytes, owner: str, *, keep_owners: bool, as_edits: bool
     ) -> NewTree:
         """Begin to unpack an archive into a directory. This must be the first step of the call."""
 

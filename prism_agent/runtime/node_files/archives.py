@@ -1,8 +1,9 @@
 """Archives of the files in a sandbox. These functions run in the thread of a file call."""
 
+import contextlib
 import os
 import stat
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 
 from prism_agent.guest.files.errors import translate_os_errors
 from prism_agent.runtime.node_files.description import refuse_memory
@@ -10,6 +11,8 @@ from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.names import shorten
+from prism_formats.archive.directories import Check
+from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.pack import Packer
 from prism_formats.archive.parts import Part
 from prism_formats.archive.system import system
@@ -65,7 +68,47 @@ def next_part(tree: SandboxFiles, parts: Generator[Part, None, None], path: byte
         return next(parts, None)
 
 
-def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) -> Unpacker:
+class Editor(Unpacker):
+    """Unpacks an archive as `WriteArchiveRequest.as_edits` describes."""
+
+    def __init__(
+        self, ids: SandboxIds, directory: int, name: bytes, owners: Owners, check: Check
+    ) -> None:
+        #: The owner that the current entry inherits. It is always a user of the sandbox.
+        self._inherited: tuple[int, int] | None = None
+        self._ids = ids
+        inheriting = Owners(lambda entry: self._inherited or owners.owner_of(entry))
+        super().__init__(directory, name, inheriting, check)
+
+    def _create(self, entry: Entry, names: list[bytes]) -> None:
+        self._inherited = None
+        self._go_to(names[:-1])
+        directory, name, ids = self._walk.descriptor, b"".join(names[-1:]), self._ids
+        if entry.uid and ids.owns(parent := system.fstat(directory)):
+            # A new directory gets its owner only when it is complete.
+            owner = self._directories[-1].owner or (parent.st_uid, parent.st_gid)
+            self._inherited = owner if ids.of_id(owner[0]) == entry.uid else None
+        is_touch = entry.kind is Kind.HARD_LINK and entry.target == entry.path
+        with contextlib.suppress(FileNotFoundError):
+            old = system.stat(name, dir_fd=directory, follow_symlinks=False)
+            if stat.S_ISREG(old.st_mode) and ids.owns(old):
+                self._inherited, mode = (old.st_uid, old.st_gid), stat.S_IMODE(old.st_mode)
+                execute_bits = mode & 0o111 or (mode & 0o044) >> 2 | 0o100
+                entry.mode = mode | execute_bits if entry.mode & 0o111 else mode & ~0o111
+                if is_touch:
+                    times = entry.modified_ns, entry.modified_ns
+                    system.utime(name, ns=times, dir_fd=directory, follow_symlinks=False)
+        if not is_touch:
+            super()._create(entry, names)
+
+
+def start_writing(
+    tree: SandboxFiles,
+    path: bytes,
+    name: bytes,
+    owners: Owners,
+    make: Callable[..., Unpacker] = Unpacker,
+) -> Unpacker:
     """Return an unpacker that writes into a directory. `write_part` passes the archive to it.
 
     Args:
@@ -74,6 +117,7 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
         name: The name that the archive's top-level entry gets; empty means that all entries keep
             theirs.
         owners: Decides the owners of the new files.
+        make: Creates the unpacker.
 
     Raises:
         NotFoundError: The directory does not exist.
@@ -93,7 +137,7 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
     refuse_memory(directory, os.fsdecode(path))
     with translate_os_errors(os.fsdecode(path)):
         check(directory, system.fstat(directory))
-    unpacker = Unpacker(directory, name, owners, check)
+    unpacker = make(directory, name, owners, check)
     tree.on_close(unpacker.close)
     return unpacker
 

@@ -7,6 +7,7 @@ These are system calls of the node, unless the thread redirects them to a virtua
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -90,13 +91,15 @@ class NodeFiles(FileCall, Files):
             )
 
     async def write_archive(
-        self, path: bytes, name: bytes, owner: str, *, keep_owners: bool
+        self, path: bytes, name: bytes, owner: str, *, keep_owners: bool, as_edits: bool
     ) -> NewTree:
         """Begin to unpack an archive into a directory."""
         self.sets_capabilities = keep_owners
         user = await self.run(SandboxFiles.find_user, owner)
         owners = self.ids.owners((user.uid, user.gid), keep=keep_owners)
-        return _NewTree(self, await self.run(archives.start_writing, path, name, owners), path)
+        make = partial(archives.Editor, self.ids) if as_edits else Unpacker
+        unpacker = await self.run(archives.start_writing, path, name, owners, make)
+        return _NewTree(self, unpacker, path)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from typing import Final, cast
 
 from prism_contract.limits import LAYER_FILES_MAX
 from prism_contract.names import shorten
-from prism_formats.archive.entry import BLOCK, Entry, Kind
+from prism_formats.archive.entry import BLOCK, TIME_MARKER, Entry, Kind
 
 #: The xattr that makes a directory opaque: it hides the directory's contents in lower layers.
 OPAQUE: Final = b"trusted.overlay.opaque"
@@ -74,6 +74,7 @@ class Tree:
     def __init__(self) -> None:
         self.root = Node(stat.S_IFDIR | 0o755, _NO_ENTRY)
         self._count = 0
+        self._marked_ns = 0
         #: The directory of the last entry. Most entries follow another one of the same directory.
         self._last_directory = (b"", self.root)
 
@@ -86,6 +87,9 @@ class Tree:
         path = _clean(entry.path)
         if len(path) > _PATH_BYTES_MAX or max(entry.uid, entry.gid) > _ID_MAX:
             raise _invalid(entry, "its path is too long, or its owner is out of range")
+        if path == TIME_MARKER:
+            self._marked_ns = self.root.modified_ns = entry.modified_ns
+        entry.modified_ns = self._marked_ns or entry.modified_ns
         if not path:
             if entry.kind is Kind.DIRECTORY:
                 self._update(self.root, entry)

@@ -4383,6 +4383,7 @@ class WriteArchiveRequest(_message.Message):
     KEEP_OWNERS_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     IS_DAMAGED_FIELD_NUMBER: _builtins.int
+    AS_EDITS_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     path: _builtins.bytes
@@ -4397,6 +4398,12 @@ class WriteArchiveRequest(_message.Message):
     """The next part of the archive, up to 1 MiB: tar in the pax or GNU format, not compressed."""
     is_damaged: _builtins.bool
     """If true, the file whose data was being sent is not kept. Its remaining data must still follow."""
+    as_edits: _builtins.bool
+    """If true, a file that replaces a regular file gets that file's owner and permissions; the archive
+    decides only whether it is executable. Other files get the owner of their directory if the archive
+    names that user, and the user is not root. A hard link to itself only sets the time of an existing
+    file. Not with `keep_owners`.
+    """
     def __init__(
         self,
         *,
@@ -4406,10 +4413,11 @@ class WriteArchiveRequest(_message.Message):
         keep_owners: _builtins.bool = ...,
         data: _builtins.bytes = ...,
         is_damaged: _builtins.bool = ...,
+        as_edits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "is_damaged", b"is_damaged", "keep_owners", b"keep_owners", "name", b"name", "path", b"path", "sandbox", b"sandbox"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_edits", b"as_edits", "data", b"data", "is_damaged", b"is_damaged", "keep_owners", b"keep_owners", "name", b"name", "path", b"path", "sandbox", b"sandbox"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,6 +11,7 @@ plane serves SnapshotFileService on port 8008. `prism-agent` serves it for its o
 from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from prism.sandbox.v1 import sandbox_pb2 as _sandbox_pb2
@@ -41,6 +42,8 @@ class _ChangeTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ChangeType
     """
     CHANGE_TYPE_REMOVED: _ChangeType.ValueType  # 3
     """The path was removed."""
+    CHANGE_TYPE_TOUCHED: _ChangeType.ValueType  # 10
+    """Only the modification time of a regular file changed; see `with_times`."""
 
 class ChangeType(_ChangeType, metaclass=_ChangeTypeEnumTypeWrapper):
     """What has happened to a path."""
@@ -55,6 +58,8 @@ changed when only the files in it change.
 """
 CHANGE_TYPE_REMOVED: ChangeType.ValueType  # 3
 """The path was removed."""
+CHANGE_TYPE_TOUCHED: ChangeType.ValueType  # 10
+"""Only the modification time of a regular file changed; see `with_times`."""
 Global___ChangeType: _TypeAlias = ChangeType  # noqa: Y015
 
 class _ChangesFormat:
@@ -74,7 +79,9 @@ class _ChangesFormatEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Changes
     CHANGES_FORMAT_PATCH_WITHOUT_BINARIES: _ChangesFormat.ValueType  # 3
     """Like `git diff`: binary files appear only with their names. This format is for people to read."""
     CHANGES_FORMAT_TAR: _ChangesFormat.ValueType  # 4
-    """A tar archive with the added and changed files, directories and links."""
+    """A tar archive with the added and changed files, directories and links. Files have no set-user-id or
+    set-group-id bit, and no capabilities.
+    """
 
 class ChangesFormat(_ChangesFormat, metaclass=_ChangesFormatEnumTypeWrapper):
     """The format in which changes are returned. Patches omit the files below `.git`, because git would
@@ -92,7 +99,9 @@ CHANGES_FORMAT_PATCH_AS_TEXT: ChangesFormat.ValueType  # 2
 CHANGES_FORMAT_PATCH_WITHOUT_BINARIES: ChangesFormat.ValueType  # 3
 """Like `git diff`: binary files appear only with their names. This format is for people to read."""
 CHANGES_FORMAT_TAR: ChangesFormat.ValueType  # 4
-"""A tar archive with the added and changed files, directories and links."""
+"""A tar archive with the added and changed files, directories and links. Files have no set-user-id or
+set-group-id bit, and no capabilities.
+"""
 Global___ChangesFormat: _TypeAlias = ChangesFormat  # noqa: Y015
 
 @_typing.final
@@ -107,6 +116,8 @@ class Change(_message.Message):
     RAW_PATH_FIELD_NUMBER: _builtins.int
     REPLACED_TYPE_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    MODIFY_TIME_FIELD_NUMBER: _builtins.int
+    USER_ID_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """The absolute path. Bytes that are not UTF-8 are replaced."""
     type: Global___ChangeType.ValueType
@@ -119,6 +130,12 @@ class Change(_message.Message):
     """Set only if the file was replaced by a file of another type: the previous type."""
     size_bytes: _builtins.int
     """For a regular file that was added or changed: its size."""
+    user_id: _builtins.int
+    """Only if the path is new: the user id of its owner."""
+    @_builtins.property
+    def modify_time(self) -> _timestamp_pb2.Timestamp:
+        """Only for a regular file, and with `with_times`: its modification time."""
+
     def __init__(
         self,
         *,
@@ -128,10 +145,12 @@ class Change(_message.Message):
         raw_path: _builtins.bytes = ...,
         replaced_type: _sandbox_pb2.FileType.ValueType = ...,
         size_bytes: _builtins.int = ...,
+        modify_time: _timestamp_pb2.Timestamp | None = ...,
+        user_id: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["modify_time", b"modify_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_type", b"file_type", "path", b"path", "raw_path", b"raw_path", "replaced_type", b"replaced_type", "size_bytes", b"size_bytes", "type", b"type"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_type", b"file_type", "modify_time", b"modify_time", "path", b"path", "raw_path", b"raw_path", "replaced_type", b"replaced_type", "size_bytes", b"size_bytes", "type", b"type", "user_id", b"user_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -149,6 +168,7 @@ class ListChangesRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     SINCE_OBJECT_ID_FIELD_NUMBER: _builtins.int
     REQUIRED_PATHS_FIELD_NUMBER: _builtins.int
+    WITH_TIMES_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox whose present files are compared. It is READY, PAUSED or STOPPED."""
     snapshot: _builtins.str
@@ -165,6 +185,8 @@ class ListChangesRequest(_message.Message):
     """The `object_id` of `since`, if the caller knows it. Nodes know no names, so they need it for a
     direct call. Port 8008 uses the name.
     """
+    with_times: _builtins.bool
+    """If true, changes have `modify_time`, and the list includes the files that are only TOUCHED."""
     @_builtins.property
     def required_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If set, only the changes in these absolute paths must all be listed. Elsewhere, the list leaves out
@@ -180,10 +202,11 @@ class ListChangesRequest(_message.Message):
         path: _builtins.str = ...,
         since_object_id: _builtins.str = ...,
         required_paths: _abc.Iterable[_builtins.str] | None = ...,
+        with_times: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "required_paths", b"required_paths", "sandbox", b"sandbox", "since", b"since", "since_object_id", b"since_object_id", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "required_paths", b"required_paths", "sandbox", b"sandbox", "since", b"since", "since_object_id", b"since_object_id", "snapshot", b"snapshot", "with_times", b"with_times"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -235,6 +258,7 @@ class ReadChangesRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     SINCE_OBJECT_ID_FIELD_NUMBER: _builtins.int
+    WITH_IGNORED_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """See ListChangesRequest."""
     snapshot: _builtins.str
@@ -247,6 +271,8 @@ class ReadChangesRequest(_message.Message):
     """The form of the result."""
     since_object_id: _builtins.str
     """See ListChangesRequest."""
+    with_ignored: _builtins.bool
+    """If true, a patch also has the files that git ignores. PATCH_WITHOUT_BINARIES and TAR always have them."""
     def __init__(
         self,
         *,
@@ -256,10 +282,11 @@ class ReadChangesRequest(_message.Message):
         path: _builtins.str = ...,
         format: Global___ChangesFormat.ValueType = ...,
         since_object_id: _builtins.str = ...,
+        with_ignored: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "path", b"path", "sandbox", b"sandbox", "since", b"since", "since_object_id", b"since_object_id", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "path", b"path", "sandbox", b"sandbox", "since", b"since", "since_object_id", b"since_object_id", "snapshot", b"snapshot", "with_ignored", b"with_ignored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

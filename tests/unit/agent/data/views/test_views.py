@@ -18,6 +18,7 @@ from prism_agent.data.images.image import Image
 from prism_agent.data.snapshots.tree import WHITEOUT, Directory, File, Piece, Tree
 from prism_agent.data.views.archives import write_archive
 from prism_agent.data.views.diff import Comparison, walk
+from prism_agent.data.views.git_ignore import IgnoredFiles
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.patch import Binaries, write_patch
 from prism_agent.data.views.view import Layout, View
@@ -148,6 +149,96 @@ def test_a_patch_makes_the_new_files_of_the_old_ones(
     done = subprocess.run(program.split(), input=patch, cwd=old, capture_output=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert describe(old) == describe(new)
+
+
+def shell(directory: Path, script: str, data: bytes = b"") -> bytes:
+    git = 'git() { command git -c user.name=a -c user.email=a@b "$@"; }'
+    done = subprocess.run(
+        ["sh", "-ec", f"{git}; {script}"], input=data, cwd=directory, capture_output=True,
+        env={"PATH": os.environ["PATH"]}, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        "git apply --check ../p; git apply --summary ../p | sort; git apply --index ../p",
+        "git apply --cached ../p",
+        "rm -rf .git; git init -q; git apply ../p; git apply --reverse ../p; git add -A",
+        "sed -i s/^48/other/ text; git commit -qam other; git apply --3way ../p",
+        "sed -i 20d text; git apply --reject ../p; git add -A",
+        "(printf 'From: a <a@b>\\nSubject: a\\n\\n---\\n'; cat ../p) | git am --keep-cr",
+        "mkdir .d; git mv -- * .d; git apply --index --directory=.d --exclude='*/odd/*' ../p",
+    ],
+)
+def test_a_patch_has_the_same_effect_as_that_of_git(tmp_path: Path, view: Make, use: str) -> None:
+    old, new = fill(tmp_path / "old", OLD), fill(tmp_path / "new", NEW | {b"binary": b"\0"})
+    shell(old, "git init -q; git add .; git commit -qm old; cp -r .git ../new")
+    ours = b"".join(write_patch(Comparison(view(old), view(new)), b"/", Binaries.ENCODED))
+    theirs = shell(new, "git add -A; git diff --cached --binary --no-renames")
+    script = f"cat > p; rm -rf clone; git clone -q old clone; cd clone; {use}; git ls-files -s"
+    assert shell(tmp_path, script, ours) == shell(tmp_path, script, theirs)
+
+
+@pytest.mark.parametrize(
+    "init",
+    [
+        "git init -q",
+        "git init -q --object-format=sha256",
+        "git init -q; git config index.version 4",
+        "git init -q --separate-git-dir ../git; echo gitdir: ../git > .git",
+    ],
+)
+def test_a_patch_leaves_out_what_git_ignores(tmp_path: Path, view: Make, init: str) -> None:
+    names = b"a.pyc gone.pyc tracked.pyc forced.pyc build/tracked build/a sub/a.pyc source".split()
+    (old := tmp_path / "old").mkdir()
+    files: dict[bytes, bytes | str] = dict.fromkeys([*names, b"l" * 200], b"old\n")
+    fill(old / "repo", files | {b".gitignore": b"*.pyc\nbuild/", b"sub/.gitignore": b"!a.pyc"})
+    shell(old / "repo", f"{init}; git add .; git add -f tracked.pyc build/tracked; git commit -m a")
+    shell(
+        tmp_path,
+        "cp -a old new; cd new/repo; rm gone.pyc; mkdir cache; echo '*' > cache/.gitignore;"
+        "echo new | tee *.pyc build/* sub/* source new new.pyc sub/new.pyc cache/a local;"
+        "printf 'source\\nlocal' > $(git rev-parse --git-dir)/info/exclude; git add -fN forced.pyc",
+    )
+    comparison = Comparison(view(old), view(tmp_path / "new"))
+    ours, inner = (
+        b"".join(write_patch(comparison, path, Binaries.ENCODED))
+        for path in (b"/repo", b"/repo/sub")
+    )
+    assert inner.count(b"diff --git") == 1
+    assert b"cache/a" in b"".join(write_patch(comparison, b"/repo", Binaries.NAMED))
+    applied = shell(old / "repo", "git apply --cached; git ls-files -s", ours)
+    assert applied == shell(tmp_path / "new/repo", "git add -A; git ls-files -s")
+
+
+def test_random_rules_ignore_the_same_files_as_in_git(tmp_path: Path, view: Make) -> None:
+    choice = random.Random(1)
+    tokens = [
+        *b"a b a b / / *? a*b ? /**/ /* ! # [ ] [!a] []a] [a-b] [[:alpha:]] \\*".split(),
+        b" ",
+    ]
+    names = [b"a/a", b"a/b/a", b"a/b/ab", b"ab/a/b/b", b"b", b"aab", b"]", b"*", b"b ", b"#", b"!"]
+    files: dict[bytes, bytes | str] = {b"slow/.gitignore": b"**/*a" * 9 + b"*a" * 50 + b"b"}
+    files[b"slow/" + b"a/" * 30 + b"a" * 250] = b""
+    for number in range(150):
+        lines = (
+            choice.choice((b"", b"", b"!", b"**/"))
+            + b"".join(choice.choices(tokens, k=choice.randint(1, 3)))
+            + choice.choice((b"", b"", b"", b"/**", b"\\ ", b"\r"))
+            for _ in range(5)
+        )
+        files |= {b"%d/%s" % (number, name): b"" for name in names}
+        files[b"%d/.gitignore" % number] = b"\n".join(lines) + b"\n"
+    repo = fill(tmp_path / "repo", files)
+    added = shell(
+        repo, "git init -q; git read-tree --empty; git ls-files -zo -x slow --exclude-standard"
+    )
+    ignored = IgnoredFiles(view(repo), b"/")
+    found = {it for it in files if b"/" + it not in ignored and not it.startswith(b"slow")}
+    assert found == {*added.split(b"\0")[:-1]}
 
 
 def test_no_link_leads_out_of_a_view(tmp_path: Path, view: Make) -> None:

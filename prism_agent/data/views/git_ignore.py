@@ -1,0 +1,184 @@
+"""Finds the files of a view that git ignores, without running git (docs/adr/0183)."""
+
+import errno
+import posixpath
+import re
+import stat
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from prism_agent.data.views.view import PATH_BYTES_MAX, View
+from prism_agent.data.workers.allowance import need
+from prism_contract.limits import MIB
+
+#: Longer patterns and larger files are skipped. Such an index has about a million files.
+_PATTERN_BYTES_MAX, _RULES_BYTES_MAX, _INDEX_BYTES_MAX = 1024, MIB, 128 * MIB
+_CLASSES: Final = {
+    b"alnum": b"0-9A-Za-z", b"alpha": b"A-Za-z", b"blank": b" \t", b"cntrl": b"\0-\37\177",
+    b"digit": b"0-9", b"graph": b"!-~", b"lower": b"a-z", b"print": b" -~", b"upper": b"A-Z",
+    b"punct": rb"!-/:-@\[-`{-~", b"space": b" \t\n\r", b"xdigit": b"0-9A-Fa-f",
+}  # fmt: skip
+#: A set of characters, a run of stars, or one character.
+_TOKEN: Final = re.compile(rb"\[([!^]?+)(\]?+(?:\[:\w+:\]|\\.|[^]])*+)\]|\*+|\\?.")
+#: In a set: a class, a character, or a range.
+_MEMBER: Final = re.compile(rb"\[:(\w+):\]|\\?(.)(?:-\\?(.))?")
+
+
+class Rule(NamedTuple):
+    """A line of `.gitignore`. Its pattern matches a relative path with a slash at the end."""
+
+    pattern: re.Pattern[bytes]
+    is_negated: bool
+    is_for_directories: bool
+
+
+class _Directory(NamedTuple):
+    #: With a slash at both ends.
+    path: bytes
+    #: The path of its repository, and the result of `parse_index` for it.
+    root: bytes = b""
+    tracked: set[int] | None = None
+    rules: tuple[Rule, ...] = ()
+    is_ignored: bool = False
+
+
+class IgnoredFiles:
+    """The absolute paths that `git add --all` would skip. Ask in the order of a walk.
+
+    Args:
+        view: The files.
+        top: The compared path. The caller has asked for it, so rules apply only to names below it.
+    """
+
+    def __init__(self, view: View, top: bytes) -> None:
+        self._view, self._top = view, top
+        #: The directories above the last path.
+        self._stack = [_Directory(b"")]
+
+    def __contains__(self, path: bytes) -> bool:
+        while not path.startswith(self._stack[-1].path):
+            self._stack.pop()
+        while end := path.find(b"/", len(self._stack[-1].path)) + 1:
+            self._stack.append(self._open(path[:end]))
+        parent = self._stack[-1]
+        is_tracked = hash(path[len(parent.root) :]) in (parent.tracked or ())
+        return not is_tracked and self._matches(path + b"/", is_directory=False)
+
+    def _matches(self, path: bytes, *, is_directory: bool) -> bool:
+        parent = self._stack[-1]
+        if parent.is_ignored or parent.tracked is None or (self._top + b"/").startswith(path):
+            return parent.is_ignored
+        for directory in reversed(self._stack):
+            for pattern, is_negated, is_for_directories in reversed(directory.rules):
+                self._view.on_part()
+                applies = directory.root == parent.root and (is_directory or not is_for_directories)
+                if applies and pattern.fullmatch(path, len(directory.path)):
+                    return not is_negated
+        return False
+
+    def _open(self, path: bytes) -> _Directory:
+        root, tracked, text = self._stack[-1].root, self._stack[-1].tracked, b""
+        is_ignored = self._matches(path, is_directory=True)
+        if is_ignored and hash(path[len(root) : -1]) not in (tracked or ()):  # not a submodule
+            return _Directory(path, root, tracked, is_ignored=True)
+        # In a submodule or a second working tree, `.git` is a file that names the directory.
+        named = self._read(path + b".git").removeprefix(b"gitdir: ").strip()
+        git = posixpath.join(path, named or b".git")
+        if self._read(git + b"/HEAD"):
+            root, tracked = path, parse_index(self._read(git + b"/index", _INDEX_BYTES_MAX))
+            common = posixpath.join(git, self._read(git + b"/commondir").strip())
+            text = self._read(common + b"/info/exclude", _RULES_BYTES_MAX)
+        if tracked is None:
+            return _Directory(path)
+        own = self._read(path + b".gitignore", _RULES_BYTES_MAX)
+        return _Directory(path, root, tracked, (*parse_rules(text), *parse_rules(own)))
+
+    def _read(self, path: bytes, bytes_max: int = PATH_BYTES_MAX) -> bytes:
+        try:
+            node = None if 0 in path else self._view.resolve(path, follows=False)
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG):
+                raise
+            return b""
+        if node is None or not stat.S_ISREG(node.file.mode) or node.file.size > bytes_max:
+            return b""
+        need(node.file.size)
+        with self._view.open(node) as content:
+            return b"".join(content.blocks(0, node.file.size))
+
+
+def parse_index(data: bytes, id_bytes: int = 20) -> set[int] | None:
+    """Return the `hash` of each path in git's index; None if the index is split or invalid.
+
+    Version 4 compresses the paths, so the paths themselves could take far more memory.
+    """
+    if data[:7] != b"DIRC\0\0\0" or data[7:8] not in (b"\2", b"\3", b"\4"):
+        return None
+    found, at, name = set[int](), 12, b""
+    try:
+        for _ in range(int.from_bytes(data[8:12])):
+            need()
+            start = at + 42 + id_bytes
+            flags = int.from_bytes(data[start - 2 : start])
+            start += 2 * bool(flags & 0x4000)
+            dropped = len(name)
+            if data[7] == 4:  # the path begins like the one before it
+                dropped, start = data[start], start + 1
+                if dropped > 127:
+                    dropped, start = (dropped - 127 << 7) + data[start], start + 1
+            end = data.index(0, start)
+            name = name[: len(name) - dropped] + data[start:end]
+            if not 0 < len(name) == flags & 0xFFF:
+                raise ValueError
+            found.add(hash(name))
+            at = end + 1 if data[7] == 4 else end + 8 - (end - at) % 8
+    except (IndexError, ValueError):
+        return parse_index(data, 32) if id_bytes == 20 else None  # SHA-256 has longer ids
+    return None if data.startswith(b"link", at) else found
+
+
+def parse_rules(text: bytes) -> Iterator[Rule]:
+    """Yield the rules of a `.gitignore`."""
+    for whole in text.removeprefix(b"\xef\xbb\xbf").replace(b"\r\n", b"\n").split(b"\n"):
+        need()
+        line = whole.rstrip(b" ")
+        line = whole[: len(line) + (len(line) - len(line.rstrip(b"\\"))) % 2]  # an escaped space
+        body = line.removeprefix(b"!").removesuffix(b"/")
+        if body and not line.startswith(b"#") and len(line) <= _PATTERN_BYTES_MAX:
+            path = body.removeprefix(b"/") if b"/" in body else b"**/" + body
+            yield Rule(re.compile(_translate(path)), line.startswith(b"!"), line.endswith(b"/"))
+
+
+def _translate(path: bytes) -> bytes:
+    #: The expressions between the `**` of the path, and between the stars of the current name.
+    runs, parts, start = [b""], [b""], 0
+    for token in _TOKEN.finditer(path + (b"/*/" if path.endswith(b"/**") else b"/")):
+        if token[0].startswith(b"*"):
+            parts.append(b"")
+        elif token[0] != b"/":
+            parts[-1] += _character(token)
+        else:
+            if parts == [b"", b""] and token.start() - start > 1:
+                runs.append(b"")
+            else:
+                runs[-1] += b"(?>%s/)" % _join(parts, b"[^/]")
+            parts, start = [b""], token.end()
+    # A backslash at the end makes a pattern invalid.
+    return _join(runs, b"(?:[^/]*+/)") if parts == [b""] else b"(?!)"
+
+
+def _join(parts: list[bytes], gap: bytes) -> bytes:
+    """Allow any number of gaps between the parts. Atomic groups prevent exponential time."""
+    middle = b"".join(b"(?>%s*?%s)" % (gap, each) for each in parts[1:-1])
+    return parts[0] + middle + (gap + b"*" + parts[-1]) * (len(parts) > 1)
+
+
+def _character(token: re.Match[bytes]) -> bytes:
+    if token[2] is None:
+        special = {b"?": b"[^/]", b"[": b"(?!)"}
+        return special.get(token[0]) or re.escape(token[0][-1:])
+    members = b"".join(
+        _CLASSES.get(name, b"/") if name else b"\\x%02x-\\x%02x" % (first[0], max(first + last))
+        for name, first, last in _MEMBER.findall(token[2])
+    )
+    return b"(?!/)[%s%s]" % (b"^" * len(token[1]), members)
