@@ -10,7 +10,6 @@ from pathlib import Path
 from prism_agent.api.snapshots import hold_files
 from prism_agent.data.disks.disk import (
     Disks,
-    discard,
     mount_again,
     wait_until_released,
 )
@@ -170,7 +169,7 @@ class Committer:
         )
         if disk.guest.reflink_disk(copy):
             mount = Disks.mount(copy)
-            stack.callback(discard, mount)
+            stack.callback(os.close, mount)
         else:
             stack.enter_context(recording_freeze(self._directory, disk.path))
             stack.enter_context(disk.guest.freeze_disk())

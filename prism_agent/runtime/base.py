@@ -155,9 +155,6 @@ class Runtime(Protocol):
         del record
         return False
 
-    async def prepare_delete(self, record: Record) -> None:
-        """Announce that a running sandbox will be deleted, so its data need not be flushed."""
-
     async def discard(self, record: Record) -> None:
         """Kill a sandbox, and drop the unwritten data of its disk. Raises OSError.
 

@@ -12,7 +12,13 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.data.disks.disk import DISK, Disks, discard, mount_again, wait_until_discarded
+from prism_agent.data.disks.disk import (
+    DISK,
+    Disks,
+    shut_down,
+    unwritten_bytes,
+    wait_until_discarded,
+)
 from prism_agent.data.disks.network_volumes import NetworkVolumes
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.image import Image, MountedLayer
@@ -47,6 +53,8 @@ from prism_daemon_base.capabilities import Capability
 #: File in a sandbox's directory with the output of the program that starts the sandbox.
 START_LOG: Final = "start.log"
 _LOG_BYTES_MAX: Final = 2000
+#: A restore lets the kernel flush this much data, because a shutdown writes to the console.
+_FLUSHED_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The capabilities that a node without cgroups lacks.
 NEED_CGROUPS: Final = frozenset(
     {
@@ -98,8 +106,6 @@ class CgroupRuntime(Runtime):
         self._filters: tuple[bytes, ...] = ()
         #: Launchers that were not reaped yet, by the tags of their sandboxes.
         self._children: dict[str, Launcher] = {}
-        #: Mounts of the disks of sandboxes that are being deleted, by sandbox id.
-        self._held_disks: dict[str, int] = {}
 
     # ── probe ──
 
@@ -234,27 +240,6 @@ class CgroupRuntime(Runtime):
             partial(self.final_usage, record),
         )
 
-    async def prepare_delete(self, record: Record) -> None:
-        """Keep the sandbox's disk mounted until `delete`.
-
-        Otherwise the kernel would write all new data to the disk when the last process ends.
-        """
-        path = self._journal.directory(record.sandbox_id) / DISK
-        if record.sandbox_id not in self._held_disks:
-            with contextlib.suppress(OSError):
-                self._held_disks[record.sandbox_id] = await asyncio.to_thread(mount_again, path)
-
-    def _release_disk(self, record: Record) -> None:
-        """Wait until the disk of a sandbox without processes can be deleted.
-
-        Raises:
-            OSError: EBUSY: It is still in use.
-        """
-        mount = self._held_disks.pop(record.sandbox_id, -1)
-        if mount >= 0:
-            discard(mount)
-        wait_until_discarded(self._journal.directory(record.sandbox_id) / DISK)
-
     # ── kill and delete ──
 
     async def kill(self, record: Record) -> None:
@@ -288,19 +273,19 @@ class CgroupRuntime(Runtime):
                 self._children.pop(tag, None)
 
     async def discard(self, record: Record) -> None:
-        """Kill a sandbox, and unmount its disk without writing it."""
-        await self.prepare_delete(record)
+        """Kill a sandbox, and unmount its disk without writing much data."""
         await asyncio.to_thread(self._discard, record)
 
     def _discard(self, record: Record) -> None:
         # When the last process ends, the kernel unmounts the overlays and flushes all new data. To
         # avoid that, shut the disk down first, while the programs are frozen and cannot notice it.
-        if self._cgroups is not None and record.sandbox_id in self._held_disks:
-            with contextlib.suppress(OSError):  # a failure only makes the discard slower
+        disk = self._journal.directory(record.sandbox_id) / DISK
+        with contextlib.suppress(OSError):  # a failure only makes the discard slower
+            if self._cgroups is not None and unwritten_bytes(disk) > _FLUSHED_BYTES_MAX:
                 self._cgroups.freeze(RuntimeState(record).cgroup or record.sandbox_id)
-                discard(self._held_disks.pop(record.sandbox_id))
+                shut_down(disk)
         self._kill(record, remove=False)
-        self._release_disk(record)
+        wait_until_discarded(disk)
 
     async def delete(self, record: Record) -> None:
         """Kill a sandbox, and remove its mounts, cgroup and files, but not its record."""
@@ -309,7 +294,7 @@ class CgroupRuntime(Runtime):
 
     def _delete(self, record: Record) -> None:
         self._kill(record, remove=True)
-        self._release_disk(record)
+        wait_until_discarded(self._journal.directory(record.sandbox_id) / DISK)
         self._remove_files(record)
         RuntimeState(record).cgroup = ""
 

@@ -181,9 +181,6 @@ class FakeRuntime:
         del record
         return False
 
-    async def prepare_delete(self, record: Record) -> None:
-        """Do nothing."""
-
     async def discard(self, record: Record) -> None:
         """Do nothing."""
 

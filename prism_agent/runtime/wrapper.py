@@ -65,10 +65,6 @@ class RuntimeWrapper(Runtime):
         """Return whether the node must never mount the disk of a sandbox."""
         return await self._inner.check_and_mark_guest_disk(record)
 
-    async def prepare_delete(self, record: Record) -> None:
-        """Announce that a running sandbox will be deleted."""
-        await self._inner.prepare_delete(record)
-
     async def discard(self, record: Record) -> None:
         """Kill a sandbox, and drop the unwritten data of its disk."""
         await self._inner.discard(record)

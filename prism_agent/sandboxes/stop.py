@@ -78,8 +78,6 @@ class StopHandler:
             await asyncio.wait({monitor_task})
         runtime = state.runtimes.get(handle.record.runtime)
         history = self._histories.find(handle.record.sandbox_id)
-        if delete and runtime is not None and history is None:
-            await runtime.prepare_delete(handle.record)
         if not delete and handle.running is not None:
             # A stopped sandbox pays for its disk, which can be measured only while it runs.
             usage.count_now(state, handle)

@@ -71,7 +71,7 @@ _CORRUPTION_ERRNOS: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, e
 _EXT4_IOC_SHUTDOWN, _NO_FLUSH = 0x8004_587D, 2
 _RELEASE_TIMEOUT_S: Final = 30.0
 _RELEASE_INTERVAL_S: Final = 0.005
-#: Release timeout for a deleted disk. Its data is not flushed, so release takes milliseconds.
+#: Release timeout for a deleted disk. The last process has flushed its data before it ended.
 _DISCARD_TIMEOUT_S: Final = 0.5
 
 
@@ -360,22 +360,25 @@ def mounted_data_bytes(path: Path) -> int:
     return (status.f_blocks - status.f_bfree) * status.f_frsize
 
 
-def discard(mount: int) -> None:
-    """Close the last mount of a disk, without writing data that is not on the disk yet.
+def unwritten_bytes(path: Path) -> int:
+    """Return the size of a disk's new data in memory. Raises an OSError if it is not mounted."""
+    name = os.path.basename(loop_device.find(path) or "")
+    return int(Path("/sys/fs/ext4", name, "delayed_allocation_blocks").read_bytes()) * BLOCK_BYTES
 
-    Args:
-        mount: A descriptor from `mount_again`. No process may use the disk any more.
+
+def shut_down(path: Path) -> None:
+    """Stop all writes to a mounted disk, and drop its unwritten data. Raises an OSError.
+
+    Use this rarely: the kernel prints an alert on the console, as if a disk had failed.
     """
-    try:
-        root = os.open(f"/proc/self/fd/{mount}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            fcntl.ioctl(root, _EXT4_IOC_SHUTDOWN, _NO_FLUSH.to_bytes(4, "little"))
-        finally:
-            os.close(root)
-    except OSError as error:
-        logger.warning("cannot discard a disk: it is written first", extra={"error": str(error)})
-    finally:
-        os.close(mount)
+    if (device := loop_device.open_device(path)) is None:
+        return
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, device)  # until then, no other disk can get the device
+        unwritten_bytes(path)  # fails for the disk of a guest, which the node must never mount
+        stack.callback(os.close, mount := mount_again(path))
+        stack.callback(os.close, root := os.open(".", os.O_RDONLY | os.O_CLOEXEC, dir_fd=mount))
+        fcntl.ioctl(root, _EXT4_IOC_SHUTDOWN, _NO_FLUSH.to_bytes(4, "little"))
 
 
 def wait_until_discarded(path: Path) -> None:
@@ -391,6 +394,8 @@ def wait_until_discarded(path: Path) -> None:
     try:
         wait_until_released(path, _DISCARD_TIMEOUT_S)
     except OSError:
+        with contextlib.suppress(OSError):
+            shut_down(path)
         os.truncate(path, 0)
         raise
 

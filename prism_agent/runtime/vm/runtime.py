@@ -522,9 +522,6 @@ class VmRuntime(CgroupRuntime):
                 await asyncio.to_thread(restore_header, disk)
         return True
 
-    async def prepare_delete(self, record: Record) -> None:
-        """Do nothing: `delete` does not wait for the guest."""
-
     async def sweep(self, keep: set[str]) -> list[str]:
         """Do nothing: the runtime `namespaces` also removes the cgroups of this runtime."""
         del keep

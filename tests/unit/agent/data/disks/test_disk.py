@@ -9,8 +9,6 @@ import pytest
 
 from prism_agent.data.disks.disk import (
     Disks,
-    discard,
-    mount_again,
     wait_until_discarded,
     wait_until_released,
 )
@@ -84,13 +82,14 @@ def test_deleted_disk_that_another_sandbox_keeps_open_loses_its_data(tmp_path: P
     disk = tmp_path / "disk"
     disks = Disks(tmp_path / "templates")
     disks.create(disk, 64 * MIB)
-    mount, again = disks.mount(disk), mount_again(disk)
+    mount = disks.mount(disk)
     kept = os.open(f"/proc/self/fd/{mount}", os.O_RDONLY)
     os.close(mount)
-    discard(again)
     with pytest.raises(OSError, match="still mounted"):
         wait_until_discarded(disk)
     assert disk.stat().st_blocks == 0
+    with pytest.raises(OSError, match="Input/output"):
+        os.mkdir("more", dir_fd=kept)
     os.close(kept)
     wait_until_discarded(disk)
 
