@@ -215,3 +215,13 @@ async def test_directories_too_deep_to_remove_do_not_harm_the_agent(
     await control_plane.delete(sandbox, grace_s=0)
     # Its memory is free again.
     await wait_until_removed(agent, sandbox)
+
+
+async def test_touch_reports_the_full_disk_that_gvisor_hides_from_chmod(
+    agent: AgentProcess, sandbox: str
+) -> None:
+    """The workaround in docs/sandboxes/runtimes.md."""
+    script = "cat /dev/zero > /full; sync; cat /dev/zero >> /full; touch -a $0 && chmod 700 $0"
+    result = await agent.run(sandbox, ["sh", "-c", script, "/usr/bin/bash"])
+    assert result.code == 1
+    assert b"/usr/bin/bash': No space left" in result.stderr
