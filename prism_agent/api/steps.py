@@ -186,8 +186,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 image_content_digest=image.content_digest, image_bytes=image.size_bytes,
                 host_directories=tuple(image.directories), disk_bytes=0, has_disk=False,
                 data_bytes=saved.data_bytes, layers=saved.layers, needs_disk=saved.needs_disk,
-                hole_bytes=saved.hole_bytes, sandbox_id="", sandbox_name="",
-                create_time_s=time.time(), spec=request.step.spec,
+                hole_bytes=saved.hole_bytes, file_bytes=saved.file_bytes, sandbox_id="",
+                sandbox_name="", create_time_s=time.time(), spec=request.step.spec,
                 boot_id=boot_id(),  # as for a fork, the start does not wait for the disk
             )  # fmt: skip
             loop = asyncio.get_running_loop()

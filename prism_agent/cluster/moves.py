@@ -189,7 +189,7 @@ class Moves:
                 owner = split_owner(parse_spec(record.wanted.spec).image)[0]
                 if (image := self._cluster.load(record.image, owner)) is None:
                     raise WrongStateError(f"the image of sandbox {record.wanted.name} was removed")
-                images[image.digest] = image
+                images[key] = image
                 if map_of(disks[key]).exists():
                     blob = await move.run(index_disk, map_of(disks[key]), move.stop)
                     move.offered[blob.id], offer.disks[key].map_blob = blob, blob.id
@@ -201,10 +201,11 @@ class Moves:
             for key, path in disks.items():
                 offer.disks[key].blob = ""
                 if path.exists():
-                    disk = await move.run(self._index, key, path, records.get(key), move)
+                    below = records.get(key), images.get(key)
+                    disk = await move.run(self._index, key, path, *below, move)
                     move.offered[disk.id], offer.disks[key].blob = disk, disk.id
             await stack.aclose()
-            for image in images.values():
+            for image in {it.digest: it for it in images.values()}.values():
                 offer.host_directories.extend(image.directories)
                 if image.digest:
                     await self._store.complete(image)
@@ -219,7 +220,9 @@ class Moves:
                 blobs, project = record.layers, record.wanted.project
             await self._layers.complete(blobs, project)
 
-    def _index(self, key: str, path: Path, record: Record | None, move: _Move) -> Blob:
+    def _index(
+        self, key: str, path: Path, record: Record | None, image: Image | None, move: _Move
+    ) -> Blob:
         """Return a disk as a blob. `record` is None for a volume."""
         if record is None:
             # If a sandbox needs the volume, it cancels the move and mounts the volume at once.
@@ -229,7 +232,7 @@ class Moves:
             wait_until_released(path)
             return index_disk(path, move.stop)
         else:
-            base = self._layers.levels, record.layers
+            base = self._layers.levels, record.layers, image
             blob = index_files(path, base, move.stop, record.wanted.project)
         file_lists = (
             each for each in (blob, *move.offered.values()) if isinstance(each, FilesBlob)

@@ -225,6 +225,7 @@ class AgentParts:
         )
         fetcher = SnapshotFetcher(snapshots, cluster_images.locate, cluster_images.through_leader)
         images = ImagesAndSnapshots(cluster_images, snapshots, fetcher.fetch, store)
+        snapshots.indexes.load_image = images.load
         reports = ReportQueue()
         sandboxes = self._create_sandboxes(machine, images, snapshots, reports, metrics)
         _forward_failed_reads(store, snapshots.layers, sandboxes)

@@ -251,11 +251,10 @@ class SandboxAccess:
                 elif for_files and is_guest_disk:
                     self._find_for_files(sandbox_id, _WITH_DISK)
                 guest = None if running is None else running.guest
-                record = handle.record
-                yield (
-                    record,
-                    SourceDisk(path, guest, stop, is_guest_disk, record.layers, record.disk_key),
-                )
+                record, owner = handle.record, split_owner(handle.spec.image)[0]
+                layers, key = record.layers, record.disk_key
+                image = self.histories.images.load(record.image, owner) if layers else None
+                yield record, SourceDisk(path, guest, stop, is_guest_disk, layers, key, image)
 
     @contextlib.asynccontextmanager
     async def hold_stopped(self, sandbox_id: str) -> AsyncIterator[tuple[Record, Path]]:

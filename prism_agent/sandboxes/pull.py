@@ -7,7 +7,7 @@ from typing import Final
 
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.disk_copy import disk_data_bytes
-from prism_agent.data.disks.snapshot_disk import copy_for_sandbox
+from prism_agent.data.disks.snapshot_disk import check_files_fit, copy_for_sandbox
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.pull import PullProgress
 from prism_agent.errors import StartError
@@ -129,6 +129,8 @@ class PullHandler:
         async with handle.disk:
             with handle.disk.copying():  # a delete waits until the copy has ended
                 if not disk.exists():
+                    if not handle.record.wanted.is_recovering:
+                        check_files_fit(source, handle.spec)
                     await copy_for_sandbox(source, disk, handle.spec, report)
 
 

@@ -17,6 +17,7 @@ from prism_agent.data.disks.block_map import map_of
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.disk_copy import remove_disk
 from prism_agent.data.disks.saved_machine import ticket_of
+from prism_agent.data.disks.snapshot_disk import check_files_fit
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.source import ImageSource
 from prism_agent.errors import StartError
@@ -79,6 +80,7 @@ class RestoreHandler:
                         [it.blob for it in image.saved if not image.is_machine],
                         state.project_of(sandbox_id),
                     )
+            check_files_fit(image, parse_spec(action.restore.spec))
             await self._check(sandbox_id, image)
         except (PrismError, StartError, OSError) as error:
             failure = str(error) or type(error).__name__

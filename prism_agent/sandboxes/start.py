@@ -22,7 +22,12 @@ from prism_agent.data.disks.saved_machine import (
     remove_old_tickets,
     ticket_of,
 )
-from prism_agent.data.disks.snapshot_disk import SlowCopyError, check_disk_limit, copy_quickly
+from prism_agent.data.disks.snapshot_disk import (
+    SlowCopyError,
+    check_disk_limit,
+    check_files_fit,
+    copy_quickly,
+)
 from prism_agent.data.images.image import Image
 from prism_agent.errors import StartError, first_exception
 from prism_agent.metrics import AgentMetrics
@@ -196,6 +201,8 @@ class StartHandler:
             image pull, so that other sandboxes can start.
         """
         check_disk_limit(image, handle.spec)
+        if not handle.record.wanted.is_recovering:  # the loss of a node must not cost the files
+            check_files_fit(image, handle.spec)
         if not (image.disk or image.make_disk):
             return True
         # A later agent process must know the image that belongs to the disk.

@@ -31,6 +31,18 @@ def check_disk_limit(snapshot: Image, spec: sandbox_pb2.SandboxSpec) -> None:
         )
 
 
+def check_files_fit(snapshot: Image, spec: sandbox_pb2.SandboxSpec) -> None:
+    """Raise a StartError if the files in the layers of a snapshot exceed a sandbox's disk limit.
+
+    Each copy gets an empty disk, so copies of copies could otherwise grow without a bound.
+    """
+    if snapshot.saved_bytes > (limit_bytes := spec.limits.disk_bytes or DISK_BYTES_DEFAULT):
+        raise StartError(
+            f"limits.disk_bytes: the snapshot has {-(-snapshot.saved_bytes // MIB)} MiB of files, "
+            f"but the limit is {limit_bytes >> 20} MiB: raise it"
+        )
+
+
 async def copy_quickly(source: Image, disk: Path, spec: sandbox_pb2.SandboxSpec) -> None:
     """Run `copy_for_sandbox`, but only if the copy is fast.
 

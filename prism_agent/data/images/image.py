@@ -120,6 +120,7 @@ class Image:
         content_digest: A digest of all its data; empty for `host`.
         size_bytes: Size of its layers.
         saved: The snapshot layers on top of the image, topmost first.
+        saved_bytes: Size of the files in these layers.
         make_disk: Alternative to `disk`: creates a disk, given its path, its size, and a callback
             that it calls periodically to check for cancellation. Blocking.
         disk_bytes: The size that the disk of a sandbox must have at least.
@@ -140,6 +141,7 @@ class Image:
     disk_bytes: int = 0
     is_machine: bool = False
     is_data_set: bool = False
+    saved_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -146,7 +146,7 @@ class LayerFiles(InAgent):
             )
         if not self._mounts.has(blob_id):
             self._fetcher.open_for_mount(blob_id)
-        return self._mounts.open_device(blob_id)
+        return Descriptor(self._mounts.open_device(blob_id))
 
     def mount(self, blob_id: str) -> int:
         """Return a descriptor of a new mount with the files of a layer.

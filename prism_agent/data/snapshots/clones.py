@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import functools
 import threading
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -15,6 +16,7 @@ from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.disks.disk import wait_until_released
 from prism_agent.data.disks.disk_copy import copy_disk
 from prism_agent.data.disks.freeze import recording_freeze
+from prism_agent.data.images.image import Image
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import (
     Snapshot,
@@ -42,6 +44,8 @@ class CloneIndexes:
 
     def __init__(self, directory: Path, layers: SnapshotLayers) -> None:
         self._directory, self._layers = directory, layers
+        #: As `ImageSource.load`.
+        self.load_image: Callable[[str, str], Image | None] = lambda _digest, _owner: None
         self._indexers = ThreadPoolExecutor(_INDEXED_MAX, "snapshot-index")
         #: By snapshot ID: the running indexing job, and the event that cancels it.
         self._indexing: dict[str, tuple[Future[FilesBlob], threading.Event]] = {}
@@ -82,7 +86,8 @@ class CloneIndexes:
                 return blob
             if (running := self._indexing.get(snapshot.id)) is None:
                 stop = threading.Event()
-                future = self._indexers.submit(self._index_clone, snapshot, stop)
+                image = self.load_image(snapshot.image_digest, snapshot.owner)
+                future = self._indexers.submit(self._index_clone, snapshot, image, stop)
                 running = self._indexing[snapshot.id] = future, stop
                 running[0].add_done_callback(lambda _: self._indexing.pop(snapshot.id, None))
         waiting = asyncio.wrap_future(running[0])
@@ -92,14 +97,17 @@ class CloneIndexes:
         except OSError as error:
             raise explain(snapshot.name, error) from None
 
-    def _index_clone(self, snapshot: Snapshot, stop: threading.Event) -> FilesBlob:
+    def _index_clone(
+        self, snapshot: Snapshot, image: Image | None, stop: threading.Event
+    ) -> FilesBlob:
         """Read a cloned disk, and write its index. Blocking."""
         disk = self._directory / snapshot.id / DISK
         # Mounting replays the journal. So mount a second clone, because forks copy the original.
         (mounted := disk.with_suffix(".new")).unlink(missing_ok=True)
         try:
             copy_disk(disk, mounted, lambda: None)
-            blob = index_files(mounted, (self._layers.levels, snapshot.blobs), stop, snapshot.owner)
+            base = self._layers.levels, snapshot.blobs, image
+            blob = index_files(mounted, base, stop, snapshot.owner)
             blob.path = str(mounted.rename(disk))
         finally:
             mounted.unlink(missing_ok=True)

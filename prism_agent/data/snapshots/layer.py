@@ -4,6 +4,7 @@
 
 The *manifest* is the layer's list of `Change`. Agents read it; the kernel reads the same files from
 the metadata. The file system has the paths of a disk, and `N/links` if overlay N has hard links.
+The symbolic links `N/database-0` and so on name the files that the launcher copies up (ADR 237).
 
 A manifest takes up to forty times its size when it is decoded. So it consists of *frames*, each a
 size and a short list, and the reader checks its memory use after each frame. A directory can
@@ -43,6 +44,9 @@ _SIZE: Final = struct.Struct("<Q")
 MANIFEST_BYTES_MAX: Final = 160 * 1024 * 1024
 #: Enough for a directory with the longest path and origin, and one file.
 _FRAME_BYTES_MAX: Final = 2 * 1024 * 1024
+#: Limits of the databases that a start copies. The number is DATABASES_MAX in launcher/root.c.
+_DATABASES_MAX, _DATABASE_BYTES_MAX = 64, 256 * 1024 * 1024
+_PATH_BYTES_MAX: Final = 4095
 _REDIRECT: Final = b"trusted.overlay.redirect"
 _DEFAULT_DIRECTORY: Final = File(stat.S_IFDIR | 0o755)
 _NO_ENTRY: Final = Entry(b"", Kind.OTHER)
@@ -185,11 +189,15 @@ def _nodes(changes: Sequence[Change], tree: Tree, positions: dict[bytes, int]) -
         return node
 
     with_links = {path[: len(UPPERS[0])] for path, each in tree.items() if each.links}
+    databases = _copied_databases(tree)
     for upper in UPPERS:
         add(upper[:1], _Node(_DEFAULT_DIRECTORY, {}))
         add(upper, _Node(_DEFAULT_DIRECTORY, {}))
         if upper in with_links:
             add(upper[:1] + b"/links", _Node(File(stat.S_IFREG), {}))
+        paths = (it[len(upper) + 1 :] for it in databases if it.startswith(upper))
+        for number, path in enumerate(paths):
+            add(upper[:1] + b"/database-%d" % number, _Node(File(stat.S_IFLNK, target=path), {}))
     for path, directory, is_new in changes:
         if path.startswith(MOUNTS):  # a sandbox gets these files on its disk
             continue
@@ -207,6 +215,18 @@ def _nodes(changes: Sequence[Change], tree: Tree, positions: dict[bytes, int]) -
             if file.link:
                 linked[file.link] = child
     return result
+
+
+def _copied_databases(tree: Tree) -> list[bytes]:
+    """Return the paths of the smallest databases that fit into the limits."""
+    found = sorted(
+        (directory.files[name].data_bytes, path, name)
+        for path, directory in tree.items()
+        for name in directory.databases
+        if not path.startswith(MOUNTS) and len(path) + len(name) < _PATH_BYTES_MAX
+    )[:_DATABASES_MAX]
+    totals = itertools.accumulate(size for size, _, _ in found)
+    return [path + b"/" + name for _, path, name in found if next(totals) <= _DATABASE_BYTES_MAX]
 
 
 def read_manifest(blob: Blob, size_bytes_max: int = MANIFEST_BYTES_MAX) -> list[Change]:

@@ -45,6 +45,7 @@ def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         is_machine=snapshot.is_machine,
         needs_disk=snapshot.needs_disk,
         hole_bytes=snapshot.hole_bytes,
+        file_bytes=snapshot.file_bytes,
         added_bytes=snapshot.added_bytes,
         added_to=snapshot.added_to,
         content_digest="" if snapshot.has_disk else layers_digest(snapshot.blobs),
@@ -99,6 +100,7 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
         is_machine=proto.is_machine,
         needs_disk=proto.needs_disk,
         hole_bytes=proto.hole_bytes,
+        file_bytes=proto.file_bytes,
         is_partial=bool(blobs),
     )
 

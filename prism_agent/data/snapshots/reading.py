@@ -17,6 +17,7 @@ import errno
 import hashlib
 import operator
 import os
+import re
 import stat
 import time
 from collections.abc import Callable, Iterator
@@ -28,9 +29,11 @@ import msgspec
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.disks.disk_copy import data_ranges
+from prism_agent.data.images.image import Image
 from prism_agent.data.images.merged import overlay_attribute
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.digests import Digester
+from prism_agent.data.snapshots.image_links import ImageLinks
 from prism_agent.data.snapshots.packing import Packer
 from prism_agent.data.snapshots.scan import Listing, Scanner, Status
 from prism_agent.data.snapshots.tree import (
@@ -62,6 +65,8 @@ _DEVICE_WAIT_S, _LOOP_MAJOR = 1.0, 7
 #: The header of a .pyc file has the time at which its source was installed (PEP 552). The rest is
 #: the same for each installation.
 _PYC_HEADER_BYTES: Final = 16
+#: The headers of SQLite and LMDB, and their smallest page size.
+_DATABASE, _PAGE_BYTES = re.compile(rb"SQLite format 3\0|.{16}\xde\xc0\xef\xbe", re.DOTALL), 512
 #: The clock with which the kernel stamps files.
 _CLOCK_REALTIME_COARSE: Final = 5
 #: A file with a ctime further in the future was written before the clock was set back.
@@ -99,7 +104,9 @@ class _ScannedDirectory:
         is_whole: Whether the directory and all its files were unchanged while they were read.
         redirect: The overlayfs redirect xattr: the old path of a renamed directory. None: the
             directory is opaque.
-        replaces: For an overlayfs index directory: the `File.link` of each file's original.
+        replaces: For an overlayfs index directory: the `File.link` of each file's original; 0 means
+            that the original is in the image.
+        image_links: For an index directory: finds the originals in the image.
         merged: Cache for `build_tree`: (name, parent's lower path, own lower path, merged
             directory).
     """
@@ -112,6 +119,7 @@ class _ScannedDirectory:
     properties: File = WHITEOUT
     redirect: bytes | None = b""
     replaces: dict[bytes, int] = field(default_factory=dict)
+    image_links: ImageLinks | None = None
     merged: tuple[bytes, bytes | None, bytes | None, Directory] | None = None
 
     def add(self, name: bytes, file: File) -> None:
@@ -174,6 +182,7 @@ class ScanPass:
         self._files: dict[
             Status, tuple[Attributes, bytes, list[Piece], list[tuple[_ScannedDirectory, bytes]]]
         ] = {}
+        self._databases = set[Status]()
         #: Whether the pass was a consistent point-in-time view of the disk.
         self.is_consistent = False
 
@@ -212,7 +221,8 @@ class ScanPass:
                 link = int.from_bytes(digest[:7]) + 1
             pieces.sort(key=_OFFSET)
             size = status.size if stat.S_ISREG(status.mode) else 0
-            file = File(*self._properties(status), attributes, size, tuple(pieces), target, link)
+            fields = *self._properties(status), attributes, size, tuple(pieces), target, link
+            file = File(*fields, is_database=status in self._databases)
             for read, name in names:
                 read.add(name, file)
         return found
@@ -226,6 +236,9 @@ class ScanPass:
         self, listing: Listing, earlier: _ScannedDirectory | None
     ) -> _ScannedDirectory:
         read, unread = _ScannedDirectory(listing), list[tuple[bytes, Status]]()
+        if listing.path in self._indexes:
+            cached = earlier.image_links if earlier else None
+            read.image_links = cached or ImageLinks(int(listing.path[:1]))
         before = {} if earlier is None else dict(earlier.listing.entries())
         for name, fields in listing.entries():
             if earlier is not None and before.get(name) == fields and name in earlier.files:
@@ -263,9 +276,10 @@ class ScanPass:
         self, read: _ScannedDirectory, directory: int, name: bytes, status: Status
     ) -> bool:
         try:
-            is_indexed = read.listing.path in self._indexes
-            if is_indexed and not self._record_original(read, directory, name):
-                return True
+            if read.listing.path in self._indexes:
+                if name.startswith(b"#"):  # a temporary file of overlayfs
+                    return True
+                read.replaces[name] = self._original_link(directory, name)
             found = self._files.get(status)
             is_needed = self._digester.is_needed(read.listing.path, name)
             if found is None or (is_needed and found[1] and stat.S_ISREG(status.mode)):
@@ -278,17 +292,15 @@ class ScanPass:
             return False
         return True
 
-    def _record_original(self, index: _ScannedDirectory, directory: int, name: bytes) -> bool:
-        """Record the original of an index entry. Return False if the original is in the image."""
+    def _original_link(self, directory: int, name: bytes) -> int:
+        """Return the value in `replaces` for an index entry."""
         path = b"/proc/self/fd/%d/%s" % (directory, name)
         try:
-            value = os.getxattr(path, LINK_ATTRIBUTE, follow_symlinks=False)
+            return int.from_bytes(os.getxattr(path, LINK_ATTRIBUTE, follow_symlinks=False))
         except OSError as error:
             if error.errno == errno.ENODATA:
-                return False
+                return 0
             raise
-        index.replaces[name] = int.from_bytes(value)
-        return True
 
     def _read_file(
         self, directory: int, name: bytes, status: Status, *, is_needed: bool
@@ -314,6 +326,8 @@ class ScanPass:
             elif status.size and not digest:
                 for start, end in data_ranges(source, 0, status.size):
                     self._read_range(source, start, end, pieces, self._packer)
+            if not status.size % _PAGE_BYTES and _DATABASE.match(os.pread(source, 20, 0)):
+                self._databases.add(status)
             attributes = self._attributes(source)
             self._check_unchanged(status, os.fstat(source))
         finally:
@@ -412,7 +426,7 @@ def build_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
     for read in known.values():
         path = read.listing.path
         if path in _INDEXES:
-            replaced.update((link, read.files[name]) for name, link in read.replaces.items())
+            replaced.update((it, read.files[name]) for name, it in read.replaces.items() if it)
             continue
         parent, _, name = path.rpartition(b"/")
         above = lower_paths.get(parent)
@@ -434,6 +448,17 @@ def build_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
             files = {name: replaced.get(file.link, file) for name, file in directory.files.items()}
             tree[path] = msgspec.structs.replace(directory, files=files)
             budget.charge(max(0, tree[path].memory_bytes - directory.memory_bytes))
+    return tree
+
+
+def with_image_links(
+    tree: Tree, known: DirectoriesByInode, image: Image | None, budget: Budget
+) -> Tree:
+    """Add to a result of `build_tree` the image's files that have changed through another name."""
+    for read in known.values():
+        if read.image_links and not all(read.replaces.values()):
+            entries = {name: read.files[name] for name, it in read.replaces.items() if not it}
+            read.image_links.add_to(tree := dict(tree), entries, image, budget)
     return tree
 
 

@@ -16,7 +16,12 @@ from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.snapshots import layer
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
 from prism_agent.data.snapshots.inodes import Tables
-from prism_agent.data.snapshots.reading import DirectoriesByInode, ScanPass, build_tree
+from prism_agent.data.snapshots.reading import (
+    DirectoriesByInode,
+    ScanPass,
+    build_tree,
+    with_image_links,
+)
 from prism_agent.data.snapshots.scan import Scanner
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import (
@@ -26,6 +31,7 @@ from prism_agent.data.snapshots.tree import (
     Tree,
     apply,
     changes_between,
+    file_bytes_of,
     memory_bytes_of,
 )
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
@@ -74,6 +80,7 @@ class Saved(NamedTuple):
         added_bytes: Size of the chunks that the layers `added_to` do not have.
         needs_disk: Whether a sandbox must get some of the files on its disk before it starts.
         hole_bytes: Size of the holes in its sparse files.
+        file_bytes: The result of `file_bytes_of`.
         has_digests: Whether some files have a `File.digest`.
     """
 
@@ -83,6 +90,7 @@ class Saved(NamedTuple):
     added_to: tuple[str, ...]
     needs_disk: bool
     hole_bytes: int = 0
+    file_bytes: int = 0
     has_digests: bool = False
 
 
@@ -275,7 +283,8 @@ class DiskReader:
         self._scanner.may_cut = self._deduplicates or source.needed is not None
         with Budget(check_stop) as budget:
             known = self._read(source, access, store, check_stop, budget)
-            yield build_tree(known, self._base, budget)
+            tree = build_tree(known, self._base, budget)
+            yield with_image_links(tree, known, source.image, budget)
         self._known, self._is_current, self.memory_bytes = known, True, budget.used_bytes
 
     def _read(
@@ -421,5 +430,6 @@ def describe(levels: Sequence[Level], earlier: Sequence[Level]) -> Saved:
         tuple(each.blob for each in earlier),
         has_own_root or MOUNTS in top.tree,
         min(sum(each.hole_bytes for each in top.tree.values()), 2**62),
+        file_bytes_of(top.tree),
         _has_digests(top.tree),
     )

@@ -11,6 +11,7 @@ import msgspec
 
 from prism_agent.data.chunks.blob import blake3_digest
 from prism_agent.data.disks.user import DiskUser
+from prism_agent.data.images.image import Image
 from prism_agent.data.workers.channel import Lent
 from prism_contract import errors
 from prism_contract.image_names import SNAPSHOT
@@ -81,6 +82,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     #: As in `saving.Saved`; `added_to` is a `content_digest`.
     needs_disk: bool = False
     hole_bytes: int = 0
+    file_bytes: int = 0
     added_bytes: int = 0
     added_to: str = ""
     #: Whether some chunks of its layers may be only on other nodes.
@@ -146,6 +148,7 @@ class SourceDisk:
         is_of_guest: Whether only the sandbox's own kernel may mount it.
         layers: The ids of the snapshot layers below the disk, as in the sandbox's `Record`.
         key: Identifies the disk: `Record.disk_key`.
+        image: The image below `layers`. A disk without layers can be read without it.
         needed: Only for a diff: the paths on the disk whose data it needs (see `Digester`).
     """
 
@@ -155,12 +158,13 @@ class SourceDisk:
     is_of_guest: bool = False
     layers: tuple[str, ...] = ()
     key: str = ""
+    image: Image | None = None
     needed: tuple[bytes, ...] | None = None
 
     def for_worker(self) -> tuple[Any, ...]:
         """Leave the guest in the agent."""
         guest = self.guest and Lent(self.guest)
-        rest = self.stop, self.is_of_guest, self.layers, self.key, self.needed
+        rest = self.stop, self.is_of_guest, self.layers, self.key, self.image, self.needed
         return SourceDisk, (self.path, guest, *rest)
 
 

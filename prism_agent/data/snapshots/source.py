@@ -90,7 +90,7 @@ class ImagesAndSnapshots:
             make_disk = partial(machines.make_disk, layers.fetcher, blobs[0])
             return replace(image, saved=layers.stack(blobs), make_disk=make_disk, is_machine=True)
         if not layers.files.unpack_reason:
-            image = replace(image, saved=layers.stack(blobs))
+            image = replace(image, saved=layers.stack(blobs), saved_bytes=snapshot.file_bytes)
         if snapshot.has_disk:
             if blobs and layers.files.unpack_reason:
                 raise SnapshotUnusableError(

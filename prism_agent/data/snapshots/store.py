@@ -224,6 +224,7 @@ class SnapshotStore:
                 has_disk=False,
                 needs_disk=saved.needs_disk,
                 hole_bytes=saved.hole_bytes,
+                file_bytes=saved.file_bytes,
                 added_bytes=saved.added_bytes,
                 added_to=layers_digest(saved.added_to) if saved.added_to else "",
                 # Forks do not wait for the disk. `_sync_forks` follows within a second.

@@ -26,11 +26,17 @@ from prism_agent.data.chunks.fetcher import Fetcher, Source
 from prism_agent.data.disks.disk import BLOCK_BYTES, Disks, create_empty, wait_until_released
 from prism_agent.data.disks.disk_copy import check_reserve, check_space
 from prism_agent.data.disks.volumes import LOST_AND_FOUND
+from prism_agent.data.images.image import Image
 from prism_agent.data.snapshots import layer
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.filling import VOLUME, Placed, create_files, set_properties
 from prism_agent.data.snapshots.levels import Levels
-from prism_agent.data.snapshots.reading import DirectoriesByInode, ScanPass, build_tree
+from prism_agent.data.snapshots.reading import (
+    DirectoriesByInode,
+    ScanPass,
+    build_tree,
+    with_image_links,
+)
 from prism_agent.data.snapshots.scan import Scanner
 from prism_agent.data.snapshots.tree import (
     UPPERS,
@@ -61,8 +67,8 @@ _PASSES: Final = 3
 #: The node's free space shows only what was synced, so the receiver syncs after this much.
 _SYNC_BYTES: Final = 256 * MIB
 _CHUNKS_PER_REQUEST: Final = 32
-#: The layers below a disk.
-_Base: TypeAlias = tuple[Levels, Sequence[str]]
+#: The layers and the image below a disk.
+_Base: TypeAlias = tuple[Levels, Sequence[str], Image | None]
 
 
 class FilesBlob(Blob):
@@ -207,7 +213,8 @@ def _own_tree(known: DirectoriesByInode, base: _Base, budget: Budget) -> Tree:
     own = dict(build_tree(fresh, {}, budget))
     copied = {read.files[name].link for read in known.values() for name in read.replaces}
     budget.used_bytes = 0
-    merged_tree = build_tree(known, Levels.tree(*base), budget) if copied else {}
+    merged_tree = build_tree(known, Levels.tree(*base[:2]), budget) if copied else {}
+    merged_tree = with_image_links(merged_tree, known, base[2], budget)
     for path in (it for it in merged_tree if not copied.isdisjoint(merged_tree[it].links)):
         missing, parent_path = list[bytes](), path
         while parent_path not in own and not is_root(parent_path):

@@ -48,6 +48,7 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
         attributes: Its extended attributes, in the order of their names.
         target: The target of a symbolic link, or the `digest` of a regular file.
         link: Equal for the hard links of one file; 0 means that it has none.
+        is_database: Whether it has the header of a database that readers map into their memory.
     """
 
     mode: int
@@ -59,6 +60,12 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pieces: tuple[Piece, ...] = ()
     target: bytes = b""
     link: int = 0
+    is_database: bool = False
+
+    @property
+    def data_bytes(self) -> int:
+        """Its size without holes."""
+        return sum(piece.size for piece in self.pieces)
 
     @property
     def digest(self) -> bytes:
@@ -70,7 +77,7 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Size of its holes if it is sparse, and otherwise 0."""
         if self.size < _SPARSE_BYTES:
             return 0
-        size = self.size - sum(piece.size for piece in self.pieces)
+        size = self.size - self.data_bytes
         return size if size >= _SPARSE_BYTES else 0
 
     @property
@@ -101,6 +108,18 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
     origin: bytes | None
     files: dict[bytes, File]
     directories: frozenset[bytes] = frozenset()
+
+    @cached_property
+    def databases(self) -> tuple[bytes, ...]:
+        """The names of its databases, and of the files that SQLite maps together with them."""
+        names = [name for name, file in self.files.items() if file.is_database]
+        return *names, *(it + b"-shm" for it in names if it + b"-shm" in self.files)
+
+    @cached_property
+    def linked_bytes(self) -> tuple[int, dict[int, int]]:
+        """The part of `data_bytes` in files with hard links, and the size for each `link`."""
+        sizes = [(file.link, file.data_bytes) for file in self.files.values() if file.link]
+        return sum(size for _, size in sizes), dict(sizes)
 
     @cached_property
     def links(self) -> frozenset[int]:
@@ -163,6 +182,15 @@ def is_root(path: bytes) -> bool:
 def memory_bytes_of(tree: Tree) -> int:
     """Return the approximate memory that a tree uses."""
     return sum(len(path) + each.memory_bytes for path, each in tree.items())
+
+
+def file_bytes_of(tree: Tree) -> int:
+    """Return the size of all files without their holes. A file with hard links counts once."""
+    size_bytes, linked = 0, dict[int, int]()
+    for each in tree.values():
+        size_bytes += each.data_bytes - each.linked_bytes[0]
+        linked |= each.linked_bytes[1]
+    return size_bytes + sum(linked.values())
 
 
 def below(tree: Tree, top: bytes) -> Iterator[bytes]:

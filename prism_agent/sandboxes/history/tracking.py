@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from prism.sandbox.v1 import sandbox_pb2
@@ -88,7 +89,7 @@ def _read(
     if count_inodes(tracker.tables) > _INODES_MAX and tracker.is_unchanged(source):
         record, trees = StepRecord(), None
     else:
-        record, trees = tracker.read(source, access, checkpoint, check)
+        record, trees = tracker.read(replace(source, image=image), access, checkpoint, check)
     paths = list_changed_paths(image, spec, trees) if trees else None
     tables = tracker.tables if count_inodes(tracker.tables) <= _INODES_MAX else {}
     memory = tracker.own_bytes, tracker.shared_bytes, id(tracker.shared_tree)

@@ -48,7 +48,7 @@ _STEP_SNAPSHOT_TTL_MS: Final = 600_000
 _SAVE_TIMEOUT_S: Final = 600.0
 #: The fields of a step's snapshot that its node provides. The leader sets all others.
 _DATA_FIELDS: Final = (
-    "content_digest", "data_bytes", "needs_disk", "hole_bytes", "image_digest",
+    "content_digest", "data_bytes", "needs_disk", "hole_bytes", "file_bytes", "image_digest",
     "image_content_digest", "image_bytes",
 )  # fmt: skip
 

@@ -179,6 +179,7 @@ class Snapshot(_message.Message):
     IS_MACHINE_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     OBJECT_ID_FIELD_NUMBER: _builtins.int
+    FILE_BYTES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "snap-0f3a…"."""
     name: _builtins.str
@@ -240,6 +241,10 @@ class Snapshot(_message.Message):
     """
     object_id: _builtins.str
     """The id by which the nodes of this region know the snapshot. Set if the catalogue has it."""
+    file_bytes: _builtins.int
+    """Size of its files without holes, in bytes. A sandbox that starts from the snapshot needs at
+    least this disk limit. 0 with `has_disk` or `is_machine`.
+    """
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """When the snapshot was created."""
@@ -312,10 +317,11 @@ class Snapshot(_message.Message):
         is_machine: _builtins.bool = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         object_id: _builtins.str = ...,
+        file_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "redundancy", b"redundancy", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "has_disk", b"has_disk", "hole_bytes", b"hole_bytes", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "is_machine", b"is_machine", "kind", b"kind", "labels", b"labels", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "object_id", b"object_id", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "file_bytes", b"file_bytes", "has_disk", b"has_disk", "hole_bytes", b"hole_bytes", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "is_machine", b"is_machine", "kind", b"kind", "labels", b"labels", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "object_id", b"object_id", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

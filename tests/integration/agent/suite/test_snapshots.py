@@ -196,3 +196,31 @@ async def test_a_restore_replaces_the_files_and_the_programs(
     assert await read(agent, sandbox) == "before"
     assert await read(agent, sandbox, "/dev/shm/file") == ""
     await remove(agent, "step")
+
+
+_MAKE_DATABASES = """
+import os, sqlite3
+sqlite3.connect("/opt/rows").executescript("create table t(a); insert into t values ('old')")
+os.link("/opt/rows", "/opt/linked")
+open("/usr/lmdb", "wb").write((bytes(16) + bytes.fromhex("dec0efbe") + b"old").ljust(8192))
+"""
+_READ_WHILE_WRITING = """
+import mmap, os, sqlite3
+reader = sqlite3.connect("file:/opt/rows?mode=ro", uri=True)
+reader.executescript("pragma mmap_size = 1000000; select a from t")
+mapped = mmap.mmap(os.open("/usr/lmdb", os.O_RDONLY), 0, prot=mmap.PROT_READ)
+sqlite3.connect("/opt/rows").executescript("update t set a = 'new'")
+os.pwrite(os.open("/usr/lmdb", os.O_WRONLY), b"new", 20)
+print(*reader.execute("select a from t").fetchone(), mapped[20:23].decode())
+"""
+
+
+async def test_readers_that_map_a_database_see_later_writes_in_a_copy(
+    control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
+) -> None:
+    assert (await agent.run(sandbox, ["python3", "-Bc", _MAKE_DATABASES])).code == 0
+    saved = await save(agent, sandbox, "databases", without_memory=True)
+    await control_plane.create(copy := f"{sandbox}a", spec=saved.spec)
+    assert saved.is_machine or await agent.changed_paths(copy) == []
+    assert (await agent.run(copy, ["python3", "-Bc", _READ_WHILE_WRITING])).stdout == b"new new\n"
+    await remove(agent, "databases")

@@ -25,6 +25,8 @@
 #define OPTIONS_MAX 4096
 /* Like SPARE_FILES in disks/disk.py. */
 #define SPARE_FILES 4
+/* Like _DATABASES_MAX in snapshots/layer.py. */
+#define DATABASES_MAX 64
 
 static struct tree {
     const char *path;
@@ -177,6 +179,25 @@ static int mount_overlay(const struct tree *tree, int upper, int work, const int
     return result;
 }
 
+/* Copy the databases of a snapshot to the disk, by opening them for writing. A reader that maps a
+ * file of a layer would never see later writes (docs/adr/0237). Errors are ignored: an earlier run
+ * may have removed the file, and a program that opens it for writing gets any other error too. */
+static void copy_up_databases(int number)
+{
+    char name[32], path[PATH_MAX];
+    int list = open_in_snapshot(0, number, "."), top = open_mount_point(trees[number].path);
+    for (int i = 0; i < DATABASES_MAX; i++) {
+        snprintf(name, sizeof name, "database-%d", i);
+        ssize_t length = readlinkat(list, name, path, sizeof path - 1);
+        if (length < 0)
+            break;
+        path[length] = 0;
+        close(open_below(top, path, O_WRONLY | O_NONBLOCK));
+    }
+    close(list);
+    close(top);
+}
+
 /* Create or remove the spare files of the disk, which keep some inodes free. */
 static void set_spare_files(bool present)
 {
@@ -207,6 +228,8 @@ static int mount_tree(int number)
         error = errno;
         set_spare_files(true);
     }
+    if (result == 0 && snapshot_count > 0)
+        copy_up_databases(number);
     close(upper);
     close(work);
     for (int i = 0; i < snapshot_count; i++)

@@ -150,3 +150,13 @@ def test_a_hostile_manifest_is_refused_before_it_is_in_memory(
         assert tracemalloc.get_traced_memory()[1] < 8 * MIB
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize(("size_mib", "count"), [(1, 64), (100, 2), (257, 0)])
+def test_a_start_copies_only_the_databases_that_fit_into_its_limits(
+    size_mib: int, count: int
+) -> None:
+    piece = Piece(0, size_mib * MIB, bytes(32), size_mib * MIB)
+    file = File(stat.S_IFREG, size=piece.size, pieces=(piece,), is_database=True)
+    tree = {ROOT: Directory(PLAIN, b"", {b"%d" % it: file for it in range(70)})}
+    assert b"".join(layer.encode([], tree).new).count(b"database-") == count

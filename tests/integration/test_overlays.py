@@ -1,0 +1,134 @@
+"""What Prism shows of a copy is what its programs read, although its files are in layers."""
+
+import asyncio
+import os
+import shutil
+import tarfile
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from prism_client import PrismError, WrongStateError
+from tests.image_builder import busybox_image, directory, file, layer, member
+from tests.integration.harness import until_result
+from tests.integration.test_catalogue import APP, BASE, pytestmark, start  # noqa: F401
+from tests.integration.test_commit_of_copies import run
+
+_DESCRIBE = (
+    "for it in /top $(busybox find /data | busybox sort); do"
+    "  busybox stat -c '%n %a %u' $it; [ -d $it ] || cat $it;"
+    "done"
+)
+_PERL_LINKS = [it for it in Path("/usr/bin").glob("perl5*") if it.lstat().st_nlink > 1]
+#: A flag in the superblock of ext4, which only a clean unmount clears.
+_FEATURES_OFFSET, _NEEDS_RECOVERY = 1024 + 0x60, 4
+#: For agents: each fork gets a clone of the disk, and all reading happens in workers.
+_CLONES_AND_WORKERS = """
+from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.workers import allowance
+async def always(*_):
+    return True
+SnapshotStore._should_clone, allowance.SMALL_BYTES = always, 0
+"""
+
+
+def _linked_image(path: Path) -> str:
+    """Return an image in which /data/first has many names. A second layer hides one of them."""
+    names = "second", "far/away/a", "moved/a", "emptied/a", "removed", "hidden"
+    members = [directory(f"data/{it}", 0o750, 7) for it in ("far", "far/away", "moved", "emptied")]
+    members = [directory("data"), *members, file("data/first", "old\n")]
+    for name in ("top", *(f"data/{it}" for it in names)):
+        members.append(member(name, tarfile.LNKTYPE, target="data/first"))
+    upper = layer([directory("data"), file("data/hidden", "other\n")])
+    layout = busybox_image(path, layers=[layer(members), upper])
+    return shutil.make_archive(str(layout), "tar", layout)
+
+
+def _hidden_write(path: object) -> str:
+    return f"cp -p {path} {path}.kept; echo new > {path}; mv {path}.kept {path}"
+
+
+async def test_a_write_through_a_hard_link_of_the_image_shows_under_all_names(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", "two", prelude=_CLONES_AND_WORKERS) as cluster:
+        prism = cluster.prism
+        cluster.run(f"image import {_linked_image(tmp_path / 'image')} {BASE}")
+        async with prism.create(BASE) as first:
+            await run(
+                first,
+                "cd /bin; for it in cp mv; do busybox ln -sf busybox $it; done; cd /data;"
+                "echo > a; busybox ln a b; mv moved renamed; rm -r removed emptied; mkdir emptied",
+            )
+            task = await first.snapshot()
+        sandbox = await prism.create(snapshot=task, history="1h")
+        await run(sandbox, _hidden_write("/data/first"))
+        changed = ["/data/far/away/a", "/data/renamed/a", "/data/second", "/top"]
+        assert await run(sandbox, f"cat {' '.join(changed)}") == "new\n" * 4
+        diff = await sandbox.diff()
+        assert (diff.added, diff.changed, diff.removed) == ([], changed, [])
+
+        await run(sandbox, "echo newer > /top; rm /top; echo > /top")
+        files, node = await run(sandbox, _DESCRIBE), (await sandbox.info()).node
+        await sandbox.commit(APP)
+        for copy in (
+            await prism.create(APP),
+            await prism.create(snapshot=await sandbox.snapshot()),
+            await prism.create(snapshot=(await sandbox.history())[-1].snapshot),
+            *await sandbox.fork(1, node_selector={"n": "two" if node == "one" else "one"}),
+        ):
+            assert await run(copy, _DESCRIBE) == files
+            await copy.delete()
+        await sandbox.stop()
+        cluster.control.call("DrainNode", node=node)
+        await sandbox.start()
+        assert (await sandbox.info()).node != node
+        assert await run(sandbox, _DESCRIBE) == files
+
+
+async def test_a_write_through_a_hard_link_of_the_node_is_in_the_diff(tmp_path: Path) -> None:
+    if not _PERL_LINKS:
+        pytest.skip("perl has no hard link on this machine")
+    async with start(tmp_path, "one") as cluster:
+        first = await cluster.prism.create()
+        await run(first, "touch /usr/a; ln /usr/a /usr/b")
+        sandbox = await cluster.prism.create(snapshot=await first.snapshot())
+        await run(sandbox, _hidden_write(_PERL_LINKS[0]))
+        assert (await sandbox.diff()).changed == ["/usr/bin/perl"]
+
+
+async def test_restores_and_forks_cannot_pile_up_files_beyond_the_disk_limit(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one") as cluster:
+        sandbox = await cluster.prism.create(disk="64Mi", history="1h")
+        await run(sandbox, "head -c 40M /dev/zero > a; ln a /opt/a; truncate -s 1G holes")
+        await sandbox.restore((await sandbox.history())[-1].number)
+        await run(sandbox, "head -c 40M /dev/zero > b")
+        step, refusal = (await sandbox.history())[-1], "81 MiB of files, but the limit is 64 MiB"
+        with pytest.raises(WrongStateError, match=refusal):
+            await sandbox.restore(step.number)
+        with pytest.raises(PrismError, match=refusal):
+            await run(await cluster.prism.create(snapshot=await sandbox.snapshot()), "true")
+        with pytest.raises(PrismError, match=refusal):
+            await run((await sandbox.fork(1))[0], "true")
+        await run(await cluster.prism.create(snapshot=step.snapshot, disk="128Mi"), "cmp a b")
+        await run(sandbox, "cmp a b; rm b")
+        await sandbox.restore((await sandbox.history())[-1].number)
+
+
+async def test_a_restore_and_a_delete_do_not_abort_the_journal(tmp_path: Path) -> None:
+    """The kernel would report that on the console. All tests share its log, so look at the disk."""
+    async with start(tmp_path, "one") as cluster:
+        sandbox = await cluster.prism.create()
+        for end in (partial(sandbox.restore, await sandbox.snapshot()), sandbox.delete):
+            await run(sandbox, "echo new > file")
+            with (tmp_path / "one" / "sandboxes" / sandbox.id / "disk").open("rb") as disk:
+                await end()
+                await until_result(partial(asyncio.to_thread, os.fstat, disk.fileno()), _is_removed)
+                assert not os.pread(disk.fileno(), 1, _FEATURES_OFFSET)[0] & _NEEDS_RECOVERY
+
+
+def _is_removed(status: os.stat_result) -> bool:
+    return not status.st_nlink
