@@ -72,6 +72,8 @@ PROXY_MARK: Final = 0x7072_6978
 DOWNLOAD_MARK: Final = PROXY_MARK + 1
 #: Packets with this mark stay in the sandbox, whatever their address is, and reach the proxy.
 DIVERT_MARK: Final = PROXY_MARK + 2
+#: With this bit in the agent's mark, the relay connects to the operator's proxy (docs/adr/0084).
+TUNNEL_BIT: Final = 4
 _PROTOCOLS: Final = {
     sandbox_pb2.TRANSPORT_PROTOCOL_UNSPECIFIED: "{ tcp, udp }",
     sandbox_pb2.TRANSPORT_PROTOCOL_TCP: "tcp",
@@ -96,7 +98,7 @@ class Traffic:
     def match(self) -> str:
         """Return the nftables expression that matches this traffic."""
         if self.is_proxied:
-            return f"meta mark {PROXY_MARK} tcp dport {HTTPS_PORT}"
+            return f"meta mark {{ {PROXY_MARK}, {PROXY_MARK | TUNNEL_BIT} }} tcp dport {HTTPS_PORT}"
         if not self.ports:
             return f"meta l4proto {self.protocol}"
         ports = ", ".join(
@@ -322,6 +324,9 @@ def _proxy_ports(downloads: Mode) -> Iterator[str]:
     """Yield rules that let the proxy serve ports 80 and 443 without binding them."""
     chain, divert = "inet prism proxy", "inet prism divert"
     yield f"add chain {chain} {{ type filter hook output priority -300; }}"
+    # The relay sees no marks, so it gets a sign in the first packet (`relay/packet.c`).
+    for mark in (PROXY_MARK, DOWNLOAD_MARK):
+        yield f"add rule {chain} meta mark {mark | TUNNEL_BIT} tcp flags syn tcp urgptr set 1"
     # This chain runs after the filter, so it sees only connections that the sandbox may open.
     yield f"add chain {divert} {{ type route hook output priority 10; }}"
     for port, own in PROXY_PORTS.items():

@@ -3,30 +3,42 @@
 In a sandbox, the names of hosts with secrets resolve to the proxy. If the proxy serves the
 downloads, it gets all connections to the HTTP and HTTPS ports. The proxy connects to the hosts from
 the sandbox's network, so the sandbox's firewall rules and relay apply to these connections too.
+That is also true if they pass the operator's HTTP proxy.
 """
 
 import asyncio
 import contextlib
 import os
 import socket
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final, Protocol
+from urllib.parse import SplitResult
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.images.network.operator_proxy import find_proxy, request_tunnel
 from prism_agent.linux.network_namespace import open_socket
+from prism_agent.network import relay_process
 from prism_agent.network.dns_server import DnsServers
 from prism_agent.network.namespace import ADDRESS, ADDRESS6, has_ipv6
-from prism_agent.network.policy import DOWNLOAD_MARK, PROXY_ADDRESS, PROXY_MARK, PROXY_PORTS, Policy
+from prism_agent.network.policy import (
+    DOWNLOAD_MARK,
+    PROXY_ADDRESS,
+    PROXY_MARK,
+    PROXY_PORTS,
+    TUNNEL_BIT,
+    Policy,
+)
 from prism_agent.network.proxy.control_channel import Note
 from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
 from prism_agent.network.proxy.manager import ProxiedSandbox, SecretProxy
 from prism_contract.downloads import Mode
-from prism_contract.egress import Address
+from prism_contract.egress import Address, is_public
 from prism_contract.limits import KIB, MEMORY_BYTES_DEFAULT
 
 #: Connections of programs that wait until the proxy accepts them.
@@ -160,7 +172,7 @@ class ProxiedHosts:
                 self._downloads[sandbox_id] = downloads
                 self.store.add(sandbox_id, spec)
             undo.pop_all()
-        dial = partial(self._dial, sandbox_id, frozenset(hosts))
+        dial = partial(self._dial, sandbox_id, directory, frozenset(hosts))
         served = ProxiedSandbox(
             project, _memory_bytes(spec), listener, certificate, hosts, dial, downloads
         )
@@ -218,7 +230,7 @@ class ProxiedHosts:
         return opened
 
     async def _dial(
-        self, sandbox_id: str, secret_hosts: frozenset[str], host: str, port: int
+        self, sandbox_id: str, directory: Path, secret_hosts: frozenset[str], host: str, port: int
     ) -> socket.socket:
         """Return a connection to a host or an address, from the network of a sandbox.
 
@@ -244,22 +256,57 @@ class ProxiedHosts:
         failure = OSError(0, "its name has no address that the sandbox may reach")
         for each in addresses[:_ADDRESSES_MAX]:
             family = socket.AF_INET if each.version == 4 else socket.AF_INET6
+            proxy = await _prepare_tunnel(directory, host, each, port)
             connection = await self._open_socket(sandbox_id, family)
             try:
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
+                connection.setsockopt(
+                    socket.SOL_SOCKET, socket.SO_MARK, mark | TUNNEL_BIT * bool(proxy)
+                )
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                     await asyncio.get_running_loop().sock_connect(connection, (str(each), port))
-                _check_is_external(connection)
+                    _check_is_external(connection)
+                    if proxy:
+                        # Not the name: the proxy could resolve it to an address that is forbidden.
+                        await request_tunnel(connection, proxy, each, port)
             except OSError as error:
                 connection.close()
                 failure = error
+                if proxy and error.errno != 0:
+                    failure = OSError(0, "there is no connection through the node's HTTP proxy")
             except BaseException:
                 connection.close()
                 raise
             else:
                 return connection
         raise failure
+
+
+async def _prepare_tunnel(
+    directory: Path, host: str, address: Address, port: int
+) -> SplitResult | None:
+    """Return the operator's proxy for a server, if any, and give its address to the relay."""
+    # For the proxy, a private address could be another machine than the one that a rule allows.
+    if port not in PROXY_PORTS or not is_public(address):
+        return None
+    find = partial(find_proxy, port=port, environment=os.environ, plain_http=port == HTTP_PORT)
+    if not (proxy := find(host) and find(str(address))):
+        return None
+
+    def tell_relay() -> bool:
+        place = _resolve_proxy(proxy.hostname, time.monotonic() // 60), proxy.port or HTTP_PORT
+        return relay_process.set_proxy(directory, *place, for_https=port == HTTPS_PORT)
+
+    return proxy if await asyncio.to_thread(tell_relay) else None
+
+
+@lru_cache(2)
+def _resolve_proxy(name: str, _minute: float) -> Address:
+    """Return an address of the operator's proxy, if possible of IPv4. Blocking."""
+    try:
+        return ip_address(min(socket.getaddrinfo(name.encode(), 0), key=lambda it: it[0])[4][0])
+    except socket.gaierror:
+        raise OSError(0, "the name of the node's HTTP proxy has no address") from None
 
 
 def _memory_bytes(spec: sandbox_pb2.SandboxSpec) -> int:

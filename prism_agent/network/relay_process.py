@@ -16,11 +16,14 @@ from typing import Final
 
 from prism_agent.network import relay_table
 from prism_agent.paths import RELAY
+from prism_contract.egress import Address
 
 #: File in a sandbox's directory that the relay locks.
 _FILE: Final = "relay"
 #: The struct flock of fcntl(2): type, whence, start, length, process id.
 _FLOCK: Final = struct.Struct("hhqqi4x")
+#: The struct proxy of `relay/tcp.c`.
+_PROXY: Final = struct.Struct("!16sHH")
 _KILL_TIMEOUT_S: Final = 10.0
 #: The number of small port ranges that are reserved for projects, as in `relay/routes.c`.
 _PORT_RESERVES: Final = 16
@@ -67,6 +70,15 @@ def start(directory: Path, descriptors: Sequence[int], port_reserve: int) -> Non
     )
     if result.stdout != "ready\n":
         raise OSError(0, f"the relay did not start: {result.stdout.strip() or 'it ended'}")
+
+
+def set_proxy(directory: Path, address: Address, port: int, *, for_https: bool) -> bool:
+    """Tell a relay where connections with `TUNNEL_BIT` go. Return False if it ignores that bit."""
+    with (directory / _FILE).open("r+b", buffering=0) as file:
+        if has_entries := bool(file.read(1)):
+            entry = _PROXY.pack(address.packed, port, address.version == 6)
+            os.pwrite(file.fileno(), entry, for_https * _PROXY.size)
+    return has_entries
 
 
 def is_running(directory: Path) -> bool:

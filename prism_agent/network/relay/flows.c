@@ -127,6 +127,7 @@ struct flow *add_flow(const struct packet *packet, enum state state)
         .generation = (uint16_t)(flow->generation + 1), .source_port = packet->source_port,
         .destination_port = packet->destination_port, .destination = packet->destination,
         .protocol = packet->protocol, .is_ipv6 = packet->is_ipv6, .outer = -1, .inner = -1,
+        .is_tunnel = packet->is_tunnel,
     };
     struct flow **bucket = bucket_of(flow->protocol, &flow->destination, flow->source_port,
                                      flow->destination_port);

@@ -35,7 +35,7 @@ struct flow {
     uint16_t source_port, destination_port;
     struct address destination;
     uint8_t protocol;
-    bool is_ipv6;
+    bool is_ipv6, is_tunnel;
     /* The socket to the destination, and for TCP the one to the sandbox's program; -1: none. */
     int outer, inner;
     /* The first packet of a TCP connection, until the destination has accepted. */

@@ -74,7 +74,11 @@ bool read_headers(uint8_t *data, size_t length, struct packet *packet)
     packet->destination_port = ports[1];
     switch (packet->protocol) {
     case IPPROTO_TCP:
-        return packet->transport_length >= sizeof(struct tcphdr);
+        if (packet->transport_length < sizeof(struct tcphdr))
+            return false;
+        /* No socket sends an urgent pointer without its flag. Only a rule of ../policy.py sets one. */
+        packet->is_tunnel = !(packet->transport[13] & TCP_URG) && packet->transport[19] == 1;
+        return true;
     case IPPROTO_UDP:
         return true;
     case IPPROTO_ICMP:

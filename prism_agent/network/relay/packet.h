@@ -21,9 +21,11 @@ struct packet {
     uint16_t source_port, destination_port;
     uint8_t protocol;
     bool is_ipv6;
+    /* Whether it opens a TCP connection that the agent wants to lead to the operator's proxy. */
+    bool is_tunnel;
 };
 
-enum tcp_flag { TCP_FIN = 1, TCP_SYN = 2, TCP_RST = 4, TCP_ACK = 16 };
+enum tcp_flag { TCP_FIN = 1, TCP_SYN = 2, TCP_RST = 4, TCP_ACK = 16, TCP_URG = 32 };
 
 /* Reads a TCP, UDP or ICMP echo request packet. Returns false for every other packet. */
 bool read_packet(uint8_t *data, size_t length, struct packet *packet);

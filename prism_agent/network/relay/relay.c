@@ -8,7 +8,8 @@
  *
  * usage: prism-relay LOCK TABLE RESERVE DEVICE REFUSALS LISTENER...
  *
- * LOCK is a file on which the process holds a lock while it runs. In the file TABLE, it counts
+ * LOCK is a file on which the process holds a lock while it runs, and in which it finds the
+ * operator's proxies. In the file TABLE, it counts
  * connections, and finds the addresses of the node that the sandbox may reach. RESERVE is the
  * number of the project's reserved port range. The other arguments are file descriptors; on
  * REFUSALS, the firewall reports the packets that it has refused. The relay runs in the background.
@@ -143,7 +144,7 @@ int main(int argc, char **argv)
     device = atoi(argv[4]);
     struct flock lock = {.l_type = F_WRLCK, .l_whence = SEEK_SET};
     int file = open(argv[1], O_RDWR | O_CREAT | O_CLOEXEC, 0600);
-    if (file < 0 || fcntl(file, F_SETLK, &lock) != 0)
+    if (file < 0 || fcntl(file, F_SETLK, &lock) != 0 || open_proxies(file) != 0)
         return fail("lock");
     epoll_fd = epoll_create1(EPOLL_CLOEXEC);
     if (epoll_fd < 0 || watch(DEVICE, device, EPOLLIN, NULL) != 0 || open_routes() != 0)

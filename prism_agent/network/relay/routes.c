@@ -1,6 +1,7 @@
 #include "routes.h"
 
 #include <arpa/inet.h>
+#include <errno.h>
 #include <linux/rtnetlink.h>
 #include <netinet/in.h>
 #include <stdio.h>
@@ -61,7 +62,7 @@ bool use_port_reserve(int socket)
            setsockopt(socket, IPPROTO_IP, IP_LOCAL_PORT_RANGE, &reserve_range, sizeof reserve_range) == 0;
 }
 
-/* Returns the type of the route to an address; RTN_UNREACHABLE if there is none. */
+/* Returns the type of the route to an address; RTN_UNSPEC if there is none, RTN_UNREACHABLE after other errors. */
 static int route_type(const struct address *address, bool is_ipv6)
 {
     static uint32_t sequence;
@@ -91,7 +92,7 @@ static int route_type(const struct address *address, bool is_ipv6)
             return RTN_UNREACHABLE;
     } while (answer.header.nlmsg_seq != sequence);
     if (answer.header.nlmsg_type != RTM_NEWROUTE)
-        return RTN_UNREACHABLE;
+        return ((struct nlmsgerr *)NLMSG_DATA(&answer.header))->error == -ENETUNREACH ? RTN_UNSPEC : RTN_UNREACHABLE;
     return ((struct rtmsg *)NLMSG_DATA(&answer.header))->rtm_type;
 }
 
@@ -100,5 +101,6 @@ enum route find_route(const struct packet *packet)
     int type = route_type(&packet->destination, packet->is_ipv6);
     if (type == RTN_LOCAL)
         return may_reach_own(&packet->destination) ? ROUTE_OPEN : ROUTE_TO_NODE;
-    return type == RTN_UNICAST ? ROUTE_OPEN : ROUTE_NONE;
+    /* A node behind a proxy may have no default route. */
+    return type == RTN_UNICAST || (type == RTN_UNSPEC && packet->is_tunnel) ? ROUTE_OPEN : ROUTE_NONE;
 }

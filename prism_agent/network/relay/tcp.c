@@ -83,6 +83,32 @@ static void reset_program(const struct packet *packet)
     send_packet(reset, length);
 }
 
+/* An entry of the file `proxies`: the first is for HTTP, the second for HTTPS. See ../relay_process.py. */
+struct proxy {
+    struct address address;
+    uint16_t port, is_ipv6;
+};
+
+static int proxies = -1;
+
+int open_proxies(int file)
+{
+    return ftruncate(proxies = file, 2 * sizeof(struct proxy));
+}
+
+/* Replaces the destination of a flow by the operator's proxy. Returns false if there is none. */
+static bool lead_to_proxy(struct flow *flow)
+{
+    struct proxy proxy;
+    off_t offset = flow->destination_port == htons(443) ? sizeof proxy : 0;
+    if (pread(proxies, &proxy, sizeof proxy, offset) != sizeof proxy)
+        return false;
+    flow->destination = proxy.address;
+    flow->destination_port = proxy.port;
+    flow->is_ipv6 = proxy.is_ipv6;
+    return proxy.port != 0;
+}
+
 static void start_connection(struct packet *packet)
 {
     if (packet->length > FIRST_PACKET_BYTES_MAX)
@@ -93,7 +119,9 @@ static void start_connection(struct packet *packet)
         return;
     }
     flow->first = malloc(packet->length);
-    flow->outer = open_outer(flow, SOCK_STREAM);
+    struct flow next_hop = *flow;
+    if (!flow->is_tunnel || lead_to_proxy(&next_hop))
+        flow->outer = next_hop.outer = open_outer(&next_hop, SOCK_STREAM);
     if (flow->first == NULL || flow->outer < 0) {
         fail_flow(flow);
         reset_program(packet);
@@ -105,7 +133,7 @@ static void start_connection(struct packet *packet)
     setsockopt(flow->outer, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof on);
     setsockopt(flow->outer, IPPROTO_TCP, TCP_KEEPIDLE, &idle_s, sizeof idle_s);
     setsockopt(flow->outer, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
-    if (!connect_outer(flow) ||
+    if (!connect_outer(&next_hop) ||
         watch(FLOW, flow->outer, EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET, flow) != 0) {
         fail_flow(flow);
         reset_program(packet);
@@ -127,6 +155,10 @@ void handle_tcp(struct packet *packet)
     uint8_t flags = packet->transport[13];
     bool is_first = (flags & (TCP_SYN | TCP_ACK | TCP_RST)) == TCP_SYN;
     struct flow *flow = find_flow(packet);
+    /* If a port is used again, a program must not inherit a connection to the operator's proxy, and
+     * the agent must not send the proxy's password on a program's connection. */
+    if (flow != NULL && is_first && flow->is_tunnel != packet->is_tunnel)
+        flow = NULL;
     if (flow != NULL && flow->state == CONNECTING)
         return; /* The program has retransmitted its SYN, because it has no response yet. */
     if (flow != NULL && !(is_first && flow->state == ENDED))

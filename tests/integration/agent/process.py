@@ -120,6 +120,9 @@ class AgentProcess:
         # Swap space would belong to the whole machine.
         zram = {"PRISM_ZRAM": "false"}
         environment = {**os.environ, **zram, "PYTHONPATH": f"{ROOT}:{ROOT / 'proto'}"}
+        if "--egress" in self.flags:  # sandboxes must not use the proxy of the real machine
+            for name in ("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"):
+                environment.pop(name, None)
         if any(each == "--runtime=vm" or each.startswith("--vm-") for each in self.flags):
             environment["PRISM_VM_ACCELERATOR"] = VM_ACCELERATOR
         arguments = [

@@ -1,11 +1,20 @@
 """The proxy that the operator's environment names: HTTPS_PROXY, HTTP_PROXY and NO_PROXY."""
 
+import asyncio
+import contextlib
+import re
 import socket
 from base64 import b64encode
 from collections.abc import Mapping
 from http.client import HTTP_PORT, HTTPConnection, HTTPException
 from ipaddress import ip_address, ip_network
+from typing import Final
 from urllib.parse import SplitResult, unquote, urlsplit
+
+from prism_contract.egress import Address
+
+#: Maximum size of a proxy's response to CONNECT. Most have one line.
+_RESPONSE_BYTES_MAX: Final = 8192
 
 
 def find_proxy(
@@ -29,10 +38,11 @@ def find_proxy(
     text = read("HTTP_PROXY" if plain_http else "HTTPS_PROXY")
     if not text or any(_covers(entry.strip(), host, port) for entry in read("NO_PROXY").split(",")):
         return None
-    address = urlsplit(text if "://" in text else f"http://{text}")
-    if address.scheme != "http" or not address.hostname:
-        raise OSError(0, "the node's HTTPS_PROXY or HTTP_PROXY is not of the form http://HOST:PORT")
-    return address
+    with contextlib.suppress(ValueError):
+        address = urlsplit(text if "://" in text else f"http://{text}")
+        if address.scheme == "http" and address.hostname and address.port != 0:
+            return address
+    raise OSError(0, "the node's HTTPS_PROXY or HTTP_PROXY is not of the form http://HOST:PORT")
 
 
 def _covers(entry: str, host: str, port: int) -> bool:
@@ -58,12 +68,8 @@ def open_tunnel(proxy: SplitResult, host: str, port: int, timeout_s: float) -> s
     Raises:
         OSError: The proxy cannot be reached, or refuses.
     """
-    headers = {}
-    if proxy.username is not None:
-        login = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
-        headers["Proxy-Authorization"] = f"Basic {b64encode(login.encode()).decode()}"
     connection = HTTPConnection(proxy.hostname or "", proxy.port or HTTP_PORT, timeout=timeout_s)
-    connection.set_tunnel(host, port, headers)
+    connection.set_tunnel(host, port, _login_headers(proxy))
     try:
         connection.connect()
     except (OSError, HTTPException) as error:
@@ -73,3 +79,29 @@ def open_tunnel(proxy: SplitResult, host: str, port: int, timeout_s: float) -> s
         raise ConnectionRefusedError(0, "the node's HTTP proxy refuses the connection") from None
     opened: socket.socket = connection.sock
     return opened
+
+
+async def request_tunnel(
+    connection: socket.socket, proxy: SplitResult, address: Address, port: int
+) -> None:
+    """Turn a connection to a proxy into one to a server. Raises an OSError if the proxy refuses."""
+    target = f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
+    headers = {"Host": target, **_login_headers(proxy)}
+    lines = f"CONNECT {target} HTTP/1.1", *map(": ".join, headers.items()), "", ""
+    loop, response = asyncio.get_running_loop(), b""
+    await loop.sock_sendall(connection, "\r\n".join(lines).encode())
+    while not response.endswith((b"\n\r\n", b"\n\n")):
+        # Read single bytes, because the data after the response is that of the server.
+        if len(response) > _RESPONSE_BYTES_MAX or not (byte := await loop.sock_recv(connection, 1)):
+            raise OSError(0, "the node's HTTP proxy sends no valid response")
+        response += byte
+    status = int(found[1]) if (found := re.match(rb"HTTP/\S+ (\d{3})", response)) else 0
+    if status // 100 != 2:
+        raise OSError(0, f"the node's HTTP proxy refuses CONNECT {target} with status {status}")
+
+
+def _login_headers(proxy: SplitResult) -> dict[str, str]:
+    if proxy.username is None:
+        return {}
+    login = f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
+    return {"Proxy-Authorization": f"Basic {b64encode(login.encode()).decode()}"}

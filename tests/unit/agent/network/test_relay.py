@@ -7,6 +7,7 @@ import socket
 import struct
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
@@ -21,7 +22,7 @@ pytestmark = [
 ]
 
 _ICMP, _TCP, _UDP = 1, 6, 17
-_SYN, _RST, _ACK = 2, 4, 16
+_SYN, _RST, _ACK, _URG = 2, 4, 16, 32
 _LOOPBACK = "127.0.0.1"
 
 
@@ -166,3 +167,17 @@ async def test_relay_survives_malformed_packets(relay: _Relay) -> None:
     relay.device.send(request)
     while not (answer := relay.device.recv(70_000)).endswith(b"still here") or answer[20] != 0:
         pass
+
+
+async def test_programs_and_the_agent_never_share_a_connection_to_the_operators_proxy(
+    relay: _Relay, tmp_path: Path
+) -> None:
+    def is_accepted(flags: int, urgent: int) -> bool:
+        first = _tcp(5000, 443, flags)[:-1] + bytes([urgent])
+        return not relay.ask(_packet(_TCP, _LOOPBACK, first))[2][13] & _RST
+
+    assert not is_accepted(_SYN, 1)
+    assert relay_process.set_proxy(tmp_path, ip_address(_LOOPBACK), relay.port, for_https=True)
+    assert not is_accepted(_SYN | _URG, 1)
+    assert is_accepted(_SYN, 1)
+    assert not is_accepted(_SYN, 0)
