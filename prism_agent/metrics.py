@@ -122,3 +122,8 @@ class DataMetrics(Collector):
             "Size of all chunks on this node.",
             sum(each.used_bytes for each in self._chunks),
         )
+        yield GaugeMetricFamily(
+            "prism_agent_data_damaged_layers",
+            "Layers of images and snapshots that have lost chunks, and are not repaired yet.",
+            sum(len(each.damaged) for each in self._chunks),
+        )

@@ -121,3 +121,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Steps of histories have no second replica, and would be lost with their node. prismctl info says why."
+
+      - alert: PrismDataDamaged
+        expr: prism_agent_data_damaged_layers > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has damaged data, and no replica repairs it."

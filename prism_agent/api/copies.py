@@ -83,7 +83,7 @@ class ImageTransferService(
             content_digest=record.content_digest,
             layer_sizes=[each.size_bytes for each in record.layers],
             layer_blobs=[each.blob for each in record.layers],
-            is_complete=record.is_complete,
+            is_complete=self._store.is_intact(record),
             create_time=timestamp(record.created_s),
         )
 

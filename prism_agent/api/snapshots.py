@@ -170,7 +170,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
 
     def _to_proto(self, snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         proto = to_proto(snapshot)
-        if not snapshot.is_partial:
+        if self._store.is_intact(snapshot):
             proto.copies.add(node_id=self._node_id, node_name=self._node_name)
         return proto
 

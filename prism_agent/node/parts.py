@@ -384,6 +384,7 @@ class AgentParts:
         if network_volumes is not None:
             yield partial(keep_releasing, network_volumes)
         yield local.snapshots.keep_collecting
+        yield from (self.store.keep_scrubbing, local.snapshots.keep_scrubbing)
         yield local.fetcher.complete_in_background
         yield direct.run
         yield local.downloads.run

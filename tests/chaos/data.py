@@ -16,7 +16,7 @@ from typing import Final
 
 import psutil
 
-from prism_agent.data.chunks.blob import mark_verified
+from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_client import AsyncSandbox, DataUnavailableError, Result
 from prism_contract.limits import MIB
 from tests.chaos.cluster import REGISTRY_HOST, ChaosCluster, Worker
@@ -150,14 +150,18 @@ async def wrong(cluster: ChaosCluster) -> float:
 
         def reverse() -> None:
             for chunk in latest.glob("?" * 64):
-                with chunk.open("r+b") as changed:
-                    os.pwrite(changed.fileno(), changed.read()[::-1], 0)
-                    mark_verified(changed.fileno())  # otherwise the node itself would notice
+                # Leave the metadata, which the registry cannot send again.
+                if chunk.stat().st_size == CHUNK_BYTES:
+                    with chunk.open("r+b") as changed:
+                        os.pwrite(changed.fileno(), changed.read()[::-1], 0)
 
         result, took_s = await image.read_during(sandbox, lambda: asyncio.to_thread(reverse))
-        reverse()  # the images of later scenarios have some of these chunks too
         image.check(result)
-        assert "a source sends wrong data" in image.second.agent.log.read_text(), "no effect"
+
+        async def repairs() -> bool:
+            return "a damaged chunk was repaired" in image.first.agent.log.read_text()
+
+        await wait_until("the first node repairs its chunks", repairs)
         return took_s
 
 

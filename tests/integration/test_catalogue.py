@@ -438,8 +438,12 @@ async def test_a_second_snapshot_sends_only_what_has_changed(tmp_path: Path) -> 
 
 
 async def test_no_other_node_can_replace_the_files_of_a_snapshot(tmp_path: Path) -> None:
+    unchecked = QUICK_RETRIES + (
+        "from prism_agent.data.chunks import blob\n"
+        "blob.read_chunk = lambda path: blob.Path(path).read_bytes()\n"
+    )
     async with start(
-        tmp_path, "one", "two", "three", flags=("--copies=1",), prelude=QUICK_RETRIES
+        tmp_path, "one", "two", "three", flags=("--copies=1",), prelude=unchecked
     ) as cluster:
         sandbox = await cluster.prism.create(node_selector={"n": "one"})
         await sandbox.exec("echo right-content > /opt/file", check=True)
@@ -447,16 +451,9 @@ async def test_no_other_node_can_replace_the_files_of_a_snapshot(tmp_path: Path)
         cluster.run("snapshot pull ready --node two")
         await cluster.agents["one"].kill()
         (blob,) = cluster.agents["two"].data_dir.glob("layers/chunks/blobs/*")
-
-        def change(text: bytes) -> None:
-            """Change the chunks that have a text, so that their node takes them for checked."""
-            for chunk in blob.iterdir():
-                before, data = chunk.stat(), chunk.read_bytes()
-                if text in data:
-                    chunk.write_bytes(data.replace(text, text.upper()))
-                    os.utime(chunk, ns=(before.st_atime_ns, before.st_mtime_ns))
-
-        change(b"right-content")
+        for chunk in blob.iterdir():
+            if b"right-content" in (data := chunk.read_bytes()):
+                chunk.write_bytes(data.replace(b"right-content", b"wrong-content"))
         async with cluster.prism.create(snapshot="ready", node_selector={"n": "three"}) as copy:
             with pytest.raises(PrismError, match=r"Input/output error \(DATA_UNAVAILABLE"):
                 await copy.exec("cat /opt/file")

@@ -2,6 +2,7 @@
 
 import bisect
 import contextlib
+import errno
 import mmap
 import operator
 import os
@@ -22,6 +23,9 @@ CHUNK_BYTES: Final = 256 * 1024
 INDEX_BYTES_MAX: Final = 128 * 1024 * 1024
 #: Names of files in the directory of a blob. All other files there are chunks.
 INDEX, FIRST_READS, FAILURE = "index", "first-reads", "failure"
+#: The suffix of a chunk's file that has failed verification. The file stays until the chunk is
+#: repaired, because it may be the only copy, and the fault may be temporary.
+DAMAGED: Final = ".damaged"
 #: Maximum number of chunks listed in the file `FIRST_READS`.
 FIRST_READS_MAX: Final = 1024
 
@@ -34,6 +38,8 @@ _HEADER: Final = struct.Struct("<8sQQII")
 _DIGEST_BYTES: Final = 32
 #: Maximum number of extents in a chunk-sized range of the device.
 _EXTENTS_MAX: Final = 4096
+#: The errors for a bad sector, and for wrong checksums of the file system.
+_DISK_ERRORS: Final = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
 #: A chunk that was written or verified since the last boot gets `VERIFIED_MTIME` as its mtime.
 #: Other chunks may have lost data in a power failure. The value comes from the boot ID, because the
 #: clock can be wrong after a power failure.
@@ -214,22 +220,14 @@ class Blob:
     def remove_damaged(self) -> None:
         """Remove the chunks that a power failure has damaged, so that they count as missing."""
         for number in range(self.index.count):
-            if (descriptor := self.open(number)) is not None:
-                os.close(descriptor)
-
-    def open(self, number: int) -> int | None:
-        """Return a descriptor of a chunk; None if it is not here."""
-        return open_chunk(f"{self.path}/{self.index.name(number)}", self.index.size(number))
+            with contextlib.suppress(FileNotFoundError):
+                path = f"{self.path}/{self.index.name(number)}"
+                if os.stat(path).st_mtime != VERIFIED_MTIME and read_chunk(path):
+                    mark_verified(path)
 
     def read(self, number: int) -> bytes | None:
-        """Return a chunk; None if it is not here."""
-        descriptor = self.open(number)
-        if descriptor is None:
-            return None
-        try:
-            return os.pread(descriptor, CHUNK_BYTES, 0)
-        finally:
-            os.close(descriptor)
+        """Return a chunk; None if it is not here, or is damaged."""
+        return read_chunk(f"{self.path}/{self.index.name(number)}")
 
     def first_reads(self) -> list[int]:
         """Return the chunks that the first users of the blob read, in order, for prefetching."""
@@ -258,37 +256,34 @@ def read_failure(directory: str) -> tuple[float, str]:
         return 0.0, ""
 
 
-def mark_verified(descriptor: int) -> None:
-    """Mark a chunk file as verified until the next boot."""
-    os.utime(descriptor, (VERIFIED_MTIME, VERIFIED_MTIME))
+def mark_verified(file: int | str) -> None:
+    """Let `Blob.remove_damaged` skip a chunk's file until the next boot."""
+    os.utime(file, (VERIFIED_MTIME, VERIFIED_MTIME))
 
 
-def open_chunk(path: str, size: int) -> int | None:
-    """Return a descriptor of the file of a chunk; None if there is none, or it is damaged.
+def read_chunk(path: str, *, from_disk: bool = False) -> bytes | None:
+    """Return the verified data of a chunk's file; None if there is none, or it is damaged.
 
-    Chunk files are not synced when they are written. So a file from before the last boot is
-    verified once against its digest. A damaged file is removed.
+    A damaged file gets the suffix `DAMAGED`, so the chunk counts as missing. With `from_disk`, the
+    data does not come from the page cache, and does not stay there.
 
     Raises:
-        OSError: It cannot be read.
+        OSError: It cannot be read for another reason, such as too many open files.
     """
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        with open(path, "rb", buffering=0) as file:
+            if from_disk:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            data = file.read(CHUNK_BYTES + 1)
+            if from_disk:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        if blake3_digest(data) == os.path.basename(path):
+            return data
     except FileNotFoundError:
         return None
-    try:
-        status = os.fstat(descriptor)
-        if status.st_size == size and status.st_mtime == VERIFIED_MTIME:
-            return descriptor
-        data = os.pread(descriptor, CHUNK_BYTES + 1, 0)
-        if len(data) == size and blake3_digest(data) == os.path.basename(path):
-            with contextlib.suppress(OSError):  # the next open verifies it again
-                mark_verified(descriptor)
-            return descriptor
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(path)
-    except BaseException:
-        os.close(descriptor)
-        raise
-    os.close(descriptor)
+    except OSError as error:
+        if error.errno not in _DISK_ERRORS:
+            raise
+    with contextlib.suppress(FileNotFoundError):
+        os.rename(path, path + DAMAGED)
     return None

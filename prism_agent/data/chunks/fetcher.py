@@ -94,7 +94,7 @@ class Fetcher:
     """
 
     def __init__(self, store: ChunkStore, sources: Callable[[str], Iterable[Source]]) -> None:
-        self._store = store
+        self._store, store.repair = store, self._repair
         self._sources = sources
         #: Guards all fields. Notified when a chunk has arrived, or a fetch has ended.
         self._changed = threading.Condition()
@@ -189,6 +189,13 @@ class Fetcher:
                 ]:
                     self._ask_sources(blob, claimed_numbers)
             missing = [number for number in missing if not blob.has(number)]
+
+    def _repair(self, blob_ids: Iterable[str]) -> None:
+        for blob_id in blob_ids:
+            with contextlib.suppress(PrismError, OSError):  # the caller's next read fails
+                missing = (blob := self.open(blob_id)).missing()
+                for start in range(0, len(missing), _BULK_CHUNKS):
+                    self.fetch(blob, missing[start : start + _BULK_CHUNKS])
 
     def read_content(self, blob: Blob) -> Generator[bytes, None, None]:
         """Yield the content of a blob. Raises the same errors as `fetch`."""
@@ -313,6 +320,8 @@ class Fetcher:
         for source in self._sources(blob.id):
             if self._is_closed:
                 break
+            if source.is_sequential and min(numbers) >= blob.index.content_chunks:
+                continue  # it would send the whole content, but it has no metadata
             if source.is_sequential:
                 problem = self._wait_for_stream(source, blob, numbers)
             else:

@@ -3,7 +3,7 @@
     python -m prism_agent.data.chunks.server DESCRIPTOR_OF_DEV_FUSE DIRECTORY_OF_THE_STORE
 
 The server outlives the agent, and exits when the kernel no longer uses any of its files. It reads
-only the local disk. If a chunk is missing, the server requests it from the agent and waits.
+only the local disk. If a chunk is missing or damaged, it requests the chunk from the agent.
 
 One process serves the kernel, and a watchdog process restarts it if it exits or hangs. Requests are
 read into shared memory, so the restarted process completes those that were in progress. Server
@@ -34,7 +34,6 @@ from prism_agent.data.chunks import reads
 from prism_agent.data.chunks.blob import (
     FIRST_READS,
     FIRST_READS_MAX,
-    VERIFIED_MTIME,
     Blob,
     record_read_failure,
 )
@@ -56,7 +55,6 @@ _TIMEOUT_REASON: Final = (
 )
 #: Concurrent disk reads.
 _THREADS: Final = 8
-_HUGE_PAGE_BYTES: Final = 2 * 1024 * 1024
 #: If the kernel schedules by session (autogroup), the server's session gets three times the CPU
 #: share of other sessions, because many programs wait for the server.
 _SESSION_NICENESS: Final = b"-5"
@@ -109,7 +107,7 @@ class _OpenBlob:
         self._recorded: set[int] | None = set()
         self._end_s = 0.0
         self._allow = functools.partial(library.reads_allow, file)
-        library.reads_add(file, self.blob.path.encode(), VERIFIED_MTIME)
+        library.reads_add(file, self.blob.path.encode())
         if os.path.exists(self._path):
             self._stop_recording()
 
@@ -174,8 +172,8 @@ class _Server:
             else:
                 self._handle(slot)
         threading.excepthook = lambda _: os._exit(1)
-        for buffer in _buffers():
-            threading.Thread(target=self._read_requests, args=(buffer,), daemon=True).start()
+        for _ in range(_THREADS):
+            threading.Thread(target=self._read_requests, daemon=True).start()
         while True:
             with (
                 socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent,
@@ -189,7 +187,8 @@ class _Server:
 
     # ── the kernel ──
 
-    def _read_requests(self, buffer: memoryview) -> None:
+    def _read_requests(self) -> None:
+        buffer = memoryview(mmap.mmap(-1, reads.READ_BYTES_MAX, mmap.MAP_PRIVATE))
         slots_at, buffer_at = _address(self._slots), _address(buffer)
         while True:
             slot = self._free_slots.pop()
@@ -273,23 +272,15 @@ class _Server:
         blob, missing = opened.blob, []
         data = bytearray(max(0, min(size, blob.index.device_bytes - start)))
         view = memoryview(data)
-        # Many small files share a chunk, which is opened only once.
+        # Many small files share a chunk, which is read only once.
         parts = blob.index.on_device(start, len(data))
         for number, chunk_parts in itertools.groupby(parts, operator.itemgetter(1)):
             opened.record_read(number)
-            descriptor = blob.open(number)
-            if descriptor is None:
+            if (chunk := blob.read(number)) is None:
                 missing.append((blob.id.encode(), number))
                 continue
-            try:
-                for position, _, offset, part_bytes in chunk_parts:
-                    if (
-                        os.preadv(descriptor, [view[position : position + part_bytes]], offset)
-                        != part_bytes
-                    ):
-                        raise OSError(errno.EIO, "a chunk is too short")
-            finally:
-                os.close(descriptor)
+            for position, _, offset, part_bytes in chunk_parts:
+                view[position : position + part_bytes] = chunk[offset : offset + part_bytes]
         if not missing:
             return data
         if time.monotonic() - self._last_timeout_s.get(missing[0][0], -FAILED_S) < FAILED_S:
@@ -382,17 +373,6 @@ class _Server:
             self._last_timeout_s[key[0]] = now_s
             for slot in self._pop_waiting(key):
                 self._reply_timeout(slot, key[0])
-
-
-def _buffers() -> list[memoryview]:
-    """Return a buffer for each thread, if possible in huge pages, which a disk fills fastest."""
-    size = reads.BUFFER_BYTES
-    memory = mmap.mmap(
-        -1, _THREADS * size + -(_THREADS * size) % _HUGE_PAGE_BYTES, mmap.MAP_PRIVATE
-    )
-    with contextlib.suppress(OSError):
-        memory.madvise(mmap.MADV_HUGEPAGE)
-    return [memoryview(memory)[number * size : (number + 1) * size] for number in range(_THREADS)]
 
 
 def _address(memory: memoryview) -> int:

@@ -12,17 +12,19 @@ and the agent needs no table of chunks in its memory.
 import contextlib
 import errno
 import functools
+import logging
 import os
 import re
 import tempfile
 import threading
 import time
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from prism_agent.data.chunks.blob import (
+    DAMAGED,
     FIRST_READS,
     FIRST_READS_MAX,
     INDEX,
@@ -30,10 +32,12 @@ from prism_agent.data.chunks.blob import (
     Index,
     blake3_digest,
     mark_verified,
-    open_chunk,
+    read_chunk,
 )
 from prism_agent.data.workers import channel
 from prism_daemon_base.files import write_all, write_atomically
+
+logger = logging.getLogger(__name__)
 
 #: The id of a blob, and the name of a chunk.
 ID: Final = re.compile("[0-9a-f]{64}")
@@ -65,6 +69,11 @@ class ChunkStore:
         self._began_s = time.time()
         self._lock, self._key = threading.Lock(), next(channel.keys)
         self._open = functools.lru_cache(_OPEN_BLOBS_MAX)(Blob)
+        self.forget_indexes = self._open.cache_clear
+        #: The blobs that were complete and have lost chunks; see `Scrubber`.
+        self.damaged: set[str] = set()
+        #: Tries to fetch the missing chunks of some blobs. A `Fetcher` sets this.
+        self.repair: Callable[[Iterable[str]], None] = lambda _: None
 
     def for_worker(self) -> tuple[Any, ...]:
         """Let a worker read blobs and fill drafts. The agent counts, adds and removes them."""
@@ -146,6 +155,7 @@ class ChunkStore:
         if len(data) != blob.index.size(number) or blake3_digest(data) != name:
             raise ValueError("the data has another digest")
         self.put(blob.path, name, data)
+        self._remove_damaged(blob.path, name)
 
     def put_index(self, directory: str, data: bytes) -> None:
         """Store the index of a draft."""
@@ -156,8 +166,19 @@ class ChunkStore:
             self.count(_index_bytes(directory))
 
     def link_chunk(self, blob: Blob, number: int) -> bool:
-        """Link a chunk from the pool into a blob. Return False if the pool does not have it."""
-        return self._link(blob.path, blob.index.name(number), blob.index.size(number))
+        """Give a blob a chunk that is already on this disk. Return False if there is none."""
+        if self._link(blob.path, name := blob.index.name(number), blob.index.size(number)):
+            self._remove_damaged(blob.path, name)
+            return True
+        with contextlib.suppress(OSError, ValueError):  # the fault may have been temporary
+            self.add_chunk(blob, number, Path(blob.path, name + DAMAGED).read_bytes())
+            return True
+        return False
+
+    def _remove_damaged(self, directory: str, name: str) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            self._remove_chunk(f"{directory}/{name}{DAMAGED}", self._pool_path(name))
+            logger.warning("a damaged chunk was repaired", extra={"at": f"{directory}/{name}"})
 
     def put(self, directory: str, name: str, data: bytes) -> None:
         """Store a chunk, whose name was checked, in the directory of a blob or of a draft."""
@@ -182,16 +203,15 @@ class ChunkStore:
                 os.makedirs(os.path.dirname(self._pool_path(name)), exist_ok=True)
                 os.link(path, self._pool_path(name))
 
-    def share_chunk(self, blob_id: str, directory: str, name: str, size: int) -> None:
+    def share_chunk(self, blob_id: str, directory: str, name: str) -> None:
         """Link a blob's chunk into a draft. Raises an OSError if the blob lacks the chunk."""
         path = f"{self._blobs}/{blob_id}/{name}"
         try:
             os.link(path, f"{directory}/{name}")
         except OSError as error:
-            if error.errno != errno.EMLINK or (descriptor := open_chunk(path, size)) is None:
+            if error.errno != errno.EMLINK or (data := read_chunk(path)) is None:
                 raise
-            with open(descriptor, "rb") as file:
-                self.put(directory, name, file.read())
+            self.put(directory, name, data)
 
     def remove_chunk(self, directory: str, name: str) -> None:
         """Remove a chunk from a draft."""
@@ -225,12 +245,15 @@ class ChunkStore:
                         yield entry.stat().st_ctime_ns, entry.name, blob.path
 
     def _link(self, directory: str, name: str, size: int) -> bool:
-        descriptor = open_chunk(self._pool_path(name), size)
-        if descriptor is None:
+        if len(read_chunk(path := self._pool_path(name)) or b"") != size:
+            with contextlib.suppress(FileNotFoundError):
+                self._remove_chunk(path + DAMAGED, path)
+                # The file was damaged. Take it from all blobs that share it.
+                for blob_id in self.ids():
+                    read_chunk(f"{self._blobs}/{blob_id}/{name}")
             return False
-        os.close(descriptor)
         try:
-            os.link(self._pool_path(name), f"{directory}/{name}")
+            os.link(path, f"{directory}/{name}")
         except OSError as error:
             if error.errno not in (errno.EEXIST, errno.ENOENT, errno.EMLINK):
                 raise
@@ -272,13 +295,14 @@ class ChunkStore:
             self.count(-_index_bytes(target))
             for name in {INDEX, *os.listdir(directory)} - (set(os.listdir(target)) - {INDEX}):
                 os.rename(f"{directory}/{name}", f"{target}/{name}")
+                self._remove_damaged(target, name)
             self.remove(directory)
 
     def discard(self, blob_id: str) -> str:
         """Unlist a blob immediately. Pass the returned directory to `remove`, which is slower."""
         directory = f"{self._tmp}/{os.urandom(16).hex()}"  # mkdtemp could fail on a full disk
         os.rename(f"{self._blobs}/{blob_id}", directory)
-        self._open.cache_clear()  # a mapped index would keep its disk space
+        self.forget_indexes()  # a mapped index would keep its disk space
         return directory
 
     def remove(self, directory: str) -> None:
@@ -286,8 +310,8 @@ class ChunkStore:
         self.count(-_index_bytes(directory))
         with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
             for entry in entries:
-                if ID.fullmatch(entry.name):
-                    self._remove_chunk(entry.path, self._pool_path(entry.name))
+                if ID.fullmatch(name := entry.name.removesuffix(DAMAGED)):
+                    self._remove_chunk(entry.path, self._pool_path(name))
                 else:
                     os.unlink(entry.path)
             os.rmdir(directory)
@@ -311,6 +335,7 @@ def _store_of_worker(directory: str, agent: ChunkStore) -> ChunkStore:
     vars(store := ChunkStore(Path(directory))).update(
         drafting=agent.drafting,
         keep=agent.keep,
+        repair=agent.repair,
         remove_chunk=agent.remove_chunk,
         count=functools.partial(channel.later, agent.count),
         _open=Blob,  # it caches no index, because it does not learn of removals

@@ -41,7 +41,7 @@ async def find_bases(store: ImageStore, reference: str, last_version: str) -> li
     layers = [store.cache.spare(name.owner, _spare_key(name))]
     if last_version and (last := store.get(last_version)) is not None:
         record = store.record(last.image)
-        layers += record.layers[:1] if record.is_complete else ()
+        layers += record.layers[:1] if store.is_intact(record) else ()
 
     def describe(blob_id: str) -> ImportBase:
         blob = store.chunks.open(blob_id)

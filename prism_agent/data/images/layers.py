@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import errno
+import functools
 import hashlib
 import os
 import stat
@@ -238,6 +239,7 @@ def _unpack(blob: Blob, fetcher: Fetcher, root: Path) -> None:
     root.mkdir(mode=0o755)
     os.chown(root, *(user_namespace.owner_in_sandboxes(0),) * 2)
     directories, others, created = {0: os.fsencode(root)}, dict[int, bytes](), []
+    read = functools.lru_cache(1)(blob.read)  # many small files share a chunk
     with worker.piped("list_layer", fetcher.read_content(blob)) as output:
         for number, frame in enumerate(worker.read_frames(output, _LISTING_ENTRY_BYTES_MAX), 1):
             listed = msgspec.msgpack.decode(frame, type=ListedFile)
@@ -245,7 +247,7 @@ def _unpack(blob: Blob, fetcher: Fetcher, root: Path) -> None:
                 raise ValueError("a file has an invalid name")
             path = directories[listed.directory] + b"/" + listed.name
             if listed.first == number:
-                if not _create(path, listed, blob):
+                if not _create(path, listed, blob, read):
                     continue
                 (directories if stat.S_ISDIR(listed.mode) else others)[number] = path
                 created.append((path, listed))
@@ -257,7 +259,9 @@ def _unpack(blob: Blob, fetcher: Fetcher, root: Path) -> None:
         _set_properties(path, listed)
 
 
-def _create(path: bytes, listed: ListedFile, blob: Blob) -> bool:
+def _create(
+    path: bytes, listed: ListedFile, blob: Blob, read: Callable[[int], bytes | None]
+) -> bool:
     """Create a file of any type. Return False for a device: sandboxes could not open it anyway."""
     kind = stat.S_IFMT(listed.mode)
     if kind == stat.S_IFDIR:
@@ -269,7 +273,7 @@ def _create(path: bytes, listed: ListedFile, blob: Blob) -> bool:
             for offset, position, size in listed.data:
                 file.seek(offset)
                 for number, start, part_bytes in blob.index.in_stream(position, size):
-                    if (data := blob.read(number)) is None:
+                    if (data := read(number)) is None:
                         raise OSError(errno.EIO, "a chunk of the image is missing")
                     file.write(memoryview(data)[start : start + part_bytes])
             file.truncate(listed.size)

@@ -139,7 +139,7 @@ class Loader:
         others = {
             record.digest: record
             for record, _ in images_with_blob
-            if record.asked_as and not (offered and record.digest == offered_for)
+            if record.cluster_name and not (offered and record.digest == offered_for)
         }
         for digest in sorted(others, key=self._table.last_use_s, reverse=True)[:_ASKED_IMAGES_MAX]:
             yield from self.find_sources(others[digest])

@@ -85,6 +85,11 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         return bool(self.least_bytes) and not self.is_complete
 
     @property
+    def cluster_name(self) -> str:
+        """A reference under which other nodes may have it; empty if there is none. Thread-safe."""
+        return self.asked_as or next(filter(is_object, tuple(self.names)), self.pulled_as)
+
+    @property
     def blobs(self) -> set[str]:
         """The ids of the blobs of its layers."""
         return {layer.blob for layer in self.layers}

@@ -94,6 +94,7 @@ class ImageStore:
             lambda: self.on_change(),
         )  # fmt: skip
         self.forgeries, self.suspect = self._writer.forgeries, self._writer.suspect
+        self.is_intact, self.keep_scrubbing = self._writer.is_intact, self._writer.keep_scrubbing
         self.puller = Puller(
             self._remote, self.transfers, self._writer, self.fetcher, self._group, self.begin,
             self._image,
@@ -422,7 +423,7 @@ class ImageStore:
             return ""
         if since_s is None:
             return self.files.read_failure_reason(
-                () if record.is_complete else record.blobs, mounted_s, mounted_s
+                () if self.is_intact(record) else record.blobs, mounted_s, mounted_s
             )
         return self.files.read_failure_reason(record.blobs, mounted_s, since_s)
 

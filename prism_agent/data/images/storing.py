@@ -151,7 +151,9 @@ class Transfers:
         """
         wanted, layers = set(digests), self._table.layers_of(owner)
         matching = (each for each in layers if each[1].digest in wanted and each[0].is_complete)
-        return {each[1].digest: each for each in matching}
+        return {
+            each[1].digest: each for each in matching if each[1].blob not in self._chunks.damaged
+        }
 
     async def store_all(
         self,

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError
+from prism_agent.data.chunks.scrubber import Scrubber
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.images.cache import ImageCache, is_saved
 from prism_agent.data.images.checks import LayerChecks
@@ -245,11 +246,28 @@ class ImageWriter:
 
     # ── complete ──
 
+    def is_intact(self, record: ImageRecord) -> bool:
+        """Return whether an image is complete, and has lost no chunk since then."""
+        return record.is_complete and self._chunks.damaged.isdisjoint(record.blobs)
+
+    async def keep_scrubbing(self) -> None:
+        """Find and repair damaged layers. Runs until cancelled."""
+
+        def complete() -> dict[str, ImageRecord]:
+            records = self._table.records.values()
+            return {layer.blob: it for it in records if it.is_complete for layer in it.layers}
+
+        async def repair(blob_id: str) -> None:
+            if record := complete().get(blob_id):
+                await self.complete(record, record.digest, lambda _: None, can_wait=True)
+
+        await Scrubber(self._chunks, lambda: {*complete()}, repair, self._on_change).run()
+
     async def complete(
         self, record: ImageRecord, reference: str, report: OnProgress, *, can_wait: bool = False
     ) -> None:
         """Fetch and verify all missing data of an image. `reference` is for error messages."""
-        if record.is_complete:
+        if self.is_intact(record):
             return
         name = OwnedName(split_owner(record.asked_as or record.pulled_as)[0], reference)
         with self.keep(record.digest), storing(reference), contextlib.ExitStack() as stack:
@@ -265,6 +283,7 @@ class ImageWriter:
             await self._loader.run(self._files.mark_complete, record.blobs)
             await asyncio.to_thread(sync_path, self._chunks.directory)
             record.is_complete, record.boot_id = True, ""
+            self._chunks.damaged -= record.blobs
             await self.write(record)
         self._on_change()
 

@@ -385,7 +385,7 @@ class ClusterImages:
         return self._channels.get(address, PeerRole.CONTROL, "")
 
     def _find_sources(self, record: ImageRecord) -> list[Source]:
-        return [self._leader_source(record.asked_as, record.digest)] if record.asked_as else []
+        return [self._leader_source(record.cluster_name, record.digest)]
 
     def close(self) -> None:
         """End the connections to other nodes."""

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 
+from prism_agent.data.images.cache import is_saved
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.image_names import OTHER_DATA, short_name, split_owner
@@ -24,8 +25,12 @@ def build_inventory(
     is_partial_by_reference = _snapshots(images, snapshots)
     for record in images.records():
         is_partial_by_reference |= dict.fromkeys(
-            filter(is_object, record.names), not record.is_complete
+            filter(is_object, record.names), not images.is_intact(record)
         )
+    # A damaged replica does not count, but its other chunks may be the last ones.
+    saved = filter(is_saved, images.records()) if images.chunks.damaged else ()
+    if snapshots.layers.chunks.damaged or not all(map(images.is_intact, saved)):
+        others = [*others, "damaged data that no replica has repaired"]
     is_partial_by_reference |= {
         (OTHER_DATA + each)[:INVENTORY_REFERENCE_LENGTH_MAX]: False for each in others
     }
@@ -70,7 +75,7 @@ def build_sizes(
 
 
 def _snapshots(images: ImageStore, snapshots: SnapshotStore) -> dict[str, bool]:
-    complete_images = {each.digest: each for each in images.records() if each.is_complete}
+    complete_images = {each.digest: each for each in images.records() if images.is_intact(each)}
     is_partial_by_reference = {}
     for snapshot in snapshots.all():
         # A copy is of no use without its image, which arrives later. The original always counts,
@@ -79,5 +84,7 @@ def _snapshots(images: ImageStore, snapshots: SnapshotStore) -> dict[str, bool]:
         if snapshot.is_copy and snapshot.image_digest:
             image = complete_images.get(snapshot.image_digest)
             lacks_image = not (image and image.is_accessible_by(snapshot.owner))
-        is_partial_by_reference[snapshot.reference] = snapshot.is_partial or lacks_image
+        is_partial_by_reference[snapshot.reference] = lacks_image or not snapshots.is_intact(
+            snapshot
+        )
     return is_partial_by_reference

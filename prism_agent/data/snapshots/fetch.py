@@ -75,12 +75,13 @@ class SnapshotFetcher:
     def _sources(self, blob_id: str) -> Iterator[Source]:
         """Yield the sources of a layer. Sources that failed recently come last."""
         offers: dict[str, tuple[Sequence[str], Sequence[Source]]]
-        incomplete = [each for each in self._store.all() if each.is_partial]
-        offers = {each.name: (each.blobs, ()) for each in incomplete}
+        # Complete snapshots count too, because the disk can lose their chunks.
+        having = [each for each in self._store.all() if blob_id in each.blobs]
+        offers = {each.name: (each.blobs, ()) for each in having}
         offers |= self._offers.copy()
-        # The leader sends only what the sandboxes of this node refer to.
+        # Ask first for the snapshots of sandboxes: the others may have been removed.
         used, failed = self._layers_in_use(), list[Source]()
-        in_use = {it.name for it in incomplete if it.blobs in used}
+        in_use = {it.name for it in having if it.blobs in used}
         names = [name for name in reversed(offers) if blob_id in offers[name][0]]
         names.sort(key=lambda name: name not in self._arriving and name not in in_use)
         for name in names[:_ASKED_SNAPSHOTS_MAX]:

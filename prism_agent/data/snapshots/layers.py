@@ -217,9 +217,13 @@ class SnapshotLayers:
         """Start to prefetch the memory of a VM snapshot. Call this after `prepare`."""
         self._loaders.submit(fetch_memory, self.fetcher, blob_id)
 
-    def has_all(self, blobs: Iterable[str]) -> bool:
+    def has_all(self, blobs: Collection[str]) -> bool:
         """Return whether all chunks of the given layers are known to be here."""
-        return self._complete_blobs.issuperset(blobs)
+        return self._complete_blobs.issuperset(blobs) and self.chunks.damaged.isdisjoint(blobs)
+
+    def completed(self) -> set[str]:
+        """Return the layers that this agent process has saved, or has loaded completely."""
+        return set(self._complete_blobs)
 
     async def complete(
         self,
@@ -235,12 +239,15 @@ class SnapshotLayers:
             async with self._load_turns.turn(owner):
                 await self.run(work)
 
-        if missing := [each for each in blobs if each not in self._complete_blobs]:
+        if missing := [each for each in blobs if not self.has_all([each])]:
             with self.holding(missing):
                 await self.prepare(missing)
                 await fetch_all(self.fetcher, missing, self.run, fetch, report, can_wait=can_wait)
                 await self.run(self.files.mark_complete, missing)
+                if not self.chunks.damaged.isdisjoint(missing):
+                    await self.sync()
                 self._complete_blobs.update(missing)
+                self.chunks.damaged.difference_update(missing)
 
     async def sync(self) -> None:
         """Make all layers survive a crash of the machine."""
@@ -255,7 +262,7 @@ class SnapshotLayers:
     ) -> str:
         """Return why a read of a sandbox's layers failed; see `ImageStore.read_failure_reason`."""
         if since_s is None:
-            missing = [each for each in blobs if each not in self._complete_blobs]
+            missing = [each for each in blobs if not self.has_all([each])]
             return self.files.read_failure_reason(missing, mounted_s, mounted_s) if blobs else ""
         return self.files.read_failure_reason(blobs, mounted_s, since_s) if blobs else ""
 
@@ -312,7 +319,10 @@ class SnapshotLayers:
         Raises:
             OSError, PrismError: See `Saver.save`.
         """
-        saver = self._savers.get(source.key) or _Saver(Seat(owner), [*source.layers])
+        last = self._savers.get(source.key)
+        if last and not self.chunks.damaged.isdisjoint(last.blobs):
+            last = None  # the disk still has the data
+        saver = last or _Saver(Seat(owner), [*source.layers])
 
         def save() -> Saved:
             saved, saver.memory_bytes = saver.seat.call(

@@ -1,12 +1,13 @@
 """Reads and writes the files in layers. This code runs on a `Seat`, and blocks."""
 
 import errno
+import functools
 import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from prism_agent.data.chunks.blob import open_chunk
+from prism_agent.data.chunks.blob import read_chunk
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.snapshots.filling import files_needed_on_disk, fill
 from prism_agent.data.snapshots.saving import (
@@ -38,6 +39,8 @@ class Levels:
         self.chunks, self._lock, self._key = chunks, threading.Lock(), next(channel.keys)
         #: Levels and their memory use, by the ids of all their layers; the latest is last.
         self._cached: dict[tuple[str, ...], tuple[Level, int]] = {}
+        # Many small files share a chunk, which is verified only once for all of them.
+        self._chunk = functools.lru_cache(4)(self._read_chunk)
 
     def for_worker(self) -> tuple[Any, ...]:
         """Give each worker a cache of its own."""
@@ -54,7 +57,14 @@ class Levels:
     def _level(self, blobs: tuple[str, ...]) -> Level:
         if (known := self._cached.get(blobs)) is not None:
             return self._cache(blobs, known[0])
-        return self._cache(blobs, read_level(self.chunks, blobs[-1], self.tree(blobs[:-1])))
+        lower = self.tree(blobs[:-1])
+        try:
+            return self._cache(blobs, read_level(self.chunks, blobs[-1], lower))
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+        self.chunks.repair(blobs[-1:])
+        return self._cache(blobs, read_level(self.chunks, blobs[-1], lower))
 
     def _cache(self, blobs: tuple[str, ...], level: Level) -> Level:
         known = self._cached.get(blobs) or (level, memory_bytes_of(level.tree))
@@ -75,13 +85,16 @@ class Levels:
 
     def read(self, blobs: Sequence[str], piece: Piece) -> bytes:
         """Return a piece of a file in some layers."""
+        return self._chunk(tuple(blobs), piece.chunk.hex())[piece.start : piece.start + piece.size]
+
+    def _read_chunk(self, blobs: Sequence[str], name: str, *, may_repair: bool = True) -> bytes:
         for blob_id in reversed(blobs):
-            path = f"{self.chunks.directory}/blobs/{blob_id}/{piece.chunk.hex()}"
-            if (descriptor := open_chunk(path, piece.chunk_bytes)) is not None:
-                with open(descriptor, "rb", buffering=0) as chunk:
-                    chunk.seek(piece.start)
-                    return chunk.read(piece.size)
-        raise OSError(errno.EIO, "a chunk of the snapshot is missing")
+            if data := read_chunk(f"{self.chunks.directory}/blobs/{blob_id}/{name}"):
+                return data
+        if not may_repair:
+            raise OSError(errno.EIO, "a chunk of the snapshot is missing or damaged")
+        self.chunks.repair(blobs)
+        return self._read_chunk(blobs, name, may_repair=False)
 
     def fill_disk(
         self,

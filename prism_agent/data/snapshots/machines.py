@@ -179,7 +179,7 @@ class _Draft:
         for name in names:
             self.check_stop()
             if source_blob := self._blob_by_chunk[name]:
-                self._chunks.share_chunk(source_blob, self._directory, name, BLOCK_BYTES)
+                self._chunks.share_chunk(source_blob, self._directory, name)
         self._chunks.put_index(self._directory, index_data)
         hold(blob_id)
         self._chunks.keep(self._directory, blob_id)

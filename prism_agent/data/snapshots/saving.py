@@ -365,7 +365,7 @@ class _Draft:
             self._chunks.remove_chunk(self.directory, name)
         for name in sizes.keys() - self._names:
             source_level = next(each for each in self._earlier if name in each.chunks)
-            self._chunks.share_chunk(source_level.blob, self.directory, name, sizes[name])
+            self._chunks.share_chunk(source_level.blob, self.directory, name)
         self._chunks.put_index(self.directory, encoded.listed)
         later(hold, blob_id := blake3_digest(encoded.listed))
         self._chunks.keep(self.directory, blob_id)

@@ -18,6 +18,7 @@ import msgspec
 from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError
+from prism_agent.data.chunks.scrubber import Scrubber
 from prism_agent.data.disks.disk import mounted_data_bytes
 from prism_agent.data.disks.disk_copy import can_share, disk_data_bytes, run_copy
 from prism_agent.data.disks.user import GuestMemory
@@ -118,6 +119,10 @@ class SnapshotStore:
     def find(self, name: str) -> Snapshot | None:
         """Return a snapshot; None if it is not on this node."""
         return self._snapshots.get(name)
+
+    def is_intact(self, snapshot: Snapshot) -> bool:
+        """Return whether a snapshot has arrived completely, and has lost no chunk since then."""
+        return not snapshot.is_partial and self.layers.chunks.damaged.isdisjoint(snapshot.blobs)
 
     def all(self) -> list[Snapshot]:
         """Return all snapshots, the latest first."""
@@ -235,7 +240,7 @@ class SnapshotStore:
 
     def _last_of_machine(self, sandbox_id: str) -> tuple[str, ...]:
         """Return the blob of the last snapshot that this node has taken of a machine, if any."""
-        own = (it for it in self.all() if it.is_machine and not it.is_copy)
+        own = (it for it in self.all() if it.is_machine and not it.is_copy and self.is_intact(it))
         return next((it.blobs for it in own if it.sandbox_id == sandbox_id), ())
 
     def put(self, snapshot: Snapshot) -> None:
@@ -323,6 +328,18 @@ class SnapshotStore:
             raise SnapshotError(f"snapshot {plain_name(snapshot.name)}: {error.message}") from None
         except OSError as error:
             raise explain(snapshot.name, error) from None
+
+    async def keep_scrubbing(self) -> None:
+        """Find and repair damaged layers. Runs until cancelled."""
+
+        def complete() -> set[str]:
+            whole = (it.blobs for it in self._snapshots.copy().values() if not it.is_partial)
+            return self.layers.completed().union(*whole)
+
+        async def repair(blob_id: str) -> None:
+            await self.layers.complete([blob_id], "", can_wait=True)
+
+        await Scrubber(self.layers.chunks, complete, repair, self.on_change).run()
 
     async def _rewrite(self, snapshot: Snapshot, **changes: object) -> None:
         """Change the record of a snapshot, unless it was changed or removed meanwhile."""

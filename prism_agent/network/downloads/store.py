@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from prism_agent.data.chunks.blob import CHUNK_BYTES, open_chunk
+from prism_agent.data.chunks.blob import CHUNK_BYTES, read_chunk
 from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.network.proxy.store_link import Head
 from prism_contract.image_names import split_owner
@@ -150,10 +150,9 @@ class CachedResponse:
         # The draft can become the blob at any moment.
         draft, names = self.draft, self.chunk_names
         if draft is not None and number < len(names):
-            descriptor = open_chunk(f"{draft.directory}/{names[number]}", CHUNK_BYTES)
-            if descriptor is not None:
-                with open(descriptor, "rb", buffering=0) as file:
-                    return os.pread(file.fileno(), CHUNK_BYTES, 0)
+            data = read_chunk(f"{draft.directory}/{names[number]}")
+            if data is not None:
+                return data
         return self._chunks.open(self.blob_id).read(number)
 
 

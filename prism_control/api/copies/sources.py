@@ -300,6 +300,12 @@ class ChunkRelay:
         for node in ready_nodes(machine):
             if node.id == puller:
                 yield node, ""
+        # A damaged replica of an image still has most chunks.
+        wanted.fetch_missing = False
+        if row is not None and not row.is_snapshot:
+            for node in others:
+                if row.reference in machine.catalogue.reported(node.id):
+                    yield node, ""
 
 
 def unreachable(machine: Machine, row: SavedRow) -> PrismError:

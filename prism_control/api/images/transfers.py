@@ -156,18 +156,23 @@ class ImageTransferServicer(
         one to which its sandbox refers.
 
         Raises:
-            PermissionDeniedError: No sandbox or pull on the node refers to this data.
+            PermissionDeniedError: No sandbox, pull or replica on the node refers to this data.
         """
         needs = self._copies.needs(machine, reader.id, with_started=True)
         wanted, rows = short_name(request.image), machine.catalogue.rows
-        if wanted in needs and wanted in rows:
+        # A node may repair its replicas. A false report gains nothing without the ids of the blobs,
+        # and other nodes would send the chunks to a node that knows these ids.
+        reported = machine.catalogue.reported(reader.id)
+        if wanted in rows and (wanted in needs or wanted in reported):
             return rows[wanted].owner, rows[wanted]
         if request.digest:
             for row in filter(None, map(rows.get, needs)):
                 if row.id == request.digest:
                     return row.owner, row
             # A node keeps loading the image of a snapshot after the end of its sandboxes.
-            for row in filter(None, map(rows.get, machine.catalogue.reported(reader.id))):
+            for row in filter(None, map(rows.get, reported)):
+                if row.id == request.digest:
+                    return row.owner, row
                 if row.parent and rows[row.parent].id == request.digest:
                     return rows[row.parent].owner, rows[row.parent]
             if wanted in needs:

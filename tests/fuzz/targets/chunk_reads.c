@@ -3,23 +3,35 @@
  */
 #include "../../../prism_agent/data/chunks/reads/reads.c"
 
-enum { READ_BYTES = 12, VERIFIED_MTIME = 7 };
+enum { READ_BYTES = 12 };
+
+static uint8_t last_opened[DIGEST_BYTES];
+
+/* A chunk is damaged if the last byte of its digest is 1. */
+static void fake_hash(const uint8_t *data, size_t size, uint8_t *digest)
+{
+    memcpy(digest, last_opened, DIGEST_BYTES);
+    digest[0] ^= digest[DIGEST_BYTES - 1] == 1;
+}
 
 int fuzz_open(const char *path, int flags, ...)
 {
     unsigned size;
     int chunk = memfd_create("chunk", 0);
-    if (chunk < 0 || sscanf(path, "/%5x", &size) != 1 || ftruncate(chunk, size) != 0 ||
-        futimens(chunk, (struct timespec[]){{VERIFIED_MTIME, 0}, {VERIFIED_MTIME, 0}}) != 0)
+    if (chunk < 0 || sscanf(path, "/%5x", &size) != 1 || ftruncate(chunk, size) != 0)
         abort();
+    for (int at = 0; at < DIGEST_BYTES; at++)
+        sscanf(path + 1 + 2 * at, "%2hhx", &last_opened[at]);
     return chunk;
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    static _Alignas(BLOCK_BYTES) uint8_t buffer[BLOCK_BYTES + READ_BYTES_MAX];
+    static uint8_t buffer[READ_BYTES_MAX];
     uint64_t start;
     uint32_t wanted;
+    if (hash == NULL && reads_init(fake_hash) != 0)
+        abort();
     if (size < READ_BYTES)
         return 0;
     memcpy(&start, data, sizeof start);
@@ -28,10 +40,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     void *index = memcpy(malloc(size - READ_BYTES), data + READ_BYTES, size - READ_BYTES);
     struct blob *blob = parse_index(index, size - READ_BYTES);
     if (blob != NULL) {
-        struct answer answer = {.data = buffer + BLOCK_BYTES, .pipe = {-1, -1}, .chunk = -1};
+        struct answer answer = {.buffer = buffer};
         struct fuse_out_header header;
         int device = memfd_create("device", 0);
-        blob->checked_s = VERIFIED_MTIME;
         for (uint32_t number = 0; number < blob->header->chunks; number++)
             blob->is_allowed[number] = true;
         bool is_answered = answer_read(device, &answer, blob, 1, start, wanted);
@@ -40,11 +51,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
             abort(); /* A part of an answer. */
         if (is_answered && (pread(device, &header, sizeof header, 0) != sizeof header || header.len != written ||
                             header.len > sizeof header + wanted ||
-                            answer.piped + answer.buffered != header.len))
+                            sizeof header + answer.buffered != header.len))
             abort();
         close(device);
-        close_descriptor(&answer.pipe[0]);
-        close_descriptor(&answer.pipe[1]);
     }
     free(blob);
     free(index);

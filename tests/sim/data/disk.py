@@ -148,7 +148,7 @@ class Chunks:
     used_bytes = 0
 
     def __init__(self, directory: MemoryPath) -> None:
-        self.directory = directory
+        self.directory, self.damaged = directory, set[str]()
         self._indexes: dict[str, bytes] = directory.files.setdefault(directory.path, {})
 
     def ids(self) -> set[str]:

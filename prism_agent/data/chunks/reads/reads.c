@@ -1,4 +1,4 @@
-/* The fast path of the chunk server: serves FUSE reads whose chunks are stored locally and verified.
+/* The fast path of the chunk server: serves FUSE reads whose chunks are stored locally and intact.
  * It passes all other requests, and all reads that fail, to ../server.py.
  *
  * An index can come from a hostile node. Its format is that of `Index` in ../blob.py.
@@ -15,17 +15,20 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
-#include <sys/stat.h>
 #include <sys/uio.h>
 #include <unistd.h>
 
 /* The same as in __init__.py. */
 #define ALL_CHUNKS UINT32_MAX
 #define READ_BYTES_MAX (512 * 1024)
-/* Parts of at least this size are spliced through a pipe, which saves a copy. Smaller parts would
- * fill the pipe too soon. */
-#define SPLICE_BYTES_MIN (32 * 1024)
-/* Direct I/O must be aligned to this size. The value is the same as in __init__.py. */
+/* The same as in ../blob.py. */
+#define CHUNK_BYTES (256 * 1024)
+/* Verified chunks in memory: four for each thread. Consecutive reads often need the same chunk. */
+#define CACHED_CHUNKS 32
+#define HUGE_PAGE_BYTES (2 * 1024 * 1024)
+/* A smaller read leaves its chunk in the page cache, because other reads will want the rest. */
+#define DIRECT_BYTES_MIN (32 * 1024)
+/* Direct I/O must be aligned to this size. */
 #define BLOCK_BYTES 4096
 /* The number of cachestat(), which was added in Linux 6.5. It is the same on all architectures. */
 #define SYS_CACHESTAT 451
@@ -51,26 +54,28 @@ struct blob {
     const uint64_t *ends;
     const uint8_t *digests;
     const struct extent *extents;
-    /* A chunk file with this modification time has been verified. */
-    int64_t checked_s;
     /* Reference count: the table, and each read in progress. The last release frees the blob. */
     atomic_uint users;
     atomic_bool are_all_allowed;
     atomic_bool is_allowed[];
 };
 
-/* A reply consists of the data in the pipe, followed by the data in the buffer. */
 struct answer {
     uint8_t *buffer;
-    /* The block-aligned start of the data in the buffer. The reply header comes before it. */
-    uint8_t *data;
-    size_t buffered, piped;
-    /* -1 until it is needed. */
-    int pipe[2];
-    /* The number of the chunk that was read last, and its descriptor (-1 if none is open). */
-    uint32_t number;
-    int chunk;
+    size_t buffered;
 };
+
+/* Replies are copied only from here, so programs get exactly the bytes that were verified. */
+static struct chunk {
+    pthread_mutex_t lock;
+    uint8_t *data;
+    /* The size and the digest of `data`. The size is 0 if there is no data. */
+    size_t size;
+    uint8_t digest[DIGEST_BYTES];
+} cache[CACHED_CHUNKS];
+
+typedef void hash_function(const uint8_t *data, size_t size, uint8_t *digest);
+static hash_function *hash;
 
 /* The blobs, indexed by the FUSE node id of their files. */
 static struct blob **table;
@@ -80,6 +85,19 @@ static pthread_mutex_t table_lock = PTHREAD_MUTEX_INITIALIZER;
 static uint64_t smaller(uint64_t one, uint64_t other)
 {
     return one < other ? one : other;
+}
+
+/* Call this first, with a function that computes BLAKE3. Returns 0, or -1 without memory. */
+int reads_init(hash_function *function)
+{
+    uint8_t *memory = aligned_alloc(HUGE_PAGE_BYTES, CACHED_CHUNKS * CHUNK_BYTES);
+    if (memory == NULL)
+        return -1;
+    madvise(memory, CACHED_CHUNKS * CHUNK_BYTES, MADV_HUGEPAGE);
+    for (int at = 0; at < CACHED_CHUNKS; at++)
+        cache[at] = (struct chunk){.lock = PTHREAD_MUTEX_INITIALIZER, .data = memory + at * CHUNK_BYTES};
+    hash = function;
+    return 0;
 }
 
 /* ── blobs ── */
@@ -144,7 +162,7 @@ static void replace(uint32_t file, struct blob *blob)
 
 /* Register the blob in a directory as a file. If that fails, all reads of the file are passed to
  * the caller. */
-void reads_add(uint32_t file, const char *directory, int64_t checked_s)
+void reads_add(uint32_t file, const char *directory)
 {
     char path[DIRECTORY_BYTES + sizeof "/index"];
     if (strlen(directory) >= DIRECTORY_BYTES)
@@ -164,7 +182,6 @@ void reads_add(uint32_t file, const char *directory, int64_t checked_s)
         return;
     }
     strcpy(blob->directory, directory);
-    blob->checked_s = checked_s;
     replace(file, blob);
 }
 
@@ -188,89 +205,72 @@ void reads_remove(uint32_t file)
 
 /* ── replies ── */
 
-static void close_descriptor(int *descriptor)
+static int open_chunk(const struct blob *blob, const uint8_t *digest)
 {
-    if (*descriptor >= 0)
-        close(*descriptor);
-    *descriptor = -1;
-}
-
-static bool open_chunk(struct answer *answer, const struct blob *blob, uint32_t number, uint64_t size)
-{
-    if (answer->chunk >= 0 && answer->number == number)
-        return true;
-    close_descriptor(&answer->chunk);
-    if (!blob->are_all_allowed && !blob->is_allowed[number])
-        return false;
     char path[DIRECTORY_BYTES + 2 * DIGEST_BYTES + 1], *next = stpcpy(path, blob->directory);
-    const uint8_t *digest = blob->digests + (size_t)number * DIGEST_BYTES;
     *next++ = '/';
     for (int at = 0; at < DIGEST_BYTES; at++) {
         *next++ = "0123456789abcdef"[digest[at] >> 4];
         *next++ = "0123456789abcdef"[digest[at] & 15];
     }
     *next = 0;
-    struct stat status;
-    answer->number = number;
-    answer->chunk = open(path, O_RDONLY | O_CLOEXEC | O_NOATIME);
-    return answer->chunk >= 0 && fstat(answer->chunk, &status) == 0 && (uint64_t)status.st_size == size &&
-           status.st_mtim.tv_sec == blob->checked_s && status.st_mtim.tv_nsec == 0;
+    return open(path, O_RDONLY | O_CLOEXEC | O_NOATIME);
 }
 
-/* Move the buffer into the pipe. A full pipe is a failure, because no other thread would empty it. */
-static bool flush(struct answer *answer)
-{
-    if (answer->pipe[0] < 0) {
-        if (pipe2(answer->pipe, O_CLOEXEC | O_NONBLOCK) != 0)
-            return false;
-        fcntl(answer->pipe[0], F_SETPIPE_SZ, 2 * READ_BYTES_MAX);
-    }
-    size_t size = answer->buffered;
-    answer->piped += size;
-    const uint8_t *start = answer->buffer;
-    answer->buffer = answer->data;
-    answer->buffered = 0;
-    return size == 0 || write(answer->pipe[1], start, size) == (ssize_t)size;
-}
-
-/* Read a part of the open chunk with direct I/O, unless it is already in the page cache. Return
- * false if the part was not read.
+/* Read a chunk with direct I/O, unless it is in the page cache. Return false if it was not read.
  *
  * A chunk is too short for the kernel to give it large pages, and a disk can take four times as
  * long to fill small pages. The buffer is in huge pages. Also, the data is cached anyway, in the
  * file that a program reads.
  */
-static bool read_directly(struct answer *answer, off_t offset, size_t size)
+static bool read_directly(int file, uint8_t *target, size_t size)
 {
-    uint8_t *target = answer->buffer + answer->buffered;
     /* struct cachestat_range, and struct cachestat, which begins with the number of cached pages. */
-    uint64_t range[2] = {(uint64_t)offset, size}, pages[5] = {0};
-    if (((uintptr_t)target | (uint64_t)offset | size) % BLOCK_BYTES != 0 ||
-        syscall(SYS_CACHESTAT, answer->chunk, range, pages, 0) != 0 || pages[0] > 0 ||
-        fcntl(answer->chunk, F_SETFL, O_DIRECT | O_NOATIME) != 0)
+    uint64_t range[2] = {0, size}, pages[5] = {0};
+    if (size % BLOCK_BYTES != 0 || syscall(SYS_CACHESTAT, file, range, pages, 0) != 0 || pages[0] > 0 ||
+        fcntl(file, F_SETFL, O_DIRECT | O_NOATIME) != 0)
         return false;
-    bool is_read = pread(answer->chunk, target, size, offset) == (ssize_t)size;
-    fcntl(answer->chunk, F_SETFL, O_NOATIME);
-    answer->buffered += is_read ? size : 0;
+    bool is_read = pread(file, target, size, 0) == (ssize_t)size;
+    fcntl(file, F_SETFL, O_NOATIME);
     return is_read;
 }
 
-/* Append a part of the open chunk. */
-static bool append_part(struct answer *answer, off_t offset, size_t size)
+/* Fill an entry of the cache from a file, which is -1 if it is missing, and close the file. */
+static void load(struct chunk *chunk, int file, size_t size, bool is_direct)
 {
-    if (size < SPLICE_BYTES_MIN) {
-        answer->buffered += size;
-        return pread(answer->chunk, answer->buffer + answer->buffered - size, size, offset) == (ssize_t)size;
+    chunk->size = 0;
+    if (file < 0)
+        return;
+    if ((is_direct && read_directly(file, chunk->data, size)) || pread(file, chunk->data, size, 0) == (ssize_t)size) {
+        memset(chunk->digest, 0, DIGEST_BYTES); /* in case Python fails */
+        hash(chunk->data, chunk->size = size, chunk->digest);
     }
-    if (read_directly(answer, offset, size))
-        return true;
-    if (!flush(answer))
+    close(file);
+}
+
+static bool holds(const struct chunk *chunk, const uint8_t *digest, size_t size)
+{
+    return chunk->size == size && memcmp(chunk->digest, digest, DIGEST_BYTES) == 0;
+}
+
+/* Append a part of a chunk. */
+static bool append_part(struct answer *answer, const struct blob *blob, uint32_t number, uint64_t chunk_bytes,
+                        uint64_t offset, size_t size)
+{
+    if (chunk_bytes > CHUNK_BYTES || (!blob->are_all_allowed && !blob->is_allowed[number]))
         return false;
-    answer->piped += size;
-    for (ssize_t moved; size > 0; size -= (size_t)moved)
-        if ((moved = splice(answer->chunk, &offset, answer->pipe[1], NULL, size, SPLICE_F_NONBLOCK)) <= 0)
-            return false;
-    return true;
+    const uint8_t *digest = blob->digests + (size_t)number * DIGEST_BYTES;
+    /* Consecutive chunks get different entries, and each blob begins at another one. */
+    struct chunk *chunk = &cache[(blob->digests[0] + number) % CACHED_CHUNKS];
+    pthread_mutex_lock(&chunk->lock);
+    if (!holds(chunk, digest, chunk_bytes))
+        load(chunk, open_chunk(blob, digest), chunk_bytes, size >= DIRECT_BYTES_MIN);
+    bool is_intact = holds(chunk, digest, chunk_bytes);
+    if (is_intact)
+        memcpy(answer->buffer + answer->buffered, chunk->data + offset, size);
+    pthread_mutex_unlock(&chunk->lock);
+    answer->buffered += size;
+    return is_intact;
 }
 
 static void append_zeros(struct answer *answer, size_t size)
@@ -295,8 +295,7 @@ static bool append_stream(struct answer *answer, const struct blob *blob, uint64
             return false;
         uint64_t begin = number > 0 ? blob->ends[number - 1] : 0, end = blob->ends[number];
         uint64_t taken = smaller(size, end - start);
-        if (start < begin || start >= end || !open_chunk(answer, blob, number, end - begin) ||
-            !append_part(answer, (off_t)(start - begin), taken))
+        if (start < begin || start >= end || !append_part(answer, blob, number, end - begin, start - begin, taken))
             return false;
         start += taken;
         size -= taken;
@@ -334,7 +333,7 @@ static bool append_device(struct answer *answer, const struct blob *blob, uint64
     return true;
 }
 
-/* Reply to a read. After a failure, the pipe can hold a partial reply. */
+/* Reply to a read. */
 static bool answer_read(int device, struct answer *answer, const struct blob *blob, uint64_t request,
                         uint64_t start, uint32_t wanted)
 {
@@ -342,26 +341,18 @@ static bool answer_read(int device, struct answer *answer, const struct blob *bl
         return false;
     size_t size = smaller(wanted, blob->header->device_bytes - start);
     struct fuse_out_header header = {.len = (uint32_t)(sizeof header + size), .unique = request};
-    answer->buffer = answer->data - sizeof header;
-    memcpy(answer->buffer, &header, sizeof header);
-    answer->buffered = sizeof header;
-    answer->piped = 0;
-    bool is_complete = append_device(answer, blob, start, start + size);
-    close_descriptor(&answer->chunk);
-    if (!is_complete)
-        return false;
-    if (answer->piped == 0)
-        return write(device, answer->buffer, header.len) == (ssize_t)header.len;
-    return flush(answer) && splice(answer->pipe[0], NULL, device, NULL, header.len, 0) == (ssize_t)header.len;
+    struct iovec parts[] = {{&header, sizeof header}, {answer->buffer, size}};
+    answer->buffered = 0;
+    return append_device(answer, blob, start, start + size) && writev(device, parts, 2) == (ssize_t)header.len;
 }
 
 /* Read requests into `slot` and serve them, until a request arrives that the caller must serve.
- * Returns 0 in that case, or else the errno of the device. `buffer` must have space for BLOCK_BYTES
- * + READ_BYTES_MAX bytes.
+ * Returns 0 in that case, or else the errno of the device. `buffer` must have space for
+ * READ_BYTES_MAX bytes.
  */
 int reads_serve(int device, void *slot, size_t slot_bytes, uint8_t *buffer)
 {
-    struct answer answer = {.data = buffer + BLOCK_BYTES, .pipe = {-1, -1}, .chunk = -1};
+    struct answer answer = {.buffer = buffer};
     struct fuse_in_header *header = slot;
     const struct fuse_read_in *body = (const struct fuse_read_in *)(header + 1);
     /* The kernel refuses a small read buffer, so add `buffer`, although every relevant request fits
@@ -379,7 +370,5 @@ int reads_serve(int device, void *slot, size_t slot_bytes, uint8_t *buffer)
         if (is_answered)
             *header = (struct fuse_in_header){0};
     }
-    close_descriptor(&answer.pipe[0]);
-    close_descriptor(&answer.pipe[1]);
     return error;
 }

@@ -1,0 +1,72 @@
+"""A store whose disk changes the content of chunks."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from prism_agent.data.chunks.blob import Blob
+from prism_agent.data.chunks.store import ChunkStore, Draft
+from prism_agent.data.snapshots.levels import Levels
+from prism_agent.data.snapshots.tree import Piece
+from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.seat import Seat
+from tests.unit.agent.data.test_seats import _end_workers  # noqa: F401
+
+
+def damage(path: Path) -> None:
+    """Change three bytes of a file, and keep its size and its mtime. A second call undoes that."""
+    with path.open("r+b", buffering=0) as file:
+        before = os.fstat(file.fileno())
+        os.pwrite(file.fileno(), bytes(each ^ 1 for each in file.read(3)), 0)
+        os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def add(store: ChunkStore, *chunks: bytes) -> Blob:
+    draft = Draft(store)
+    for each in chunks:
+        draft.add(each)
+    store.keep(draft.directory, blob_id := draft.finish(draft.size_bytes))
+    return store.open(blob_id)
+
+
+def test_new_data_replaces_a_damaged_chunk_instead_of_sharing_it(tmp_path: Path) -> None:
+    old = add(store := ChunkStore(tmp_path), b"shared")
+    damage(Path(old.path, old.index.name(0)))
+    assert add(store, b"shared", b"new").read(0) == b"shared"
+    assert old.missing() == [0]
+    assert store.link_chunk(old, 0)
+    assert old.read(0) == b"shared"
+    assert not [*tmp_path.rglob("*.damaged")]
+
+
+def test_a_temporary_fault_loses_no_data(tmp_path: Path) -> None:
+    blob = add(store := ChunkStore(tmp_path), b"only copy")
+    damage(path := Path(blob.path, blob.index.name(0)))
+    assert blob.read(0) is None
+    assert not store.link_chunk(blob, 0)
+    damage(path.with_suffix(".damaged"))
+    assert store.link_chunk(blob, 0)
+    assert (blob.read(0), store.used_bytes) == (b"only copy", blob.index.stored_bytes)
+
+
+def test_the_removal_of_a_blob_frees_its_damaged_chunks(tmp_path: Path) -> None:
+    blob = add(store := ChunkStore(tmp_path), b"data")
+    damage(Path(blob.path, blob.index.name(0)))
+    assert blob.read(0) is None
+    store.remove(store.discard(blob.id))
+    assert (store.used_bytes, [*tmp_path.glob("*/*/*")]) == (0, [])
+
+
+def read(levels: Levels, blob_id: str, piece: Piece, work_bytes: int) -> bytes:
+    need(work_bytes)
+    return levels.read([blob_id], piece)
+
+
+@pytest.mark.parametrize("work_bytes", [0, 1 << 30], ids=["agent", "worker"])
+def test_reads_without_a_sandbox_repair_chunks_too(tmp_path: Path, work_bytes: int) -> None:
+    blob = add(store := ChunkStore(tmp_path), b"data")
+    damage(Path(blob.path, name := blob.index.name(0)))
+    store.repair = lambda _: store.add_chunk(blob, 0, b"data")
+    piece = Piece(0, 4, bytes.fromhex(name), 4)
+    assert Seat("").call(read, Levels(store), blob.id, piece, work_bytes) == b"data"
