@@ -325,6 +325,7 @@ def _proxy_ports(downloads: Mode) -> Iterator[str]:
     chain, divert = "inet prism proxy", "inet prism divert"
     yield f"add chain {chain} {{ type filter hook output priority -300; }}"
     # The relay sees no marks, so it gets a sign in the first packet (`relay/packet.c`).
+    yield f"add rule {chain} tcp flags syn tcp urgptr != 0 drop"
     for mark in (PROXY_MARK, DOWNLOAD_MARK):
         yield f"add rule {chain} meta mark {mark | TUNNEL_BIT} tcp flags syn tcp urgptr set 1"
     # This chain runs after the filter, so it sees only connections that the sandbox may open.
