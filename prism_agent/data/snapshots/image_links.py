@@ -56,6 +56,7 @@ class ImageLinks:
             self._paths |= self._search(overlays[self._number], unknown, budget)
         upper, copied = UPPERS[self._number], set[bytes]()
         shown_at = {it.origin: path for path, it in tree.items() if path.startswith(upper)}
+        shown_at[b""] = upper  # a hostile node can have given the root another origin
         for origin, file in ((it, entries[key]) for key in entries for it in self._paths[key]):
             need()
             names = list[bytes]()
