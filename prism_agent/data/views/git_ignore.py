@@ -4,6 +4,7 @@ import errno
 import posixpath
 import re
 import stat
+import time
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
@@ -13,6 +14,8 @@ from prism_contract.limits import MIB
 
 #: Longer patterns and larger files are skipped. Such an index has about a million files.
 _PATTERN_BYTES_MAX, _RULES_BYTES_MAX, _INDEX_BYTES_MAX = 1024, MIB, 128 * MIB
+#: The CPU time for all paths of a view. Hostile rules could otherwise hold a worker for an hour.
+_CPU_S: Final = 30.0
 _CLASSES: Final = {
     b"alnum": b"0-9A-Za-z", b"alpha": b"A-Za-z", b"blank": b" \t", b"cntrl": b"\0-\37\177",
     b"digit": b"0-9", b"graph": b"!-~", b"lower": b"a-z", b"print": b" -~", b"upper": b"A-Z",
@@ -54,8 +57,23 @@ class IgnoredFiles:
         self._view, self._top = view, top
         #: The directories above the last path.
         self._stack = [_Directory(b"")]
+        #: The remaining CPU time, and when it ends: by `thread_time`, and by the cheaper clock.
+        self._left_s, self._end_s, self._earliest_s = _CPU_S, 0.0, 0.0
 
     def __contains__(self, path: bytes) -> bool:
+        self._end_s = time.thread_time() + self._left_s
+        self._earliest_s = time.monotonic() + self._left_s
+        is_ignored = self._is_ignored(path)
+        self._left_s = self._end_s - time.thread_time()
+        return is_ignored
+
+    def _on_part(self) -> None:
+        self._view.on_part()
+        if time.monotonic() > self._earliest_s and time.thread_time() > self._end_s:
+            text = "it takes too long to find what git ignores: ask for the ignored files too"
+            raise OSError(errno.E2BIG, text)
+
+    def _is_ignored(self, path: bytes) -> bool:
         while not path.startswith(self._stack[-1].path):
             self._stack.pop()
         while end := path.find(b"/", len(self._stack[-1].path)) + 1:
@@ -70,7 +88,7 @@ class IgnoredFiles:
             return parent.is_ignored
         for directory in reversed(self._stack):
             for pattern, is_negated, is_for_directories in reversed(directory.rules):
-                self._view.on_part()
+                self._on_part()
                 applies = directory.root == parent.root and (is_directory or not is_for_directories)
                 if applies and pattern.fullmatch(path, len(directory.path)):
                     return not is_negated
@@ -91,9 +109,14 @@ class IgnoredFiles:
         if tracked is None:
             return _Directory(path)
         own = self._read(path + b".gitignore", _RULES_BYTES_MAX)
-        return _Directory(path, root, tracked, (*parse_rules(text), *parse_rules(own)))
+        rules = list[Rule]()
+        for rule in (it for each in (text, own) for it in parse_rules(each)):
+            self._on_part()
+            rules.append(rule)
+        return _Directory(path, root, tracked, tuple(rules))
 
     def _read(self, path: bytes, bytes_max: int = PATH_BYTES_MAX) -> bytes:
+        self._on_part()
         try:
             node = None if 0 in path else self._view.resolve(path, follows=False)
         except OSError as error:

@@ -241,6 +241,19 @@ def test_random_rules_ignore_the_same_files_as_in_git(tmp_path: Path, view: Make
     assert found == {*added.split(b"\0")[:-1]}
 
 
+@pytest.mark.parametrize(
+    "rules", [(b"[" * 1023 + b"\n") * 1024, b"a\n" * 500], ids=["slow to parse", "slow to match"]
+)
+def test_hostile_rules_get_little_time(
+    tmp_path: Path, view: Make, monkeypatch: pytest.MonkeyPatch, rules: bytes
+) -> None:
+    monkeypatch.setattr("prism_agent.data.views.git_ignore._CPU_S", 0.1)
+    shell(repo := fill(tmp_path / "r", {b".gitignore": rules}), "git init; git read-tree --empty")
+    ignored = IgnoredFiles(view(repo), b"/")
+    with pytest.raises(OSError, match="takes too long"):
+        any(b"/%d" % number in ignored for number in range(20_000))
+
+
 def test_no_link_leads_out_of_a_view(tmp_path: Path, view: Make) -> None:
     secret = fill(tmp_path / "node", {b"secret": b"of the node"})
     links: dict[bytes, bytes | str] = {b"far": str(secret), b"up": "../../node", b"loop": "loop"}
