@@ -26,7 +26,7 @@ def inherit(
             merged with the original's.
         is_near: Whether the copy is placed near another sandbox.
     """
-    reset(original := copy.copy(original), changes.reset_fields)
+    reset(original := copy.copy(original), changes.reset)
     spec = copy.copy(original)
     spec.without_memory = False  # this applied only to the original's snapshot
     spec.node_selector.pop(NODE_LABEL, None)  # a snapshot outlives that node
@@ -49,12 +49,12 @@ def inherit(
     spec.ClearField("secrets")
     spec.secrets.extend(use for use in original.secrets if (use.path or use.env) not in targets)
     spec.MergeFrom(changes)
-    spec.ClearField("reset_fields")
+    spec.ClearField("reset")
     return spec
 
 
 def reset(spec: pb.SandboxSpec, paths: Sequence[str]) -> None:
-    """Clear what `SandboxSpec.reset_fields` names. Raises an InvalidArgumentError."""
+    """Clear what `SandboxSpec.reset` names. Raises an InvalidArgumentError."""
     if len(paths) > _RESETS_MAX:
         raise InvalidArgumentError(f"reset: at most {_RESETS_MAX} options", field="reset")
     for path in paths:

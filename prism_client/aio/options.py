@@ -200,7 +200,7 @@ _DEFAULTS: Final[dict[str, list[object]]] = {
 
 
 def reset_fields(options: Mapping[str, Any]) -> list[str]:
-    """Return `SandboxSpec.reset_fields` for some options. Raises an InvalidArgumentError."""
+    """Return `SandboxSpec.reset` for some options. Raises an InvalidArgumentError."""
     names = [check_text("reset", it) for it in options.get("reset") or ()]
     names += (name for name, it in options.items() if it in _DEFAULTS.get(name, ()))
     paths = [_FIELD_OF_OPTION.get(it, it) for it in names]
@@ -377,7 +377,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         runtime=options.get("runtime", ""),
         privileged=options.get("privileged", False),
         without_memory=options.get("without_memory", False),
-        reset_fields=reset_fields(options),
+        reset=reset_fields(options),
         network=parse_network(allow, allow_dns) if allow or allow_dns else None,
         downloads=options.get("downloads", ""),
         priority=parse_priority(options.get("priority", 0)),

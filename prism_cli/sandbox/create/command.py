@@ -115,7 +115,7 @@ def _create_from_file(settings: Settings, file: str, wait: bool, given: dict[str
     snapshots = [spec.pop("snapshot", "") for spec in specs]
     requests = [make_request(**spec, wait_for_node=waits_for_node) for spec in specs]
     for request, spec in zip(requests, specs, strict=True):  # unlike a flag, a key can say "false"
-        request.spec.reset_fields.extend(reset_fields(spec))
+        request.spec.reset.extend(reset_fields(spec))
     if any(snapshots):
         start_from_snapshots(settings, zip(requests, snapshots, strict=True))
     create_many(settings, requests, wait)

@@ -255,7 +255,7 @@ FLAGS: Final = (
     ),
     Flag(
         "reset",
-        "spec.reset_fields",
+        "spec.reset",
         Annotated[
             list[str] | None,
             typer.Option(

@@ -35,9 +35,7 @@ def make_request(name: str = "", args: Sequence[str] = (), **given: Any) -> pb.C
         spec=pb.SandboxSpec(limits=pb.Limits()),
         wait_until=pb.WAIT_UNTIL_COMMITTED,
     )
-    request.spec.reset_fields.extend(
-        reset_fields({it: given.get(it) for it in ("network", "priority")})
-    )
+    request.spec.reset.extend(reset_fields({it: given.get(it) for it in ("network", "priority")}))
     # Three flags describe the network together.
     mode, allow, allow_dns = (given.pop(key, None) for key in ("network", "allow", "allow_dns"))
     for flag in FLAGS:

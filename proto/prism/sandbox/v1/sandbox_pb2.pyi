@@ -1092,7 +1092,7 @@ class SandboxSpec(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     PARENT_FIELD_NUMBER: _builtins.int
     HISTORY_OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
-    RESET_FIELDS_FIELD_NUMBER: _builtins.int
+    RESET_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Image of the root filesystem: a reference as Docker reads it, such as "python:3.12-slim" or
     "localhost:5000/team/app@sha256:…", up to 512 characters. If the node does not have the image,
@@ -1215,7 +1215,7 @@ class SandboxSpec(_message.Message):
         """
 
     @_builtins.property
-    def reset_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def reset(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only in the overrides of a copy, as in ForkSandbox: what it does not inherit. Each entry is a
         field, such as `ttl` or `limits.memory_bytes`, or a key, such as `env.TOKEN`. It is not stored.
         """
@@ -1246,11 +1246,11 @@ class SandboxSpec(_message.Message):
         history: _duration_pb2.Duration | None = ...,
         parent: Global___StepReference | None = ...,
         history_output_bytes: _builtins.int | None = ...,
-        reset_fields: _abc.Iterable[_builtins.str] | None = ...,
+        reset: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "parent", b"parent", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "reset_fields", b"reset_fields", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "reset", b"reset", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_output_bytes: _TypeAlias = _typing.Literal["history_output_bytes"]  # noqa: Y015
     _WhichOneofArgType__history_output_bytes: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes"]  # noqa: Y015
