@@ -478,7 +478,8 @@ FLAGS: Final = (
                 "--request-id",
                 metavar="ID",
                 help="Idempotency key. If you repeat the command with the same ID within an hour, "
-                "it returns the first result and creates nothing.",
+                "it returns the first result and creates nothing. After 50,000 newer requests of "
+                "the project, that time is five minutes.",
             ),
         ],
         in_run=False,
