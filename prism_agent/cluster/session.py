@@ -128,6 +128,8 @@ class Session:
         self._first_assignments: list[WantedSandbox] | None = []
         #: Address of the leader; empty if there is no session.
         self.connected_to = ""
+        #: Monotonic time at which the last session has ended.
+        self.lost_s = float("-inf")
         #: Why there is no session; empty if there is one.
         self.last_error = "no session yet"
         #: The certificate with which the session has begun; None without TLS.
@@ -203,7 +205,8 @@ class Session:
             failure = first_exception(group)
         finally:
             await channel.close()
-        was_leader, self.connected_to = bool(self.connected_to), ""
+        if was_leader := bool(self.connected_to):
+            self.lost_s, self.connected_to = time.monotonic(), ""
         self._metrics.control_session.set(0)
         self._handle_failure(address, failure)
         return was_leader

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -40,6 +41,8 @@ _DELETE_TIMEOUT_S: Final = 30.0
 _FLUSH_TIMEOUT_S: Final = 10.0
 #: After the agent starts, reads of missing data wait up to this time for a session.
 _FIRST_SESSION_S: Final = 20.0
+#: Reads that need the leader wait this long after the end of a session. That covers an election.
+_NEXT_SESSION_S: Final = 10.0
 _POLL_INTERVAL_S: Final = 0.05
 
 
@@ -156,10 +159,11 @@ class Agent:
     def _leader_address(self) -> str:
         return "" if self._parts is None else self._parts.leader_address()
 
-    def _wait_for_session(self) -> None:
-        """After a restart, block a read of missing data until there is a session, or a timeout."""
+    def _wait_for_session(self, lost_s: float = -math.inf) -> None:
+        """Block until there is a session, or until a timeout after the start or after `lost_s`."""
+        end_s = max(self._started_s + _FIRST_SESSION_S, lost_s + _NEXT_SESSION_S)
         while self._settings.control and not self._leader_address() and not self._stop.is_set():
-            if time.monotonic() > self._started_s + _FIRST_SESSION_S:
+            if time.monotonic() > end_s:
                 return
             time.sleep(_POLL_INTERVAL_S)
 

@@ -124,7 +124,8 @@ class AgentParts:
         settings: The agent's settings, with its final name and address.
         data: The data directory.
         bucket: The object store; None: there is none.
-        wait_for_session: Blocks a read of missing data while the agent has just started.
+        wait_for_session: Blocks a read of missing data while the agent has just started, or has
+            just lost its session if the time of that is given.
     """
 
     def __init__(
@@ -132,7 +133,7 @@ class AgentParts:
         settings: Settings,
         data: DataDirectory,
         bucket: Bucket | None,
-        wait_for_session: Callable[[], None],
+        wait_for_session: Callable[..., None],
     ) -> None:
         self._settings = settings
         self._data = data
@@ -223,6 +224,7 @@ class AgentParts:
         cluster_images = self._cluster_images = ClusterImages(
             node_images, store, self._node_id, self.leader_address, self._bucket
         )
+        cluster_images.wait_for_leader = self._wait_for_leader
         fetcher = SnapshotFetcher(snapshots, cluster_images.locate, cluster_images.through_leader)
         images = ImagesAndSnapshots(cluster_images, snapshots, fetcher.fetch, store)
         snapshots.indexes.load_image = images.load
@@ -391,6 +393,10 @@ class AgentParts:
         yield local.sandboxes.watch_reads
 
     # ── callbacks, through which a part reaches parts that are created later ──
+
+    def _wait_for_leader(self) -> None:
+        if self.session is not None:
+            self._wait_for_session(self.session.lost_s)
 
     def leader_address(self) -> str:
         """Return the address of the leader; empty if there is no session."""

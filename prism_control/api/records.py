@@ -251,6 +251,8 @@ async def ask_for_copy(
     row: SavedRow,
     ask: Callable[[NodeRow], Awaitable[Answer]],
     is_enough: Callable[[Answer], bool] | None = None,
+    *,
+    is_by_digest: bool = False,
 ) -> list[Answer]:
     """Ask the nodes that have a replica. The response of the node that created it comes first.
 
@@ -259,6 +261,8 @@ async def ask_for_copy(
         row: The image or the snapshot.
         ask: Asks one node. Raises a PrismError if it does not have what the row describes.
         is_enough: If given, a few nodes are asked first, and more until it accepts a response.
+        is_by_digest: `ask` does not send the object's reference, so any node may be asked. A node
+            that learns the reference could claim a replica, and then read the object.
     """
     likely_holders = {row.node_id, *machine.catalogue.holders(row)}
     nodes = ready_nodes(machine)
@@ -270,9 +274,10 @@ async def ask_for_copy(
         return node.id != row.node_id, await ask(node)
 
     answers, _ = await ask_some(likely[:count], ask_one)
-    # Another node may have just received a replica, may have pulled the same image, or may have
-    # more data than it has reported.
-    for others in (likely[count:], (node for node in nodes if node.id not in likely_holders)):
+    # A node may have more data than it has reported, or may have pulled the same image.
+    reporter_ids = set(machine.catalogue.reporters(row.reference))
+    rest = (it for it in nodes if is_by_digest or it.id in reporter_ids)
+    for others in (likely[count:], (node for node in rest if node.id not in likely_holders)):
         if not any(is_enough is None or is_enough(answer) for _, answer in answers):
             answers += (await ask_some(others, ask_one))[0]
     return [answer for _, answer in sorted(answers, key=lambda each: each[0])]

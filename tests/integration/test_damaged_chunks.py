@@ -1,5 +1,6 @@
 """The disk of a node changes or loses chunks (docs/adr/0238)."""
 
+import asyncio
 import hashlib
 import random
 import shutil
@@ -25,7 +26,7 @@ SNAPSHOT = "snapshot://ready"
 FILES = {name: random.Random(name).randbytes(CHUNK_BYTES) for name in "abcde"}
 NO_SCRUB = """
 from prism_agent.data.chunks import scrubber
-scrubber._WATCH_INTERVAL_S = 3600
+scrubber.Scrubber._find_damaged = lambda *_: set()
 """
 QUICK_SCRUB = f"""{QUICK_RETRIES}
 from prism_agent.data.chunks import scrubber
@@ -78,6 +79,28 @@ async def test_reads_repair_damaged_and_deleted_chunks(tmp_path: Path) -> None:
                 path.unlink()
             await check_files(cluster, node, "abcde")
             assert all(links(cluster, node, it)[0].read_bytes() == FILES[it] for it in FILES)
+
+
+async def test_a_repair_waits_for_the_leader_after_a_restart_of_either_side(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        await save(cluster, tmp_path)
+        agent = cluster.agents["one"]
+        await agent.kill()
+        for path in (*links(cluster, "one", "a"), *links(cluster, "one", "c")):
+            path.unlink()
+        await agent.start()  # it finds the loss before it has a session
+        await check_files(cluster, "one", "ac")
+        assert "stays damaged" not in agent.log.read_text()
+
+        async with cluster.prism.create(snapshot="ready", node_selector={"n": "one"}) as sandbox:
+            damage(links(cluster, "one", "e")[0])
+            process = await sandbox.start_exec("read _; sha256sum /e", stdin=True)
+            losses = agent.log.read_text().count("no session")
+            cluster.leader.kill()
+            wait_for("the loss", lambda: agent.log.read_text().count("no session") > losses)
+            reading = asyncio.create_task(process.communicate("\n"))
+            await asyncio.to_thread(cluster.leader.start().wait_ready)
+            assert hashlib.sha256(FILES["e"]).hexdigest() in (await reading).stdout
 
 
 async def test_the_scrub_repairs_replicas_and_damaged_ones_do_not_count(tmp_path: Path) -> None:

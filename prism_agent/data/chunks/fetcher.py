@@ -28,8 +28,8 @@ logger = logging.getLogger(__name__)
 _WORKERS_MAX, _ON_DEMAND_BATCH_CHUNKS = 4, 16
 #: Chunks in one request of `read_content`. A larger request would delay on-demand reads.
 _BULK_CHUNKS: Final = 32
-#: After all sources of a blob have failed, reads fail immediately for this long. The kernel retries
-#: each read, which would otherwise double the wait.
+#: After all sources of a blob have failed for a program, reads fail immediately for this long. The
+#: kernel retries each read, which would otherwise double the wait.
 _FAIL_FAST_S: Final = 2.0
 #: Timeout for a sequential source, which could otherwise send slowly forever.
 _STREAM_TIMEOUT_S: Final = 45.0
@@ -330,7 +330,8 @@ class Fetcher:
                 return
             problems.append(f"{source.name}: {problem or 'it does not have the data'}")
         error = _unavailable(problems)
-        self._failures[blob.id] = (time.monotonic(), error.message)
+        if self._fetches[blob.id].workers:  # a failure of background work must not fail a program
+            self._failures[blob.id] = (time.monotonic(), error.message)
         raise error
 
     def _receive(

@@ -16,6 +16,8 @@ logger = logging.getLogger(__name__)
 
 #: Interval of the search for missing chunks, which takes one `stat` for each blob.
 _WATCH_INTERVAL_S: Final = 5.0
+#: With many blobs the interval grows, so that the search takes about 1 % of a core.
+_WATCHED_BLOBS_PER_S: Final = 1000
 #: Delay before failed repairs are repeated.
 _RETRY_S: Final = 30.0
 #: A blob is read again after this time. The mtime of its index is the time of its last scrub.
@@ -66,7 +68,7 @@ class Scrubber:
             if not damaged == reported == self._store.damaged:
                 reported, self._store.damaged = damaged, set(damaged)
                 self._on_change()
-            await asyncio.sleep(_WATCH_INTERVAL_S)
+            await asyncio.sleep(max(_WATCH_INTERVAL_S, len(self._intact_ns) / _WATCHED_BLOBS_PER_S))
 
     def _find_damaged(self, blob_ids: set[str]) -> set[str]:
         known, self._intact_ns = self._intact_ns, {}
@@ -101,7 +103,8 @@ class Scrubber:
                     blob = await asyncio.to_thread(Blob, f"{self._blobs}/{blob_id}")
                     for start in range(0, blob.index.count, _BATCH_CHUNKS):
                         await asyncio.to_thread(_scrub, blob, start)
-                        await asyncio.sleep(_PAUSE_S)
+                        count = min(_BATCH_CHUNKS, blob.index.count - start)
+                        await asyncio.sleep(_PAUSE_S * count / _BATCH_CHUNKS)
                     await asyncio.to_thread(os.utime, f"{blob.path}/{INDEX}")
                 self._intact_ns.pop(blob_id, None)
 

@@ -81,6 +81,8 @@ class ClusterImages:
         self._store = store
         self._node_id = node_id
         self._control = control
+        #: Called in a thread before a read through the leader. Blocks during an election.
+        self.wait_for_leader: Callable[[], None] = lambda: None
         self._fetches = Fetches()
         self._channels = Channels()
         store.puller.ask_cluster = self._ask_before_pull
@@ -380,6 +382,7 @@ class ClusterImages:
         ]
 
     def _channel_to_leader(self) -> grpc.Channel:
+        self.wait_for_leader()
         if not (address := self._control()):
             raise SourceError("this node has no session with it")
         return self._channels.get(address, PeerRole.CONTROL, "")

@@ -62,7 +62,11 @@ async def find_object(api: ApiContext, row: SavedRow) -> list[Found]:
     """
     machine, row = api.machine(), await with_content_digest(api, row)
     found = await records.ask_for_copy(
-        machine, row, partial(check_node_has_object, api, row), lambda each: each[0].is_complete
+        machine,
+        row,
+        partial(check_node_has_object, api, row),
+        lambda each: each[0].is_complete,
+        is_by_digest=not row.is_snapshot,
     )
     if not any(each.is_complete for each, _ in found):
         for node, folder in _store_readers(machine, row):
@@ -86,7 +90,8 @@ async def check_node_has_object(
         found = describe_snapshot(row)
         found.is_complete = bool(folder or (await _get_snapshot(api, node, row)).copies)
     else:
-        request = pb.FindImageRequest(image=row.reference, digest=row.id, stored_folder=folder)
+        name = add_owner(row.owner, row.id)
+        request = pb.FindImageRequest(image=name, digest=row.id, stored_folder=folder)
         found, _ = await _find_image(api, request, node)
         if found.content_digest != row.content_digest:
             raise WrongAnswerError(f"node {node.name} has another image")

@@ -183,12 +183,13 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         rows = find_rows(machine, owner, request.image)
         wanted = add_owner(owner, request.image)
         # Several objects and tags can have one digest, and a node may have any of them.
-        if not request.image.startswith("sha256:"):
+        if not (is_by_digest := request.image.startswith("sha256:")):
             wanted = machine.catalogue.reference_of(wanted) or wanted
         if request.node:
             found, failures = await ask_nodes(machine, request.node, ask)
         elif rows:
-            found, failures = await records.ask_for_copy(machine, rows[0], ask), []
+            found = await records.ask_for_copy(machine, rows[0], ask, is_by_digest=is_by_digest)
+            failures = []
         else:
             found, failures = await ask_nodes(machine, "", ask)
         if not found and not rows:

@@ -14,15 +14,22 @@ from prism_control.state.commands import SetNodeImages
 from tests.unit.control.state.builders import Driver, create, register
 
 
-@pytest.mark.parametrize(("is_enough", "count"), [(True, 3), (False, 20)])
-async def test_all_nodes_are_asked_for_an_object_only_if_a_few_holders_are_not_enough(
-    is_enough: bool, count: int
+@pytest.mark.parametrize(
+    ("is_enough", "is_by_digest", "count"), [(True, True, 3), (False, True, 20), (False, False, 17)]
+)
+async def test_a_search_asks_a_few_holders_first_and_names_the_object_to_no_new_node(
+    is_enough: bool, is_by_digest: bool, count: int
 ) -> None:
     driver, ids = Driver(), [f"n{it}" for it in range(20)]
     driver.run(*map(register, ids))
-    row, ask = SimpleNamespace(node_id="n7"), mock.AsyncMock(side_effect=lambda node: node.id)
-    with mock.patch.object(driver.machine.catalogue, "holders", return_value=ids[:15]):
-        answers = await ask_for_copy(driver.machine, row, ask, lambda _: is_enough)
+    row = SimpleNamespace(node_id="n7", reference="secret")
+    ask = mock.AsyncMock(side_effect=lambda node: node.id)
+    with mock.patch.multiple(
+        driver.machine.catalogue, holders=lambda _: ids[:15], reporters=lambda _: ids[:17]
+    ):
+        answers = await ask_for_copy(
+            driver.machine, row, ask, lambda _: is_enough, is_by_digest=is_by_digest
+        )
     assert answers[0] == "n7"
     assert len(set(answers)) == ask.call_count == count
 
