@@ -17,20 +17,8 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 # With this variable, every new process compiles its code again: a third of the test time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: downloads regions help up down status test test-full test-all test-status check lint format runtimes vm vm-programs vm-kernel suite cgroup2 proto sync docs site site-test console providers compare-api compare-builds compare-compose clouds sim mutants fuzz nemesis chaos kills attack bench bench-quick gvisor install install-dev deb package-test image release constraints clean arm64 upgrade-test install-test recording
-
-help: ## List the targets.
-	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
-
-up: install ## Start a cluster on this machine, and run code in a sandbox.
-	@$(BIN)/prismctl up
-
-# This does not need $(VENV), because the cluster can still run after the directory was deleted.
-down: ## Stop the cluster, and delete its data.
-	@if [ -e "$${PRISM_RUN_DIR:-.run}" ] || [ -n "$(filter /usr/%,$(CURDIR))" ]; then python3 -I prism_cli/local/cluster.py; else echo "No cluster is running."; fi
-
-status: install ## Show the processes of the cluster.
-	@$(BIN)/prismctl status
+.DEFAULT_GOAL := help
+.PHONY: install install-dev
 
 install:
 	@deploy/install.sh
@@ -47,19 +35,18 @@ build/tools/%: deploy/%/requirements.txt | install
 # A worker that crashes is not replaced: with a new one, pytest can hang at its end.
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
 
-test: ## Run all quick tests, and a real path through each feature: about five minutes.
-	@deploy/install.sh test
-	$(PYTEST) --part=quick
+##@ Every day
+.PHONY: up down status check test format proto sync docs bench-quick
 
-test-full: install-dev ## Run the tests that `make test` leaves out. CI runs lint, test and test-full.
-	@$(BIN)/python -m tests.prepare
-	$(PYTEST) --part=full
+up: install ## Start a cluster on this machine, and run code in a sandbox.
+	@$(BIN)/prismctl up
 
-test-all: install-dev ## Run all kinds of tests that have not passed for this commit, or some: make test-all KINDS="chaos fuzz".
-	@$(BIN)/python -m tests.everything $(KINDS)
+# This does not need $(VENV), because the cluster can still run after the directory was deleted.
+down: ## Stop the cluster, and delete its data.
+	@if [ -e "$${PRISM_RUN_DIR:-.run}" ] || [ -n "$(filter /usr/%,$(CURDIR))" ]; then python3 -I prism_cli/local/cluster.py; else echo "No cluster is running."; fi
 
-test-status: install ## Print the table of `make test-all`, also while it runs.
-	@$(BIN)/python -m tests.everything --status
+status: install ## Show the processes of the cluster.
+	@$(BIN)/prismctl status
 
 check: install-dev ## Check style, types and imports, and run the unit tests of what you changed: under a minute.
 	$(BIN)/ruff check .
@@ -67,6 +54,31 @@ check: install-dev ## Check style, types and imports, and run the unit tests of 
 	$(BIN)/mypy
 	@output=$$($(BIN)/lint-imports) || { echo "$$output"; exit 1; }
 	$(BIN)/python -m pytest -q -n $(WORKERS) $$($(BIN)/python -m tests.affected)
+
+test: ## Run all quick tests, and a real path through each feature: about five minutes.
+	@deploy/install.sh test
+	$(PYTEST) --part=quick
+
+format: install-dev ## Format the code.
+	$(BIN)/ruff format .
+	$(BIN)/ruff check --fix .
+
+proto: install-dev ## Generate the Python code of the protos, and of the supervisor's protocol.h.
+	deploy/generate_protos.sh
+	$(BIN)/python deploy/generate_supervisor_protocol.py
+
+sync: install-dev ## Generate the synchronous client from prism_client/aio.
+	$(BIN)/python deploy/generate_sync_client.py
+
+docs: install-dev ## Generate the CLI and configuration reference, and the tables of the benchmarks.
+	PYTHONPATH=.:proto $(BIN)/python docs/generate.py
+	PYTHONPATH=.:proto $(BIN)/python -m bench.page
+
+bench-quick: install-dev ## Compare the headline figures with the baseline, as root. Optional: AGAINST=HEAD~5 MINUTES=15, or RECORD=1 after a gain.
+	@$(BIN)/python -m bench.quick $(AGAINST) $(if $(RECORD),--record) $(if $(MINUTES),--minutes $(MINUTES))
+
+##@ What CI runs besides `make test`, and all tests together
+.PHONY: lint test-full test-all test-status
 
 lint: ## Check style, types, imports, protos and generated code.
 	@deploy/install.sh lint
@@ -80,12 +92,60 @@ lint: ## Check style, types, imports, protos and generated code.
 	deploy/check_protos.sh
 	deploy/check_compatibility.sh
 
-format: install-dev ## Format the code.
-	$(BIN)/ruff format .
-	$(BIN)/ruff check --fix .
+test-full: install-dev ## Run the tests that `make test` leaves out. CI runs lint, test and test-full.
+	@$(BIN)/python -m tests.prepare
+	$(PYTEST) --part=full
+
+test-all: install-dev ## Run all kinds of tests that have not passed for this commit, or some: make test-all KINDS="chaos fuzz".
+	@$(BIN)/python -m tests.everything $(KINDS)
+
+test-status: install ## Print the table of `make test-all`, also while it runs.
+	@$(BIN)/python -m tests.everything --status
+
+##@ Faults and attacks
+.PHONY: sim nemesis chaos kills regions attack fuzz mutants
+
+sim: install-dev ## Simulate Raft, the control plane and saved data: make sim SEEDS=1000.
+	$(BIN)/python -m tests.sim.run --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.data --seeds $(SEEDS)
+
+nemesis: install-dev ## Inject faults into real clusters, as root: make nemesis SECONDS=60.
+	$(BIN)/python -m tests.nemesis.run --members 3 --seconds $(SECONDS)
+	$(BIN)/python -m tests.nemesis.run --members 5 --seconds $(SECONDS)
+
+chaos: install-dev ## Check the failure contract on a real cluster, as root: make chaos ONLY=leader.
+	PYTHONPATH=.:proto $(BIN)/python -m tests.chaos.run $(if $(ONLY),--only $(ONLY))
+
+kills: install-dev ## Kill an agent and its sandboxes at random times: make kills KILLS=1000 RUNTIME=both.
+	KILLS=$(KILLS) KILLS_SEED=$(SEED) KILLS_RUNTIME=$(RUNTIME) $(BIN)/python -m pytest -s tests/integration/agent/recovery/test_random_kills.py
+
+regions: install-dev ## Run three regions with 50 and 150 ms between them, and cut one off (as root).
+	PYTHONPATH=.:proto $(BIN)/python -m tests.regions.run
+
+attack: install-dev ## Attack a project from another one through every port, and list the attempts (as root).
+	@rm -f attack.txt
+	PRISM_ATTACK_REPORT=attack.txt $(BIN)/python -m pytest -q tests/security/tenancy; status=$$?; cat attack.txt; exit $$status
+
+fuzz: ## Send changed inputs to all code that reads hostile input: make fuzz SECONDS=300 ONLY=archive.
+	@deploy/install.sh fuzz
+	$(BIN)/python -m tests.fuzz.run --seconds $(SECONDS) $(if $(ONLY),--only $(ONLY))
+
+mutants: install-dev ## Check that tests find known bugs and broken promises: make mutants ONLY=security.
+	$(BIN)/python -m tests.sim.mutants $(ONLY)
+
+##@ Runtimes and kernels
+.PHONY: runtimes gvisor vm-kernel vm vm-programs cgroup2 arm64
 
 runtimes: install-dev ## Run the tests that every runtime must pass, and print a table by runtime (as root).
 	$(BIN)/python -m pytest -q tests/integration/agent/suite --table
+
+gvisor: install ## Install gVisor's runsc from Debian 13, and test it.
+	@deploy/fetch_gvisor.sh
+	@$(BIN)/prism-agent --probe --runtime=gvisor --log-level=error
+
+vm-kernel: install ## Unpack Debian's cloud kernel for the runtime vm, and test it. It needs: apt install qemu-system-x86 kmod.
+	@deploy/fetch_vm_kernel.sh
+	@$(BIN)/prism-agent --probe --runtime=vm --log-level=error
 
 vm: install-dev ## Run all tests of the runtime vm (as root): make vm ACCELERATOR=kvm. The default is emulation, which is slow.
 	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) $(BIN)/python -m pytest -q --timeout=900 --table \
@@ -97,42 +157,30 @@ vm-programs: install-dev ## Save and restore a machine with PostgreSQL, Jupyter,
 	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) PRISM_TEST_TRIPS=$(TRIPS) $(BIN)/python -m pytest -q -s \
 	  tests/integration/test_saved_programs.py
 
-arm64: install-dev ## Cross-compile for ARM64, and run the tests of the C code and of sandboxes on an emulated machine.
-	KERNEL=arm64 tests/vm/run.sh $(TESTS)
-
 cgroup2: install-dev ## Run the sandbox tests in a virtual machine with cgroup v2 (15 minutes).
 	tests/vm/run.sh $(TESTS)
 
-proto: install-dev ## Generate the Python code of the protos, and of the supervisor's protocol.h.
-	deploy/generate_protos.sh
-	$(BIN)/python deploy/generate_supervisor_protocol.py
+arm64: install-dev ## Cross-compile for ARM64, and run the tests of the C code and of sandboxes on an emulated machine.
+	KERNEL=arm64 tests/vm/run.sh $(TESTS)
 
-sync: install-dev ## Generate the synchronous client from prism_client/aio.
-	$(BIN)/python deploy/generate_sync_client.py
-
-docs: install-dev ## Generate the CLI and configuration reference, and the tables of the benchmarks.
-	PYTHONPATH=.:proto $(BIN)/python docs/generate.py
-	PYTHONPATH=.:proto $(BIN)/python -m bench.page
-
-site: build/tools/site ## Build the documentation site in build/site/html. It needs no server: open index.html.
-	PYTHONPATH=build/tools/site $(BIN)/python -m deploy.site.build
-
-site-test: install-dev site ## Use the site in a browser, wide and narrow.
-	$(BIN)/python -m pytest -q --timeout=600 tests/site/test_site.py
-
-console: ## Build the web console after a change in prism_gateway/console. Needs Node.js.
-	@command -v npm >/dev/null || { echo "make console needs Node.js: apt-get install nodejs npm" >&2; exit 1; }
-	cd prism_gateway/console && npm ci --no-progress && npm run check && npm run build
+##@ Tests with other programs
+.PHONY: providers downloads clouds suite compare-api compare-builds compare-compose
 
 providers: install-dev ## Test the providers for agent frameworks: make providers PROVIDER=inspect_ai.
 	$(BIN)/python -m tests.providers.run $(PROVIDER)
 
-suite: install-dev ## Run Harbor's tasks on Prism and on Docker without the internet, and compare, as root: make suite TASKS=DIRECTORY.
-	PYTHONPATH=.:proto $(BIN)/python -m tests.suite.run $(if $(TASKS),--tasks $(TASKS)) $(OPTIONS)
-
 downloads: install-dev ## Run package managers, git and builds with each mode of --downloads, and Claude Code and Codex, as root.
 	@tests/downloads/install.sh
 	$(BIN)/python -m pytest -rPs tests/downloads/test_*.py
+
+clouds: ## Test the providers of node groups with simulated clouds, and with a real Slurm and Ray.
+	@deploy/install.sh clouds
+	$(BIN)/python -m pip install -q --disable-pip-version-check --upgrade --target build/clouds \
+	  -c constraints.txt -r tests/clouds/requirements.txt
+	PYTHONPATH=build/clouds $(BIN)/python -m pytest tests/clouds
+
+suite: install-dev ## Run Harbor's tasks on Prism and on Docker without the internet, and compare, as root: make suite TASKS=DIRECTORY.
+	PYTHONPATH=.:proto $(BIN)/python -m tests.suite.run $(if $(TASKS),--tasks $(TASKS)) $(OPTIONS)
 
 compare-api: install-dev ## Send the same requests to Docker and to prismctl docker, and compare each field, as root.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.docker_parity.api
@@ -143,61 +191,32 @@ compare-builds: install-dev ## Build Dockerfiles with Prism and with Docker, and
 compare-compose: install-dev ## Read compose files with Prism and with docker-compose, and compare: make compare-compose FILES=DIRECTORY.
 	$(BIN)/python -m tests.compose.compare --seed $(SEED) $(FILES)
 
-sim: install-dev ## Simulate Raft, the control plane and saved data: make sim SEEDS=1000.
-	$(BIN)/python -m tests.sim.run --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.data --seeds $(SEEDS)
+##@ The console, the site and the benchmarks
+.PHONY: console site site-test recording bench
 
-mutants: install-dev ## Check that tests find known bugs and broken promises: make mutants ONLY=security.
-	$(BIN)/python -m tests.sim.mutants $(ONLY)
+console: ## Build the web console after a change in prism_gateway/console. Needs Node.js.
+	@command -v npm >/dev/null || { echo "make console needs Node.js: apt-get install nodejs npm" >&2; exit 1; }
+	cd prism_gateway/console && npm ci --no-progress && npm run check && npm run build
 
-fuzz: ## Send changed inputs to all code that reads hostile input: make fuzz SECONDS=300 ONLY=archive.
-	@deploy/install.sh fuzz
-	$(BIN)/python -m tests.fuzz.run --seconds $(SECONDS) $(if $(ONLY),--only $(ONLY))
+site: build/tools/site ## Build the documentation site in build/site/html. It needs no server: open index.html.
+	PYTHONPATH=build/tools/site $(BIN)/python -m deploy.site.build
 
-nemesis: install-dev ## Inject faults into real clusters, as root: make nemesis SECONDS=60.
-	$(BIN)/python -m tests.nemesis.run --members 3 --seconds $(SECONDS)
-	$(BIN)/python -m tests.nemesis.run --members 5 --seconds $(SECONDS)
+site-test: install-dev site ## Use the site in a browser, wide and narrow.
+	$(BIN)/python -m pytest -q --timeout=600 tests/site/test_site.py
 
-chaos: install-dev ## Check the failure contract on a real cluster, as root: make chaos ONLY=leader.
-	PYTHONPATH=.:proto $(BIN)/python -m tests.chaos.run $(if $(ONLY),--only $(ONLY))
-
-regions: install-dev ## Run three regions with 50 and 150 ms between them, and cut one off (as root).
-	PYTHONPATH=.:proto $(BIN)/python -m tests.regions.run
-
-kills: install-dev ## Kill an agent and its sandboxes at random times: make kills KILLS=1000 RUNTIME=both.
-	KILLS=$(KILLS) KILLS_SEED=$(SEED) KILLS_RUNTIME=$(RUNTIME) $(BIN)/python -m pytest -s tests/integration/agent/recovery/test_random_kills.py
-
-attack: install-dev ## Attack a project from another one through every port, and list the attempts (as root).
-	@rm -f attack.txt
-	PRISM_ATTACK_REPORT=attack.txt $(BIN)/python -m pytest -q tests/security/tenancy; status=$$?; cat attack.txt; exit $$status
+recording: up ## Make the recording of the README again, from a real run.
+	$(BIN)/python docs/record.py
 
 bench: install-dev ## Measure temporary clusters, and update docs/benchmarks.md: make bench ROUNDS=1 ONLY="first-command fork".
 	$(if $(if $(ONLY),$(filter overload large-cluster,$(ONLY)),all),$(BIN)/pip install --quiet matplotlib)
 	PYTHONPATH=.:proto $(BIN)/python bench/run.py --rounds $(ROUNDS) --seconds $(SECONDS) \
 	  $(if $(COUNT),--count $(COUNT),--record) $(if $(AGAINST),--against $(AGAINST)) $(ONLY)
 
-bench-quick: install-dev ## Compare the headline figures with the baseline, as root. Optional: AGAINST=HEAD~5 MINUTES=15, or RECORD=1 after a gain.
-	@$(BIN)/python -m bench.quick $(AGAINST) $(if $(RECORD),--record) $(if $(MINUTES),--minutes $(MINUTES))
-
-gvisor: install ## Install gVisor's runsc from Debian 13, and test it.
-	@deploy/fetch_gvisor.sh
-	@$(BIN)/prism-agent --probe --runtime=gvisor --log-level=error
-
-vm-kernel: install ## Unpack Debian's cloud kernel for the runtime vm, and test it. It needs: apt install qemu-system-x86 kmod.
-	@deploy/fetch_vm_kernel.sh
-	@$(BIN)/prism-agent --probe --runtime=vm --log-level=error
+##@ Packages and releases
+.PHONY: deb image release package-test install-test upgrade-test
 
 deb: install-dev ## Build a Debian package in dist/.
 	@PYTHON=python deploy/package/build.sh dist
-
-clouds: ## Test the providers of node groups with simulated clouds, and with a real Slurm and Ray.
-	@deploy/install.sh clouds
-	$(BIN)/python -m pip install -q --disable-pip-version-check --upgrade --target build/clouds \
-	  -c constraints.txt -r tests/clouds/requirements.txt
-	PYTHONPATH=build/clouds $(BIN)/python -m pytest tests/clouds
-
-package-test: deb ## Install the package in a container with systemd, and use it, as root (5 minutes).
-	tests/package/run.sh "$$(ls -t dist/*.deb | head -1)"
 
 image: ## Build a container image with podman or docker.
 	@deploy/container/build.sh --check
@@ -207,15 +226,18 @@ image: ## Build a container image with podman or docker.
 release: install-dev build/tools/site build/tools/release ## Build all files of a release from the last commit, in dist/. Uploads nothing.
 	deploy/release/build.sh
 
-upgrade-test: install-dev ## Upgrade a cluster from a release's files to this tree, and go back: make upgrade-test RELEASE=dist/prism-0.1.0.
-	RELEASE=$(or $(RELEASE),$(error name the directory of a release: RELEASE=…)) $(BIN)/python -m pytest -q tests/release/test_upgrade.py
+package-test: deb ## Install the package in a container with systemd, and use it, as root (5 minutes).
+	tests/package/run.sh "$$(ls -t dist/*.deb | head -1)"
 
 install-test: install-dev ## Install, use and remove a release's files on empty systems, as root: make install-test RELEASE=dist/prism-0.1.0.
 	@test -x build/uv/bin/uv || $(BIN)/pip install --quiet --target build/uv uv
 	RELEASE=$(or $(RELEASE),$(error name the directory of a release: RELEASE=…)) $(BIN)/python -m pytest -q tests/release/test_install.py
 
-recording: up ## Make the recording of the README again, from a real run.
-	$(BIN)/python docs/record.py
+upgrade-test: install-dev ## Upgrade a cluster from a release's files to this tree, and go back: make upgrade-test RELEASE=dist/prism-0.1.0.
+	RELEASE=$(or $(RELEASE),$(error name the directory of a release: RELEASE=…)) $(BIN)/python -m pytest -q tests/release/test_upgrade.py
+
+##@ The checkout
+.PHONY: constraints clean help
 
 constraints: install-dev ## Write the installed package versions to constraints.txt.
 	deploy/write_constraints.sh
@@ -223,3 +245,6 @@ constraints: install-dev ## Write the installed package versions to constraints.
 clean: down ## Stop the cluster, and delete all generated files.
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+
+help: ## List the targets.
+	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z0-9-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
