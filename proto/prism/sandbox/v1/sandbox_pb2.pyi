@@ -1663,7 +1663,8 @@ class CreateSandboxRequest(_message.Message):
     request_id: _builtins.str
     """Idempotency key of 1 to 128 printable characters, usually a UUIDv4. If a request with the same
     key is sent again within an hour, it returns the result of the first one. The same key with
-    different contents fails with INVALID_ARGUMENT.
+    different contents fails with INVALID_ARGUMENT. Only the latest 50,000 keys of a project are
+    kept for longer than five minutes.
     """
     name: _builtins.str
     """Name of the sandbox, up to 63 characters: a-z, 0-9 and "-" (an RFC 1123 label). If empty, the
