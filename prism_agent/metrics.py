@@ -29,7 +29,7 @@ class AgentMetrics:
         )
         execs = Counter(
             "prism_agent_exec_total",
-            "Ended execs: exited, signaled, timeout, out_of_memory, not_started, lost.",
+            "Ended execs: exited, signaled, timeout, overloaded, out_of_memory, not_started, lost.",
             ("result",),
             registry=registry,
         )

@@ -16,6 +16,12 @@ Error = TypeVar("Error", bound=PrismError)
 REQUESTED: Final = "REQUESTED"
 #: The reason for a failed sandbox, command or call if the node could not fetch image data in time.
 DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
+#: The reason of a command that has used more than its `cpu_time`.
+CPU_TIME_EXCEEDED: Final = "CPU_TIME_EXCEEDED"
+#: The reason of a command that has reached its timeout because it had to wait for a CPU.
+NODE_OVERLOADED: Final = "NODE_OVERLOADED"
+#: The reasons of a command that was killed at its timeout.
+TIMEOUT_REASONS: Final = ("TIMEOUT", NODE_OVERLOADED)
 #: The reason for a failed sandbox or call if the node received files that do not match the image's
 #: digests.
 IMAGE_FORGED: Final = "IMAGE_FORGED"

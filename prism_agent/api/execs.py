@@ -71,13 +71,10 @@ def validate_start(start: sandbox_pb2.ExecStart) -> None:
         )
     if len(start.cwd.encode()) > limits.PATH_LENGTH_MAX:
         raise InvalidArgumentError("start.cwd: the path is too long", field="start.cwd")
-    if start.HasField("timeout") and (
-        start.timeout.ToNanoseconds() < 0 or start.timeout.seconds > limits.TTL_S_MAX
-    ):
-        raise InvalidArgumentError(
-            f"start.timeout: out of range: use 0 (none) to {limits.TTL_S_MAX} s",
-            field="start.timeout",
-        )
+    if start.HasField("timeout"):
+        _validate_time_limit(start.timeout.ToNanoseconds(), "start.timeout")
+    if start.HasField("cpu_time"):
+        _validate_time_limit(start.cpu_time.ToNanoseconds(), "start.cpu_time")
     if start.detach and start.stdin:
         raise InvalidArgumentError(
             "start.stdin: a detached exec has no client that could send input; use either stdin or "
@@ -96,6 +93,12 @@ def validate_start(start: sandbox_pb2.ExecStart) -> None:
             "either KILL or detach",
             field="start.on_disconnect",
         )
+
+
+def _validate_time_limit(limit_ns: int, field: str) -> None:
+    if not 0 <= limit_ns // 10**9 <= limits.TTL_S_MAX:
+        text = f"{field}: out of range: use 0 (none) to {limits.TTL_S_MAX} s"
+        raise InvalidArgumentError(text, field=field)
 
 
 def _validate_argv(argv: list[str]) -> None:

@@ -88,6 +88,12 @@ class Cgroups(Protocol):
     def limit_cpu(self, name: str, cpu_millicores: int) -> None:
         """Set the CPU limit of a cgroup."""
 
+    def cpu_quota_us(self, name: str) -> int:
+        """Return the CPU time that a cgroup gets in each period; 0 if it has no limit."""
+
+    def threads(self, name: str) -> list[int]:
+        """Return the ids of the threads in a cgroup."""
+
     def reserve_cpu(self, name: str, share: float) -> None:
         """Give a cgroup a part of the node's CPU time, even if all other cgroups are busy.
 

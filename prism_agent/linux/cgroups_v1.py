@@ -152,6 +152,15 @@ class CgroupsV1(CgroupsBase):
             quota = str(quota_us(cpu_millicores))
             write_text(self._file(name, "cpu.cfs_quota_us"), quota)
 
+    def cpu_quota_us(self, name: str) -> int:
+        """Return the CPU time that a cgroup gets in each period; 0 if it has no limit."""
+        has_limit = "cpu" in self._controllers
+        return read_number(self._file(name, "cpu.cfs_quota_us")) if has_limit else 0
+
+    def threads(self, name: str) -> list[int]:
+        """Return the ids of the threads in a cgroup."""
+        return list(map(int, read_text(f"{self._controllers['memory']}/{name}/tasks").split()))
+
     def reserve_cpu(self, name: str, share: float) -> None:
         """Give a cgroup a part of the node's CPU time."""
         if "cpu" in self._controllers:

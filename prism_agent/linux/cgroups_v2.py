@@ -19,6 +19,7 @@ from prism_agent.linux.cgroups import (
     read_field,
     read_needed_memory,
     read_number,
+    read_text,
     write_text,
 )
 
@@ -120,6 +121,15 @@ class CgroupsV2(CgroupsBase):
     def limit_cpu(self, name: str, cpu_millicores: int) -> None:
         """Set the CPU limit of a cgroup."""
         self._set_cpu_quota(name, str(quota_us(cpu_millicores)))
+
+    def cpu_quota_us(self, name: str) -> int:
+        """Return the CPU time that a cgroup gets in each period; 0 if it has no limit."""
+        quota = read_text(f"{self._root}/{name}/cpu.max").partition(" ")[0]
+        return int(quota) if quota.isdigit() else 0
+
+    def threads(self, name: str) -> list[int]:
+        """Return the ids of the threads in a cgroup."""
+        return list(map(int, read_text(f"{self._root}/{name}/cgroup.threads").split()))
 
     def reserve_cpu(self, name: str, share: float) -> None:
         """Give a cgroup a part of the node's CPU time."""

@@ -100,6 +100,12 @@ class Footprint(Protocol):
     def cpu_ns(self) -> int | None:
         """Return the guest's CPU time; None if it is not measured."""
 
+    def cpu_limit_cores(self) -> float:
+        """Return how many cores the guest may use."""
+
+    def threads(self) -> list[int]:
+        """Return the ids of the node's threads that run the guest, roughly the oldest first."""
+
     def memory_bytes(self) -> int:
         """Return the guest's memory usage, including caches."""
 

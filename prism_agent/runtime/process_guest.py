@@ -20,7 +20,7 @@ from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.guest.supervisor.link import SupervisorLink
 from prism_agent.linux.cgroup_counters import CgroupCounters
-from prism_agent.linux.cgroups import Cgroups, read_field
+from prism_agent.linux.cgroups import CPU_PERIOD_US, Cgroups, read_field
 from prism_agent.linux.process import Process
 from prism_agent.runtime.guest import ROOT, ExecChannel, Footprint, Usage, User
 from prism_agent.runtime.namespace_forward import NamespaceForward
@@ -194,6 +194,12 @@ class _CgroupFootprint:
 
     def cpu_ns(self) -> int | None:
         return self.counters.cpu_ns()
+
+    def cpu_limit_cores(self) -> float:
+        return self.cgroups.cpu_quota_us(self.name) / CPU_PERIOD_US or os.cpu_count() or 1
+
+    def threads(self) -> list[int]:
+        return self.cgroups.threads(self.name)
 
     def memory_bytes(self) -> int:
         return self.cgroups.usage(self.name).memory_bytes

@@ -28,11 +28,11 @@ _FORKS: Final = 20
 _STARTS: Final = 15
 #: Number of bytes that are written to a sandbox before it is forked.
 _FORK_DATA_BYTES: Final = 20_000_000
-#: Starts /bin/true in bwrap with the same namespaces and system directories as in Prism.
-_BWRAP: Final = (
+#: Starts a program in bwrap with the same namespaces and system directories as in Prism.
+BWRAP: Final = (
     "bwrap", "--unshare-all", "--ro-bind", "/usr", "/usr", "--symlink", "usr/bin", "/bin",
     "--symlink", "usr/lib", "/lib", "--symlink", "usr/lib64", "/lib64", "--proc", "/proc",
-    "--dev", "/dev", "--tmpfs", "/run", "--", "/bin/true",
+    "--dev", "/dev", "--tmpfs", "/run", "--",
 )  # fmt: skip
 #: Starts /bin/true in gVisor with the platform that Prism uses, and without a network.
 _RUNSC: Final = ("--platform=ptrace", "--network=none", "--ignore-cgroups", "do", "/bin/true")
@@ -63,7 +63,7 @@ def _run_program(*argv: str) -> None:
 def _bare_command(runtime: str) -> tuple[str, ...]:
     """Return a command that runs /bin/true in the runtime without Prism; () if it cannot run."""
     if runtime == "namespaces" and shutil.which("bwrap") is not None:
-        return _BWRAP
+        return (*BWRAP, "/bin/true")
     if runtime == "gvisor" and os.geteuid() == 0:
         candidates = (os.environ.get("PRISM_RUNSC"), shutil.which("runsc"), *_RUNSC_PATHS)
         paths = (os.path.expanduser(candidate) for candidate in candidates if candidate)

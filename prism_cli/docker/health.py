@@ -11,6 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.docker.box import Box
 from prism_cli.docker.values import Fields, format_time
 from prism_client.aio.options import to_duration
+from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.errors import PrismError
 
 #: Docker's defaults and limits.
@@ -88,7 +89,7 @@ class Health:
                 output = (output + received.data)[:_OUTPUT_BYTES_MAX]
         finally:
             stream.close()
-        has_timed_out = received.reason == "TIMEOUT"
+        has_timed_out = received.reason in TIMEOUT_REASONS
         self._results.append(
             {
                 "Start": format_time(begin_ns),

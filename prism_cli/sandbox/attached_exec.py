@@ -44,6 +44,9 @@ EXPLANATIONS: Final = {
     "DATA_UNAVAILABLE": "files of the image could not be read while it ran; see prismctl sandbox "
     "explain (DATA_UNAVAILABLE: the cluster has caused this, so try again in a new sandbox)",
     "TIMEOUT": "killed, because the time of --timeout has passed",
+    "NODE_OVERLOADED": "killed, because the time of --timeout has passed while it waited for a CPU "
+    "(NODE_OVERLOADED: the cluster has caused this, so try again, or use --reserved-cpu)",
+    "CPU_TIME_EXCEEDED": "killed, because it has used more than --cpu-time",
     "DISCONNECTED": f"killed, because it had no client for {DISCONNECT_GRACE_S:.0f} s "
     "(--on-disconnect kill)",
 }

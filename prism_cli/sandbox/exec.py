@@ -64,6 +64,10 @@ ExecTimeout = Annotated[
         "[default: never]",
     ),
 ]
+CpuTime = Annotated[
+    float | None,
+    time_option("--cpu-time", "Kill the command after this much CPU time.  [default: never]"),
+]
 ShowUsage = Annotated[
     bool,
     typer.Option("--usage", help="At the end, print the CPU time, peak memory and written bytes."),
@@ -120,6 +124,7 @@ def exec_(
     cwd: Cwd = "",
     user: User = "",
     timeout: ExecTimeout = None,
+    cpu_time: CpuTime = None,
     on_disconnect: OnDisconnect = "keep",
     usage: ShowUsage = False,
 ) -> None:
@@ -146,7 +151,14 @@ def exec_(
         )
     terminal = local_terminal(tty and not detach)
     start = make_start(
-        argv, stdin=interactive, tty=tty, env=env, cwd=cwd, user=user, timeout=timeout
+        argv,
+        stdin=interactive,
+        tty=tty,
+        env=env,
+        cwd=cwd,
+        user=user,
+        timeout=timeout,
+        cpu_time=cpu_time,
     )
     start.sandbox, start.detach = name, detach
     if on_disconnect == "kill":
@@ -372,6 +384,7 @@ def make_start(
     cwd: str,
     user: str,
     timeout: float | None,
+    cpu_time: float | None = None,
 ) -> sandbox_pb2.ExecStart:
     """Return the request to start a command; the caller sets the sandbox."""
     rows, columns = LocalTerminal().size()
@@ -389,4 +402,5 @@ def make_start(
         stdin=stdin,
         terminal=sandbox_pb2.WindowSize(rows=rows, columns=columns) if tty else None,
         timeout=to_duration(timeout),
+        cpu_time=to_duration(cpu_time),
     )

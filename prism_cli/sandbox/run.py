@@ -12,6 +12,7 @@ from prism_cli.sandbox.attached_exec import AttachedExec, run_attached
 from prism_cli.sandbox.create import flags
 from prism_cli.sandbox.create.request import create_sandbox, make_request
 from prism_cli.sandbox.exec import (
+    CpuTime,
     Cwd,
     ExecTimeout,
     Interactive,
@@ -70,6 +71,7 @@ def run(
     cwd: Cwd = "",
     user: User = "",
     timeout: ExecTimeout = None,
+    cpu_time: CpuTime = None,
     usage: ShowUsage = False,
 ) -> None:
     """Create a sandbox, run one command in it, and remove the sandbox.
@@ -93,7 +95,14 @@ def run(
         apply_snapshot_option(settings, request, snapshot)
     terminal = local_terminal(tty)
     start = make_start(
-        argv, stdin=interactive, tty=tty, env=None, cwd=cwd, user=user, timeout=timeout
+        argv,
+        stdin=interactive,
+        tty=tty,
+        env=None,
+        cwd=cwd,
+        user=user,
+        timeout=timeout,
+        cpu_time=cpu_time,
     )
     raise typer.Exit(_run_in_new(settings, request, start, terminal, shows_usage=usage))
 

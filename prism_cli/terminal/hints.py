@@ -76,6 +76,7 @@ _FLAG_OF_FIELD: Final = {
     "cwd": "--cwd",
     "user": "--user",
     "timeout": "--timeout",
+    "cpu_time": "--cpu-time",
     "terminal": "-t",
     "exec_id": "EXEC_ID",
     "after_sequence": "--after",

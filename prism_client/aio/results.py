@@ -7,7 +7,14 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.errors import ClientError
 from prism_client.hints import HintsMixin
-from prism_contract.causes import DATA_UNAVAILABLE, explain_unavailable_data
+from prism_contract.causes import (
+    CPU_TIME_EXCEEDED,
+    DATA_UNAVAILABLE,
+    NODE_OVERLOADED,
+    TIMEOUT_REASONS,
+    explain_unavailable_data,
+)
+from prism_contract.errors import RECREATE
 from prism_contract.limits import MIB
 
 StreamName = Literal["stdout", "stderr"]
@@ -42,6 +49,8 @@ class Usage:
         oom_kills: Number of processes that the out-of-memory killer has killed, including children
             of a command.
         overlaps: Whether another command ran at the same time. The figures include that command.
+        cpu_wait_s: An estimate of how long the sandbox had no CPU because of other work on its
+            node. None unless this is the usage of a command with `timeout` or `cpu_time`.
     """
 
     cpu_s: float
@@ -49,12 +58,15 @@ class Usage:
     written_bytes: int
     oom_kills: int
     overlaps: bool = False
+    cpu_wait_s: float | None = None
 
     def __str__(self) -> str:
+        wait_s = self.cpu_wait_s or 0.0
         kills = f", {self.oom_kills} killed for lack of memory" if self.oom_kills else ""
         return (
             f"{self.cpu_s:.2f} s of CPU time, {self.peak_memory_bytes / MIB:.0f} MiB of memory at "
             f"most, {self.written_bytes / MIB:.1f} MiB written{kills}"
+            + (f", waited {wait_s:.1f} s for a CPU" if wait_s >= 0.1 else "")
             + (", together with other commands" if self.overlaps else "")
         )
 
@@ -65,7 +77,10 @@ class Usage:
             return None
         used = ended.usage
         cpu_s = used.cpu_time.seconds + used.cpu_time.nanos / 1e9
-        return cls(cpu_s, used.peak_memory_bytes, used.written_bytes, used.oom_kills, used.overlaps)
+        wait_s = used.cpu_wait.ToNanoseconds() / 1e9 if used.HasField("cpu_wait") else None
+        return cls(
+            cpu_s, used.peak_memory_bytes, used.written_bytes, used.oom_kills, used.overlaps, wait_s
+        )
 
     @classmethod
     def from_proto(cls, used: pb.SandboxUsage) -> "Usage | None":
@@ -89,9 +104,10 @@ class Result(HintsMixin):
         stdout_bytes: Standard output.
         stderr_bytes: Standard error.
         signal: Number of the signal that ended the command; otherwise 0.
-        reason: Why the command failed: OUT_OF_MEMORY, TIMEOUT, NOT_FOUND, NOT_EXECUTABLE or
-            DISCONNECTED. DATA_UNAVAILABLE can come with any exit status: files of the image could
-            not be read while the command ran, which is a fault of the cluster. Otherwise empty.
+        reason: Why the command failed: OUT_OF_MEMORY, TIMEOUT, CPU_TIME_EXCEEDED, NOT_FOUND,
+            NOT_EXECUTABLE or DISCONNECTED. Two more are faults of the cluster. NODE_OVERLOADED is a
+            timeout that the node's load has caused. DATA_UNAVAILABLE can come with any exit status:
+            files of the image could not be read while the command ran. Otherwise empty.
         is_truncated: Whether the beginning of the output is missing, because there was more than
             the limit.
         step: The number of its step in the history of the sandbox; None if there is no history.
@@ -146,9 +162,27 @@ class ExecError(ClientError, HintsMixin):
 
 
 class ExecTimeoutError(ExecError, TimeoutError):
-    """A command took longer than its `timeout`, and was killed."""
+    """A command was killed at its `timeout` or its `cpu_time`. Check `origin` before you score it.
+
+    The reasons COMMAND_TIMEOUT and CPU_TIME_EXCEEDED have the origin "sandbox". NODE_OVERLOADED has
+    the origin "cluster": the command has waited for a CPU for over a third of its `timeout`.
+    """
 
     reason = "COMMAND_TIMEOUT"
+
+
+def check_time_limits(result: Result, timeout_s: float | None) -> None:
+    """Raise `ExecTimeoutError` if a command was killed at one of its time limits."""
+    if result.reason == CPU_TIME_EXCEEDED:
+        error = ExecTimeoutError("the command used more CPU time than its cpu_time", result)
+        error.reason = CPU_TIME_EXCEEDED
+        raise error
+    if result.reason in TIMEOUT_REASONS:
+        error = ExecTimeoutError(f"the command took longer than {timeout_s:g} s", result)
+        if result.reason == NODE_OVERLOADED:
+            error.reason, error.metadata = NODE_OVERLOADED, {"retry": RECREATE}
+            error.message += " on an overloaded node; try again, or reserve CPU for the sandbox"
+        raise error
 
 
 class DataUnavailableError(ClientError):

@@ -43,9 +43,9 @@ from prism_client.aio.options import (
 from prism_client.aio.results import (
     DataUnavailableError,
     ExecError,
-    ExecTimeoutError,
     Result,
     Usage,
+    check_time_limits,
     describe_failure,
 )
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
@@ -184,6 +184,7 @@ class AsyncSandbox(HintsMixin):
         user: str = "",
         input: str | bytes | None = None,
         timeout: float | str | None = None,
+        cpu_time: float | str | None = None,
         check: bool = False,
         output_limit: int = OUTPUT_LIMIT_BYTES,
         listed_argv: Sequence[str] = (),
@@ -206,6 +207,8 @@ class AsyncSandbox(HintsMixin):
             user: NAME, UID, NAME:GROUP or UID:GID. Default: the user of the image.
             input: Standard input. Text is sent as UTF-8. Default: empty.
             timeout: Time after which the command is killed, in seconds or such as "10m".
+            cpu_time: CPU time after which the command is killed. All processes of the sandbox
+                count. Waiting does not count, so also set a generous `timeout`.
             check: Raise an error if the exit status is not 0.
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
                 If there is more output, its beginning is dropped.
@@ -213,7 +216,8 @@ class AsyncSandbox(HintsMixin):
             helper: As for `start_exec`.
 
         Raises:
-            ExecTimeoutError: The command took longer than `timeout`. The error has its output.
+            ExecTimeoutError: The command has exceeded `timeout` or `cpu_time`. The error has its
+                output. Its `origin` is "cluster" if the load of the node has caused the timeout.
             ExecError: The exit status is not 0, and `check` is set.
             DataUnavailableError: The exit status is not 0, and files of the image could not be read
                 while the command ran.
@@ -228,6 +232,7 @@ class AsyncSandbox(HintsMixin):
             user=user,
             stdin=input is not None,
             timeout=timeout_s,
+            cpu_time=cpu_time,
             on_disconnect="kill",
             listed_argv=listed_argv,
             helper=helper,
@@ -242,8 +247,7 @@ class AsyncSandbox(HintsMixin):
             raise
         if result.reason == DataUnavailableError.reason and result.exit_code:
             raise DataUnavailableError(result)
-        if result.reason == "TIMEOUT":
-            raise ExecTimeoutError(f"the command took longer than {timeout_s:g} s", result)
+        check_time_limits(result, timeout_s)
         if check and result.exit_code:
             raise ExecError(describe_failure(result), result)
         return result
@@ -260,6 +264,7 @@ class AsyncSandbox(HintsMixin):
         stdin: bool = False,
         terminal: tuple[int, int] | None = None,
         timeout: float | str | None = None,
+        cpu_time: float | str | None = None,
         on_disconnect: OnDisconnect = "keep",
         listed_argv: Sequence[str] = (),
         helper: bool = False,
@@ -277,6 +282,7 @@ class AsyncSandbox(HintsMixin):
             stdin: Keep standard input open, for `write`. Otherwise it is empty.
             terminal: Rows and columns of a terminal for the command. Its output is then "stdout".
             timeout: Time after which the command is killed, in seconds or such as "10m".
+            cpu_time: As for `exec`.
             on_disconnect: What happens to the command if this program ends or loses the connection
                 for 30 seconds: "keep" lets it run, "kill" kills it. With "keep", the command also
                 keeps running if this program stops reading its output. Then only the last 16 MiB
@@ -305,6 +311,7 @@ class AsyncSandbox(HintsMixin):
             stdin=stdin or terminal is not None,
             terminal=pb.WindowSize(rows=terminal[0], columns=terminal[1]) if terminal else None,
             timeout=positive_duration("timeout", timeout),
+            cpu_time=positive_duration("cpu_time", cpu_time),
             on_disconnect=_ON_DISCONNECT[on_disconnect],
             listed_argv=[check_text("listed_argv", each) for each in listed_argv],
             helper=helper,

@@ -115,6 +115,7 @@ class Sandbox(HintsMixin):
         user: str = "",
         input: str | bytes | None = None,
         timeout: float | str | None = None,
+        cpu_time: float | str | None = None,
         check: bool = False,
         output_limit: int = OUTPUT_LIMIT_BYTES,
         listed_argv: Sequence[str] = (),
@@ -137,6 +138,8 @@ class Sandbox(HintsMixin):
             user: NAME, UID, NAME:GROUP or UID:GID. Default: the user of the image.
             input: Standard input. Text is sent as UTF-8. Default: empty.
             timeout: Time after which the command is killed, in seconds or such as "10m".
+            cpu_time: CPU time after which the command is killed. All processes of the sandbox
+                count. Waiting does not count, so also set a generous `timeout`.
             check: Raise an error if the exit status is not 0.
             output_limit: Maximum number of bytes to keep of standard output, and of standard error.
                 If there is more output, its beginning is dropped.
@@ -144,7 +147,8 @@ class Sandbox(HintsMixin):
             helper: As for `start_exec`.
 
         Raises:
-            ExecTimeoutError: The command took longer than `timeout`. The error has its output.
+            ExecTimeoutError: The command has exceeded `timeout` or `cpu_time`. The error has its
+                output. Its `origin` is "cluster" if the load of the node has caused the timeout.
             ExecError: The exit status is not 0, and `check` is set.
             DataUnavailableError: The exit status is not 0, and files of the image could not be read
                 while the command ran.
@@ -159,6 +163,7 @@ class Sandbox(HintsMixin):
                 user=user,
                 input=input,
                 timeout=timeout,
+                cpu_time=cpu_time,
                 check=check,
                 output_limit=output_limit,
                 listed_argv=listed_argv,
@@ -177,6 +182,7 @@ class Sandbox(HintsMixin):
         stdin: bool = False,
         terminal: tuple[int, int] | None = None,
         timeout: float | str | None = None,
+        cpu_time: float | str | None = None,
         on_disconnect: OnDisconnect = "keep",
         listed_argv: Sequence[str] = (),
         helper: bool = False,
@@ -194,6 +200,7 @@ class Sandbox(HintsMixin):
             stdin: Keep standard input open, for `write`. Otherwise it is empty.
             terminal: Rows and columns of a terminal for the command. Its output is then "stdout".
             timeout: Time after which the command is killed, in seconds or such as "10m".
+            cpu_time: As for `exec`.
             on_disconnect: What happens to the command if this program ends or loses the connection
                 for 30 seconds: "keep" lets it run, "kill" kills it. With "keep", the command also
                 keeps running if this program stops reading its output. Then only the last 16 MiB
@@ -215,6 +222,7 @@ class Sandbox(HintsMixin):
                     stdin=stdin,
                     terminal=terminal,
                     timeout=timeout,
+                    cpu_time=cpu_time,
                     on_disconnect=on_disconnect,
                     listed_argv=listed_argv,
                     helper=helper,

@@ -19,6 +19,7 @@ from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.link import SupervisorLink
 from prism_agent.guest.supervisor.protocol import Message, Request
 from prism_agent.runtime.guest import ExecChannel
+from prism_agent.sandboxes.execs.cpu import CpuWatcher
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.overdue import OverdueExecs
 from prism_contract.errors import SandboxGoneError, WrongStateError
@@ -47,6 +48,7 @@ class ExecControl(NextChange):
         #: Passes the files of execs to the supervisor. None before the first connection.
         self._channel: ExecChannel | None = None
         self._overdue = OverdueExecs(self.link.disconnected.set)
+        self._cpu = CpuWatcher(self._kill)
 
     async def _wait_for_start(self, exec_: Exec, end_s: float) -> None:
         """Wait until the supervisor has started an exec, has failed to, or never will.
@@ -91,6 +93,10 @@ class ExecControl(NextChange):
         self.link.client.send(Message(Request.SIGNAL, exec_.record.number, number, int(first_only)))
         if number == SIGKILL:
             self._overdue.expect_end(exec_, 0)
+
+    def _kill(self, exec_: Exec) -> None:
+        with contextlib.suppress(SandboxGoneError, WrongStateError):
+            self.signal(exec_, SIGKILL)
 
     def resize(self, exec_: Exec, rows: int, columns: int) -> None:
         """Set the size of an exec's terminal.

@@ -25,7 +25,7 @@ from prism_agent.guest.supervisor.protocol import (
     State,
 )
 from prism_agent.sandboxes.execs.stdin import ExecInput
-from prism_contract.causes import DATA_UNAVAILABLE
+from prism_contract.causes import CPU_TIME_EXCEEDED, DATA_UNAVAILABLE, NODE_OVERLOADED
 from prism_daemon_base.notifier import NextChange
 
 logger = logging.getLogger(__name__)
@@ -46,6 +46,7 @@ class ExecUsage(msgspec.Struct, array_like=True, gc=False):
     written_bytes: _Amount
     oom_kills: _Amount
     overlaps: bool
+    cpu_wait_ns: _Amount | None = None
 
 
 class ExecRecord(msgspec.Struct, kw_only=True):
@@ -89,6 +90,13 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     detached: bool = False
     #: Seconds after which the supervisor ends the exec; 0 means no time limit.
     timeout_s: float = 0.0
+    #: It has reached that limit because it had to wait for a CPU.
+    overloaded: bool = False
+    #: The CPU time after which the agent ends the exec; 0 means no limit.
+    cpu_time_ns: _Amount = 0
+    #: With that limit: the CPU time of the sandbox when the exec started.
+    cpu_start_ns: _Amount | None = None
+    cpu_time_exceeded: bool = False
     #: The number of its step in the history of the sandbox; 0 means that it has none.
     step: int = 0
     #: The resource usage. None if the exec still runs, or was not measured.
@@ -239,9 +247,15 @@ class Exec(NextChange):
             reason = SANDBOX_ENDED
         elif self.record.data_unavailable:
             reason = DATA_UNAVAILABLE
+        elif self.record.cpu_time_exceeded:
+            reason = CPU_TIME_EXCEEDED
+        elif self.record.overloaded:
+            reason = NODE_OVERLOADED
         status = sandbox_pb2.ExecExit(
             exit_code=header.exit_code, signal=header.signal, reason=reason, step=self.record.step
         )
+        if self.record.cpu_time_exceeded:  # the same status if it has ended just before the kill
+            status.exit_code, status.signal = 128 + signal.SIGKILL, signal.SIGKILL
         if (used := self.record.usage) is not None:
             usage = status.usage
             usage.cpu_time.seconds, usage.cpu_time.nanos = divmod(used.cpu_ns, 10**9)
@@ -249,6 +263,8 @@ class Exec(NextChange):
             usage.written_bytes = used.written_bytes
             usage.oom_kills = used.oom_kills
             usage.overlaps = used.overlaps
+            if used.cpu_wait_ns is not None:
+                usage.cpu_wait.seconds, usage.cpu_wait.nanos = divmod(used.cpu_wait_ns, 10**9)
         return status
 
     def result(self) -> str:
@@ -258,8 +274,10 @@ class Exec(NextChange):
             return "lost"
         if self.record.out_of_memory:
             return "out_of_memory"
-        if header.reason is Reason.TIMEOUT:
+        if self.record.cpu_time_exceeded:
             return "timeout"
+        if header.reason is Reason.TIMEOUT:
+            return "overloaded" if self.record.overloaded else "timeout"
         if header.reason is not Reason.NONE:
             return "not_started"
         return "signaled" if header.signal else "exited"

@@ -127,7 +127,7 @@ class ExecManager(ExecControl):
             self.activity.reset(since_s)
             self._last_client = None
         self._running, self._default_context = running, None
-        self._meter.footprint = running.guest.footprint
+        self._meter.footprint = self._cpu.footprint = running.guest.footprint
         channel = running.guest.execs
         if channel is None:
             return
@@ -209,6 +209,7 @@ class ExecManager(ExecControl):
             exec_.removed_by_supervisor |= exec_.record.number not in self._reported
         elif exec_.record.number in self._reported:
             self._restore_window(exec_)
+            self._cpu.watch(exec_)
             if is_new:
                 self._overdue.expect_time_limit(exec_)
         elif header is None and exec_.record.settled:
@@ -224,6 +225,7 @@ class ExecManager(ExecControl):
         else:
             exec_.lost = True
             self._meter.forget(exec_)
+            self._cpu.forget(exec_)
 
     def _on_lost(self) -> None:
         self.link.mark_disconnected()
@@ -234,6 +236,7 @@ class ExecManager(ExecControl):
         self._table.drop(exec_)
         self._overdue.forget(exec_)
         self._meter.forget(exec_)
+        self._cpu.forget(exec_)
         self.on_drop(exec_)
 
     def detach(self) -> None:
@@ -249,6 +252,7 @@ class ExecManager(ExecControl):
         for exec_ in self._table.all():
             exec_.input.close()
             self._cancel_timers(exec_)
+            self._cpu.forget(exec_)
 
     def mark_ended(self, out_of_memory: bool = False) -> None:
         """Record that all processes of the sandbox have ended.
@@ -358,6 +362,7 @@ class ExecManager(ExecControl):
         killed = header.signal == SIGKILL or header.exit_code == 128 + SIGKILL
         oom_kills = self._oom_kills()
         record.usage = self._meter.end(exec_, max(0, oom_kills - record.oom_kills))
+        self._cpu.end(exec_, header)
         if killed and header.reason is Reason.NONE and not header.killed:
             record.out_of_memory = oom_kills > record.oom_kills
             self._oom_kills_seen = max(self._oom_kills_seen, oom_kills)
@@ -502,6 +507,7 @@ class ExecManager(ExecControl):
             omit_from_logs=start.omit_from_logs,
             detached=start.detach,
             timeout_s=start.timeout.ToNanoseconds() / 1e9 if start.HasField("timeout") else 0.0,
+            cpu_time_ns=start.cpu_time.ToNanoseconds() if start.HasField("cpu_time") else 0,
         )
         exec_ = Exec(self._ring_store, record)
         exec_.ring_bytes = self._ring_store.ring_bytes(
@@ -511,6 +517,7 @@ class ExecManager(ExecControl):
         try:
             self._meter.begin(exec_, overlaps=running_count > 0)
             self.on_begin(exec_)  # a short command can end before `launch` returns
+            self._cpu.begin(exec_)
             prepared_ring = self._ring_store.take_prepared()
             launch(exec_, start, context, self.link.client, self._channel, prepared_ring)
         except BaseException:

@@ -203,6 +203,7 @@ class Tools:
         code: str,
         language: Literal["python", "javascript", "bash", "ruby", "perl"] = "python",
         wait_seconds: Seconds = 60,
+        cpu_seconds: Annotated[float, Field(ge=0, description="CPU time limit; 0: none")] = 0,
     ) -> str:
         """Run a program, and return its output and exit status.
 
@@ -211,6 +212,7 @@ class Tools:
         program, from_input, from_argument = _INTERPRETERS[language]
         process = await (await self._find(sandbox)).start_exec(
             [program, from_input],
+            cpu_time=cpu_seconds or None,
             stdin=True,
             listed_argv=[program, from_argument, code[:_LISTED_CODE_MAX]],
         )

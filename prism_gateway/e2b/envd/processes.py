@@ -9,6 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.options import new_request_id
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.streams.requests import RequestStream
+from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.errors import DeadlineError, InvalidArgumentError, NotFoundError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.names import shorten
@@ -80,7 +81,7 @@ async def _follow(stream: ExecStream, *, has_terminal: bool) -> AsyncIterator[_M
 
 
 def _describe_end(ended: pb.ExecExit) -> dict[str, Any]:
-    if ended.reason == "TIMEOUT":
+    if ended.reason in TIMEOUT_REASONS:
         raise DeadlineError("the command was killed, because its time is up")
     if ended.signal:
         text = f"signal: {ended.signal}"

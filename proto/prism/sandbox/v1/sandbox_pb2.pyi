@@ -2612,6 +2612,7 @@ class ExecStart(_message.Message):
     STDIN_FIELD_NUMBER: _builtins.int
     TERMINAL_FIELD_NUMBER: _builtins.int
     TIMEOUT_FIELD_NUMBER: _builtins.int
+    CPU_TIME_FIELD_NUMBER: _builtins.int
     DETACH_FIELD_NUMBER: _builtins.int
     WAIT_READY_FIELD_NUMBER: _builtins.int
     ON_DISCONNECT_FIELD_NUMBER: _builtins.int
@@ -2697,6 +2698,13 @@ class ExecStart(_message.Message):
         """The command is killed with SIGKILL after this time. If not set, there is no limit."""
 
     @_builtins.property
+    def cpu_time(self) -> _duration_pb2.Duration:
+        """The command is killed with SIGKILL when the sandbox has used this much CPU time since the start
+        of the command, in all its processes. Waiting does not count, so also set a generous `timeout`.
+        If not set, there is no limit.
+        """
+
+    @_builtins.property
     def listed_argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The arguments that lists of commands show instead of `argv`. For tools that start the command
         through a wrapper script.
@@ -2720,6 +2728,7 @@ class ExecStart(_message.Message):
         stdin: _builtins.bool = ...,
         terminal: Global___WindowSize | None = ...,
         timeout: _duration_pb2.Duration | None = ...,
+        cpu_time: _duration_pb2.Duration | None = ...,
         detach: _builtins.bool = ...,
         wait_ready: _builtins.bool = ...,
         on_disconnect: Global___OnDisconnect.ValueType = ...,
@@ -2732,9 +2741,9 @@ class ExecStart(_message.Message):
         omit_from_logs: _builtins.bool = ...,
         inline_result: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terminal", b"terminal", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time", "terminal", b"terminal", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "inline_result", b"inline_result", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "cpu_time", b"cpu_time", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "inline_result", b"inline_result", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3001,7 +3010,9 @@ class ExecExit(_message.Message):
     """Why the command failed: OUT_OF_MEMORY, TIMEOUT, DISCONNECTED (see OnDisconnect), SANDBOX_ENDED,
     NOT_FOUND or NOT_EXECUTABLE. DATA_UNAVAILABLE, with any exit status, means that reads of the
     image failed on the node while the command ran. That is a fault of the cluster, so retry the
-    work in a new sandbox. Otherwise empty.
+    work in a new sandbox. CPU_TIME_EXCEEDED: the command has used more than its `cpu_time`.
+    NODE_OVERLOADED replaces TIMEOUT if the command has waited for a CPU for over a third of its
+    `timeout`, which is a fault of the cluster too. Otherwise empty.
     """
     step: _builtins.int
     """Number of the command's step in the history of the sandbox. 0 if the command is not recorded in
@@ -3044,6 +3055,7 @@ class ExecUsage(_message.Message):
     WRITTEN_BYTES_FIELD_NUMBER: _builtins.int
     OOM_KILLS_FIELD_NUMBER: _builtins.int
     OVERLAPS_FIELD_NUMBER: _builtins.int
+    CPU_WAIT_FIELD_NUMBER: _builtins.int
     peak_memory_bytes: _builtins.int
     """Peak memory, in bytes. The page cache counts only while it grows or shrinks."""
     written_bytes: _builtins.int
@@ -3060,6 +3072,13 @@ class ExecUsage(_message.Message):
     def cpu_time(self) -> _duration_pb2.Duration:
         """CPU time of all processes."""
 
+    @_builtins.property
+    def cpu_wait(self) -> _duration_pb2.Duration:
+        """An estimate of how long the sandbox had no CPU because of other work on its node. Waiting for
+        its own threads or its own CPU limit does not count. Set only for a command with `timeout` or
+        `cpu_time`.
+        """
+
     def __init__(
         self,
         *,
@@ -3068,10 +3087,11 @@ class ExecUsage(_message.Message):
         written_bytes: _builtins.int = ...,
         oom_kills: _builtins.int = ...,
         overlaps: _builtins.bool = ...,
+        cpu_wait: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time", "cpu_wait", b"cpu_wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time", "oom_kills", b"oom_kills", "overlaps", b"overlaps", "peak_memory_bytes", b"peak_memory_bytes", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time", "cpu_wait", b"cpu_wait", "oom_kills", b"oom_kills", "overlaps", b"overlaps", "peak_memory_bytes", b"peak_memory_bytes", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,7 @@ import time
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux import cgroup_discovery
+from prism_contract.causes import TIMEOUT_REASONS
 from prism_daemon_base.capabilities import Capability
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.file_calls import read, write
@@ -83,7 +84,7 @@ async def test_pause_does_not_use_up_time_limits_but_the_ttl(
     await resume(control_plane, sandbox)
     await call.send(stdin=b"go\n")
     assert (await call.result()).exit == sandbox_pb2.ExecExit()
-    assert (await endless.result()).exit.reason == "TIMEOUT"
+    assert (await endless.result()).exit.reason in TIMEOUT_REASONS
 
 
 async def test_paused_sandbox_gets_its_grace_period_when_stopped(

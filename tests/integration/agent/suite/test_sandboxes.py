@@ -9,6 +9,7 @@ from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.mounts import mount_points_below
+from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from tests.integration.agent import file_calls
@@ -71,7 +72,8 @@ async def test_exec_continues_after_a_pause_and_a_kill_of_the_agent(
 async def test_timeout_kills_all_processes_of_an_exec(agent: AgentProcess, sandbox: str) -> None:
     script = "trap '' TERM; sleep 1000 & sleep 1000"
     result = await agent.run(sandbox, ["sh", "-c", script], timeout_s=0.3)
-    assert result.exit == sandbox_pb2.ExecExit(exit_code=137, signal=9, reason="TIMEOUT")
+    assert (result.code, result.exit.signal) == (137, 9)
+    assert result.exit.reason in TIMEOUT_REASONS
     # The exit is reported when the first process has died; the others may end a moment later.
     look = "while cat /proc/[0-9]*/comm | grep -q sleep; do :; done"
     assert (await agent.run(sandbox, ["sh", "-c", look], timeout_s=20)).code == 0

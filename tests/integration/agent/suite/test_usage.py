@@ -11,7 +11,7 @@ from prism_daemon_base.capabilities import Capability
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import limited
+from tests.integration.agent.steps import kill_and_restart, limited
 from tests.integration.agent.suite import needs
 from tests.integration.harness import until
 
@@ -50,6 +50,30 @@ async def test_each_exec_has_its_own_cpu_time_peak_and_written_bytes(
     request = sandbox_pb2.MeasureSandboxesRequest(sandbox_ids=[sandbox])
     (whole,) = (await agent.stub.MeasureSandboxes(request)).usages
     assert whole.peak_memory_bytes >= large.peak_memory_bytes
+
+
+async def test_cpu_time_counts_children_that_nobody_waits_for(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    sandbox = await begin(control_plane)
+    argv = ["sh", "-c", "(while :; do /bin/true; done &); sleep 1000"]
+    result = await agent.run(sandbox, argv, cpu_time={"nanos": 300_000_000})
+    assert (result.code, result.exit.reason) == (137, "CPU_TIME_EXCEEDED")
+    assert result.usage.cpu_time.ToMilliseconds() >= 300
+    within = await agent.run(sandbox, ["true"], cpu_time={"seconds": 100})
+    assert (within.code, within.usage.HasField("cpu_wait")) == (0, True)
+
+
+async def test_cpu_time_holds_after_a_restart_of_the_agent(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    sandbox = await begin(control_plane)
+    argv = ["sh", "-c", "until [ -e go ]; do sleep 0.2; done; while :; do :; done"]
+    started = await agent.run(sandbox, argv, cpu_time={"seconds": 1}, detach=True)
+    await kill_and_restart(agent, control_plane)
+    await agent.run(sandbox, ["touch", "go"])
+    result = await agent.attach(sandbox, started.exec_id).result()
+    assert result.exit.reason == "CPU_TIME_EXCEEDED"
 
 
 @needs(Capability.SURVIVES_OOM)

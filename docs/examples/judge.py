@@ -1,0 +1,46 @@
+"""Run a program against twenty inputs. The expected outputs never enter the sandbox.
+
+Prints:
+    right: 1
+    wrong: 0
+    endless: 0
+    writes a file: 0
+"""
+
+from functools import partial
+
+from prism_client import Prism, PrismError
+
+
+def passes(prism: Prism, program: str, tests: dict[str, str]) -> bool:
+    """Return whether a program prints the expected output for each input."""
+    with prism.create(ttl="15m") as sandbox:
+        setup = "cat >/main.py && chmod o-w /tmp /var/tmp /run/lock /dev/shm /workspace"
+        sandbox.exec(setup, input=program, check=True)
+        command = "kill -9 -1; exec python3 /main.py"
+        run = partial(sandbox.exec, command, user="nobody", cpu_time=1, timeout=30, check=True)
+        return all(run(input=given).stdout == expected for given, expected in tests.items())
+
+
+def reward(prism: Prism, program: str, tests: dict[str, str]) -> int:
+    """Score a program. An error that it has not caused is not a score."""
+    try:
+        return int(passes(prism, program, tests))
+    except PrismError as error:
+        if error.origin != "sandbox":
+            raise
+        return 0
+
+
+TESTS = {f"{number}\n": f"{number**2}\n" for number in range(20)}
+PROGRAMS = {
+    "right": "print(int(input()) ** 2)",
+    "wrong": "print(int(input()) * 2)",
+    "endless": "while True: pass",
+    "writes a file": "open('/tmp/notes', 'w'); print(int(input()) ** 2)",
+}
+
+if __name__ == "__main__":
+    with Prism() as cluster:
+        for name, text in PROGRAMS.items():
+            print(f"{name}: {reward(cluster, text, TESTS)}")

@@ -1,0 +1,187 @@
+"""Limits the CPU time of execs, and estimates how long they wait for a CPU (docs/adr/0239)."""
+
+import asyncio
+import random
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from prism_agent import limits
+from prism_agent.guest.supervisor.protocol import Reason, RingHeader
+from prism_agent.linux.cpu_load import TICK_S, IdleTime, is_any_runnable, read_idle_time
+from prism_agent.runtime.guest import Footprint
+from prism_agent.sandboxes.execs.exec import Exec
+from prism_contract.errors import NotServedError
+
+#: A timeout is the cluster's failure if the exec has waited for this part of it. The docs promise
+#: it for a half; the difference is for the error of the estimate.
+_OVERLOAD_SHARE: Final = 1 / 3
+#: The mean time between samples is at least this, and this part of the age of the newest exec.
+#: A second then has 25 samples, and an hour 150.
+_INTERVAL_MIN_S, _INTERVAL_SHARE = 0.04, 1 / 16
+#: A sample reads at most this many threads, and each thread delays the next sample by this time. So
+#: a sandbox with many threads takes about a hundredth of the agent's time.
+_THREADS_MAX, _THREAD_DELAY_S = 256, 0.002
+
+
+@dataclass(slots=True)
+class CpuWait:
+    """Adds up the time in which a sandbox wanted a CPU, and had none because of other work.
+
+    Attributes:
+        node: The idle time of the node at the last sample.
+        cpu_ns: The CPU time of the sandbox at that sample.
+        was_runnable: Whether the sandbox wanted a CPU at that sample.
+        total_s: The sum. It can decrease: a sandbox may use its quota just before a sample, and
+            wait for the next quota after it.
+    """
+
+    node: IdleTime
+    cpu_ns: int
+    was_runnable: bool = True
+    total_s: float = 0.0
+
+    def add(
+        self, node: IdleTime, footprint: Footprint, is_runnable: Callable[[], bool] | None = None
+    ) -> None:
+        """Add the time since the last sample. Without `is_runnable`, assume the last state."""
+        passed_s = node.time_s - self.node.time_s
+        if passed_s < 2 * TICK_S:  # too short for the idle time to show
+            return
+        cpu_ns = footprint.cpu_ns() or self.cpu_ns
+        # While any CPU is idle, the load is not to blame, whatever the sandbox does.
+        busy_share = min(1.0, 1 - (node.idle_s - self.node.idle_s) / passed_s)
+        if busy_share > 0:
+            runnable = self.was_runnable if is_runnable is None else is_runnable()
+            wanted_s = passed_s * (self.was_runnable + runnable) / 2
+            # This is how long the work takes on an idle node, with the sandbox's own quota.
+            served_s = (cpu_ns - self.cpu_ns) / 1e9 / min(1.0, footprint.cpu_limit_cores())
+            self.total_s += busy_share * (wanted_s - served_s)
+            self.was_runnable = runnable
+        else:
+            self.was_runnable = False
+        self.node, self.cpu_ns = node, cpu_ns
+
+
+class CpuWatcher:
+    """Watches those execs of a sandbox that have a timeout or a limit of CPU time.
+
+    Args:
+        kill: Kills an exec. It is called again if the exec does not end.
+    """
+
+    def __init__(self, kill: Callable[[Exec], None]) -> None:
+        #: The counters of the running sandbox; None means that it is not measured.
+        self.footprint: Footprint | None = None
+        self._kill = kill
+        self._wait = CpuWait(IdleTime(0, 0), 0)
+        #: The watched execs, oldest first, each with the sum of `_wait` at its start.
+        self._running: dict[Exec, float] = {}
+        #: The next check of each exec with a limit of CPU time.
+        self._checks: dict[Exec, asyncio.TimerHandle] = {}
+        self._sampler: asyncio.TimerHandle | None = None
+        #: The mean time until the next sample, and the least that the number of threads allows.
+        self._interval_s = self._interval_min_s = _INTERVAL_MIN_S
+
+    def begin(self, exec_: Exec) -> None:
+        """Watch a new exec, before its record is saved.
+
+        Raises:
+            NotServedError: It has a limit of CPU time, which this node does not measure.
+        """
+        self.watch(exec_)
+        if exec_.record.cpu_time_ns and exec_ not in self._running:
+            raise NotServedError("cpu_time on a node without cgroups")
+
+    def watch(self, exec_: Exec) -> None:
+        """Watch a new or an adopted exec, if it has a limit."""
+        record, footprint = exec_.record, self.footprint
+        if not (record.timeout_s or record.cpu_time_ns) or exec_ in self._running:
+            return
+        if footprint is None or (cpu_ns := footprint.cpu_ns()) is None:
+            return
+        if self._running:
+            self._wait.add(read_idle_time(), footprint)
+        else:
+            self._wait = CpuWait(read_idle_time(), cpu_ns)
+        self._running[exec_] = self._wait.total_s
+        if self._sampler is None or self._interval_s > self._interval_min_s:
+            self._sample_later(footprint)
+        if record.cpu_time_ns:
+            # A resumed virtual machine can have a new cgroup, which counts from 0.
+            if record.cpu_start_ns is None or record.cpu_start_ns > cpu_ns:
+                record.cpu_start_ns = cpu_ns
+            self._check_later(exec_, footprint, TICK_S)
+
+    def end(self, exec_: Exec, header: RingHeader) -> None:
+        """Add the verdicts and the wait to the record of an exec that has ended."""
+        record, footprint = exec_.record, self.footprint
+        if footprint is None:
+            return
+        if record.cpu_time_ns:
+            # Also if it has ended by itself: the verdict must not depend on the time of a check.
+            record.cpu_time_exceeded |= _left_s(exec_, footprint) < 0
+        if (before_s := self._running.get(exec_)) is None:
+            return
+        self._wait.add(read_idle_time(), footprint)
+        self.forget(exec_)
+        wait_s = max(0.0, min(self._wait.total_s - before_s, header.exit_s - record.start_time_s))
+        record.overloaded = (
+            header.reason is Reason.TIMEOUT and wait_s > _OVERLOAD_SHARE * record.timeout_s > 0
+        )
+        if record.usage is not None:
+            record.usage.cpu_wait_ns = int(wait_s * 1e9)
+
+    def forget(self, exec_: Exec) -> None:
+        """Stop watching an exec."""
+        self._running.pop(exec_, None)
+        if (check := self._checks.pop(exec_, None)) is not None:
+            check.cancel()
+        if not self._running and self._sampler is not None:
+            self._sampler.cancel()
+            self._sampler = None
+
+    def _check_later(self, exec_: Exec, footprint: Footprint, delay_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        self._checks[exec_] = loop.call_later(delay_s, self._check, exec_, footprint)
+
+    def _check(self, exec_: Exec, footprint: Footprint) -> None:
+        """Kill an exec that is over its limit, or check again when it can first be."""
+        left_s = _left_s(exec_, footprint)
+        if left_s < 0:
+            exec_.record.cpu_time_exceeded = True
+            self._check_later(exec_, footprint, 2 * limits.END_GRACE_S)
+            self._kill(exec_)
+        else:
+            # An exec that sleeps just below its limit gets fewer and fewer checks.
+            least_s = max(TICK_S, min(1.0, _age_s(exec_) / 100))
+            self._check_later(exec_, footprint, max(least_s, left_s / footprint.cpu_limit_cores()))
+
+    def _sample_later(self, footprint: Footprint) -> None:
+        if self._sampler is not None:
+            self._sampler.cancel()
+        newest = next(reversed(self._running))
+        self._interval_s = max(self._interval_min_s, _INTERVAL_SHARE * _age_s(newest))
+        # At random times, so that samples do not follow the rhythm of a program or of its quota.
+        delay_s = self._interval_s * random.uniform(0.5, 1.5)  # noqa: S311
+        self._sampler = asyncio.get_running_loop().call_later(delay_s, self._sample, footprint)
+
+    def _sample(self, footprint: Footprint) -> None:
+        def is_runnable() -> bool:
+            threads = footprint.threads()[: -_THREADS_MAX - 1 : -1]  # the newest first
+            self._interval_min_s = max(_INTERVAL_MIN_S, _THREAD_DELAY_S * len(threads))
+            return is_any_runnable(threads)
+
+        self._wait.add(read_idle_time(), footprint, is_runnable)
+        self._sample_later(footprint)
+
+
+def _age_s(exec_: Exec) -> float:
+    return time.time() - exec_.record.start_time_s
+
+
+def _left_s(exec_: Exec, footprint: Footprint) -> float:
+    """Return the CPU time that an exec may still use."""
+    record = exec_.record
+    return ((record.cpu_start_ns or 0) + record.cpu_time_ns - (footprint.cpu_ns() or 0)) / 1e9

@@ -1,0 +1,84 @@
+"""Only the load of the node counts as a wait for a CPU, and can excuse a timeout."""
+
+import threading
+from pathlib import Path
+from unittest.mock import Mock, patch
+
+import pytest
+
+from prism_agent.guest.supervisor.output_store import RingStore
+from prism_agent.guest.supervisor.protocol import Reason, State
+from prism_agent.linux.cpu_load import IdleTime, is_any_runnable
+from prism_agent.sandboxes.execs import cpu
+from prism_agent.sandboxes.execs.exec import Exec, ExecRecord, ExecUsage
+from prism_client.aio.results import ExecTimeoutError, Result, check_time_limits
+from prism_contract.errors import NotServedError
+
+
+@pytest.mark.parametrize(
+    ("limit", "used", "idle", "runnable", "wait_s"),
+    [
+        pytest.param(1, [0.1], 0, True, 9, id="starved"),
+        pytest.param(0.5, [0.1], 0, True, 8, id="starved below its quota"),
+        pytest.param(1, [0], 0, False, 0, id="sleeps"),
+        pytest.param(4, [1], 0, True, 0, id="many threads on one core"),
+        pytest.param(0.1, [0.1], 0, True, 0, id="small quota"),
+        pytest.param(1, [4, 0, 0, 0], 0, True, 0, id="many threads use the quota at once"),
+        pytest.param(1, [0], 1, True, 0, id="looks runnable while a core is idle"),
+    ],
+)
+def test_the_wait_in_ten_seconds(
+    limit: float, used: list[float], idle: float, runnable: bool, wait_s: float
+) -> None:
+    wait, footprint = cpu.CpuWait(IdleTime(0, 0), 0), Mock(cpu_limit_cores=lambda: limit)
+    for step in range(1, 101):
+        footprint.cpu_ns.return_value = wait.cpu_ns + int(used[step % len(used)] * 1e8)
+        wait.add(IdleTime(idle * step / 10, step / 10), footprint, lambda: runnable)
+    assert wait.total_s == pytest.approx(wait_s, abs=0.1)
+
+
+def limited_exec(directory: Path) -> Exec:
+    """Return an exec with a timeout of 10 s, and 9 s of CPU time."""
+    record = ExecRecord(
+        exec_id="ex", number=1, request_id="", digest="", argv=[], start_time_s=0, oom_kills=0,
+        stdin=False, timeout_s=10, cpu_time_ns=9 * 10**9, usage=ExecUsage(0, 0, 0, 0, False),
+    )  # fmt: skip
+    return Exec(RingStore(directory), record)
+
+
+@pytest.mark.parametrize(
+    ("used_s", "ended", "reason", "origin"),
+    [
+        (5, Reason.TIMEOUT, "NODE_OVERLOADED", "cluster"),
+        (8, Reason.TIMEOUT, "COMMAND_TIMEOUT", "sandbox"),
+        (10, Reason.TIMEOUT, "CPU_TIME_EXCEEDED", "sandbox"),
+        (10, Reason.NONE, "CPU_TIME_EXCEEDED", "sandbox"),
+    ],
+)
+async def test_the_verdict_on_a_busy_node(
+    tmp_path: Path, used_s: int, ended: Reason, reason: str, origin: str
+) -> None:
+    exec_, watcher = limited_exec(tmp_path), cpu.CpuWatcher(Mock())
+    watcher.footprint = footprint = Mock(cpu_limit_cores=lambda: 1, cpu_ns=lambda: 10**9)
+    code = 137 if ended is Reason.TIMEOUT else 0
+    exec_.header = Mock(state=State.EXITED, reason=ended, exit_s=10, exit_code=code, signal=0)
+    with patch.object(cpu, "read_idle_time", side_effect=[IdleTime(0, 0), IdleTime(0, 10)]):
+        watcher.begin(exec_)
+        footprint.cpu_ns = lambda: (1 + used_s) * 10**9
+        watcher.end(exec_, exec_.header)
+    status = exec_.exit()
+    assert status is not None
+    assert (status.exit_code, status.usage.cpu_wait.seconds) == (137, 10 - used_s)
+    with pytest.raises(ExecTimeoutError) as raised:
+        check_time_limits(Result(status.exit_code, reason=status.reason), 10)
+    assert (raised.value.reason, raised.value.origin) == (reason, origin)
+
+
+def test_a_node_without_cgroups_refuses_the_limit(tmp_path: Path) -> None:
+    with pytest.raises(NotServedError, match="cpu_time"):
+        cpu.CpuWatcher(Mock()).begin(limited_exec(tmp_path))
+
+
+def test_a_running_thread_is_found_among_ended_ones() -> None:
+    assert not is_any_runnable([0])
+    assert is_any_runnable([0, threading.get_native_id()])
