@@ -94,6 +94,11 @@ class SecretStore:
         """Return the values of a sandbox's secrets. Secrets that have not arrived are omitted."""
         return [self._values[use.name] for use in spec.secrets if use.name in self._values]
 
+    def readable(self, spec: sandbox_pb2.SandboxSpec) -> list[sandbox_pb2.SecretUse]:
+        """Return the secrets whose values a sandbox can read, the longest value first."""
+        uses = (use for use in spec.secrets if not use.hosts)
+        return sorted(uses, key=lambda use: -len(self._values.get(use.name, "")))
+
     def environment(self, spec: sandbox_pb2.SandboxSpec) -> dict[str, str]:
         """Return the environment variables of a sandbox that have secrets. Call `wait` first."""
         return {use.env: self._value_for_sandbox(use) for use in spec.secrets if use.env}

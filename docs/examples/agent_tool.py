@@ -14,15 +14,14 @@ from prism_client import ExecTimeoutError, Sandbox
 def run_command(sandbox: Sandbox, command: str, timeout_s: float = 60) -> str:
     """Run a command of the model, and return the text that the model gets."""
     try:
-        script = f"exec 2>&1\n{command}"
-        result = sandbox.exec(script, bash=True, timeout=timeout_s, output_limit=16_000)
+        result = sandbox.exec(command, session="main", timeout=timeout_s, output_limit=16_000)
     except ExecTimeoutError as error:
-        return f"killed after {timeout_s} s\n{error.result.stdout}"
-    return f"exit status {result.exit_code}\n{result.stdout}"
+        return f"killed after {timeout_s} s\n{error.result.stdout}{error.result.stderr}"
+    return f"exit status {result.exit_code}\n{result.stdout}{result.stderr}"
 
 
 # One sandbox for each conversation. The ttl removes it if this program crashes.
 with Sandbox.create(memory="1Gi", ttl="1h") as sandbox:
-    print(run_command(sandbox, "echo 'print(6 * 7)' > answer.py"), end="")
+    print(run_command(sandbox, "cd /tmp; echo 'print(6 * 7)' > answer.py"), end="")
     print(run_command(sandbox, "[[ -f answer.py ]] && python3 answer.py"), end="")
     print(run_command(sandbox, "echo thinking; sleep 600", timeout_s=1), end="")

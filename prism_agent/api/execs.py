@@ -6,6 +6,7 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from typing import Any, Final
 
 import grpc.aio
@@ -18,6 +19,7 @@ from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.execs import streams
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.manager import ExecManager
+from prism_agent.sandboxes.execs.session import make_user_directory, validate_session
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError, SandboxGoneError
 from prism_contract.names import shorten, validate_env, validate_request_id, validate_user
@@ -57,7 +59,9 @@ def validate_start(start: sandbox_pb2.ExecStart) -> None:
         validate_user(group, "start.groups")
     if start.request_id:
         validate_request_id(start.request_id, "start.request_id")
-    if not start.image_command:
+    if start.session or start.command:
+        validate_session(start)
+    elif not start.image_command:
         _validate_argv(start.argv[:])
     elif start.argv:
         raise InvalidArgumentError(
@@ -161,6 +165,8 @@ class AgentService(PortService):
                 history.raise_if_recovered(start.request_id)
             await history.wait_for_files()
         execs = self._sandboxes.execs(start.sandbox)
+        if start.session and (uid := await execs.find_uid(start.user)):
+            await make_user_directory(partial(self._sandboxes.open_files, start.sandbox), uid)
         # Finish the iterator if possible: an unfinished generator needs a task that closes it.
         only_reads = context.is_fully_read and await anext(request_iterator, None) is None
         exec_ = await execs.start(start)

@@ -104,6 +104,7 @@ OnDisconnect = Annotated[
         "prismctl exec -i web sh < script.sh",
         "prismctl exec --env MODE=test --cwd /tmp web env",
         "prismctl exec --user root web apt-get install -y git",
+        "prismctl exec --session main web 'cd /tmp; export MODE=test'",
         "prismctl exec --detach web sleep 600",
         "prismctl exec --on-disconnect kill web make test",
     ],
@@ -120,6 +121,15 @@ def exec_(
             "--detach", "-d", help="Start the command in the background, and print its exec id."
         ),
     ] = False,
+    session: Annotated[
+        str,
+        typer.Option(
+            "--session",
+            metavar="NAME",
+            help="Run the command in this shell session, which remembers its directory, variables "
+            "and functions. A single argument is shell code.",
+        ),
+    ] = "",
     env: options.Env = None,
     cwd: Cwd = "",
     user: User = "",
@@ -130,8 +140,8 @@ def exec_(
 ) -> None:
     r"""Run a command in a sandbox, and exit with its exit status.
 
-    The command starts without a shell. If the connection breaks, the command continues and prismctl
-    attaches to it again.
+    The command starts without a shell, except with --session. If the connection breaks, the command
+    continues and prismctl attaches to it again.
 
     Ctrl-C and SIGTERM are sent to the command. Ctrl-\ ends prismctl and leaves the command running.
     With -it, all keys are sent to the command, except Ctrl-P Ctrl-Q, which leaves it running.
@@ -161,6 +171,9 @@ def exec_(
         cpu_time=cpu_time,
     )
     start.sandbox, start.detach = name, detach
+    if session:
+        start.session, start.command = session, argv[0] if len(argv) == 1 else shlex.join(argv)
+        del start.argv[:]
     if on_disconnect == "kill":
         start.on_disconnect = sandbox_pb2.ON_DISCONNECT_KILL
     with Client(settings.client_config()) as client:

@@ -178,6 +178,7 @@ class AsyncSandbox(HintsMixin):
         self,
         command: str | Sequence[str],
         *,
+        session: str = "",
         bash: bool = False,
         cwd: str = "",
         env: Mapping[str, str] | None = None,
@@ -198,9 +199,10 @@ class AsyncSandbox(HintsMixin):
         Args:
             command: A string is run by `sh -c`. A sequence is a program with its arguments, which
                 no shell interprets.
-            bash: Run a string with bash instead of sh, if the sandbox has bash. Use this for
-                commands from a language model, which expects that `source`, `[[` and `set -o
-                pipefail` work.
+            session: Name of a shell session, such as "main". Bash runs the string, with the
+                directory, variables and functions that earlier commands of the session have left.
+                Use this for commands from a language model. `cwd` then acts as a `cd`.
+            bash: Run a string with bash instead of sh, if the sandbox has bash.
             cwd: Working directory. Default: the image's working directory, which is also the base
                 of a relative path.
             env: Environment variables, which override those of the sandbox.
@@ -226,6 +228,7 @@ class AsyncSandbox(HintsMixin):
         timeout_s = None if timeout is None else to_seconds("timeout", timeout)
         process = await self.start_exec(
             command,
+            session=session,
             bash=bash,
             cwd=cwd,
             env=env,
@@ -257,6 +260,7 @@ class AsyncSandbox(HintsMixin):
         self,
         command: str | Sequence[str],
         *,
+        session: str = "",
         bash: bool = False,
         cwd: str = "",
         env: Mapping[str, str] | None = None,
@@ -274,6 +278,7 @@ class AsyncSandbox(HintsMixin):
 
         Args:
             command: As for `exec`.
+            session: As for `exec`.
             bash: As for `exec`.
             cwd: Working directory. Default: the image's working directory, which is also the base
                 of a relative path.
@@ -296,15 +301,22 @@ class AsyncSandbox(HintsMixin):
         if on_disconnect not in _ON_DISCONNECT:
             text = f'on_disconnect must be "keep" or "kill", not {on_disconnect!r}'
             raise InvalidArgumentError(text, field="on_disconnect")
-        if bash:
+        script = None
+        if session or bash:
             if not isinstance(command, str):
-                raise TypeError("bash=True needs a text as command: no shell interprets a sequence")
-            listed_argv = listed_argv or to_argv(command)
-            command = bash_or_sh("-c", command)
+                option = "session" if session else "bash=True"
+                raise TypeError(f"{option} needs a text as command: no shell interprets a sequence")
+            if check_text("session", session):  # a model can write half of a surrogate pair
+                script, command = command.encode(errors="replace").decode(), ()
+            else:
+                listed_argv = listed_argv or to_argv(command)
+                command = bash_or_sh("-c", command)
         request = pb.ExecStart(
             sandbox=self.id,
             request_id=new_request_id(),
             argv=to_argv(command),
+            session=session,
+            command=script,
             env=check_texts("env", env),
             cwd=check_text("cwd", cwd),
             user=check_text("user", user),

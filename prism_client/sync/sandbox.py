@@ -109,6 +109,7 @@ class Sandbox(HintsMixin):
         self,
         command: str | Sequence[str],
         *,
+        session: str = "",
         bash: bool = False,
         cwd: str = "",
         env: Mapping[str, str] | None = None,
@@ -129,9 +130,10 @@ class Sandbox(HintsMixin):
         Args:
             command: A string is run by `sh -c`. A sequence is a program with its arguments, which
                 no shell interprets.
-            bash: Run a string with bash instead of sh, if the sandbox has bash. Use this for
-                commands from a language model, which expects that `source`, `[[` and `set -o
-                pipefail` work.
+            session: Name of a shell session, such as "main". Bash runs the string, with the
+                directory, variables and functions that earlier commands of the session have left.
+                Use this for commands from a language model. `cwd` then acts as a `cd`.
+            bash: Run a string with bash instead of sh, if the sandbox has bash.
             cwd: Working directory. Default: the image's working directory, which is also the base
                 of a relative path.
             env: Environment variables, which override those of the sandbox.
@@ -157,6 +159,7 @@ class Sandbox(HintsMixin):
         return run(
             self._async.exec(
                 command,
+                session=session,
                 bash=bash,
                 cwd=cwd,
                 env=env,
@@ -175,6 +178,7 @@ class Sandbox(HintsMixin):
         self,
         command: str | Sequence[str],
         *,
+        session: str = "",
         bash: bool = False,
         cwd: str = "",
         env: Mapping[str, str] | None = None,
@@ -192,6 +196,7 @@ class Sandbox(HintsMixin):
 
         Args:
             command: As for `exec`.
+            session: As for `exec`.
             bash: As for `exec`.
             cwd: Working directory. Default: the image's working directory, which is also the base
                 of a relative path.
@@ -215,6 +220,7 @@ class Sandbox(HintsMixin):
             run(
                 self._async.start_exec(
                     command,
+                    session=session,
                     bash=bash,
                     cwd=cwd,
                     env=env,

@@ -50,11 +50,11 @@ async def test_after_two_recoveries_the_error_names_the_step_of_the_first(
     lease = _SHORT_LEASE.format(seconds=4 * slack)
     async with start(tmp_path, "one", "two", control_prelude=lease, prelude=_SLOW) as cluster:
         sandbox = await cluster.prism.create(on_node_loss="restore")
-        await sandbox.exec("echo 1 > a")
+        await sandbox.exec("echo 1 > a; FILE=a", session="main")
         await sandbox.sync()
         lost = cluster.agents[(await sandbox.info()).node]
         (lost.data_dir / "slow").touch()
-        assert (await sandbox.exec("echo 2 >> a")).step == 2
+        assert (await sandbox.exec("echo 2 >> a; FILE=b", session="main")).step == 2
         await lost.kill()
         await has_recovered(cluster, sandbox, 1)
         (lost.data_dir / "slow").unlink()
@@ -63,7 +63,7 @@ async def test_after_two_recoveries_the_error_names_the_step_of_the_first(
         with pytest.raises(SandboxRestoredError) as restored:
             await sandbox.files.read("a")
         assert restored.value.step == 1
-        last = await sandbox.exec("cat a")
+        last = await sandbox.exec("cat $FILE", session="main")
         assert last.stdout == "1\n"
 
         # A program does not go back to a step from before it has connected.

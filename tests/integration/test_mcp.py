@@ -56,6 +56,9 @@ async def work(client: Client) -> None:
     assert await model.use("run_command", command="echo no >&2; exit 3") == "no\n[exit status 3]"
     bash = "set -o pipefail; source /dev/null && [[ a ]] && (exit 4) | true"
     assert (await model.use("run_command", command=bash)).endswith("[exit status 4]")
+    await model.use("run_command", command="cd /tmp; A=1", session="two")
+    assert "/tmp 1\n" in await model.use("run_command", command="echo $PWD $A", session="two")
+    assert "pipefail" in await model.use("run_command", command="echo $SHELLOPTS")
     long = await model.use("run_command", command="seq 1 20000")
     assert len(long) < 17_000
     assert long.startswith("1\n2\n")

@@ -105,6 +105,7 @@ async def test_sandbox_gets_secrets_that_reach_no_disk_of_its_node(
         assert await digests(sandbox) == [digest(VALUE), digest(CERTIFICATE)]
         refused = await sandbox.exec("echo x >/run/secrets/cert")
         assert "Read-only" in refused.stderr
+        await sandbox.exec("A=$TOKEN$(cat /run/secrets/cert)", session="main")
         await sandbox.exec("echo kept >/file; sync")
 
         # A copy of its disk, and an image of it.
@@ -112,6 +113,8 @@ async def test_sandbox_gets_secrets_that_reach_no_disk_of_its_node(
         shown += prismctl(control, "snapshot", "info", "saved", "-o", "json")
         copy = await prism.create(snapshot="saved")
         assert await digests(copy) == [digest(VALUE), digest(CERTIFICATE)]
+        copied = await copy.exec("printf $A | sha256sum", session="main")
+        assert digest(VALUE + CERTIFICATE) in copied.stdout
         await copy.delete()
         await sandbox.commit("box:2")
 
@@ -119,6 +122,7 @@ async def test_sandbox_gets_secrets_that_reach_no_disk_of_its_node(
         await agent.kill()
         await agent.start()
         assert await digests(sandbox) == [digest(VALUE), digest(CERTIFICATE)]
+        assert (await sandbox.exec("printf $A | sha256sum", session="main")).stdout == copied.stdout
         new = VALUE[::-1]
         assert prismctl(control, "secret", "create", "KEY", given=new).endswith("with --replace")
         assert prismctl(control, "secret", "create", "KEY", "--replace", given=new) == "KEY"

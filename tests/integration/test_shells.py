@@ -1,10 +1,13 @@
-"""Which shell runs a text, in real sandboxes."""
+"""Which shell runs a text, and shell sessions, in real sandboxes."""
+
+import os
 
 import pytest
 
-from prism_client import AsyncPrism
+from prism_client import AsyncPrism, ExecTimeoutError
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs sandboxes with disks")
 
 
 async def test_bash_runs_a_text_if_it_is_asked_for(prism: AsyncPrism) -> None:
@@ -21,3 +24,36 @@ async def test_sh_takes_the_place_of_a_missing_bash(prism: AsyncPrism) -> None:
     async with prism.create("busybox:1") as sandbox:
         result = await sandbox.exec("echo $0 $#; exit 4", bash=True)
         assert (result.exit_code, result.stdout, result.stderr) == (4, "/bin/sh 0\n", "")
+        await sandbox.exec("cd /etc; A=1", session="main")
+        assert (await sandbox.exec("echo $PWD $A", session="main")).stdout == "/etc 1\n"
+
+
+@needs_root
+async def test_a_session_is_in_forks_and_restores_but_in_no_diff(prism: AsyncPrism) -> None:
+    text = "cd /etc; A=1; f() { echo $PWD $A; }; exit 3"
+    async with prism.create(history="1h") as sandbox:
+        await sandbox.exec(text, session="main")
+        with pytest.raises(ExecTimeoutError):
+            await sandbox.exec("A=2; sleep 600", session="main", timeout=0.2)
+        async with (await sandbox.fork())[0] as fork:
+            assert (await fork.exec("f # \0\ud800", session="main")).stdout == "/etc 1\n"
+        await sandbox.exec("A=3", session="main")
+        assert (await sandbox.diff()).added == []
+        await sandbox.restore(1)
+        assert (await sandbox.exec("f", session="main")).stdout == "/etc 1\n"
+        assert (await sandbox.exec("f", session="other")).exit_code == 127
+        assert (await sandbox.exec("#" * 2**20, session="main")).exit_code == 0
+        step = (await sandbox.history(first=1))[0]
+        assert (step.command, step.exit_code, step.changed_paths) == (text, 3, [])
+        assert step.usage is not None
+
+
+@needs_root
+async def test_a_grader_does_not_get_the_session_of_a_model(prism: AsyncPrism) -> None:
+    async with prism.create() as sandbox:
+        await sandbox.exec("A=task", session="main")
+        await sandbox.snapshot("task")
+        await sandbox.exec("A=model; ln -s /run/prism /tmp/link", session="main")
+        for paths in (["/"], ["/run/prism/sessions", "/var/run/prism", "/tmp/link/sessions"]):
+            async with prism.create_grader(await sandbox.submission("task", paths)) as grader:
+                assert (await grader.exec("echo $A", session="main")).stdout == "task\n"

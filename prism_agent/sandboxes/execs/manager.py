@@ -25,6 +25,7 @@ from prism_agent.sandboxes.execs.control import ExecControl
 from prism_agent.sandboxes.execs.exec import Exec, ExecRecord, request_digest, truncate_argv
 from prism_agent.sandboxes.execs.launch import launch, start_error
 from prism_agent.sandboxes.execs.meter import Meter
+from prism_agent.sandboxes.execs.session import in_session
 from prism_agent.sandboxes.execs.start_command import (
     MAIN_ID,
     main_request,
@@ -492,6 +493,8 @@ class ExecManager(ExecControl):
         digest = request_digest(start)
         if start.image_command:
             start = with_image_command(start, self._spec.image, self._image_config())
+        elif start.session:
+            start = in_session(start, context, self._secrets.readable(self._spec))
         record = ExecRecord(
             exec_id=exec_id or generate_id("ex"),
             number=self._table.next_number,
@@ -525,6 +528,12 @@ class ExecManager(ExecControl):
             raise
         self._overdue.expect_time_limit(exec_)
         return exec_
+
+    async def find_uid(self, user: str) -> int:
+        """Return the user id of an exec that names this user. Raises like `find_context`."""
+        if not (user or self._image_config().user):
+            return 0
+        return (await find_context(self._running, user, {})).user.uid
 
     def default_user(self) -> str:
         """Return the user that runs commands by default, as the image names it.

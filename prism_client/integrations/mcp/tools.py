@@ -184,17 +184,18 @@ class Tools:
         self,
         sandbox: SandboxName,
         command: Annotated[str, Field(description="For bash, or sh if the image has no bash")],
-        directory: Annotated[
-            str, Field(description="Working directory. Default: that of the image")
-        ] = "",
+        directory: Annotated[str, Field(description="Change to this directory first")] = "",
         wait_seconds: Seconds = 60,
+        session: Annotated[str, Field(min_length=1, description="Name of the shell")] = "main",
     ) -> str:
         """Run a shell command, and return its output and exit status.
 
+        The directory, variables and functions last from one command of a session to the next.
         For a server, or other long work, use a short wait_seconds: the command keeps running, and
         read_output returns its further output.
         """
-        process = await (await self._find(sandbox)).start_exec(command, bash=True, cwd=directory)
+        target = await self._find(sandbox)
+        process = await target.start_exec(command, session=session, cwd=directory)
         return await _report(process, wait_seconds)
 
     async def run_code(

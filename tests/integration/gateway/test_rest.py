@@ -103,6 +103,12 @@ def test_command_sends_its_output_as_events(gateway: GatewayClient, sandbox: str
     assert output([data for _, data in rest]) == b"error\n"
 
 
+def test_commands_share_a_shell_session(gateway: GatewayClient, sandbox: str) -> None:
+    for text, expected in (("cd /etc", b""), ("pwd", b"/etc\n")):
+        answer = gateway.request("POST", f"{sandbox}/execs", {"session": "main", "command": text})
+        assert output([data for _, data in events(answer)]) == expected
+
+
 def test_one_request_id_is_in_the_audit_logs_of_control_node_and_agent(
     gateway: GatewayClient, sandbox: str, audit_logs: Path
 ) -> None:

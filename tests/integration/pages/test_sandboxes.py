@@ -131,6 +131,7 @@ STEPS: Final = {
         "--host": Step(waits_for="Value: ", keys="the-second-key\n"),
         "curl": Step(shows='"list"', then='grep "Bearer the-second-key" "$MIRROR/requests"'),
     },
+    "sessions": {"show()": Step(shows="test in /tmp"), "work pwd": Step(shows="/etc")},
     "snapshots": {
         "--count 8": Step(shows=r"(\S+\n){8}"),
         "restore": Step(then="prismctl exec web test -f /workspace/main.py"),

@@ -2624,6 +2624,8 @@ class ExecStart(_message.Message):
     GROUPS_FIELD_NUMBER: _builtins.int
     OMIT_FROM_LOGS_FIELD_NUMBER: _builtins.int
     INLINE_RESULT_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox. It must be READY unless `wait_ready` is set."""
     request_id: _builtins.str
@@ -2676,6 +2678,13 @@ class ExecStart(_message.Message):
     """Makes short commands cheaper. The first response waits up to 50 ms for the end of the command.
     If the command has ended with little output, that response has its result, and is the only one.
     """
+    session: _builtins.str
+    """Name of a shell session, such as "main", in which `command` runs. `argv` must be empty. The
+    command begins with the directory, variables, functions and options that earlier commands of
+    this session and user have left. `cwd` acts as a `cd` before it; `env` is only for this command.
+    """
+    command: _builtins.str
+    """With `session`: any text of up to 1 MiB. Bash runs it, or sh if the sandbox has no bash."""
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The program and its arguments. No shell interprets them. The program is searched for in PATH.
@@ -2740,10 +2749,12 @@ class ExecStart(_message.Message):
         groups: _abc.Iterable[_builtins.str] | None = ...,
         omit_from_logs: _builtins.bool = ...,
         inline_result: _builtins.bool = ...,
+        session: _builtins.str = ...,
+        command: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time", "terminal", b"terminal", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "cpu_time", b"cpu_time", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "inline_result", b"inline_result", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "command", b"command", "cpu_time", b"cpu_time", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "inline_result", b"inline_result", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "session", b"session", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

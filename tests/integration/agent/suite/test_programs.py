@@ -131,3 +131,19 @@ async def test_sandboxes_of_a_private_network_reach_each_other(
     # A virtual machine sees its own address in place of the client's.
     seen = qemu.ADDRESS if control_plane.reports["server"].runtime == "vm" else "198.18.1.2"
     assert (await agent.python("client", ask)).stdout.decode() == f"{seen}\n"
+
+
+async def test_each_user_has_its_own_shell_sessions(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    async def run(user: str, text: str) -> bytes:
+        result = await agent.run("sb-shell", [], session="main", command=text, user=user)
+        return result.stdout + result.stderr
+
+    await control_plane.create("sb-shell")
+    assert b"denied" in await run("sandbox", "cd /etc; A=user; mkdir /run/prism/sessions/0")
+    assert await run("", "echo $A; A=root") == b"\n"
+    assert b"denied" in await run("sandbox", "cat /run/prism/sessions/0/main")
+    assert await run("sandbox", "echo $PWD $A") == b"/etc user\n"
+    assert (await run("", "echo $A; rm -r /run/prism; touch /run/prism")).startswith(b"root\n")
+    assert b"keeps its earlier state" in await run("sandbox", "true")

@@ -1,0 +1,144 @@
+"""Shell sessions: each command has a new shell, which loads and saves a file (docs/adr/0241).
+
+The sandbox controls that file, so the agent never reads it.
+"""
+
+import contextlib
+import hashlib
+import re
+import shlex
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent.guest.files.base import Files
+from prism_agent.network.proxy.trust import TRUST_DIRECTORY
+from prism_agent.sandboxes.execs.context import ExecContext
+from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_contract.limits import KIB, MIB
+from prism_contract.names import validate_name
+from prism_formats.archive.entry import END, Entry, Kind, encode
+
+#: Has a directory for each user id. Diffs, submissions and images leave it out.
+_DIRECTORY: Final = f"{TRUST_DIRECTORY}/sessions"
+#: Half of what Linux passes to a new program.
+_COMMAND_BYTES_MAX: Final = 1 * MIB
+#: Characters in one environment variable. Each has up to 4 bytes, and Linux takes 128 KiB.
+_PART_LENGTH: Final = 30 * KIB
+#: Each command reads the whole state, so a huge variable would slow down all later commands.
+_STATE_LENGTH_MAX: Final = 1 * MIB
+#: Variables that `launch` or bash sets.
+_DEFAULT_VARIABLES: Final = ("PATH", "HOME", "TERM", "SHELL", "HOSTNAME")
+
+_SCRIPT: Final = re.sub(r"(?m)^ *#.*\n", "", Path(__file__).with_suffix(".sh").read_text("utf-8"))
+#: The functions and variables of the script, which are no part of the state.
+_NAMES: Final = " ".join(sorted({*re.findall(r"__prism_\w+", _SCRIPT)}))
+#: One line, so that errors have the line numbers of the command. Only the command has standard
+#: error, so `set -x` shows nothing else.
+_MAIN: Final = (
+    '{ eval "$__prism_script"; __prism_begin && :; '
+    'eval "$__prism_text" 2>&9 9>&-; __prism_save "$@"; } 9>&2 2>/dev/null'
+)
+_CHOOSE_SHELL: Final = (
+    "for __shell in /bin/bash bash /bin/sh; do "
+    'command -v $__shell >/dev/null && exec $__shell -c "$0" ${__shell##*/}; done'
+)
+
+
+def validate_session(start: sandbox_pb2.ExecStart) -> None:
+    """Check the session and the command of a request. Raises an InvalidArgumentError."""
+    validate_name(start.session, "start.session")
+    if start.argv or start.image_command:
+        text = "start.argv: a session runs a text; use `command`, without argv or image_command"
+        raise InvalidArgumentError(text, field="start.argv")
+    if len(start.command.encode()) > _COMMAND_BYTES_MAX:
+        text = f"start.command: more than {_COMMAND_BYTES_MAX} bytes; send data through stdin"
+        raise InvalidArgumentError(text, field="start.command")
+
+
+async def make_user_directory(
+    open_files: Callable[[], contextlib.AbstractAsyncContextManager[Files]], uid: int
+) -> None:
+    """Create the directory for the sessions of a user other than root, who cannot do that.
+
+    If the sandbox's files prevent it, the command still runs, and prints that it cannot save.
+    """
+    try:
+        async with open_files() as files:
+            with contextlib.suppress(NotFoundError):
+                if (await files.describe(f"{_DIRECTORY}/{uid}", False)).user_id == uid:
+                    return
+            await files.make_directory(_DIRECTORY, True, 0o755)
+        async with open_files() as files:  # only an archive can set the owner
+            path = _DIRECTORY.encode()
+            tree = await files.write_archive(path, b"", str(uid), keep_owners=False, as_edits=False)
+            await tree.write(encode(Entry(b"%d" % uid, Kind.DIRECTORY, 0o700)) + END, False)
+            await tree.finish()
+    except PrismError as error:
+        if error.origin == "cluster":
+            raise
+
+
+def in_session(
+    start: sandbox_pb2.ExecStart,
+    context: ExecContext,
+    secrets: Sequence[sandbox_pb2.SecretUse],
+    directory: str = _DIRECTORY,
+) -> sandbox_pb2.ExecStart:
+    """Return the request for the shell that runs a command of a session.
+
+    The text is passed in the environment. In an argument, `pkill -f server` would match it.
+
+    Args:
+        start: The request, with a session.
+        context: The user and the environment.
+        secrets: The secrets whose values must not be saved, the longest value first.
+        directory: Where the sandbox keeps its sessions.
+    """
+    text = start.command.replace("\0", "")  # as bash does with its input
+    code = f" {text}" if text.startswith("-") else text  # not an option of `eval`
+    offsets = range(0, len(code), _PART_LENGTH)
+    parts = {f"__prism_{at}": code[at : at + _PART_LENGTH] for at in offsets}
+    inherited = (*_DEFAULT_VARIABLES, *context.environment, *context.options, *start.env)
+    reading, secret_names = _read_secrets(secrets)
+    inputs = {
+        "file": f"{directory}/{context.user.uid}/{start.session}",
+        "inherited": _join_names(inherited),
+        "own": _join_names(start.env),
+        "has_cwd": "yes" if start.cwd else "",
+        "length_max": str(_STATE_LENGTH_MAX),
+        "names": " ".join((_NAMES, *secret_names)),
+    }
+    lines = [
+        "__prism_text=" + "".join(f"${name}" for name in parts),
+        " ".join(("unset __prism_script", *parts)),
+        *(f"__prism_{name}={shlex.quote(value)}" for name, value in inputs.items()),
+    ]
+    changed = sandbox_pb2.ExecStart()
+    changed.CopyFrom(start)
+    changed.argv.extend(("/bin/sh", "-c", _CHOOSE_SHELL, _MAIN))
+    changed.listed_argv[:] = start.listed_argv or ("/bin/sh", "-c", text)
+    changed.env.update(parts | {"__prism_script": "\n".join((*lines, reading, _SCRIPT))})
+    return changed
+
+
+def _join_names(names: Iterable[str]) -> str:
+    """Return the names that a shell can have as variables. An image can set any name."""
+    return " ".join(sorted({it for it in names if it.isascii() and it.isidentifier()} - {"PWD"}))
+
+
+def _read_secrets(secrets: Sequence[sandbox_pb2.SecretUse]) -> tuple[str, list[str]]:
+    """Return the code that defines `__prism_secrets`, and the variables that it sets."""
+    copies, calls = dict[str, str](), [":"]
+    for use in secrets:
+        key = hashlib.blake2b((use.env or use.path).encode(), digest_size=3).hexdigest()
+        if use.env:  # the command can unset it
+            copies[f"__prism_secret_{key}"] = use.env
+            calls.append(f'__prism_secret "$1" {key} "$__prism_secret_{key}"')
+        if use.path:
+            calls.append(f"__prism_read {shlex.quote(use.path)}")
+            calls.append(f'__prism_secret "$1" {key} "$__prism_value"')
+    code = "".join(f"{copy}=${name}\n" for copy, name in copies.items())
+    return f"{code}__prism_secrets() {{ {'; '.join(calls)}; }}", [*copies]
