@@ -76,7 +76,7 @@ def _collect_garbage() -> Iterator[None]:
 
 _SLACK = pytest.StashKey[int]()
 _HAS_WRONG_RESULT = pytest.StashKey[bool]()
-_REPEATED = ("slack", 5)
+_REPEATED = "expired wait"
 
 
 @pytest.fixture
@@ -99,10 +99,10 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     reports = runtestprotocol(item, log=False, nextitem=nextitem)
-    has_failed = any(each.failed and each.when == "call" for each in reports)
-    if has_failed and _HAS_WRONG_RESULT not in item.stash:
+    failures = [each.longreprtext for each in reports if each.failed and each.when == "call"]
+    if failures and _HAS_WRONG_RESULT not in item.stash:
         item.stash[_SLACK] = 5
-        item.user_properties.append(_REPEATED)
+        item.user_properties.append((_REPEATED, failures[0]))
         reports = runtestprotocol(item, log=False, nextitem=nextitem)
     for each in reports:
         item.ihook.pytest_runtest_logreport(report=each)
@@ -113,8 +113,11 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     # If a test often needs its second attempt, it may have found a race.
     for report in terminalreporter.stats.get("passed", ()):
-        if _REPEATED in map(tuple, report.user_properties):
+        if failure := dict(report.user_properties).get(_REPEATED):
             terminalreporter.write_line(f"passed only with more time: {report.nodeid}")
+            for line in failure.splitlines():
+                if line.startswith(("E ", "> ")):
+                    terminalreporter.write_line(f"    {line[:200]}")
 
 
 @pytest.fixture(scope="session", autouse=True)

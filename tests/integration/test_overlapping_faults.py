@@ -336,12 +336,16 @@ async def test_a_fork_without_a_replicated_step_waits_for_its_node_and_says_so(
     async with start(tmp_path, None, 4 * slack) as lab:
         sandbox, owner = await lab.episode(2)
         lab.switch(owner, "mute").touch()
+        (deaf := lab.switch(lab.other(owner), "deaf")).touch()  # it gets no replica of the fork
         (fork,) = await sandbox.fork(1)
         await fork.exec("echo 3 >> a")
         assert (len(await fork.history()), (await fork.info()).node) == (2, owner)
+        logs = lab.agents[owner].data_dir / "steps"
+        wait_for("the group commit", lambda: not any(logs.glob("log-*/*.open")))
         await lab.lose(owner)
         wait_for("it says why", lambda: f"node {owner}, which is LOST" in lab.row(fork).message)
         if returns:
+            deaf.unlink()
             await lab.agents[owner].start()
             assert await recovered(fork) == (1, "123")
         else:
