@@ -301,7 +301,7 @@ class AsyncSandbox(HintsMixin):
         if on_disconnect not in _ON_DISCONNECT:
             text = f'on_disconnect must be "keep" or "kill", not {on_disconnect!r}'
             raise InvalidArgumentError(text, field="on_disconnect")
-        script = None
+        script = ""
         if session or bash:
             if not isinstance(command, str):
                 option = "session" if session else "bash=True"
