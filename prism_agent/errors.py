@@ -4,6 +4,8 @@
 class StartError(Exception):
     """A sandbox could not be started; the message says why, for users."""
 
+    reason = "START_FAILED"
+
 
 def first_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the first exception of an exception group, which may contain other groups."""

@@ -20,7 +20,7 @@ class ArchiveService(FileService):
     ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
         """Stream a file or a directory as an archive."""
         async with self._sandboxes.open_files(request.sandbox, accepts_stopped=True) as call:
-            async for part in call.read_archive(request.path, request.name):
+            async for part in call.read_archive(request):
                 yield part
 
     async def WriteArchive(

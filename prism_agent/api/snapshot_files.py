@@ -121,7 +121,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
         if b"/" in name or 0 in name or name in (b".", b"..") or len(name) > PATH_BYTES_MAX:
             raise InvalidArgumentError("name: is not the name of a file", field="name")
         async with self._snapshot(request.snapshot, request.path) as (reader, state, path):
-            await reader.send(context.write, (state,), _read_archive, path, name)
+            await reader.send(context.write, (state,), _read_archive, path, request)
 
     async def ListSnapshotFiles(
         self, request: pb.ListSnapshotFilesRequest, context: _Context
@@ -171,7 +171,7 @@ def _list_changes(
 ) -> Iterator[Message]:
     response, size, top = pb.ListChangesResponse(), 0, path.rstrip(b"/")
     if required:
-        comparison.omits = _limit_outside(top, [it.encode().rstrip(b"/") for it in required])
+        _limit_outside(comparison, top, [it.encode().rstrip(b"/") for it in required])
     for difference in comparison.below(path, with_touched=with_times):
         full_path = top + b"/" + difference.path if difference.path else path
         response.changes.append(_change(full_path, difference))
@@ -184,13 +184,17 @@ def _list_changes(
     yield response
 
 
-def _limit_outside(top: bytes, required: Sequence[bytes]) -> Callable[[bytes], bool]:
-    """Return a function for `Comparison.omits` that spares the required paths."""
+def _limit_outside(comparison: Comparison, top: bytes, required: Sequence[bytes]) -> None:
+    """Let a comparison omit large subtrees, except for the required paths."""
     sizes = Counter[bytes]()  # by subtree; the empty name has the sum
+
+    def is_required(relative: bytes) -> bool:
+        path = (top + b"/" + relative).rstrip(b"/")
+        return any(is_within(path, each) or is_within(each, path) for each in required)
 
     def omits(relative: bytes) -> bool:
         path, subtree = top + b"/" + relative, relative.partition(b"/")[0]
-        if any(is_within(path, each) or is_within(each, path) for each in required):
+        if is_required(relative):
             return False
         if sizes[subtree] > _OPTIONAL_SUBTREE_BYTES or sizes[b""] > _OPTIONAL_BYTES:
             return True
@@ -198,7 +202,7 @@ def _limit_outside(top: bytes, required: Sequence[bytes]) -> Callable[[bytes], b
             sizes[each] += len(path) + _CHANGE_OVERHEAD_BYTES
         return len(path) > PATH_BYTES_MAX
 
-    return omits
+    comparison.omits, comparison.is_required = omits, is_required
 
 
 def _read_changes(
@@ -226,9 +230,11 @@ def _read_file(view: View, path: bytes, request: pb.ReadSnapshotFileRequest) -> 
             yield sandbox_pb2.ReadFileResponse(data=data)
 
 
-def _read_archive(view: View, path: bytes, name: bytes) -> Iterator[Message]:
-    top = view.resolve(path if name else path + b"/")
-    for data in rechunk(write_archive(view, walk(view, top, name))):
+def _read_archive(
+    view: View, path: bytes, request: pb.ReadSnapshotArchiveRequest
+) -> Iterator[Message]:
+    files = walk(view, view.resolve(path if request.name else path + b"/"), request.name)
+    for data in rechunk(write_archive(view, files, with_privileges=request.with_privileges)):
         yield sandbox_pb2.ReadArchiveResponse(data=data)
 
 
@@ -287,13 +293,13 @@ def _change(path: bytes, difference: Difference) -> pb.Change:
 
 
 def _info(path: bytes, node: Node) -> sandbox_pb2.FileInfo:
-    file = node.file
+    file, target = node.file, b"" if node.is_directory else node.file.target
     info = sandbox_pb2.FileInfo(
         path=_text(path),
         type=_type(node),
-        size_bytes=file.size or len(file.target),
+        size_bytes=file.size or len(target),
         mode=stat.S_IMODE(file.mode),
-        link_target=_text(file.target[:PATH_BYTES_MAX]),
+        link_target=_text(target[:PATH_BYTES_MAX]),
         owner=str(file.uid),
         group=str(file.gid),
         user_id=file.uid,

@@ -162,7 +162,7 @@ class ViewReader:
             owner = split_owner(parse_spec(record.wanted.spec).image)[0]
             if (image := views.images.load(record.image, owner)) is None:
                 raise WrongStateError("the image of the sandbox was removed from its node")
-            source = replace(disk, needed=needed)
+            source = replace(disk, needed=needed, may_omit=True)
             saved = await self._layers.save(source, record.wanted.project, self._hold)
             self._seat = self._layers.seat_near(disk, self._owner)
             blobs = [blob_id for blob_id, _ in saved.layers]

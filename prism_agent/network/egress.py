@@ -88,7 +88,8 @@ class _ActiveNetwork:
     def rules(self, *, keeps_open: bool = False) -> str:
         """Return the transaction that loads its firewall rules; see `policy.rules`."""
         peers = str(PEER_ADDRESSES) if self.is_private else ""
-        return policy.rules(self.policy or Policy(), peers, keeps_open=keeps_open)
+        wanted, rewrites = self.policy or Policy(), tools.can_rewrite_packets()
+        return policy.rules(wanted, peers, keeps_open=keeps_open, rewrites=rewrites)
 
 
 class NetworkManager:

@@ -51,6 +51,8 @@ _FLOWS_MAX: Final = 2048
 _FLOW_S: Final = 120
 _CHAIN: Final = "inet prism output"
 _INPUT: Final = "inet prism input"
+#: Excludes the packets of the proxy, which are marked, and of the relay, which has port 1.
+_FROM_PROGRAM: Final = 'oifname "eth0" meta mark 0 tcp sport != 1'
 #: The name prefix of the devices that connect to other sandboxes.
 PEER: Final = "peer"
 #: The addresses of the sandboxes in every private network, from the benchmarking range. They must
@@ -237,7 +239,9 @@ def _traffic_of(
 # ── Rules ────────────────────────────────────────────────────────────────────────────────────
 
 
-def rules(policy: Policy, peers: str = "", *, keeps_open: bool = False) -> str:
+def rules(
+    policy: Policy, peers: str = "", *, keeps_open: bool = False, rewrites: bool = True
+) -> str:
     """Return the transaction that applies a policy, and replaces all earlier rules.
 
     It must run in the sandbox's network namespace.
@@ -247,6 +251,7 @@ def rules(policy: Policy, peers: str = "", *, keeps_open: bool = False) -> str:
         peers: The addresses of its private network; empty means that it has none.
         keeps_open: Whether resolved addresses and UDP flows stay open. If so, the policy must only
             add rules to the current policy.
+        rewrites: Whether rules may change packets.
     """
     lines = [
         "add table inet prism",
@@ -275,7 +280,7 @@ def rules(policy: Policy, peers: str = "", *, keeps_open: bool = False) -> str:
         lines += _private_network(peers)
     lines.append(_dns_limit())
     if policy.secret_hosts or policy.downloads is not Mode.DIRECT:
-        lines += _proxy_ports(policy.downloads)
+        lines += (_proxy_ports if rewrites else _transparent_ports)(policy.downloads)
     return "\n".join(lines) + "\n"
 
 
@@ -335,10 +340,22 @@ def _proxy_ports(downloads: Mode) -> Iterator[str]:
         yield f"add rule {chain} oifname lo tcp sport {own} tcp sport set {port}"
         yield f"insert rule {_INPUT} iifname != lo tcp dport {own} drop"
         if downloads in (Mode.CACHE, Mode.RECORD):
-            # Exclude the packets of the proxy, which are marked, and of the relay, which has port
-            # 1.
-            match = f'oifname "eth0" meta mark 0 tcp sport != 1 tcp dport {port}'
+            match = f"{_FROM_PROGRAM} tcp dport {port}"
             yield f"add rule {divert} {match} tcp dport set {own} meta mark set {DIVERT_MARK}"
+
+
+def _transparent_ports(downloads: Mode) -> Iterator[str]:
+    """Like `_proxy_ports`, but hand unchanged packets to the sockets of the proxy."""
+    chain, divert = "inet prism proxy", "inet prism divert"
+    yield f"add chain {chain} {{ type filter hook prerouting priority mangle; }}"
+    yield f"add chain {divert} {{ type route hook output priority 10; }}"
+    for port, own in PROXY_PORTS.items():
+        rule = f"add rule {chain} iifname lo tcp dport {port}"
+        yield f"{rule} ip daddr {PROXY_ADDRESS} tproxy ip to {PROXY_ADDRESS}:{own}"
+        yield f"insert rule {_INPUT} iifname != lo tcp dport {own} drop"
+        if downloads in (Mode.CACHE, Mode.RECORD):
+            yield f"add rule {divert} {_FROM_PROGRAM} tcp dport {port} meta mark set {DIVERT_MARK}"
+            yield f"{rule} meta mark {DIVERT_MARK} tproxy to :{own}"
 
 
 def _private_network(peers: str) -> Iterator[str]:

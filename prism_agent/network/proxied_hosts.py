@@ -23,7 +23,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.images.network.operator_proxy import find_proxy, request_tunnel
 from prism_agent.linux.network_namespace import open_socket
-from prism_agent.network import relay_process
+from prism_agent.network import relay_process, tools
 from prism_agent.network.dns_server import DnsServers
 from prism_agent.network.namespace import ADDRESS, ADDRESS6, has_ipv6
 from prism_agent.network.policy import (
@@ -210,7 +210,7 @@ class ProxiedHosts:
             if family == socket.AF_INET6:
                 listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
             # The proxy must respond from the addresses of the hosts.
-            if is_diverted:
+            if is_diverted or not tools.can_rewrite_packets():
                 listener.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
             listener.bind(("" if is_diverted else str(PROXY_ADDRESS), PROXY_PORTS[port]))
             listener.listen(_BACKLOG)
@@ -292,6 +292,8 @@ async def _prepare_tunnel(
     find = partial(find_proxy, port=port, environment=os.environ, plain_http=port == HTTP_PORT)
     if not (proxy := find(host) and find(str(address))):
         return None
+    if not tools.can_rewrite_packets():
+        raise OSError(0, "with this kernel, prism-agent needs root to use the node's HTTP proxy")
 
     def tell_relay() -> bool:
         place = _resolve_proxy(proxy.hostname, time.monotonic() // 60), proxy.port or HTTP_PORT

@@ -1,9 +1,12 @@
 """Runs the commands `ip` and `nft`, which configure network devices and firewall rules."""
 
+import functools
 import os
 import shutil
 import subprocess
 from typing import Final
+
+from prism_agent.linux import user_namespace
 
 #: The commands normally need a few milliseconds.
 _TIMEOUT_S: Final = 20.0
@@ -44,6 +47,18 @@ def nft(transaction: str) -> None:
         ToolError: The kernel refused the transaction. Nothing has changed.
     """
     _run(["nft", "-f", "-"], transaction)
+
+
+@functools.cache
+def can_rewrite_packets() -> bool:
+    """Return whether rules may change packets. Newer kernels forbid that in a user namespace."""
+    rule = "add table ip t; add chain ip t c; add rule ip t c tcp dport set 1\n"
+    try:
+        if user_namespace.is_inside():
+            _run(["unshare", "--net", _find("nft") or "nft", "-f", "-"], rule)
+    except ToolError:
+        return False
+    return True
 
 
 def _run(arguments: list[str], text: str) -> None:

@@ -81,7 +81,7 @@ class PullHandler:
             except PrismError as error:
                 reason, message = error.reason, error.message
             except StartError as error:
-                reason, message = "START_FAILED", str(error)
+                reason, message = error.reason, str(error)
             except OSError as error:
                 reason, message = (
                     "IMAGE_FAILED",

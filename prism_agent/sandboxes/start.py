@@ -322,7 +322,7 @@ class StartHandler:
             handle.lose_execs()
             handle.running.guest.close()
             handle.running = None
-        reason = "START_FAILED"
+        reason = error.reason if isinstance(error, StartError) else StartError.reason
         if failed_read := self._failed_reads.since(handle, began_s):
             reason, message = DATA_UNAVAILABLE, failed_read
         if not state.reconciler.sandboxes[sandbox_id].is_restart:

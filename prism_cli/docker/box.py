@@ -131,7 +131,7 @@ class Box:
     async def read_archive(self, path: str, name: str) -> AsyncIterator[bytes]:
         """Yield a tar archive of `path` under `name`, or of its contents if `name` is empty."""
         request = pb.ReadArchiveRequest(
-            sandbox=self.sandbox.id, path=path.encode(), name=name.encode()
+            sandbox=self.sandbox.id, path=path.encode(), name=name.encode(), with_privileges=True
         )
         async for part in self.connection.stream(lambda it: it.sandboxes.ReadArchive, request):
             if part.is_damaged or not all(each.is_warning for each in part.problems):

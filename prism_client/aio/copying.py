@@ -39,7 +39,6 @@ from prism_formats.archive import local
 from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.parts import Part
 from prism_formats.archive.problems import Problem
-from prism_formats.archive.reader import PrivilegeFilter
 
 #: Called with the number of bytes copied since the last call, and the total if it is known. The
 #: number is negative if the connection broke and the copy starts again.
@@ -253,7 +252,7 @@ class Copier:
         directory, new_name = self._remote(sandbox).destination(
             path, name, is_directory=info.type == pb.FILE_TYPE_DIRECTORY
         )
-        request = _read_request(source_sandbox, source, name)
+        request = _read_request(source_sandbox, source, name, self._keep_owners)
 
         def read() -> Generator[Part, None, None]:
             yield from self._receive_parts(request)
@@ -281,10 +280,13 @@ class Copier:
                 "only root on Linux can give files to other users; use sudo, or no --archive"
             )
         target = LocalDestination(destination, name_of_copy(path))
-        request: ReadRequest = _read_request(sandbox, path, name_of_copy(path))
+        request: ReadRequest = _read_request(sandbox, path, name_of_copy(path), self._keep_owners)
         if is_snapshot:
             request = ReadSnapshotArchiveRequest(
-                snapshot=sandbox, path=request.path, name=request.name
+                snapshot=sandbox,
+                path=request.path,
+                name=request.name,
+                with_privileges=self._keep_owners,
             )
         receive = partial(self._receive, request, f"{sandbox}:{path}", target)
         try:
@@ -297,8 +299,9 @@ class Copier:
     ) -> CopyResult:
         """Read a file or a directory as a tar archive, and call `write` with each piece."""
         result = CopyResult()
-        parts = self._receive_parts(_read_request(sandbox, path, name_of_copy(path)))
-        write = write if self._keep_owners else PrivilegeFilter(write).feed
+        parts = self._receive_parts(
+            _read_request(sandbox, path, name_of_copy(path), self._keep_owners)
+        )
         for part in parts:
             result.add_problems(f"{sandbox}:{path}", part.problems)
             write(part.data)
@@ -426,8 +429,15 @@ def _not_found(message: str) -> NotFoundError:
     return NotFoundError(message, reason="FILE_NOT_FOUND")
 
 
-def _read_request(sandbox: str, path: str, name: str) -> pb.ReadArchiveRequest:
-    return pb.ReadArchiveRequest(sandbox=sandbox, path=os.fsencode(path), name=os.fsencode(name))
+def _read_request(
+    sandbox: str, path: str, name: str, with_privileges: bool
+) -> pb.ReadArchiveRequest:
+    return pb.ReadArchiveRequest(
+        sandbox=sandbox,
+        path=os.fsencode(path),
+        name=os.fsencode(name),
+        with_privileges=with_privileges,
+    )
 
 
 async def run_copy(

@@ -9,7 +9,7 @@ import heapq
 import posixpath
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
@@ -374,7 +374,15 @@ async def start_grader(
         for path in submission.removed:
             if posixpath.dirname(path) not in removed and not _is_in(path, hidden):
                 await AsyncFiles(regional, sandbox.id).remove(path, recursive=True)
-        await _write(regional, sandbox, submission, hidden)
+        try:
+            await _write(regional, sandbox, submission, hidden)
+        except PrismError as error:
+            if error.origin != "sandbox" or error.cause:
+                raise
+            # The disk has the task's databases, and may have no room for two versions of them.
+            empty = {path: it._replace(data=b"") for path, it in submission.files.items()}
+            await _write(regional, sandbox, replace(submission, files=empty), hidden)
+            await _write(regional, sandbox, submission, hidden)
     except BaseException as error:
         await delete_quietly(regional, sandbox.id)
         if isinstance(error, PrismError):

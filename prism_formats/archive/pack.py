@@ -10,7 +10,7 @@ from typing import Final
 
 from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.limits import CHUNK_BYTES_MAX, KIB, MIB
-from prism_formats.archive.attributes import read_attributes
+from prism_formats.archive.attributes import drop_privileges, read_attributes
 from prism_formats.archive.directories import Check, DirectoryWalk, no_check, reopen
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.parts import Part, PartBuilder
@@ -47,6 +47,8 @@ class Packer(PartBuilder):
 
     #: Whether the archive has the holes of files, in the sparse format of GNU tar.
     keeps_holes = True
+    #: Whether files keep their set-id bits and capabilities.
+    keeps_privileges = True
 
     def __init__(
         self,
@@ -129,7 +131,7 @@ class Packer(PartBuilder):
     def _add_directory(self, directory: int, path: bytes, status: os.stat_result) -> None:
         entry = self._entry(path, Kind.DIRECTORY, status)
         entry.attributes = self._attributes(directory, path)
-        self._add(encode(entry))
+        self._add_entry(entry)
 
     def _attributes(self, file: int, path: bytes) -> dict[bytes, bytes]:
         """Return the extended attributes of a file. On failure, record a warning and return {}."""
@@ -187,6 +189,11 @@ class Packer(PartBuilder):
                 reason="TOO_MANY_DIRECTORIES",
             )
 
+    def _add_entry(self, entry: Entry) -> None:
+        if not self.keeps_privileges:
+            drop_privileges(entry)
+        self._add(encode(entry))
+
     def _in_archive(self, path: bytes) -> bytes:
         return self._name + b"/" + path if path else self._name
 
@@ -219,7 +226,7 @@ class Packer(PartBuilder):
         self._check(file, status)
         entry = self._entry(path, Kind.FILE, status)
         if status.st_nlink > 1 and self._is_linked(entry, status):
-            self._add(encode(entry))
+            self._add_entry(entry)
             return
         descriptor = reopen(file, os.O_RDONLY)
         try:
@@ -233,7 +240,7 @@ class Packer(PartBuilder):
                 # The file is read before its header is written: its size may have changed.
                 data = _read_all(descriptor, size)
                 entry.size = len(data)
-                self._add(encode(entry))
+                self._add_entry(entry)
                 self._add(data)
                 self._add(padding(len(data)))
                 self.data_bytes += len(data)
@@ -241,7 +248,7 @@ class Packer(PartBuilder):
             entry.size = size
             if not path:
                 self.total_bytes = entry.data_bytes
-            self._add(encode(entry))
+            self._add_entry(entry)
             yield from self._flush()
             yield from self._pack_extents(
                 path, entry.extents or (0, size), partial(system.pread, descriptor)

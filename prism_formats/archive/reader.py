@@ -6,13 +6,13 @@ Reads the pax and GNU formats, with the sparse files of both.
 import re
 import zlib
 from array import array
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from typing import Final, Protocol, TypeAlias
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import KIB, MIB
-from prism_formats.archive.attributes import drop_privileges, is_copied
-from prism_formats.archive.entry import ATTRIBUTE, BLOCK, END, HEADER, Entry, Kind, encode, padding
+from prism_formats.archive.attributes import is_copied
+from prism_formats.archive.entry import ATTRIBUTE, BLOCK, HEADER, Entry, Kind
 
 #: Maximum size of all extended headers of an entry, which hold its long names. They are kept in
 #: memory.
@@ -374,31 +374,3 @@ def _check_extents(numbers: list[int], size: int) -> "array[int]":
             raise ArchiveError("the extents of a sparse file overlap or are outside of the file")
         end = numbers[at] + numbers[at + 1]
     return array("q", numbers)
-
-
-class PrivilegeFilter:
-    """Passes an archive to a function, without set-id bits, capabilities and devices."""
-
-    def __init__(self, write: Callable[[bytes], None]) -> None:
-        self._reader, self._write, self._padding = ArchiveReader(self), write, b""
-
-    def feed(self, data: bytes) -> None:
-        """Take the next piece of the archive."""
-        self._reader.feed(data)
-        if self._reader.is_complete:
-            self._write(END)
-
-    def begin(self, entry: Entry) -> None:
-        """Write the headers of an entry."""
-        drop_privileges(entry)
-        entry.path, self._padding = entry.path.rstrip(b"/"), padding(entry.data_bytes)
-        if entry.kind is not Kind.OTHER:
-            self._write(encode(entry))
-
-    def write(self, data: memoryview) -> None:
-        """Write the next data of a file."""
-        self._write(bytes(data))
-
-    def end(self) -> None:
-        """Complete a file."""
-        self._write(self._padding)

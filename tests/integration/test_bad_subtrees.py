@@ -8,9 +8,14 @@ from prism_client import PrismError, SubmissionError
 from prism_contract.limits import MIB
 from tests.integration.test_catalogue import pytestmark, start
 from tests.integration.test_layers import mounted, output_in, run, stored_bytes
-from tests.integration.test_origins import LONG_PATHS, nested
+from tests.integration.test_origins import LONG_PATHS, nested, python
 
 __all__ = ["pytestmark"]
+#: These names of one long symbolic link weigh as much as a million files, and are made faster.
+_FLOOD = python(
+    'os.symlink("x" * 4000, "s")\n'
+    'for n in range(30000): os.link("s", str(n), follow_symlinks=False)'
+)
 
 
 @pytest.mark.parametrize("script", [nested(2100, 1), nested(2000, 255)], ids=["deep", "long"])
@@ -33,6 +38,34 @@ async def test_deep_directories_cost_only_themselves(tmp_path: Path, script: str
             assert refused.value.origin == "sandbox"
         await run(sandbox, "rm -r /tmp/d*")
         assert await output_in(cluster, await sandbox.snapshot(), "cat a; ls /tmp") == "1\n"
+
+
+async def test_too_many_files_cost_only_their_directory(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        first = await cluster.prism.create()
+        await run(first, "mkdir /tmp/many; echo old > /tmp/many/old")
+        task = await first.snapshot()
+        sandbox = await cluster.prism.create(snapshot=task, history="1h")
+        await run(sandbox, "rm /tmp/many/old")
+        await sandbox.snapshot()  # its only layer lacks the data of that file
+        await run(sandbox, f"echo 1 | tee a /tmp/z; cd /tmp/many; {_FLOOD}")
+        while "too large" not in (step := (await sandbox.history())[-1]).message:
+            assert not step.gap
+        assert list(step.changed_paths) == ["/tmp/z", "/workspace/a"]
+        assert "+1" in await (await sandbox.diff(path="/workspace")).patch()
+        submission = await sandbox.submission(task, ["/workspace"])
+        assert (list(submission.files), submission.ignored) == (["/workspace/a"], ["/tmp/z"])
+        assert submission.is_truncated
+        for call in (sandbox.diff, step.diff, lambda: sandbox.submission(task, ["/tmp/many/1"])):
+            with pytest.raises(PrismError, match=r"/tmp/many.*too many new files") as refused:
+                await call()
+            assert refused.value.origin == "sandbox"
+        copy = await cluster.prism.create(snapshot=step.snapshot)
+        assert await run(copy, "cat a /tmp/many/*; touch /tmp/many/new") == "1\nold\n"
+        assert (await copy.diff()).added == ["/tmp/many/new"]
+        await run(sandbox, "find /tmp/many -name '[0-9]*' -delete")
+        assert await output_in(cluster, await sandbox.snapshot(), "ls /tmp/many") == "s\n"
+        assert (await sandbox.diff()).removed == ["/tmp/many/old"]
 
 
 async def test_a_flood_of_paths_hides_no_other_change(tmp_path: Path) -> None:

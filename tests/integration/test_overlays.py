@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import PrismError, WrongStateError
+from prism_client import PrismError, SandboxRestoredError, WrongStateError
 from tests.image_builder import busybox_image, directory, file, layer, member
 from tests.integration.harness import until_result
 from tests.integration.test_catalogue import APP, BASE, pytestmark, start  # noqa: F401
@@ -107,15 +107,54 @@ async def test_restores_and_forks_cannot_pile_up_files_beyond_the_disk_limit(
         await sandbox.restore((await sandbox.history())[-1].number)
         await run(sandbox, "head -c 40M /dev/zero > b")
         step, refusal = (await sandbox.history())[-1], "81 MiB of files, but the limit is 64 MiB"
-        with pytest.raises(WrongStateError, match=refusal):
+        with pytest.raises(WrongStateError, match="needs a disk of 8") as restore:
             await sandbox.restore(step.number)
-        with pytest.raises(PrismError, match=refusal):
+        with pytest.raises(PrismError, match=refusal) as create:
             await run(await cluster.prism.create(snapshot=await sandbox.snapshot()), "true")
-        with pytest.raises(PrismError, match=refusal):
+        with pytest.raises(PrismError, match=refusal) as fork:
             await run((await sandbox.fork(1))[0], "true")
+        assert [it.value.origin for it in (restore, create, fork)] == ["sandbox"] * 3
         await run(await cluster.prism.create(snapshot=step.snapshot, disk="128Mi"), "cmp a b")
         await run(sandbox, "cmp a b; rm b")
         await sandbox.restore((await sandbox.history())[-1].number)
+
+
+async def test_a_recovered_sandbox_keeps_more_files_than_its_limit(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        sandbox = await cluster.prism.create(disk="64Mi", on_node_loss="restore")
+        await run(sandbox, "head -c 40M /dev/zero > a")
+        await sandbox.restore(await sandbox.snapshot())
+        await run(sandbox, "head -c 40M /dev/zero > b")
+        cluster.run(f"node drain {(await sandbox.info()).node} --wait")
+        with pytest.raises(SandboxRestoredError):
+            await run(sandbox, "true")
+        await sandbox.stop()
+        await sandbox.start()
+        await run(sandbox, "cmp a b")
+
+
+async def test_the_remedies_of_the_docs_for_mappings_and_git_work_in_a_fork(tmp_path: Path) -> None:
+    mapping = (
+        "import mmap, os; it = mmap.mmap(os.open('f', os.O_RDONLY), 0, prot=mmap.PROT_READ);"
+        "os.write(os.open('f', os.O_WRONLY), b'new'); print(it[:3].decode())"
+    )
+    async with start(tmp_path, "one") as cluster:
+        sandbox = await cluster.prism.create()
+        await run(sandbox, "echo old > f; git init -q; git add f")
+        (fork,) = await sandbox.fork()
+        assert await run(fork, "git update-index -q --refresh; git diff-files") == ""
+        assert await run(fork, f'touch -a f; python3 -c "{mapping}"') == "new\n"
+
+
+async def test_a_grader_has_room_for_a_changed_database(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        first = await cluster.prism.create(disk="64Mi")
+        await run(first, r"printf 'SQLite format 3\0' | cat - /dev/zero | head -c 32M > db")
+        await run(first, "chown 7 db; chmod 600 db")
+        model = await cluster.prism.create(snapshot=(task := await first.snapshot()))
+        await run(model, "echo row >> db")
+        grader = await cluster.prism.create_grader(await model.submission(task, ["/workspace"]))
+        assert await run(grader, "tail -c 4 db; stat -c '%u %a' db") == "row\n7 600\n"
 
 
 async def test_a_restore_and_a_delete_do_not_abort_the_journal(tmp_path: Path) -> None:

@@ -42,6 +42,7 @@ from tests.integration.agent.unprivileged import (
     why_no_rootless_agent,
     with_subordinate_ids,
 )
+from tests.integration.downloads.conftest import OTHER, SIX, URL, curl, run_world
 from tests.registry import Registry
 
 
@@ -189,3 +190,17 @@ async def test_sandboxes_of_a_private_network_reach_each_other(
         await serve(agent, "server")
         ask = "import socket; print(socket.create_connection(('server', 80)).recv(99).decode())"
         assert (await agent.python("client", ask)).stdout == b"198.18.1.2\n"
+
+
+@pytest.mark.usefixtures("user_home")
+async def test_secrets_and_downloads_reach_the_proxy(tmp_path: Path) -> None:
+    async with run_world(tmp_path) as world:
+        await world.add_node("one", is_rootless=True)
+        await world.prism.secrets.create("KEY", "the-secret-value", hosts=[OTHER])
+        for mode in ("direct", "cache"):
+            sandbox = await world.create(mode, secrets=["KEY"])
+            header = "Authorization: prism-secret-KEY"
+            assert await curl(sandbox, "-H", header, f"https://{OTHER}/made/{mode}") == "1"
+            assert world.requests(f"/made/{mode}")[0]["authorization"] == "the-secret-value"
+        for url in (f"{URL}/made/a", f"http://{SIX}/made/b"):
+            assert await curl(sandbox, url, url) == "11"

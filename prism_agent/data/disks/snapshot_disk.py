@@ -22,6 +22,12 @@ class SlowCopyError(Exception):
     """The node's file system cannot share blocks, so much data must be copied."""
 
 
+class FilesExceedDiskError(StartError):
+    """The programs of a copy have left more files than its disk limit."""
+
+    reason = "FILES_EXCEED_DISK"
+
+
 def check_disk_limit(snapshot: Image, spec: sandbox_pb2.SandboxSpec) -> None:
     """Raise a StartError if a sandbox would have a smaller disk than the original of a snapshot."""
     if snapshot.disk_bytes > (limit_bytes := spec.limits.disk_bytes or DISK_BYTES_DEFAULT):
@@ -37,7 +43,7 @@ def check_files_fit(snapshot: Image, spec: sandbox_pb2.SandboxSpec) -> None:
     Each copy gets an empty disk, so copies of copies could otherwise grow without a bound.
     """
     if snapshot.saved_bytes > (limit_bytes := spec.limits.disk_bytes or DISK_BYTES_DEFAULT):
-        raise StartError(
+        raise FilesExceedDiskError(
             f"limits.disk_bytes: the snapshot has {-(-snapshot.saved_bytes // MIB)} MiB of files, "
             f"but the limit is {limit_bytes >> 20} MiB: raise it"
         )

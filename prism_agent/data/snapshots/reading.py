@@ -39,6 +39,7 @@ from prism_agent.data.snapshots.scan import Listing, Scanner, Status
 from prism_agent.data.snapshots.tree import (
     MOUNTS,
     NAME_BYTES,
+    OMITTED,
     PART_BYTES,
     UPPERS,
     WHITEOUT,
@@ -261,9 +262,8 @@ class ScanPass:
             directory = open_deep(self._disk, listing.path or b".", os.O_RDONLY | os.O_DIRECTORY)
             try:
                 failed = [it for it in unread if not self._try_file(read, directory, *it)]
-                read.properties = File(
-                    *self._properties(listing.status), self._attributes(directory)
-                )
+                own = *self._properties(listing.status), self._attributes(directory)
+                read.properties = File(*own, target=OMITTED * listing.status.is_device)
                 is_opaque = overlay_attribute(directory, "opaque") == b"y"
                 read.redirect = None if is_opaque else overlay_attribute(directory, "redirect")
                 self._check_unchanged(listing.status, os.fstat(directory))

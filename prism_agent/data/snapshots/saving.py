@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from prism_agent.data.chunks.blob import INDEX, blake3_digest
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.disk import Disks, mount_again, wait_until_released
@@ -152,7 +154,7 @@ class Saver:
     def __init__(
         self, chunks: ChunkStore, key: str, base: Sequence[Level], last: Sequence[Level]
     ) -> None:
-        self._chunks = chunks
+        self._chunks, self._base = chunks, base
         #: The layers of the last save. They have the chunks of all files that `reader` knows.
         self.levels = [*last]
         self.reader = DiskReader(key, base[-1].tree if base else {})
@@ -182,7 +184,8 @@ class Saver:
             OSError, PrismError: See `DiskReader.reading`; or the layer cannot be stored.
         """
         with self._chunks.drafting() as directory:
-            draft = _Draft(self._chunks, directory, self.levels, check)
+            # With omitted directories, files of the base can return that the last save lacks.
+            draft = _Draft(self._chunks, directory, [*self.levels, *self._base], check)
             with self.reader.reading(source, access, draft.store) as tree:
                 levels, changes = _plan(self.levels, tree)
                 if changes:
@@ -212,6 +215,10 @@ def save_tree(
     Raises:
         OSError: The files are invalid, or cannot be stored.
     """
+    tree = {  # a sandbox that starts from these layers has exactly their files
+        path: replace(it, properties=replace(it.properties, target=b"")) if it.is_omitted else it
+        for path, it in tree.items()
+    }
     levels, changes = _plan(lower, tree)
     if not changes:
         return levels
@@ -255,7 +262,7 @@ class DiskReader:
 
     @property
     def is_cut(self) -> bool:
-        """Whether the last `reading` has left out directories that are nested too deeply."""
+        """Whether the last `reading` has left out directories that are too deep or too large."""
         return self._scanner.is_cut
 
     @contextlib.contextmanager
@@ -281,6 +288,7 @@ class DiskReader:
 
         self._is_current = False
         self._scanner.may_cut = self._deduplicates or source.needed is not None
+        self._scanner.may_omit = source.may_omit
         with Budget(check_stop) as budget:
             known = self._read(source, access, store, check_stop, budget)
             tree = build_tree(known, self._base, budget)
@@ -376,8 +384,8 @@ class _Draft:
 def _plan(levels: Sequence[Level], tree: Tree) -> tuple[list[Level], list[Change]]:
     """Return the layers that a new snapshot keeps, and the changes of its own layer, if any."""
     # Layers with digests stay on top of the others, whose chunks the next snapshot can then reuse.
-    exact, is_exact = [*levels], not _has_digests(tree)
-    while exact and _has_digests(exact[-1].tree):
+    exact, is_exact = [*levels], _is_exact(tree)
+    while exact and not _is_exact(exact[-1].tree):
         exact.pop()
     kept_levels, fixed = (exact, 0) if is_exact else ([*levels], len(exact))
     data_bytes = sum(each.data_bytes for each in tree.values())
@@ -400,8 +408,8 @@ def _plan(levels: Sequence[Level], tree: Tree) -> tuple[list[Level], list[Change
     return [], changes_between({}, tree) or []
 
 
-def _has_digests(tree: Tree) -> bool:
-    return any(each.has_digests for each in tree.values())
+def _is_exact(tree: Tree) -> bool:
+    return not any(each.has_digests or each.is_omitted for each in tree.values())
 
 
 def _weight(changes: Sequence[Change]) -> int:
@@ -431,5 +439,5 @@ def describe(levels: Sequence[Level], earlier: Sequence[Level]) -> Saved:
         has_own_root or MOUNTS in top.tree,
         min(sum(each.hole_bytes for each in top.tree.values()), 2**62),
         file_bytes_of(top.tree),
-        _has_digests(top.tree),
+        any(each.has_digests for each in top.tree.values()),
     )

@@ -41,6 +41,8 @@ _INODES_PER_FILE, _INODES_MIN = 8, 200_000
 _RELISTED_MIN: Final = 500
 #: Deeper directories are left to the scan in C, which enforces the limits.
 _DEPTH_MAX, _PATH_BYTES_MAX = 64, 4095
+#: Smaller listings are below WEIGHT_MAX of the C scanner, unless they have long symbolic links.
+_LIGHT_BYTES: Final = (400 << 20) // 10
 _SUBDIRECTORY: Final = _FILE.pack(0, 0, 0, 0, 0, stat.S_IFDIR, 0, 0, 0, 0)
 _WHITEOUT: Final = _FILE.pack(0, 0, 0, 0, 0, stat.S_IFCHR, 0, 0, 0, 0)
 
@@ -120,6 +122,8 @@ class Scanner:
         #: Whether directories that are nested too deeply may be listed as empty, and whether the
         #: last scan has done that. Their paths are always too long for a `View`.
         self.may_cut = self.is_cut = False
+        #: Whether directories with too many files may be cut too. Their status has `is_device`.
+        self.may_omit = False
 
     @property
     def _inodes_max(self) -> int:
@@ -148,10 +152,12 @@ class Scanner:
         changed = changed_inodes(self._tables, tables or {})
         stale = self._recently_changed.union(changed)
         entries_max = max(_RELISTED_MIN, self._file_count // 4)
-        if tables and listings and _update(disk, listings, stale, entries_max):
-            budget.charge(sum(len(each.data) + len(each.path) for each in listings.values()))
+        is_updated = tables and listings and _update(disk, listings, stale, entries_max)
+        size_bytes = sum(len(each.data) + len(each.path) for each in listings.values())
+        if tables and is_updated and not (self.may_omit and size_bytes > _LIGHT_BYTES):
+            budget.charge(size_bytes)
         else:
-            found, is_whole = self._scan_all(disk, budget)
+            found, is_whole = self._scan_all(disk, budget, "omit" * self.may_omit)
             self._file_count = sum(each.length for each in found)
             if self.is_cut or not (tables and is_whole):
                 return found, is_whole

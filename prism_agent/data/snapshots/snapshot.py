@@ -150,6 +150,7 @@ class SourceDisk:
         key: Identifies the disk: `Record.disk_key`.
         image: The image below `layers`. A disk without layers can be read without it.
         needed: Only for a diff: the paths on the disk whose data it needs (see `Digester`).
+        may_omit: Whether the tree may have `OMITTED` directories.
     """
 
     path: Path
@@ -160,12 +161,13 @@ class SourceDisk:
     key: str = ""
     image: Image | None = None
     needed: tuple[bytes, ...] | None = None
+    may_omit: bool = False
 
     def for_worker(self) -> tuple[Any, ...]:
         """Leave the guest in the agent."""
         guest = self.guest and Lent(self.guest)
         rest = self.stop, self.is_of_guest, self.layers, self.key, self.image, self.needed
-        return SourceDisk, (self.path, guest, *rest)
+        return SourceDisk, (self.path, guest, *rest, self.may_omit)
 
 
 def explain(name: str, error: OSError) -> SnapshotError:

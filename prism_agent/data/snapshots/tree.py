@@ -91,6 +91,8 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 #: Stands for a removed file or directory. It hides what the image has under its name, if anything.
 WHITEOUT: Final = File(stat.S_IFCHR)
+#: In a diff or a step: the `target` of a directory whose changes are too many, and are left out.
+OMITTED: Final = b"omitted"
 
 
 class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
@@ -108,6 +110,11 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
     origin: bytes | None
     files: dict[bytes, File]
     directories: frozenset[bytes] = frozenset()
+
+    @property
+    def is_omitted(self) -> bool:
+        """Whether it is marked as `OMITTED`."""
+        return self.properties.target == OMITTED
 
     @cached_property
     def databases(self) -> tuple[bytes, ...]:

@@ -64,6 +64,8 @@ class Comparison:
         #: Chooses subtrees to leave out, by their `Difference.path`; and whether it has chosen any.
         self.omits: Callable[[bytes], bool] = lambda _: False
         self.has_omitted = False
+        #: Says by its `Difference.path` whether a directory with `is_omitted` is an error.
+        self.is_required: Callable[[bytes], bool] = lambda _: True
 
     def below(
         self, path: bytes, skipped: bytes = b"", *, with_touched: bool = False
@@ -96,6 +98,9 @@ class Comparison:
 
     def _child_pairs(self, pair: Difference, skipped: bytes) -> Iterator[Difference]:
         old, new = _directory(pair.old), _directory(pair.new)
+        if any(it and it.is_omitted for it in (old, new)) and not self.is_required(pair.path):
+            self.has_omitted = True
+            return
         for name in sorted(self._names(old, new) - {skipped}):
             if self.omits(join(pair.path, name)):
                 self.has_omitted = True
@@ -136,7 +141,8 @@ class Comparison:
     def _is_prepared(self, view: View, node: Node) -> bool:
         waiting = [node]
         while waiting:
-            if (node := waiting.pop()).path not in self._prepared or not node.is_directory:
+            node = waiting.pop()
+            if node.path not in self._prepared or not node.is_directory or node.is_omitted:
                 return False
             waiting += (each for each in view.children(node) if each.path not in self._ignored)
         return True
@@ -146,7 +152,7 @@ class Comparison:
         if old.file.size != new.file.size:
             return False
         if not stat.S_ISREG(new.file.mode):
-            return old.file.target == new.file.target
+            return new.is_directory or old.file.target == new.file.target
         if not (old.file.link or new.file.link):
             return self._has_same_data(old, new)
         sides = (
@@ -202,7 +208,8 @@ def _changed_directories(old: Tree, new: Tree) -> Iterator[bytes]:
     """Yield the paths of the directories that are not the same in two trees."""
     yield from old.keys() - new.keys()
     for path, directory in new.items():
-        if (earlier := old.get(path)) is not directory and earlier != directory:
+        earlier = old.get(path)
+        if (earlier is not directory and earlier != directory) or directory.is_omitted:
             yield path
 
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from prism_agent.data.disks.disk_copy import data_ranges
 from prism_agent.data.images.image import Image
 from prism_agent.data.snapshots.tree import (
+    OMITTED,
     UPPERS,
     WHITEOUT,
     Attributes,
@@ -61,6 +62,11 @@ class Node(NamedTuple):
     def is_directory(self) -> bool:
         """Whether it is a directory."""
         return stat.S_ISDIR(self.file.mode)
+
+    @property
+    def is_omitted(self) -> bool:
+        """Whether it is a directory whose entries are unknown."""
+        return self.file.target == OMITTED and self.is_directory
 
 
 class Content(NamedTuple):
@@ -138,6 +144,8 @@ class View:
 
     def saved(self, directory: Node) -> Directory | None:
         """Return the tree's entry for a directory; None if the tree has none."""
+        if directory.is_omitted:
+            raise OSError(errno.E2BIG, "it has too many new files", directory.path)
         return None if directory.key is None else self.tree[directory.key]
 
     def saved_names(self, directory: Node) -> set[bytes]:

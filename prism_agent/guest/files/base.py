@@ -90,9 +90,9 @@ class Files(Protocol):
         """
 
     def read_archive(
-        self, path: bytes, name: bytes
+        self, request: sandbox_pb2.ReadArchiveRequest
     ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
-        """Yield an archive of a file or a directory. `name` is its name in the archive."""
+        """Yield an archive of a file or a directory."""
 
     async def write_archive(
         self, path: bytes, name: bytes, owner: str, *, keep_owners: bool, as_edits: bool

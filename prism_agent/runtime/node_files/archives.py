@@ -20,7 +20,7 @@ from prism_formats.archive.unpack import Owners, Unpacker
 
 
 def start_reading(
-    tree: SandboxFiles, path: bytes, name: bytes, ids: SandboxIds
+    tree: SandboxFiles, path: bytes, name: bytes, ids: SandboxIds, with_privileges: bool = False
 ) -> Generator[Part, None, None]:
     """Return the parts of an archive of a file or a directory. `next_part` reads them.
 
@@ -29,6 +29,7 @@ def start_reading(
         path: The file or directory to read.
         name: Its name in the archive; empty means that the archive has the contents of a directory.
         ids: The ids of the sandbox.
+        with_privileges: As in `ReadArchiveRequest`.
 
     Raises:
         NotFoundError: The path does not exist.
@@ -56,7 +57,9 @@ def start_reading(
             tree.rights.refuse_kernel_files(descriptor)
             tree.rights.check_read(descriptor)
 
-    parts = Packer(root, name or b".", check, ids.of_file, ids.of_id).parts()
+    packer = Packer(root, name or b".", check, ids.of_file, ids.of_id)
+    packer.keeps_privileges = with_privileges
+    parts = packer.parts()
     tree.on_close(parts.close)
     return parts
 

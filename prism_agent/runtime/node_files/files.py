@@ -81,10 +81,11 @@ class NodeFiles(FileCall, Files):
                 yield sandbox_pb2.WatchFilesResponse(events=events)
 
     async def read_archive(
-        self, path: bytes, name: bytes
+        self, request: sandbox_pb2.ReadArchiveRequest
     ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
         """Yield an archive of a file or a directory."""
-        parts = await self.run(archives.start_reading, path, name, self.ids)
+        path, name, with_privileges = request.path, request.name, request.with_privileges
+        parts = await self.run(archives.start_reading, path, name, self.ids, with_privileges)
         while (part := await self.run(archives.next_part, parts, path)) is not None:
             yield sandbox_pb2.ReadArchiveResponse(
                 data=part.data, problems=_to_protos(part.problems), is_damaged=part.is_damaged

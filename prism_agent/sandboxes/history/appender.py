@@ -24,7 +24,7 @@ from prism_contract.limits import HISTORY_OUTPUT_BYTES_DEFAULT
 #: At most this many steps wait in memory while the node's disk is full. The oldest are dropped.
 _UNSTORED_STEPS_MAX: Final = 1000
 QUOTA_IS_FULL: Final = "the quota of the project for snapshots is full"
-_CUT: Final = "its files lack the contents of directories that are nested too deeply"
+_CUT: Final = "it lacks the changes in directories that are nested too deeply or too large"
 
 
 @dataclass(slots=True)

@@ -57,6 +57,7 @@ def list_changed_paths(image: Image, spec: sandbox_pb2.SandboxSpec, trees: Trees
             comparison = _QuickComparison(before, after, ignored, prepared)
             comparison.end_s = time.monotonic() + _DATA_S
             comparison.omits = lambda path: len(path) > PATH_BYTES_MAX
+            comparison.is_required = lambda _: False
             for each in comparison.below(b""):
                 size_bytes += max(len(each.path), PATH_BYTES_MIN)
                 check()

@@ -89,7 +89,10 @@ def _read(
     if count_inodes(tracker.tables) > _INODES_MAX and tracker.is_unchanged(source):
         record, trees = StepRecord(), None
     else:
-        record, trees = tracker.read(replace(source, image=image), access, checkpoint, check)
+        # A recovery must not lose a directory, so it returns to the last step without a gap.
+        may_omit = spec.on_node_loss != sandbox_pb2.ON_NODE_LOSS_RESTORE
+        source = replace(source, image=image, may_omit=may_omit)
+        record, trees = tracker.read(source, access, checkpoint, check)
     paths = list_changed_paths(image, spec, trees) if trees else None
     tables = tracker.tables if count_inodes(tracker.tables) <= _INODES_MAX else {}
     memory = tracker.own_bytes, tracker.shared_bytes, id(tracker.shared_tree)

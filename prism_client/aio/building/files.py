@@ -123,7 +123,10 @@ class StageFiles:
                     directory, name = await self.place(place, owner)
                     name = name or posixpath.basename(found_path)
                 request = pb.ReadArchiveRequest(
-                    sandbox=sandbox.id, path=found_path.encode(), name=name.encode()
+                    sandbox=sandbox.id,
+                    path=found_path.encode(),
+                    name=name.encode(),
+                    with_privileges=True,
                 )
 
                 def read(

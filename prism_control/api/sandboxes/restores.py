@@ -101,13 +101,14 @@ def _find_snapshot(machine: Machine, name: str, row: SandboxRow) -> str:
         error = not_found(full_name)
         error.field = "snapshot"
         raise error
-    disk_bytes = snapshot_pb2.Snapshot.FromString(saved.details).disk_bytes
-    if disk_bytes > row.spec.disk_bytes:
+    details = snapshot_pb2.Snapshot.FromString(saved.details)
+    origin = "caller" if details.disk_bytes > row.spec.disk_bytes else "sandbox"
+    if (disk_bytes := max(details.disk_bytes, details.file_bytes)) > row.spec.disk_bytes:
         raise WrongStateError(
-            f"snapshot {name} has a disk of {validation.format_size(disk_bytes)}, and sandbox "
-            f"{row.name} only of {validation.format_size(row.spec.disk_bytes)}: raise its limit "
+            f"snapshot {name} needs a disk of {validation.format_size(disk_bytes)}, and sandbox "
+            f"{row.name} has only {validation.format_size(row.spec.disk_bytes)}: raise its limit "
             "with `prismctl sandbox update --disk`",
             reason="RESTORE_FAILED",
-            metadata={"sandbox": row.name},
+            metadata={"sandbox": row.name, "origin": origin},
         )
     return saved.reference

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Sequence
@@ -16,6 +17,7 @@ import pytest_asyncio
 from prism_agent.network.proxy.authority import issue, open_authority, read_certificate
 from prism_client import AsyncPrism, AsyncSandbox
 from tests.integration import harness
+from tests.integration.agent import unprivileged
 from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.internet import FakeInternet, InternetAgent, why_no_network_namespaces
 from tests.integration.agent.steps import wait_until
@@ -45,12 +47,23 @@ class World:
     agents: dict[str, InternetAgent] = field(default_factory=dict)
 
     async def add_node(
-        self, name: str, runtime: str = "namespaces", *flags: str, prelude: str = ""
+        self,
+        name: str,
+        runtime: str = "namespaces",
+        *flags: str,
+        prelude: str = "",
+        is_rootless: bool = False,
     ) -> None:
+        parent, user = self.directory.parent, dict[str, Any]()
+        if is_rootless:
+            parent = self.stack.enter_context(unprivileged.home())
+            trusted = shutil.copy(self.directory / "ca.pem", parent)
+            prefix = "env", f"SSL_CERT_FILE={trusted}", *unprivileged.with_subordinate_ids(parent)
+            user = {"prefix": prefix, "python": unprivileged.python_command()}
         agent = self.agents[name] = InternetAgent(
-            self.internet, self.directory.parent / name, self.control.api, f"--name={name}",
+            self.internet, parent / name, self.control.api, f"--name={name}",
             f"--label=n={name}", f"--runtime={runtime}", "--on-exit=delete", "--egress",
-            f"--dns-servers={mirror.DNS_ADDRESS}", f"--download-disk={STORE_BYTES}", *flags,
+            f"--dns-servers={mirror.DNS_ADDRESS}", f"--download-disk={STORE_BYTES}", *flags, **user,
         )  # fmt: skip
         agent.program = f"{prelude}\n{agent.program}"
         await self.stack.enter_async_context(running(agent))

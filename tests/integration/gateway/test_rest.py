@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from prism_daemon_base.tokens import create_token
+from prism_formats.archive.entry import END, Entry, Kind, encode
 from tests.integration import harness
 from tests.integration.gateway.client import Answer, GatewayClient
 from tests.integration.gateway.sockets import SocketClient
@@ -138,6 +139,18 @@ def test_watch_continues_after_the_last_event(gateway: GatewayClient, sandbox: s
         while b'"seen": "yes"' not in received:
             received += connection.recv(65536)
     assert b"\nid: " in received
+
+
+def test_archives_have_set_id_bits_only_on_request(gateway: GatewayClient, sandbox: str) -> None:
+    archive = encode(Entry(b"su", Kind.FILE, 0o6755)) + END
+    gateway.request("PUT", f"{sandbox}/archive?path=/tmp&keepOwners=true", archive)
+    gateway.request("POST", "/v1/snapshots", {"sandbox": "rest", "name": "set-id"})
+    for source in (sandbox, "/v1/snapshots/set-id"):
+        for option, mode in (("", 0o755), ("&withPrivileges=true", 0o6755)):
+            answer = gateway.request("GET", f"{source}/archive?path=/tmp/su&name=su{option}")
+            with tarfile.open(fileobj=io.BytesIO(answer.body)) as tar:
+                assert tar.getmember("su").mode == mode
+    gateway.request("DELETE", "/v1/snapshots/set-id")
 
 
 def test_files_and_archives_are_plain_bytes(gateway: GatewayClient, sandbox: str) -> None:

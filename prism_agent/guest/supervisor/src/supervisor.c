@@ -277,7 +277,7 @@ int main(int argc, char **argv)
     if (argc > 1 && strcmp(argv[1], "wait") == 0)
         return wait_to_launch(argc, argv);
     if (argc > 1 && strcmp(argv[1], "scan") == 0)
-        return scan(argc > 2 && strcmp(argv[2], "volume") == 0);
+        return scan(argc > 2 ? argv[2] : "");
     if (argc > 1 && strcmp(argv[1], "kill") == 0)
         return kill_programs(argc, argv);
     if (argc > 1 && strcmp(argv[1], "root") == 0)

@@ -4344,6 +4344,7 @@ class ReadArchiveRequest(_message.Message):
     SANDBOX_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    WITH_PRIVILEGES_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     path: _builtins.bytes
@@ -4354,16 +4355,21 @@ class ReadArchiveRequest(_message.Message):
     """Name of the file or directory in the archive. If not set, `path` must be a directory, and the
     archive has its contents.
     """
+    with_privileges: _builtins.bool
+    """If true, files keep their set-user-id and set-group-id bits and their capabilities. If root
+    unpacks such an archive, a program from the sandbox can run as root.
+    """
     def __init__(
         self,
         *,
         sandbox: _builtins.str = ...,
         path: _builtins.bytes = ...,
         name: _builtins.bytes = ...,
+        with_privileges: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "path", b"path", "sandbox", b"sandbox"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "path", b"path", "sandbox", b"sandbox", "with_privileges", b"with_privileges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

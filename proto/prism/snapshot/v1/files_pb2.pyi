@@ -405,6 +405,7 @@ class ReadSnapshotArchiveRequest(_message.Message):
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    WITH_PRIVILEGES_FIELD_NUMBER: _builtins.int
     snapshot: _builtins.str
     """Name of the snapshot."""
     path: _builtins.bytes
@@ -415,16 +416,21 @@ class ReadSnapshotArchiveRequest(_message.Message):
     """Name of the file or directory in the archive. If not set, `path` must be a directory, and the
     archive has its contents.
     """
+    with_privileges: _builtins.bool
+    """If true, files keep their set-user-id and set-group-id bits and their capabilities. If root
+    unpacks such an archive, a program from the sandbox can run as root.
+    """
     def __init__(
         self,
         *,
         snapshot: _builtins.str = ...,
         path: _builtins.bytes = ...,
         name: _builtins.bytes = ...,
+        with_privileges: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "path", b"path", "snapshot", b"snapshot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "path", b"path", "snapshot", b"snapshot", "with_privileges", b"with_privileges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,6 +40,7 @@ async def read(
     agent: AgentProcess, sandbox: str, path: str, name: bytes = b"tree"
 ) -> tuple[list[bytes], list[sandbox_pb2.CopyProblem]]:
     request = sandbox_pb2.ReadArchiveRequest(sandbox=sandbox, path=os.fsencode(path), name=name)
+    request.with_privileges = True
     responses = [each async for each in agent.stub.ReadArchive(request)]
     return [each.data for each in responses], [one for each in responses for one in each.problems]
 

@@ -8,7 +8,6 @@
 #ifndef PRISM_SCAN_H
 #define PRISM_SCAN_H
 
-#include <stdbool.h>
 #include <stdint.h>
 
 /* If an entry is a directory, only the type in `mode` is set. */
@@ -21,16 +20,18 @@ struct scanned_file {
 struct scanned_directory {
     uint32_t depth, name_bytes, count, names_bytes;
     /* The directory's status, read after its entries were listed. So its time reveals any change
-     * during the listing. */
+     * during the listing. `device` is 1 if the directory is omitted. */
     struct scanned_file self;
 };
 
 /* The exit status if an entry has vanished, or was replaced, during the scan. The output is valid. */
 #define SCAN_CHANGED 3
-/* Added to the exit status if a directory is listed as empty, because it is nested too deeply. */
+/* Added to the exit status if a directory is listed as empty, because it is too deep or omitted. */
 #define SCAN_CUT 8
 
-/* Returns an exit status; messages go to standard error. For a volume, no directory is skipped. */
-int scan(bool is_volume);
+/* Returns an exit status; messages go to standard error. With the option "volume", no directory is
+ * skipped. With "omit", the largest subtrees are listed as empty if all files together are too many
+ * for the agent. Standard output must then be a file. */
+int scan(const char *option);
 
 #endif
