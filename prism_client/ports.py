@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.specs import PUBLIC_PORT_LABEL
 
@@ -74,6 +75,13 @@ def public_ports(labels: Mapping[str, str]) -> frozenset[int]:
 def wakes(labels: Mapping[str, str]) -> bool:
     """Return whether requests wake the sandbox."""
     return WAKE.items() <= labels.items()
+
+
+def to_target(to: int | str) -> Address:
+    """Return the server of a reverse forward, from PORT or HOST:PORT."""
+    address = parse_address(str(to) if ":" in str(to) else f"localhost:{to}", "to")
+    check_port(address.port)
+    return address
 
 
 def check_port(port: int) -> int:

@@ -1,7 +1,9 @@
 """The service for port forwarding into the sandboxes of this node."""
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Coroutine, Iterator
 from typing import Any, Final
 
 import grpc.aio
@@ -9,15 +11,66 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.archives import ArchiveService
 from prism_agent.guest.ports.forward import PortForward
+from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract import limits
-from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError
+from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError, WrongStateError
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 _PORT_MAX: Final = 65_535
+#: How long an accepted connection waits for its client.
+_TAKE_S: Final = 30.0
+#: The pause after each accepted connection, which takes time of the node and of the client.
+_ACCEPT_PAUSE_S: Final = 0.005
 
 
 class PortService(ArchiveService):
-    """Serves `ForwardPort`. Requests name a sandbox by its ID."""
+    """Serves `ForwardPort` and `ReverseForward`. Requests name a sandbox by its ID."""
+
+    def __init__(self, sandboxes: SandboxAccess) -> None:
+        super().__init__(sandboxes)
+        #: The connections that no client has taken yet, by the sandbox's ID and their own.
+        self._accepted: dict[tuple[str, str], tuple[PortForward, asyncio.TimerHandle]] = {}
+
+    async def ReverseForward(
+        self, request: sandbox_pb2.ReverseForwardRequest, context: _Context
+    ) -> AsyncIterator[sandbox_pb2.ReverseForwardResponse]:
+        """Listen on a port of a sandbox, and announce its connections."""
+        _check_port(request.port, "port")
+        loop, own = asyncio.get_running_loop(), list[tuple[str, str]]()
+        async with contextlib.AsyncExitStack() as stack:
+            with _translate_errors():
+                listening = self._sandboxes.listen(request.sandbox, request.port)
+                listener = await stack.enter_async_context(listening)
+            stack.callback(lambda: self._drop(*own))
+            recovery = listener.handle.record.wanted.recovery
+            yield sandbox_pb2.ReverseForwardResponse(recoveries=recovery.count if recovery else 0)
+            while True:
+                forward = await self._sandboxes.accept(listener)
+                key = request.sandbox, secrets.token_hex(16)
+                self._accepted[key] = forward, loop.call_later(_TAKE_S, self._drop, key)
+                own = [each for each in (*own, key) if each in self._accepted]
+                yield sandbox_pb2.ReverseForwardResponse(connection=key[1])
+                await asyncio.sleep(_ACCEPT_PAUSE_S)
+
+    def _drop(self, *keys: tuple[str, str]) -> None:
+        for key in keys:
+            if key in self._accepted:
+                self._take(key).close()
+
+    def _take(self, key: tuple[str, str]) -> PortForward:
+        forward, timer = self._accepted.pop(key)
+        timer.cancel()
+        return forward
+
+    def _find_forward(self, start: sandbox_pb2.ForwardPortStart) -> PortForward:
+        if not start.connection:
+            _check_port(start.port, "start.port")
+            return self._sandboxes.open_forward(start.sandbox)
+        if start.port:  # otherwise a ticket for a port could take the connection
+            raise InvalidArgumentError("start.port: use 0 with a connection", field="start.port")
+        if (start.sandbox, start.connection) not in self._accepted:
+            raise WrongStateError("start.connection: it has ended, or was taken before")
+        return self._take((start.sandbox, start.connection))
 
     async def ForwardPort(
         self, request_iterator: AsyncIterator[sandbox_pb2.ForwardPortRequest], context: _Context
@@ -27,16 +80,10 @@ class PortService(ArchiveService):
         if first is None or first.WhichOneof("request") != "start":
             raise InvalidArgumentError("the first request must be start", field="start")
         start = first.start
-        if not 1 <= start.port <= _PORT_MAX:
-            raise InvalidArgumentError(
-                f"start.port: {start.port} is out of range: use 1 to {_PORT_MAX}",
-                field="start.port",
-            )
-        async with self._sandboxes.open_forward(start.sandbox) as forward:
-            try:
-                await forward.connect(start.port)
-            except OSError as error:
-                raise NotServedError(f"port forwarding on this node ({error.strerror})") from None
+        async with self._find_forward(start) as forward:
+            if not start.connection:
+                with _translate_errors():
+                    await forward.connect(start.port)
             response = sandbox_pb2.ForwardPortResponse()
             response.connected.SetInParent()
             yield response
@@ -47,6 +94,20 @@ class PortService(ArchiveService):
                 response.eof.SetInParent()
                 yield response
                 await forward.wait_sent()
+
+
+def _check_port(port: int, field: str) -> None:
+    if not 1 <= port <= _PORT_MAX:
+        text = f"{field}: {port} is out of range: use 1 to {_PORT_MAX}"
+        raise InvalidArgumentError(text, field=field)
+
+
+@contextlib.contextmanager
+def _translate_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise NotServedError(f"port forwarding on this node ({error.strerror})") from None
 
 
 class BackgroundTask:

@@ -21,6 +21,7 @@ from prism_agent.guest.ports.forward import (
     PortForward,
     port_busy_error,
     port_closed_error,
+    port_in_use_error,
     reset,
 )
 from prism_agent.guest.supervisor import protocol
@@ -53,16 +54,27 @@ class FramedForward(PortForward):
             WrongStateError: No program listens on the port, or it does not accept connections.
             SandboxGoneError: The sandbox ended.
         """
-        if self._failure is not None:
-            raise self._failure
+        await self._open_streams(await self._request(port))
+
+    async def listen(self, port: int) -> None:
+        """Let the supervisor listen on a port."""
+        self.at_end.enter_context(await self._request(port, protocol.Forward.LISTEN))
+
+    async def accept(self, listening: PortForward, port: int) -> None:
+        """Wait until the supervisor has accepted a connection."""
+        del listening
+        await self._open_streams(await self._request(port, protocol.Forward.ACCEPT))
+
+    async def _request(self, port: int, mode: int = 0) -> socket.socket:
         with contextlib.ExitStack() as undo:
             async with self._connect_timeout(port):
-                connection = undo.enter_context(await self._reach_supervisor(port))
+                connection = undo.enter_context(await self._reach_supervisor(port | mode))
+            async with self._connect_timeout(port, is_endless=mode == protocol.Forward.ACCEPT):
                 status = await asyncio.get_running_loop().sock_recv(connection, 1)
             if status != b"\0":
                 raise _connect_error(status, port)
             undo.pop_all()
-        await self._open_streams(connection)
+        return connection
 
     @abstractmethod
     async def _reach_supervisor(self, port: int) -> socket.socket:
@@ -159,6 +171,8 @@ def _connect_error(status: bytes, port: int) -> Exception:
         return SandboxGoneError("the sandbox ended")
     if status[0] == errno.ECONNREFUSED:
         return port_closed_error(port)
+    if status[0] == errno.EADDRINUSE:
+        return port_in_use_error(port)
     if status[0] in _BUSY_ERRNOS:
         return port_busy_error(port)
     return WrongStateError(

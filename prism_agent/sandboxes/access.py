@@ -1,5 +1,6 @@
 """Finds the sandbox of a call to the node's API, and checks that its phase allows the call."""
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
@@ -12,9 +13,12 @@ from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.guest.ports.open_limits import (
+    ACCEPTED,
     CONNECTIONS,
+    FEW_CONNECTIONS,
     FILE_CALLS,
     FILE_WATCHES,
+    LISTENERS,
     OpenCount,
     OpenLimit,
     check_room,
@@ -27,6 +31,7 @@ from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
+from prism_agent.sandboxes.listener import Listener
 from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
@@ -35,6 +40,7 @@ from prism_contract.errors import (
     DiskFullError,
     NotFoundError,
     NotServedError,
+    QueueFullError,
     SandboxGoneError,
     SandboxSavedError,
     WrongStateError,
@@ -210,6 +216,32 @@ class SandboxAccess:
         self._check_room(CONNECTIONS, sandbox_id, lambda each: len(each.connections.forwards))
         forward = _require_running(handle.running).guest.connect(handle.execs.link)
         return track(forward, handle.connections.forwards, handle.execs.activity.in_use())
+
+    @contextlib.asynccontextmanager
+    async def listen(self, sandbox_id: str, port: int) -> AsyncIterator[Listener]:
+        """Listen on a port of a sandbox: at once if it runs, and otherwise as soon as it does."""
+        handle = self._find(sandbox_id, None)
+        self._check_room(LISTENERS, sandbox_id, lambda each: len(each.connections.listeners))
+        with contextlib.closing(Listener(handle, port)) as listener:
+            if self.reconciler.sandboxes[sandbox_id].phase in (Phase.READY, Phase.STARTING):
+                await listener.open()
+            yield listener
+
+    async def accept(self, listener: Listener) -> PortForward:
+        """Return the next connection of a listener, as soon as the limits allow another one."""
+        handle, forward = listener.handle, await listener.accept()
+        sandbox_id, forwards = handle.record.sandbox_id, handle.connections.forwards
+        try:
+            while self._find(sandbox_id, None) is handle:
+                limit = CONNECTIONS if len(forwards) < FEW_CONNECTIONS else ACCEPTED
+                with contextlib.suppress(QueueFullError):
+                    self._check_room(limit, sandbox_id, lambda it: len(it.connections.forwards))
+                    return track(forward, forwards, handle.execs.activity.in_use())
+                await asyncio.sleep(limit.retry_after_s)
+            raise SandboxGoneError("the sandbox ended")
+        finally:
+            if forward not in forwards:
+                forward.close()
 
     # ── disks ──
 

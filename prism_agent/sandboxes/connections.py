@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import AbstractContextManager
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from prism_agent import limits
 from prism_agent.guest.files.base import Files
@@ -11,10 +11,23 @@ from prism_agent.guest.ports.forward import PortForward
 _Opened = TypeVar("_Opened", Files, PortForward)
 
 
+class Listening(Protocol):
+    """A port of the sandbox on which the node listens. `Listener` implements this."""
+
+    async def reopen(self) -> None:
+        """Listen in the current guest."""
+
+    def suspend(self) -> None:
+        """Stop listening in the current guest."""
+
+    def close(self) -> None:
+        """Stop listening for good."""
+
+
 class Connections:
     """The file calls, watches and port forwards that clients have open in a sandbox."""
 
-    __slots__ = ("file_calls", "file_watches", "forwards")
+    __slots__ = ("file_calls", "file_watches", "forwards", "listeners")
 
     def __init__(self) -> None:
         #: File calls hold files of the sandbox open, and open files keep its disk in use.
@@ -23,6 +36,13 @@ class Connections:
         self.file_watches: set[Files] = set()
         #: Port forwards must be closed, or their clients would not notice the end of the sandbox.
         self.forwards: set[PortForward] = set()
+        #: By port. They outlive a guest.
+        self.listeners: dict[int, Listening] = {}
+
+    async def listen_again(self) -> None:
+        """Open the ports of the listeners, in a guest that has just begun to run."""
+        if self.listeners:
+            await asyncio.gather(*(each.reopen() for each in self.listeners.values()))
 
     async def close(self, why: str = "") -> None:
         """End all file calls and port forwards, and wait until the file calls have ended.
@@ -30,6 +50,8 @@ class Connections:
         Args:
             why: The error message for the callers; by default, that the sandbox ended.
         """
+        for listener in self.listeners.values():
+            listener.suspend()
         for forward in list(self.forwards):
             forward.end()
         closing = [call.end(why) for call in (*self.file_calls, *self.file_watches)]

@@ -62,6 +62,7 @@ class PauseHandler:
                 state.perform(state.reconciler.resume_failed(record.sandbox_id, failure))
                 return
             await self._connect(handle)
+            await handle.connections.listen_again()
             handle.execs.activity.touch()
             state.perform(state.reconciler.resumed(record.sandbox_id))
 

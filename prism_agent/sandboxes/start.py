@@ -150,6 +150,7 @@ class StartHandler:
                 handle.execs.reload()
             with tracing.span("connect to supervisor"):
                 await handle.execs.connect(running, time.time())
+            await handle.connections.listen_again()
             set_up = start_command.resume if is_resumed else start_command.start
             is_untrusted = Capability.OWN_KERNEL in runtime.capabilities
             try:
@@ -322,6 +323,7 @@ class StartHandler:
             handle.lose_execs()
             handle.running.guest.close()
             handle.running = None
+            await handle.connections.close()
         reason = error.reason if isinstance(error, StartError) else StartError.reason
         if failed_read := self._failed_reads.since(handle, began_s):
             reason, message = DATA_UNAVAILABLE, failed_read

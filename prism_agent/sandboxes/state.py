@@ -118,6 +118,8 @@ class AgentState:
             return
         self.expiry.remove(sandbox_id)
         self.on_forget(sandbox_id)
+        for listener in list(handle.connections.listeners.values()):
+            listener.close()
         try:
             self.batch.forget(sandbox_id)
         except OSError as error:

@@ -113,7 +113,7 @@ def _start_time(step: pb.Step) -> str:
 
 
 def _duration(step: pb.Step) -> str:
-    if not step.argv:
+    if not step.argv or step.kind == pb.STEP_KIND_MARK:
         return ""
     seconds = (step.end_time.ToNanoseconds() - step.start_time.ToNanoseconds()) / 1e9
     return f"{seconds:.1f}s" if 1 <= seconds < 10 else format_duration(seconds)
@@ -125,6 +125,8 @@ def _status(step: pb.Step) -> str:
         return ended.reason or (signal_name(ended.signal) if ended.signal else str(ended.exit_code))
     if step.kind == pb.STEP_KIND_FILE_CALL and step.message:
         return "failed"
+    if step.kind == pb.STEP_KIND_MARK:
+        return "claimed"
     return "unknown" if step.kind == pb.STEP_KIND_COMMAND else ""
 
 
@@ -162,7 +164,9 @@ def legend(steps: Iterable[pb.Step]) -> list[str]:
     lines: dict[str, None] = {}
     for step in steps:
         if step.overlaps:
-            lines["*: other commands ran at the same time, and may have changed its files"] = None
+            lines["*: other commands or marks came at the same time, and may share its changes"] = (
+                None
+            )
         if step.gap:
             lines[f"GAP: the changes are in the next step that has files: {step.gap}"] = None
     return [*lines]
@@ -182,7 +186,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
         ("CPU time", format_duration(cpu_s) if step.exit.HasField("usage") else ""),
         ("Memory", _memory(step)),
         ("Out of memory", f"{usage.oom_kills} processes were killed" if usage.oom_kills else ""),
-        ("Overlaps", "other commands ran at the same time" if step.overlaps else ""),
+        ("Overlaps", "other commands or marks came at the same time" if step.overlaps else ""),
         ("Gap", step.gap),
         ("Snapshot", step.snapshot),
         ("Before it", step.previous_snapshot),

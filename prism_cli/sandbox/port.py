@@ -18,9 +18,10 @@ from prism_cli.terminal.output import write_change
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder, create_url
 from prism_client.aio.lifecycle import find_sandbox
-from prism_client.ports import wakes
+from prism_client.ports import to_target, wakes
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
+from prism_contract.addresses import Address
 from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.names import shorten
 from prism_contract.regions import tag_of_region, tag_of_sandbox
@@ -44,6 +45,16 @@ def parse_ports(text: str) -> tuple[int, int]:
     return local, remote
 
 
+def _parse_reverse(text: str) -> tuple[int, Address]:
+    port, colon, target = text.partition(":")
+    try:
+        return to_target(port).port, to_target(target if colon else port)
+    except PrismError:
+        raise typer.BadParameter(
+            f"-R: {shorten(text)} is not PORT[:[HOST:]PORT]; write 8000, 80:8000 or 80:gpu-7:8000"
+        ) from None
+
+
 @command(
     "forward",
     examples=[
@@ -51,19 +62,30 @@ def parse_ports(text: str) -> tuple[int, int]:
         "prismctl sandbox forward web 8080:80 5432",
         "prismctl sandbox forward web 0:8000 -o name",
         "prismctl sandbox forward web 8000 --address 192.0.2.1",
+        "prismctl sandbox forward agent -R 8000",
     ],
 )
 def forward(
     settings: Settings,
     name: Name,
     ports: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(
             metavar="[LOCAL:]REMOTE...",
             help="Local port and port of the sandbox. Without LOCAL both are the same; 0 means any "
             "free port.",
         ),
-    ],
+    ] = None,
+    reverse: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--reverse",
+            "-R",
+            metavar="PORT[:[HOST:]PORT]",
+            help="Forward a port of 127.0.0.1 in the sandbox to a port of this machine, or of a "
+            "host that it reaches. Can be repeated.",
+        ),
+    ] = None,
     address: Annotated[
         str,
         typer.Option(
@@ -74,16 +96,18 @@ def forward(
         ),
     ] = "",
 ) -> None:
-    """Forward local ports to ports of a sandbox until Ctrl-C.
+    """Forward local ports to ports of a sandbox, or the reverse, until Ctrl-C.
 
     The command prints its local addresses. Each connection goes to 127.0.0.1 in the sandbox, or to
     ::1 if nothing listens there. The sandbox needs no network for this. While a connection is open,
     the sandbox does not count as idle.
     """
-    wanted = list(dict.fromkeys(parse_ports(each) for each in ports))
+    if not (ports or reverse):
+        raise typer.BadParameter("name a port, such as 8000 or -R 8000")
+    wanted = list(dict.fromkeys(parse_ports(each) for each in ports or ()))
     if len(wanted) > _PORTS_MAX:
         raise typer.BadParameter(f"{len(wanted)} ports are too many; the limit is {_PORTS_MAX}")
-    forward_ports(settings, name, wanted, address)
+    forward_ports(settings, name, wanted, address, [*map(_parse_reverse, reverse or ())])
 
 
 @command(

@@ -18,9 +18,11 @@ from prism_cli.terminal.hints import hint_of_state
 from prism_cli.terminal.output import write_each
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
+from prism_client.aio.reverse_forwarding import ReverseForwarder
 from prism_client.aio.waking import may_wake
 from prism_client.enums import state_name
 from prism_client.sync.client import Client
+from prism_contract.addresses import Address
 from prism_contract.errors import InvalidArgumentError, PrismError
 
 #: The listen backlog. A browser opens a few connections at a time, but a load test opens many.
@@ -28,7 +30,11 @@ _BACKLOG = 256
 
 
 def forward_ports(
-    settings: Settings, name: str, ports: Sequence[tuple[int, int]], address: str
+    settings: Settings,
+    name: str,
+    ports: Sequence[tuple[int, int]],
+    address: str,
+    reverse: Sequence[tuple[int, Address]],
 ) -> None:
     """Forward local ports to a sandbox until a signal arrives.
 
@@ -37,6 +43,7 @@ def forward_ports(
         name: The sandbox's exact name or id.
         ports: Pairs of a local port and a port of the sandbox. Local port 0: any free port.
         address: The local address to listen on; empty means 127.0.0.1 and, if there is IPv6, ::1.
+        reverse: Ports of the sandbox, each with the address that it leads to.
 
     Raises:
         CliError: The sandbox is not READY and does not wake, or a local port is not available.
@@ -64,11 +71,20 @@ def forward_ports(
         async def serve() -> int:
             connection = Connection(settings.client_config())
             forwarder = PortForwarder(connection, sandbox, on_error)
-            with _call_on_signal(forwarder.stop) as received:
+            backwards = [
+                ReverseForwarder(connection, sandbox, *it, print_message) for it in reverse
+            ]
+            async with contextlib.AsyncExitStack() as opened:
+                opened.push_async_callback(connection.close)
+                for each in backwards:
+                    await opened.enter_async_context(each)
+                    each.ended.add_done_callback(lambda _: forwarder.stop())
+                received = opened.enter_context(_call_on_signal(forwarder.stop))
                 # The sockets listen already, so a program that reads the addresses can connect.
-                _write_addresses(settings.format, sandbox.name, listeners)
+                _write_addresses(settings.format, sandbox.name, listeners, reverse)
                 await forwarder.serve([*listeners, *others])
-            await connection.close()
+                if not received:
+                    raise next(each.ended.result() for each in backwards if each.ended.done())
             return received[0]
 
         signal_number = asyncio.run(serve())
@@ -158,7 +174,10 @@ def _call_on_signal(callback: Callable[[], None]) -> Iterator[list[int]]:
 
 
 def _write_addresses(
-    output: Format, name: str, listeners: Sequence[tuple[socket.socket, int]]
+    output: Format,
+    name: str,
+    listeners: Sequence[tuple[socket.socket, int]],
+    reverse: Sequence[tuple[int, Address]],
 ) -> None:
     """Write the local address of each forwarded port."""
     addresses = []
@@ -167,8 +186,11 @@ def _write_addresses(
         addresses.append((f"[{host}]:{port}" if ":" in host else f"{host}:{port}", remote))
     items = [{"address": address, "sandbox": name, "port": remote} for address, remote in addresses]
     is_table = output is Format.TABLE
-    lines = (
+    lines = [
         f"{address} -> {name}:{remote}" if is_table else address for address, remote in addresses
-    )
+    ]
+    for port, target in reverse:
+        items.append({"address": str(target), "sandbox": name, "port": port, "reverse": True})
+        lines.append(f"{target} <- {name}:{port}" if is_table else str(target))
     write_each(output, items, lines)
     sys.stdout.flush()  # a program may read the addresses from a pipe

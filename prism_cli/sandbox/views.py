@@ -174,6 +174,8 @@ def info_rows(
         lines.append(("Restored", f"it has last gone back to step {sandbox.restored_step}"))
     if retention_s := spec.history.ToNanoseconds() / 1e9:
         lines.append(("History", f"kept for {format_duration(retention_s)} after it is removed"))
+        if spec.mark_port:
+            lines.append(("Marks", f"POST http://127.0.0.1:{spec.mark_port}"))
     if protection:
         lines.append(("Protection", protection))
     if spec.priority:

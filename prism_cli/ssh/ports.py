@@ -1,6 +1,7 @@
-"""Connections of `ssh -L` and `ssh -D` to ports of the sandbox."""
+"""Connections of `ssh -L` and `ssh -D` to ports of the sandbox, and those of `ssh -R`."""
 
 import asyncio
+import contextlib
 import ipaddress
 from typing import Final
 
@@ -44,6 +45,30 @@ async def open_port(
         await _forward(stream, reader, writer)
 
     return SSHTCPStreamSession[bytes](forward)
+
+
+class ReverseListener(asyncssh.SSHListener):
+    """Keeps the reverse forward of an `ssh -R` open, until the client cancels it or leaves."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._is_closed = asyncio.Event()
+
+    def close(self) -> None:
+        """End the forward."""
+        self._is_closed.set()
+
+    async def wait_closed(self) -> None:
+        """Wait until `close` is called."""
+        await self._is_closed.wait()
+
+
+async def forward_to_client(
+    client: asyncssh.SSHServerConnection, host: str, port: int, stream: PortStream
+) -> None:
+    """Pass a connection to the client, which alone knows where it leads."""
+    with contextlib.suppress(asyncssh.Error):  # ssh tells its user
+        await _forward(stream, *await client.open_connection(host, port, "127.0.0.1"))
 
 
 def is_sandbox(host: str) -> bool:

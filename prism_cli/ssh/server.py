@@ -10,7 +10,7 @@ import asyncssh
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.ssh.hosts import load_host_key, to_user
-from prism_cli.ssh.ports import open_port
+from prism_cli.ssh.ports import ReverseListener, forward_to_client, open_port
 from prism_cli.ssh.session import CommandSession
 from prism_cli.ssh.sftp import open_files
 from prism_cli.ssh.streams import StandardStreams
@@ -18,7 +18,9 @@ from prism_cli.terminal.errors import print_message
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
 from prism_client.aio.lifecycle import find_sandbox
+from prism_client.aio.reverse_forwarding import ReverseForwarder
 from prism_client.config import ClientConfig
+from prism_contract.errors import PrismError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
@@ -59,12 +61,35 @@ class SandboxServer(asyncssh.SSHServer):
         """Connect to a port of the sandbox, for `ssh -L` and `ssh -D`."""
         return open_port(self._ports, dest_host, dest_port)
 
-    def server_requested(self, listen_host: str, listen_port: int) -> bool:
-        """Refuse `ssh -R`: a sandbox cannot open connections to this machine."""
-        print_message(
-            "ssh -R is not possible: programs in a sandbox cannot connect to this machine"
-        )
-        return False
+    def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
+        """Remember the client, for `ssh -R`."""
+        self._client = conn
+
+    async def server_requested(
+        self, listen_host: str, listen_port: int
+    ) -> asyncssh.SSHListener | bool:
+        """Listen on a port of the sandbox, for `ssh -R`: on 127.0.0.1, whatever the host is."""
+        target = partial(forward_to_client, self._client, listen_host, listen_port)
+        stack, listener = contextlib.AsyncExitStack(), ReverseListener()
+        try:
+            await stack.enter_async_context(
+                ReverseForwarder(
+                    self._connection, self._sandbox, listen_port, target, print_message
+                )
+            )
+        except PrismError as error:
+            print_message(f"ssh -R: {error.message or error.reason}")
+            return False
+
+        async def keep_open() -> None:
+            async with stack:
+                await listener.wait_closed()
+
+        if self._client.is_closed():
+            await stack.aclose()
+        else:
+            self._group.create_task(keep_open())
+        return listener
 
 
 async def serve(config: ClientConfig, name: str) -> None:

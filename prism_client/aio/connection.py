@@ -7,6 +7,7 @@ import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
@@ -78,6 +79,8 @@ _SOURCES: Final[dict[AddressSource, str]] = {
     "context file": ", as set in the context file",
     "default": ", the default addresses",
 }
+#: True in a task whose errors the program does not see. They do not tell it of a recovery.
+is_background: Final = ContextVar("is_background", default=False)
 
 
 class Connection:
@@ -102,6 +105,8 @@ class Connection:
         self.config = config
         self.timeout_s = config.timeout_s
         self.recoveries: dict[str, int] = {}
+        #: What a command waits for, by the id of its sandbox: the reverse forwards.
+        self.before_exec: dict[str, list[Callable[[], Awaitable[None]]]] = {}
         self._authorities = config.load_authorities()
         #: The addresses of the control nodes. The address to try next comes first.
         self._addresses = list(dict.fromkeys((*config.addresses, *config.members)))
@@ -610,7 +615,7 @@ class Connection:
         return self._count_recoveries(error)
 
     def _count_recoveries(self, error: RemoteError) -> RemoteError:
-        if count := error.metadata.get("recoveries"):
+        if (count := error.metadata.get("recoveries")) and not is_background.get():
             # If this program has missed several recoveries, also report the earliest step that the
             # sandbox went back to. The last recovery alone would hide lost steps.
             key, steps = error.metadata["sandbox_id"], error.metadata["steps"].split(",")

@@ -20,6 +20,7 @@ from prism_client.compat import TaskGroup, wait_for
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import SANDBOX_ENDED_REASONS, Deadline, to_typed
 from prism_client.ports import check_port, make_url, public_labels
+from prism_contract.addresses import Address
 from prism_contract.errors import PrismError
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 
@@ -168,7 +169,7 @@ class PortForwarder:
         try:
             stream = await self.connect(port)
             try:
-                await self._transfer(stream, reader, writer)
+                await _transfer(stream, reader, writer)
                 is_complete = True
             finally:
                 stream.close()
@@ -199,11 +200,15 @@ class PortForwarder:
                 raise
         return await open_when_ready(lambda: self._connect(port))
 
-    async def _connect(self, port: int) -> PortStream:
+    async def take(self, accepted: str) -> PortStream:
+        """Take a connection that `ReverseForward` has announced."""
+        return await self._connect(0, accepted)
+
+    async def _connect(self, port: int, accepted: str = "") -> PortStream:
         """Connect to a port. If a control node is unavailable, try the next one."""
         start = pb.ForwardPortRequest(
             # Use the id, because another sandbox can take the name later.
-            start=pb.ForwardPortStart(sandbox=self._sandbox.id, port=port)
+            start=pb.ForwardPortStart(sandbox=self._sandbox.id, port=port, connection=accepted)
         )
         attempts = 0
         while True:
@@ -256,29 +261,6 @@ class PortForwarder:
             await asyncio.sleep(min(delay_s, deadline.left_s))
             delay_s = min(2 * delay_s, _PROBE_MAX_S)
         return False
-
-    async def _transfer(
-        self, stream: PortStream, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        """Pass data in both directions until both have ended."""
-        group = TaskGroup()
-        await group.__aenter__()
-        sender = group.create_task(_send(stream, reader))
-        try:
-            while (data := await stream.receive()) is not None:
-                if data:
-                    writer.write(data)
-                    try:
-                        await writer.drain()
-                    except OSError:
-                        raise _LocalConnectionLostError from None
-                elif writer.can_write_eof():
-                    with contextlib.suppress(OSError):
-                        writer.write_eof()
-        finally:
-            sender.cancel()
-            # Do not pass the exception to the group, which would wrap it in an exception group.
-            await group.__aexit__(None, None, None)
 
     def _report(self, port: int, error: RemoteError) -> None:
         # This client has cancelled the call, because the local connection was lost.
@@ -348,6 +330,42 @@ async def create_url(
     ticket_request.ttl.FromNanoseconds(round(ttl_s * 1e9))
     response = await connection.call(lambda stubs: stubs.access.CreatePortTicket, ticket_request)
     return make_url(gateway, sandbox, port, response.ticket)
+
+
+async def forward_to_address(stream: PortStream, address: Address) -> None:
+    """Connect to an address, and pass data until both sides have ended. Raises OSError."""
+    reader, writer = await asyncio.open_connection(
+        address.host, address.port, limit=_READ_AHEAD_BYTES
+    )
+    with contextlib.suppress(_LocalConnectionLostError), contextlib.ExitStack() as undo:
+        undo.callback(_reset, writer)
+        await _transfer(stream, reader, writer)
+        undo.pop_all()
+        writer.close()
+
+
+async def _transfer(
+    stream: PortStream, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> None:
+    """Pass data in both directions until both have ended."""
+    group = TaskGroup()
+    await group.__aenter__()
+    sender = group.create_task(_send(stream, reader))
+    try:
+        while (data := await stream.receive()) is not None:
+            if data:
+                writer.write(data)
+                try:
+                    await writer.drain()
+                except OSError:
+                    raise _LocalConnectionLostError from None
+            elif writer.can_write_eof():
+                with contextlib.suppress(OSError):
+                    writer.write_eof()
+    finally:
+        sender.cancel()
+        # Do not pass the exception to the group, which would wrap it in an exception group.
+        await group.__aexit__(None, None, None)
 
 
 async def _send(stream: PortStream, reader: asyncio.StreamReader) -> None:

@@ -22,7 +22,7 @@ from prism_contract.limits import PAGE_SIZE_MAX
 
 logger = logging.getLogger(__name__)
 
-StepKind = Literal["command", "file_call", "start", "end"]
+StepKind = Literal["command", "file_call", "mark", "start", "end"]
 #: The options between a shell and its script, such as -c. E2B and Inspect ask for a login shell.
 _SCRIPT_OPTIONS: Final = (("-c",), ("-lc",), ("-l", "-c"), ("--login", "-c"))
 
@@ -107,12 +107,12 @@ class AsyncStep:
 
     @property
     def kind(self) -> StepKind:
-        """The kind of step: "command", "file_call", "start" or "end"."""
+        """The kind of step: "command", "file_call", "mark", "start" or "end"."""
         return kind_of(self._step)
 
     @property
     def command(self) -> str:
-        """The command, or the file call, such as "write /repo/main.py". Otherwise empty."""
+        """The command, the file call such as "write main.py", or a mark's claim. Else empty."""
         return command_of(self._step)
 
     @property

@@ -9,7 +9,7 @@ from google.protobuf.duration_pb2 import Duration
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.hints import hint_for
-from prism_client.ports import WAKE, public_labels
+from prism_client.ports import WAKE, check_port, public_labels
 from prism_client.quantities import (
     DURATION_S_MAX,
     parse_bytes,
@@ -77,6 +77,7 @@ class StageOptions(TypedDict, total=False):
     on_node_loss: Literal["lost", "reschedule", "restore"]
     history: float | str
     history_output: int | str
+    mark_port: int
     start_command: bool | Sequence[str]
     public_ports: Sequence[int]
     wake_on_request: bool
@@ -159,6 +160,8 @@ class SandboxOptions(StageOptions, total=False):
             then the project's setting.
         history_output: How much of the end of each command's output the history keeps, in bytes or
             such as "16Ki". From 0 to 512 KiB. Default: 128 KiB.
+        mark_port: With a history, programs in the sandbox can mark a step with an HTTP POST to this
+            port of 127.0.0.1.
         start_command: True starts the image's own command, such as a database; a sequence replaces
             its arguments.
         public_ports: Ports that everybody can reach through the gateway. Other ports need a signed
@@ -385,6 +388,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         on_node_loss=_ON_NODE_LOSS[options.get("on_node_loss", "lost")],
         history=history_option(options.get("history")),
         history_output_bytes=_history_output(options.get("history_output")),
+        mark_port=check_port(port) if (port := options.get("mark_port")) else 0,
         node_selector=check_texts("node_selector", options.get("node_selector")),
         volumes=parse_volumes(check_texts("volumes", options.get("volumes")) or {}),
         mounts=[parse_mount(text) for text in options.get("mounts", ())],

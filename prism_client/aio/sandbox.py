@@ -48,6 +48,7 @@ from prism_client.aio.results import (
     check_time_limits,
     describe_failure,
 )
+from prism_client.aio.reverse_forwarding import ReverseForwarder
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.watching import (
@@ -59,6 +60,7 @@ from prism_client.aio.watching import (
     wait_until,
 )
 from prism_client.hints import HintsMixin
+from prism_client.ports import to_target
 from prism_client.shells import bash_or_sh
 from prism_client.spec_texts import parse_network, parse_rules
 from prism_contract.errors import InvalidArgumentError, PrismError
@@ -330,6 +332,8 @@ class AsyncSandbox(HintsMixin):
             omit_from_logs=omit_from_logs,
             wait_ready=True,
         )
+        for wait in tuple(self._connection.before_exec.get(self.id, ())):
+            await wait()
         stream = ExecStream(
             self._connection,
             self.id,
@@ -404,6 +408,27 @@ class AsyncSandbox(HintsMixin):
             self._connection, self._sandbox, port, local_port, wait_s
         ) as address:
             yield address
+
+    @asynccontextmanager
+    async def reverse_forward(
+        self, port: int, *, to: int | str | None = None
+    ) -> AsyncIterator[str]:
+        """Let programs in the sandbox reach one server outside, until the end of the block.
+
+        The sandbox needs no network. The forward follows it when it is restored, also to another
+        node. Forks do not inherit the forward.
+
+        Args:
+            port: Port of 127.0.0.1 in the sandbox.
+            to: The server: a port of this machine, or an address that this machine reaches, such
+                as "gpu-7:8000". Default: `port`.
+
+        Yields:
+            The address in the sandbox, such as "127.0.0.1:8000".
+        """
+        target = to_target(port if to is None else to)
+        async with ReverseForwarder(self._connection, self._sandbox, port, target):
+            yield f"127.0.0.1:{port}"
 
     async def url(self, port: int, *, ttl: float | str = 3600, public: bool | None = None) -> str:
         """Return a URL of the gateway that opens a port of the sandbox, also in browsers.

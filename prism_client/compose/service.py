@@ -27,8 +27,8 @@ from prism_contract.names import validate_labels
 #: Options of Prism that have no key in a compose file, for the key `x-prism` of a service.
 PRISM_OPTIONS: Final = frozenset({
     "allow", "allow_dns", "devices", "disk", "downloads", "history", "history_output",
-    "node_selector", "on_preemption", "output_rate", "priority", "public_ports", "runtime",
-    "secrets", "start_timeout", "wake_on_request",
+    "mark_port", "node_selector", "on_preemption", "output_rate", "priority", "public_ports",
+    "runtime", "secrets", "start_timeout", "wake_on_request",
 })  # fmt: skip
 _KEYS: Final = frozenset({
     "image", "build", "command", "entrypoint", "environment", "working_dir", "user",

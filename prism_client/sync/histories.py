@@ -35,12 +35,12 @@ class Step:
 
     @property
     def kind(self) -> StepKind:
-        """The kind of step: "command", "file_call", "start" or "end"."""
+        """The kind of step: "command", "file_call", "mark", "start" or "end"."""
         return self._async.kind
 
     @property
     def command(self) -> str:
-        """The command, or the file call, such as "write /repo/main.py". Otherwise empty."""
+        """The command, the file call such as "write main.py", or a mark's claim. Else empty."""
         return self._async.command
 
     @property

@@ -275,6 +275,24 @@ class Sandbox(HintsMixin):
         """
         return enter(self._async.forward(port, local_port=local_port, wait=wait))
 
+    def reverse_forward(
+        self, port: int, *, to: int | str | None = None
+    ) -> AbstractContextManager[str]:
+        """Let programs in the sandbox reach one server outside, until the end of the block.
+
+        The sandbox needs no network. The forward follows it when it is restored, also to another
+        node. Forks do not inherit the forward.
+
+        Args:
+            port: Port of 127.0.0.1 in the sandbox.
+            to: The server: a port of this machine, or an address that this machine reaches, such
+                as "gpu-7:8000". Default: `port`.
+
+        Yields:
+            The address in the sandbox, such as "127.0.0.1:8000".
+        """
+        return enter(self._async.reverse_forward(port, to=to))
+
     def url(self, port: int, *, ttl: float | str = 3600, public: bool | None = None) -> str:
         """Return a URL of the gateway that opens a port of the sandbox, also in browsers.
 

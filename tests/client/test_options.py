@@ -35,6 +35,7 @@ def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path:
         "reserved_cpu": 1, "reserved_memory": "1Gi", "devices": {"a.b/c": 1},
         "mounts": ["/c:seal"], "downloads": "cache", "privileged": True, "without_memory": True,
         "node": "worker1", "history": "7d", "history_output": "0", "reset": ["cpu"],
+        "mark_port": 7000,
     }  # fmt: skip
     spec = options.make_request("a", every | {"ttl": 1, "volumes": {"a": "/b"}}).spec
     assert len(spec.ListFields()) == len(spec.DESCRIPTOR.fields) - 1  # Prism sets `parent`

@@ -19,6 +19,7 @@ import pytest_asyncio
 from prism_client import AsyncPrism, AsyncSandbox, WrongStateError
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
+from tests.integration.test_reverse import ASK, upper_case_server
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
@@ -88,6 +89,14 @@ async def test_a_command_has_its_streams_user_and_exit_status(
     assert (await sandbox.execs())[-1].command == ("sh", "-c", script), "not the shell around it"
     names = await ssh.run("ssh", "web.prism", "echo $USER $LOGNAME; printenv SHELL")
     assert names == (0, "root root\n/bin/bash\n", "")
+
+
+async def test_a_program_reaches_this_machine_until_the_forward_is_cancelled(ssh: Ssh) -> None:
+    async with upper_case_server() as port:
+        forward = ("-R", f"8000:127.0.0.1:{port}", "web.prism")
+        assert await ssh.run("ssh", *forward, f"{ASK}; {ASK}") == (0, "HELLO\n" * 2, "")
+        assert (await ssh.run("ssh", "-O", "cancel", *forward))[0] == 0
+        assert (await ssh.run("ssh", "web.prism", f"while {ASK}; do sleep 0.1; done"))[0] == 0
 
 
 async def test_a_terminal_passes_keys_and_its_size(ssh: Ssh, sandbox: AsyncSandbox) -> None:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Final
 
 from prism_agent import limits
-from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
+from prism_contract.errors import NotServedError, PrismError, SandboxGoneError, WrongStateError
 
 #: Value of SO_LINGER that makes `close` reset the connection. The program in the sandbox must not
 #: mistake an interrupted transfer for a complete one.
@@ -19,8 +19,8 @@ _RESET: Final = struct.pack("ii", 1, 0)
 class PortForward(ABC):
     """A TCP connection to a port inside a sandbox.
 
-    Use it as a context manager and call `connect` first. If both sides have sent EOF, leaving the
-    context closes the connection normally; otherwise it resets the connection.
+    Use it as a context manager and call `connect` or `accept` first. If both sides have sent EOF,
+    leaving the context closes the connection normally; otherwise it resets the connection.
     """
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class PortForward(ABC):
         return self
 
     async def __aexit__(self, *exc_info: Any) -> None:
-        self._close()
+        self.close()
 
     async def connect(self, port: int) -> None:
         """Connect to a port on the sandbox's loopback device.
@@ -61,6 +61,18 @@ class PortForward(ABC):
             WrongStateError: No program listens on the port, or it does not accept connections.
             SandboxGoneError: The sandbox ended.
         """
+
+    async def listen(self, port: int) -> None:
+        """Instead of connecting, listen on a port of 127.0.0.1 in the sandbox until `close`.
+
+        Raises:
+            WrongStateError: The port is in use.
+        """
+        raise NotServedError(f"listening on port {port} of this sandbox")
+
+    async def accept(self, listening: "PortForward", port: int) -> None:
+        """Instead of connecting, wait until a program connects to the port of `listening`."""
+        raise NotImplementedError
 
     async def copied(self, copying: Coroutine[None, None, None]) -> None:
         """Run `copying`, which copies the data of a connection. Cancel it when the sandbox ends.
@@ -81,14 +93,17 @@ class PortForward(ABC):
             raise
 
     @contextlib.asynccontextmanager
-    async def _connect_timeout(self, port: int) -> AsyncIterator[None]:
+    async def _connect_timeout(self, port: int, *, is_endless: bool = False) -> AsyncIterator[None]:
         """Limit the duration of a connection attempt. A call of `fail` ends the attempt at once.
 
         Raises:
             PrismError: The timeout has expired, or `fail` was called.
         """
+        if self._failure is not None:
+            raise self._failure
+        timeout_s = None if is_endless else limits.FORWARD_CONNECT_S
         try:
-            async with asyncio.timeout(limits.FORWARD_CONNECT_S) as self._connecting:
+            async with asyncio.timeout(timeout_s) as self._connecting:
                 yield
         except TimeoutError:
             raise self._failure or port_busy_error(port) from None
@@ -181,7 +196,8 @@ class PortForward(ABC):
         """Interrupt the connection because the sandbox is ending."""
         self.fail(SandboxGoneError("the sandbox ended"))
 
-    def _close(self) -> None:
+    def close(self) -> None:
+        """Close the connection, as the end of the context does."""
         writer, self._writer = self._writer, None
         if writer is not None and self._sent_eof and self._received_eof:
             writer.close()
@@ -210,6 +226,15 @@ def port_closed_error(port: int) -> PrismError:
         f"no program in the sandbox listens on port {port}: start one that listens on 127.0.0.1, "
         "::1 or all addresses",
         reason="PORT_CLOSED",
+    )
+
+
+def port_in_use_error(port: int) -> PrismError:
+    """Return the error for a port on which the node cannot listen."""
+    return WrongStateError(
+        f"port {port} of the sandbox is in use, by a program or by another reverse forward: "
+        "choose another port",
+        reason="PORT_IN_USE",
     )
 
 

@@ -36,6 +36,14 @@ class OpenLimit(NamedTuple):
 CONNECTIONS: Final = OpenLimit(
     "connections to ports", limits.FORWARDS_MAX, limits.FORWARDS_NODE_MAX
 )
+#: The limit for connections that programs open to a listener, if their sandbox has more than
+#: `FEW_CONNECTIONS`. So hostile programs leave room for clients, and for other sandboxes.
+ACCEPTED: Final = CONNECTIONS._replace(
+    sandbox_max=limits.FORWARDS_MAX // 2, node_max=limits.FORWARDS_NODE_MAX // 2
+)
+FEW_CONNECTIONS: Final = 4
+#: Each listener has four descriptors.
+LISTENERS: Final = OpenLimit("reverse forwards", 16, 4096, 5.0)
 FILE_CALLS: Final = OpenLimit("file calls", limits.FILE_CALLS_MAX, limits.FILE_CALLS_NODE_MAX)
 FILE_WATCHES: Final = OpenLimit(
     "watches of directories", limits.FILE_WATCHES_MAX, limits.FILE_WATCHES_NODE_MAX, 5.0

@@ -8,7 +8,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 MAGIC: Final = 827151184
-VERSION: Final = 3
+VERSION: Final = 4
 VERSION_MIN: Final = 1
 EXECS_MAX: Final = 640
 SPEC_BYTES_MAX: Final = 4194304
@@ -57,6 +57,13 @@ class Request(IntEnum):
     FORWARD = 13
     PORTS = 14
     PAUSED = 15
+
+
+class Forward(IntEnum):
+    """`enum forward_mode`."""
+
+    LISTEN = 131072
+    ACCEPT = 262144
 
 
 class Event(IntEnum):

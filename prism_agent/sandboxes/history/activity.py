@@ -24,3 +24,8 @@ class RunningCalls:
         if not step.HasField("end_time"):
             step.end_time.FromNanoseconds(time.time_ns())
         step.overlaps = self._overlaps.pop(key, False) or bool(self._overlaps)
+
+    def split(self) -> bool:
+        """Note that a mark takes changes of the running calls. Return whether several run."""
+        self._overlaps = dict.fromkeys(self._overlaps, True)
+        return len(self._overlaps) > 1

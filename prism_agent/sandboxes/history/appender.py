@@ -154,7 +154,7 @@ def _lacks_paths(
     """Return whether the sandbox may have changed paths since `last` that a record lacks."""
     is_start = steps[0].step.kind == pb.STEP_KIND_START
     if is_start and last is None:  # the files with which a stream begins are no change
-        return any(it.step.kind in (pb.STEP_KIND_COMMAND, pb.STEP_KIND_FILE_CALL) for it in steps)
+        return any(it.step.kind not in (pb.STEP_KIND_START, pb.STEP_KIND_END) for it in steps)
     if is_start and last is not None and not last.flags & segment.HAS_FILES:
         return True  # a restore discards the changes of a gap
     return bool(record.delta or record.delta_chunks) and not has_all

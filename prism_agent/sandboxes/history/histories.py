@@ -1,13 +1,14 @@
 """The recorders of all sandboxes on this node, and what they share."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Final
 
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.history.marks import MarkServer
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.secret_store import SecretStore
@@ -49,13 +50,15 @@ class Histories:
         self._recorders: dict[str, Recorder] = {}
         self._has_worked = asyncio.Event()
         self._group: asyncio.TaskGroup | None = None
-        #: Recorders that got work before `run` began.
-        self._pending_recorders: list[Recorder] = []
+        #: Work that came before `run` began.
+        self._pending: list[Callable[[], Coroutine[None, None, None]]] = []
 
     def add(self, handle: SandboxHandle) -> None:
         """Record the steps of a sandbox from now on, if it has a history."""
         if handle.spec.HasField("history"):
-            self._recorders[handle.record.sandbox_id] = Recorder(self, handle)
+            self._recorders[handle.record.sandbox_id] = recorder = Recorder(self, handle)
+            if handle.spec.mark_port:
+                self._start(MarkServer(recorder).run)
 
     def remove(self, sandbox_id: str) -> None:
         """Forget a sandbox that is deleted."""
@@ -74,8 +77,8 @@ class Histories:
         """Run the tasks of the recorders and of the logs, until cancelled."""
         async with asyncio.TaskGroup() as self._group:
             self._group.create_task(self.logs.run())
-            while self._pending_recorders:
-                self.wake(self._pending_recorders.pop())
+            while self._pending:
+                self._start(self._pending.pop())
             while await self._has_worked.wait():
                 await asyncio.sleep(_MEMORY_CHECK_S)
                 if all(each.is_idle.is_set() for each in self._recorders.values()):
@@ -96,11 +99,14 @@ class Histories:
 
     def wake(self, recorder: Recorder) -> None:
         """Start a task that runs `Recorder.work`."""
+        self._start(recorder.work)
+        self._has_worked.set()
+
+    def _start(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
         if self._group is None:
-            self._pending_recorders.append(recorder)
+            self._pending.append(work)
         else:
-            self._group.create_task(recorder.work())
-            self._has_worked.set()
+            self._group.create_task(work())
 
     async def wait_until_stored(self, stream: str) -> str:
         """Wait for the steps of a stream that have ended. Return why some are not in the log."""

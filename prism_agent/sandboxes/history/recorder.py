@@ -292,6 +292,19 @@ class Recorder:
             if is_step:
                 record_file_call(self._directory, self._add(step))
 
+    async def mark(self, claim: Sequence[str]) -> pb.Step:
+        """Record a step that a program asks for. Return it when its files are read."""
+        if self._has_ended or self.is_abandoned or self.handle.running is None:
+            raise SandboxGoneError("the sandbox ended")
+        step = _new_step(pb.STEP_KIND_MARK)
+        step.argv.extend(claim)
+        step.end_time.CopyFrom(step.start_time)
+        step.message, step.overlaps = "claimed by a program in the sandbox", self._running.split()
+        self._mark_unread_as_overlapping()
+        self._add(step)
+        await self.wait_until_stored()
+        return step
+
     def started(self, *, has_new_disk: bool) -> None:
         """Record the start of the sandbox as a step, before any command runs."""
         # This loads the execs, so that `adopt` records earlier steps first.

@@ -426,6 +426,21 @@ FLAGS: Final = (
         ],
     ),
     Flag(
+        "mark_port",
+        "spec.mark_port",
+        Annotated[
+            int | None,
+            typer.Option(
+                "--mark-port",
+                metavar="PORT",
+                min=1,
+                max=65_535,
+                help="With a history, programs in the sandbox can mark a step with an HTTP POST "
+                "to this port of 127.0.0.1.",
+            ),
+        ],
+    ),
+    Flag(
         "on_node_loss",
         "spec.on_node_loss",
         Annotated[

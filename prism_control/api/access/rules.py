@@ -44,6 +44,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "AttachExec": _USER,
         "KillExec": _USER,
         "ForwardPort": _USER,
+        "ReverseForward": _USER,
         # Files can contain secrets, so reading them needs the same role as running a program.
         "ReadFile": _USER,
         "WriteFile": _USER,

@@ -161,6 +161,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
     StreamLogs = _agent_method("StreamLogs", _ON_NODE)
     ListConnections = _agent_method("ListConnections", _ON_NODE)
     ForwardPort = _agent_method("ForwardPort", _RUNNING)
+    ReverseForward = _agent_method("ReverseForward", _ON_NODE)
     ReadFile = _agent_method("ReadFile", _HAS_FILES)
     WriteFile = _agent_method("WriteFile", _HAS_PROCESSES)
     ReadArchive = _agent_method("ReadArchive", _HAS_FILES)

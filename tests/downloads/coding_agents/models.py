@@ -38,14 +38,14 @@ def _summary(results: list[Any]) -> str:
     return f"I fixed add() and committed it: {passed[0]}." if passed else f"Failed: {results}"
 
 
-def _claude(request: Json) -> Iterator[Json]:
+def claude(request: Json, command: str = _TEST) -> Iterator[Json]:
     blocks = [it for each in request["messages"] for it in each["content"] if isinstance(it, dict)]
     results = [each for each in blocks if each["type"] == "tool_result"]
     file = {"file_path": "/workspace/calc.js"}
     calls = (
         ("Read", file),
         ("Edit", file | {"old_string": _OLD, "new_string": _NEW}),
-        ("Bash", {"command": _TEST}),
+        ("Bash", {"command": command}),
     )
     block: Json = {"type": "text", "text": ""}
     if not request.get("tools"):  # such as the request for a title
@@ -106,7 +106,7 @@ class _Handler(mirror.Handler):
             self._serve_websocket()
             return
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        events = (f"event: {it['type']}\ndata: {json.dumps(it)}\n\n" for it in _claude(request))
+        events = (f"event: {it['type']}\ndata: {json.dumps(it)}\n\n" for it in claude(request))
         self._send(200, [("Content-Type", "text/event-stream")], "".join(events).encode())
 
     do_POST = do_PUT = do_GET  # noqa: N815

@@ -63,6 +63,12 @@ def write_registry(files: Path) -> None:
         (files / name).write_text(json.dumps(index))
 
 
+def claude_program() -> Path:
+    """Return the npm package with the executable of Claude Code, in the Dockerfile's version."""
+    (version,) = re.findall(r"claude-code@([0-9.]+)", DOCKERFILE.read_text())
+    return _pack(f"@anthropic-ai/claude-code-{_PLATFORM}@{version}")
+
+
 def _pack(package: str) -> Path:
     """Return the archive of an npm package. Its package.json is beside it."""
     return next(cached(f"npm-{package.replace('/', '-')}", partial(_fetch, package)).glob("*.tgz"))

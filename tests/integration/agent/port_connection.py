@@ -41,10 +41,10 @@ except OSError as error:
 class PortConnection:
     """One call of ForwardPort, that is one TCP connection into a sandbox."""
 
-    def __init__(self, stub: Any, sandbox: str, port: int) -> None:
+    def __init__(self, stub: Any, sandbox: str, port: int, accepted: str = "") -> None:
         self._call = stub.ForwardPort()
         self._end = CallEnd(self._call)
-        self._start = sandbox_pb2.ForwardPortStart(sandbox=sandbox, port=port)
+        self._start = sandbox_pb2.ForwardPortStart(sandbox=sandbox, port=port, connection=accepted)
 
     async def connect(self) -> "PortConnection":
         await self._call.write(sandbox_pb2.ForwardPortRequest(start=self._start))

@@ -69,7 +69,7 @@ _OPTIONAL: Final = frozenset(
     {
         "args", "changes", "cidr", "cwd", "exclude", "hostnames", "names.name", "page_token",
         "downloads", "runtime", "segments", "settings_json", "user",
-        "group_by", "group_order_by", "order_by", "score",
+        "connection", "group_by", "group_order_by", "order_by", "score",
     }
 )  # fmt: skip
 #: Requests for one thing with one of these fields are also sent for a sandbox of red.

@@ -15,6 +15,7 @@
 #include "state.h"
 
 #define FORWARDS_MAX 256
+#define BACKLOG 256
 #define BUFFER_BYTES (16 * 1024)
 
 /* One socket of a forward, and data that was read from it and not yet written to the other one. */
@@ -37,6 +38,7 @@ static struct forward {
     /* The fallback address, if the connection is refused; 0 if there is none. */
     uint32_t next_address;
     int family;
+    int mode; /* enum forward_mode, or 0. A listener is `connecting` for its whole life. */
     uint16_t port;
     struct endpoint endpoints[2];
     /* The agent's current frame: its length, and later the number of bytes still to come. */
@@ -141,6 +143,42 @@ static void handle_connect_result(struct forward *forward, int error)
     update_watches(forward);
 }
 
+/* Open the listening socket. Returns 0 or an errno. */
+static int listen_on_port(struct forward *forward)
+{
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(forward->port),
+                                  .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+    int fd = forward->endpoints[PORT].fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
+    return fd < 0 || setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &(int){1}, sizeof(int)) != 0 ||
+           bind(fd, (struct sockaddr *)&address, sizeof address) != 0 || listen(fd, BACKLOG) != 0 ||
+           write(forward->endpoints[AGENT].fd, "", 1) != 1 ? errno : 0;
+}
+
+/* Watch a copy of the socket that listens on the port. Returns 0 or an errno. */
+static int wait_for_program(struct forward *forward)
+{
+    for (const struct forward *other = forwards; other < forwards + FORWARDS_MAX; other++)
+        if (other->used && other->mode == FORWARD_LISTEN && other->port == forward->port) {
+            if ((forward->endpoints[PORT].fd = fcntl(other->endpoints[PORT].fd, F_DUPFD_CLOEXEC, 0)) < 0)
+                return errno;
+            watch_endpoint(forward, PORT, EPOLLIN);
+            return 0;
+        }
+    return ENOTCONN;
+}
+
+static void accept_program(struct forward *forward)
+{
+    int fd = accept4(forward->endpoints[PORT].fd, NULL, NULL, SOCK_CLOEXEC | SOCK_NONBLOCK);
+    int error = fd < 0 ? errno : 0;
+    if (error == EAGAIN || error == EINTR || error == ECONNABORTED)
+        return;
+    watch_endpoint(forward, PORT, 0);
+    close_fd(&forward->endpoints[PORT].fd);
+    forward->endpoints[PORT].fd = fd;
+    handle_connect_result(forward, error);
+}
+
 static void continue_connecting(struct forward *forward, int which)
 {
     struct sockaddr_storage peer;
@@ -153,6 +191,10 @@ static void continue_connecting(struct forward *forward, int which)
             close_forward(forward, true);
         return;
     }
+    if (forward->mode == FORWARD_ACCEPT)
+        accept_program(forward);
+    if (forward->mode)
+        return;
     socklen_t size = sizeof error;
     if (getsockopt(fd, SOL_SOCKET, SO_ERROR, &error, &size) != 0)
         error = errno;
@@ -284,9 +326,15 @@ static struct forward *find_free_forward(void)
     return NULL;
 }
 
+static int mode_of(int64_t port)
+{
+    return port & FORWARD_LISTEN ? FORWARD_LISTEN : (int)(port & FORWARD_ACCEPT);
+}
+
 /* Return 0 if a new forward to a port is possible now, or else an errno. */
 static int check_forward(int64_t port)
 {
+    port -= mode_of(port);
     return terminating ? ESHUTDOWN : port < 1 || port > UINT16_MAX ? EINVAL : find_free_forward() ? 0 : ENOBUFS;
 }
 
@@ -308,6 +356,7 @@ static struct forward *begin_forward(int fd, int64_t port, uint32_t peer_address
     forward->watch_failed = false;
     forward->family = AF_INET;
     forward->port = (uint16_t)port;
+    forward->mode = mode_of(port);
     forward->frame = 0;
     forward->frame_got = 0;
     for (int which = 0; which < 2; which++) {
@@ -329,7 +378,12 @@ int forward_from_peer(int *socket, int64_t port, uint32_t address, uint32_t next
     struct forward *forward = begin_forward(*socket, port, address);
     forward->next_address = next_address;
     *socket = -1;
-    handle_connect_result(forward, connect_to_port(forward));
+    if (!forward->mode)
+        handle_connect_result(forward, connect_to_port(forward));
+    else if ((error = forward->mode == FORWARD_LISTEN ? listen_on_port(forward) : wait_for_program(forward)))
+        handle_connect_result(forward, error);
+    else
+        watch_endpoint(forward, AGENT, EPOLLIN);
     close_if_unwatched(forward);
     return 0;
 }

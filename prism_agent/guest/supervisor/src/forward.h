@@ -10,6 +10,10 @@
  * connection was aborted, and the other socket is reset too: the peer must not mistake partial data
  * for complete data.
  *
+ * With FORWARD_LISTEN, the supervisor listens on the port until the agent closes its socket, and sends
+ * only the status. With FORWARD_ACCEPT, it takes the next connection of that listener instead of
+ * connecting. The status comes when there is one.
+ *
  * All connections are handled in this process. A process for each of them would use about twenty of
  * the threads that gVisor's kernel may have. */
 #ifndef PRISM_FORWARD_H

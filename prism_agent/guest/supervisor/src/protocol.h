@@ -23,8 +23,8 @@
 #include <stdint.h>
 
 #define PRISM_MAGIC 0x314d5350u /* "PSM1" */
-/* 2: HELLO agrees on a version. 3: EXEC_QUIET. */
-#define PRISM_VERSION 3
+/* 2: HELLO agrees on a version. 3: EXEC_QUIET. 4: FORWARD_LISTEN. */
+#define PRISM_VERSION 4
 /* The oldest version that this release speaks. To raise it stops the sandboxes that are older. */
 #define PRISM_VERSION_MIN 1
 
@@ -117,6 +117,14 @@ enum exec_flag {
 /* Where the flags hold the size of a terminal, in 16 bits each. */
 #define EXEC_ROWS_SHIFT 16
 #define EXEC_COLUMNS_SHIFT 32
+
+/* Added to the port of a forward. See forward.h. */
+enum forward_mode {
+    /* Listen on the port. Since version 4. */
+    FORWARD_LISTEN = 131072,
+    /* Wait for the next connection to that port. Since version 4. */
+    FORWARD_ACCEPT = 262144,
+};
 
 /* Messages of the supervisor. */
 enum event_kind {

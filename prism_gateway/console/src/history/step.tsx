@@ -96,7 +96,7 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
   const usage = exit?.usage;
   const facts = [
     dateTime(brief.startTime),
-    brief.argv?.length && `took ${elapsed(secondsOf(brief))}`,
+    brief.kind !== "STEP_KIND_MARK" && brief.argv?.length && `took ${elapsed(secondsOf(brief))}`,
     usage?.cpuTime && `CPU ${elapsed(parseFloat(usage.cpuTime))}`,
     usage?.peakMemoryBytes && `memory ${bytes(usage.peakMemoryBytes)}`,
     usage?.writtenBytes && `wrote ${bytes(usage.writtenBytes)}`,
@@ -107,7 +107,7 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
     exit?.reason && `${enumLabel(exit.reason, "")}.`,
     usage?.oomKills && `Processes that were killed for lack of memory: ${count(usage.oomKills)}.`,
     brief.gap && `The files of this step were not saved: ${brief.gap}. Its changes are included in the next saved step.`,
-    brief.overlaps && "Other commands or file calls ran at the same time. They may have made some of these changes.",
+    brief.overlaps && "Other commands or file calls ran at the same time, or a program marked steps. A change may belong to another step.",
     previousSnapshot && stepOf(previousSnapshot) !== number - 1
       && `The changes are relative to step ${stepOf(previousSnapshot)}, the last earlier step whose files were saved.`,
   ];

@@ -39,6 +39,7 @@ export function scoreText(value: number | undefined): string {
 export function resultOf({ kind, exit, message = "" }: Step): [text: string, colour: string] {
   if (kind === "STEP_KIND_START") return message.startsWith("went back") ? ["Recovery", "warn"] : ["Start", "still"];
   if (kind === "STEP_KIND_END") return ["End", "still"];
+  if (kind === "STEP_KIND_MARK") return ["Claimed", "still"];
   if (kind === "STEP_KIND_FILE_CALL") return message ? ["Failed", "bad"] : ["Done", "good"];
   return exit ? [`Exit ${exit.exitCode ?? 0}`, exit.exitCode ? "bad" : "good"] : ["No status", "bad"];
 }

@@ -363,6 +363,11 @@ class AgentServiceStub(object):
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortRequest.SerializeToString,
                 response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortResponse.FromString,
                 _registered_method=True)
+        self.ReverseForward = channel.unary_stream(
+                '/prism.agent.v1.AgentService/ReverseForward',
+                request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardRequest.SerializeToString,
+                response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardResponse.FromString,
+                _registered_method=True)
         self.ReadFile = channel.unary_stream(
                 '/prism.agent.v1.AgentService/ReadFile',
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReadFileRequest.SerializeToString,
@@ -488,6 +493,13 @@ class AgentServiceServicer(object):
 
     def ForwardPort(self, request_iterator, context):
         """Same as SandboxService.ForwardPort.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReverseForward(self, request, context):
+        """Same as SandboxService.ReverseForward.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -624,6 +636,11 @@ def add_AgentServiceServicer_to_server(servicer, server):
                     servicer.ForwardPort,
                     request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortRequest.FromString,
                     response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortResponse.SerializeToString,
+            ),
+            'ReverseForward': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReverseForward,
+                    request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardRequest.FromString,
+                    response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardResponse.SerializeToString,
             ),
             'ReadFile': grpc.unary_stream_rpc_method_handler(
                     servicer.ReadFile,
@@ -931,6 +948,33 @@ class AgentService(object):
             '/prism.agent.v1.AgentService/ForwardPort',
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortRequest.SerializeToString,
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReverseForward(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/prism.agent.v1.AgentService/ReverseForward',
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardRequest.SerializeToString,
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardResponse.FromString,
             options,
             channel_credentials,
             insecure,

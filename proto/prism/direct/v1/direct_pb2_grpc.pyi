@@ -115,6 +115,8 @@ class DirectServiceStub:
     """Same as SandboxService.ListConnections."""
     ForwardPort: _grpc.StreamStreamMultiCallable[_sandbox_pb2.ForwardPortRequest, _sandbox_pb2.ForwardPortResponse]
     """Same as SandboxService.ForwardPort."""
+    ReverseForward: _grpc.UnaryStreamMultiCallable[_sandbox_pb2.ReverseForwardRequest, _sandbox_pb2.ReverseForwardResponse]
+    """Same as SandboxService.ReverseForward."""
     ReadFile: _grpc.UnaryStreamMultiCallable[_sandbox_pb2.ReadFileRequest, _sandbox_pb2.ReadFileResponse]
     """Same as SandboxService.ReadFile."""
     WriteFile: _grpc.StreamUnaryMultiCallable[_sandbox_pb2.WriteFileRequest, _sandbox_pb2.FileInfo]
@@ -175,6 +177,8 @@ class DirectServiceAsyncStub(DirectServiceStub):
     """Same as SandboxService.ListConnections."""
     ForwardPort: _aio.StreamStreamMultiCallable[_sandbox_pb2.ForwardPortRequest, _sandbox_pb2.ForwardPortResponse]  # type: ignore[assignment]
     """Same as SandboxService.ForwardPort."""
+    ReverseForward: _aio.UnaryStreamMultiCallable[_sandbox_pb2.ReverseForwardRequest, _sandbox_pb2.ReverseForwardResponse]  # type: ignore[assignment]
+    """Same as SandboxService.ReverseForward."""
     ReadFile: _aio.UnaryStreamMultiCallable[_sandbox_pb2.ReadFileRequest, _sandbox_pb2.ReadFileResponse]  # type: ignore[assignment]
     """Same as SandboxService.ReadFile."""
     WriteFile: _aio.StreamUnaryMultiCallable[_sandbox_pb2.WriteFileRequest, _sandbox_pb2.FileInfo]  # type: ignore[assignment]
@@ -292,6 +296,14 @@ class DirectServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_sandbox_pb2.ForwardPortResponse], _abc.AsyncIterator[_sandbox_pb2.ForwardPortResponse]]:
         """Same as SandboxService.ForwardPort."""
+
+    @_abc_1.abstractmethod
+    def ReverseForward(
+        self,
+        request: _sandbox_pb2.ReverseForwardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_sandbox_pb2.ReverseForwardResponse], _abc.AsyncIterator[_sandbox_pb2.ReverseForwardResponse]]:
+        """Same as SandboxService.ReverseForward."""
 
     @_abc_1.abstractmethod
     def ReadFile(

@@ -41,6 +41,10 @@ class _StepKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StepKind.Val
     """The sandbox has started, also after a stop, a restore or the loss of its node."""
     STEP_KIND_END: _StepKind.ValueType  # 4
     """The sandbox was stopped or deleted."""
+    STEP_KIND_MARK: _StepKind.ValueType  # 5
+    """A program in the sandbox has marked a step; see `SandboxSpec.mark_port`. The node has recorded
+    the files and the time, but `argv` is only what that program claims.
+    """
 
 class StepKind(_StepKind, metaclass=_StepKindEnumTypeWrapper):
     """The event that caused a step."""
@@ -55,6 +59,10 @@ STEP_KIND_START: StepKind.ValueType  # 3
 """The sandbox has started, also after a stop, a restore or the loss of its node."""
 STEP_KIND_END: StepKind.ValueType  # 4
 """The sandbox was stopped or deleted."""
+STEP_KIND_MARK: StepKind.ValueType  # 5
+"""A program in the sandbox has marked a step; see `SandboxSpec.mark_port`. The node has recorded
+the files and the time, but `argv` is only what that program claims.
+"""
 Global___StepKind: _TypeAlias = StepKind  # noqa: Y015
 
 @_typing.final
@@ -300,7 +308,7 @@ class Step(_message.Message):
     """
     overlaps: _builtins.bool
     """Whether other commands or file operations ran during this step, or before its files were read.
-    If so, its files can include their changes.
+    If so, its files can include their changes. Also set if marks have some of its changes.
     """
     changed_count: _builtins.int
     """Total number of these paths."""

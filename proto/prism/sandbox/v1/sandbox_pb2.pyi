@@ -1092,6 +1092,7 @@ class SandboxSpec(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     PARENT_FIELD_NUMBER: _builtins.int
     HISTORY_OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
+    MARK_PORT_FIELD_NUMBER: _builtins.int
     RESET_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Image of the root filesystem: a reference as Docker reads it, such as "python:3.12-slim" or
@@ -1133,6 +1134,10 @@ class SandboxSpec(_message.Message):
     history_output_bytes: _builtins.int
     """How much of each command's output the history keeps, in bytes. Default: 128 KiB. Maximum:
     512 KiB.
+    """
+    mark_port: _builtins.int
+    """If the sandbox has a history, its programs can mark a step with an HTTP POST to this port of
+    127.0.0.1. Default: they cannot.
     """
     @_builtins.property
     def limits(self) -> Global___Limits:
@@ -1246,11 +1251,12 @@ class SandboxSpec(_message.Message):
         history: _duration_pb2.Duration | None = ...,
         parent: Global___StepReference | None = ...,
         history_output_bytes: _builtins.int | None = ...,
+        mark_port: _builtins.int = ...,
         reset: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "parent", b"parent", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "reset", b"reset", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "reset", b"reset", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_output_bytes: _TypeAlias = _typing.Literal["history_output_bytes"]  # noqa: Y015
     _WhichOneofArgType__history_output_bytes: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes"]  # noqa: Y015
@@ -3652,8 +3658,38 @@ class ForwardPortStart(_message.Message):
 
     SANDBOX_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
+    CONNECTION_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of a READY sandbox."""
+    port: _builtins.int
+    """Port number, 1 to 65535; 0 with `connection`."""
+    connection: _builtins.str
+    """Take this connection, which ReverseForward has announced, instead of opening one."""
+    def __init__(
+        self,
+        *,
+        sandbox: _builtins.str = ...,
+        port: _builtins.int = ...,
+        connection: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "port", b"port", "sandbox", b"sandbox"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ForwardPortStart: _TypeAlias = ForwardPortStart  # noqa: Y015
+
+@_typing.final
+class ReverseForwardRequest(_message.Message):
+    """Request for ReverseForward."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SANDBOX_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    sandbox: _builtins.str
+    """Id or exact name of the sandbox."""
     port: _builtins.int
     """Port number, 1 to 65535."""
     def __init__(
@@ -3668,7 +3704,33 @@ class ForwardPortStart(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForwardPortStart: _TypeAlias = ForwardPortStart  # noqa: Y015
+Global___ReverseForwardRequest: _TypeAlias = ReverseForwardRequest  # noqa: Y015
+
+@_typing.final
+class ReverseForwardResponse(_message.Message):
+    """Response for ReverseForward."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONNECTION_FIELD_NUMBER: _builtins.int
+    RECOVERIES_FIELD_NUMBER: _builtins.int
+    connection: _builtins.str
+    """Id of a new connection. Empty in the first response, which confirms that the port is open."""
+    recoveries: _builtins.int
+    """In the first response: the value of `Sandbox.recoveries` on the node that listens."""
+    def __init__(
+        self,
+        *,
+        connection: _builtins.str = ...,
+        recoveries: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection", "recoveries", b"recoveries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReverseForwardResponse: _TypeAlias = ReverseForwardResponse  # noqa: Y015
 
 @_typing.final
 class ForwardPortRequest(_message.Message):

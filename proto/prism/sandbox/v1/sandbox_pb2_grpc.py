@@ -137,6 +137,11 @@ class SandboxServiceStub(object):
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortRequest.SerializeToString,
                 response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortResponse.FromString,
                 _registered_method=True)
+        self.ReverseForward = channel.unary_stream(
+                '/prism.sandbox.v1.SandboxService/ReverseForward',
+                request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardRequest.SerializeToString,
+                response_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardResponse.FromString,
+                _registered_method=True)
         self.ReadFile = channel.unary_stream(
                 '/prism.sandbox.v1.SandboxService/ReadFile',
                 request_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReadFileRequest.SerializeToString,
@@ -392,6 +397,17 @@ class SandboxServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReverseForward(self, request, context):
+        """Listens on a TCP port of 127.0.0.1 inside a sandbox until the call ends, and announces each
+        connection of a program. Take it with ForwardPort within 30 seconds. The port stays open when
+        the sandbox is restored or started again on its node. If the call breaks, repeat it. Fails with
+        FAILED_PRECONDITION and the reason PORT_IN_USE if the port is taken. The call neither wakes the
+        sandbox nor counts as use.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReadFile(self, request, context):
         """Reads a regular file. Data that is appended to the file during the call is not returned.
 
@@ -606,6 +622,11 @@ def add_SandboxServiceServicer_to_server(servicer, server):
                     servicer.ForwardPort,
                     request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortRequest.FromString,
                     response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortResponse.SerializeToString,
+            ),
+            'ReverseForward': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReverseForward,
+                    request_deserializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardRequest.FromString,
+                    response_serializer=prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardResponse.SerializeToString,
             ),
             'ReadFile': grpc.unary_stream_rpc_method_handler(
                     servicer.ReadFile,
@@ -1312,6 +1333,33 @@ class SandboxService(object):
             '/prism.sandbox.v1.SandboxService/ForwardPort',
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortRequest.SerializeToString,
             prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ForwardPortResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReverseForward(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/prism.sandbox.v1.SandboxService/ReverseForward',
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardRequest.SerializeToString,
+            prism_dot_sandbox_dot_v1_dot_sandbox__pb2.ReverseForwardResponse.FromString,
             options,
             channel_credentials,
             insecure,

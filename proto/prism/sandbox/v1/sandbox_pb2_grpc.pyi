@@ -127,6 +127,13 @@ class SandboxServiceStub:
     FAILED_PRECONDITION and the reason PORT_CLOSED if no program listens on the port. While the
     stream is open, the sandbox does not count as idle.
     """
+    ReverseForward: _grpc.UnaryStreamMultiCallable[_sandbox_pb2.ReverseForwardRequest, _sandbox_pb2.ReverseForwardResponse]
+    """Listens on a TCP port of 127.0.0.1 inside a sandbox until the call ends, and announces each
+    connection of a program. Take it with ForwardPort within 30 seconds. The port stays open when
+    the sandbox is restored or started again on its node. If the call breaks, repeat it. Fails with
+    FAILED_PRECONDITION and the reason PORT_IN_USE if the port is taken. The call neither wakes the
+    sandbox nor counts as use.
+    """
     ReadFile: _grpc.UnaryStreamMultiCallable[_sandbox_pb2.ReadFileRequest, _sandbox_pb2.ReadFileResponse]
     """Reads a regular file. Data that is appended to the file during the call is not returned.
 
@@ -261,6 +268,13 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     for this. The first request must be `start`, and the first response is `connected`. Fails with
     FAILED_PRECONDITION and the reason PORT_CLOSED if no program listens on the port. While the
     stream is open, the sandbox does not count as idle.
+    """
+    ReverseForward: _aio.UnaryStreamMultiCallable[_sandbox_pb2.ReverseForwardRequest, _sandbox_pb2.ReverseForwardResponse]  # type: ignore[assignment]
+    """Listens on a TCP port of 127.0.0.1 inside a sandbox until the call ends, and announces each
+    connection of a program. Take it with ForwardPort within 30 seconds. The port stays open when
+    the sandbox is restored or started again on its node. If the call breaks, repeat it. Fails with
+    FAILED_PRECONDITION and the reason PORT_IN_USE if the port is taken. The call neither wakes the
+    sandbox nor counts as use.
     """
     ReadFile: _aio.UnaryStreamMultiCallable[_sandbox_pb2.ReadFileRequest, _sandbox_pb2.ReadFileResponse]  # type: ignore[assignment]
     """Reads a regular file. Data that is appended to the file during the call is not returned.
@@ -537,6 +551,19 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
         for this. The first request must be `start`, and the first response is `connected`. Fails with
         FAILED_PRECONDITION and the reason PORT_CLOSED if no program listens on the port. While the
         stream is open, the sandbox does not count as idle.
+        """
+
+    @_abc_1.abstractmethod
+    def ReverseForward(
+        self,
+        request: _sandbox_pb2.ReverseForwardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_sandbox_pb2.ReverseForwardResponse], _abc.AsyncIterator[_sandbox_pb2.ReverseForwardResponse]]:
+        """Listens on a TCP port of 127.0.0.1 inside a sandbox until the call ends, and announces each
+        connection of a program. Take it with ForwardPort within 30 seconds. The port stays open when
+        the sandbox is restored or started again on its node. If the call breaks, repeat it. Fails with
+        FAILED_PRECONDITION and the reason PORT_IN_USE if the port is taken. The call neither wakes the
+        sandbox nor counts as use.
         """
 
     @_abc_1.abstractmethod

@@ -22,6 +22,7 @@ _ADDED = {
     Role.USER: """
         CreatePortTicket CreateSandbox BatchCreateSandboxes UpdateSandbox StopSandbox StartSandbox
         PauseSandbox ResumeSandbox DeleteSandbox BatchDeleteSandboxes Exec AttachExec KillExec
+        ReverseForward
         ForwardPort ReadFile WriteFile ListFiles WatchFiles StatFile MakeDirectory MoveFile
         RemoveFile MakeLink ReadArchive WriteArchive CreateSnapshot DeleteSnapshot CreateVolume
         DeleteRecording SyncHistory DeleteHistory AnnotateHistory

@@ -165,6 +165,7 @@ def test_every_field_of_a_spec_is_stored() -> None:
         devices={"a.b/c": 1}, downloads="record:a", privileged=True, without_memory=True,
         history=seconds(3),
         history_output_bytes=0,
+        mark_port=7000,
     )  # fmt: skip
     assert len(given.ListFields()) == len(Spec.DESCRIPTOR.fields) - 1  # all but `reset`
     assert spec_proto(parse(given)) == given

@@ -1,0 +1,55 @@
+"""Runs the program of docs/guides/agent-inside.md with the real Claude Code."""
+
+import asyncio
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.downloads.coding_agents import models, packages
+from tests.integration import harness
+from tests.integration.test_catalogue import pytestmark, start  # noqa: F401
+
+_INSTALL = """
+tar -xzf /claude.tgz -C /usr/local/bin --strip-components 1 package/claude && rm /claude.tgz &&
+mkdir -p ~/.claude &&
+echo '{"permissions": {"allow": ["Edit", "Bash"], "defaultMode": "default"}}' \\
+  > ~/.claude/settings.json
+"""
+
+
+async def _model(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    size = re.search(rb"(?i)content-length: (\d+)", await reader.readuntil(b"\r\n\r\n"))
+    writer.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
+    if size and (body := await reader.readexactly(int(size[1]))):
+        for it in models.claude(json.loads(body), "echo failed > log; exit 3"):
+            writer.write(f"event: {it['type']}\ndata: {json.dumps(it)}\n\n".encode())
+    writer.close()
+
+
+@pytest.mark.timeout(600)
+async def test_claude_code_reaches_a_model_here_and_marks_each_tool_call(tmp_path: Path) -> None:
+    archive = packages.claude_program().read_bytes()
+    async with (
+        start(tmp_path, "one", flags=("--copies=1",)) as cluster,
+        await asyncio.start_server(_model, "127.0.0.1", 0) as server,
+    ):
+        env = {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1"}
+        async with cluster.prism.create(env=env) as sandbox:
+            await sandbox.files.write("/claude.tgz", archive)
+            await sandbox.exec(_INSTALL, check=True)
+            await sandbox.snapshot("claude")
+        program = packages.DOCKERFILE.with_name("inside.py").read_text()
+        program = program.replace('"coding-agents"', 'snapshot="claude"')
+        program = program.replace("(8000)", f"(8000, to={server.sockets[0].getsockname()[1]})")
+        env = {**harness.environment(), "PRISM_API": cluster.control.api}
+        output = await asyncio.to_thread(
+            lambda: subprocess.check_output([sys.executable, "-c", program], env=env, text=True)
+        )
+    read, edit, bash = re.split(r"^(?:Read|Edit|Bash) ", output, flags=re.MULTILINE)[1:]
+    assert re.findall(r"^\+\w.*", read, re.MULTILINE) == []
+    assert re.findall(r"^\+\w.*", edit, re.MULTILINE) == ["+exports.add = (a, b) => a + b;"]
+    assert re.findall(r"^\+\w.*", bash, re.MULTILINE) == ["+failed"]

@@ -1,0 +1,142 @@
+"""Reverse forwards, and steps that programs mark (docs/guides/agent-inside.md)."""
+
+import asyncio
+import contextlib
+import os
+import sys
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from prism_client import AsyncSandbox, SandboxRestoredError
+from tests.integration import harness
+from tests.integration.agent.conftest import usable
+from tests.integration.test_catalogue import _SHORT_LEASE, pytestmark, start  # noqa: F401
+from tests.integration.two_nodes import run_agents
+
+ASK = "bash -c 'exec 3<>/dev/tcp/127.0.0.1/8000 && echo hello >&3 && head -n1 <&3'"
+#: More connections than a sandbox may have, and each gets answers before its end.
+_MANY = """
+import socket
+files = [socket.create_connection(("127.0.0.1", 8000)).makefile("rwb", 0) for _ in range(140)]
+for group in files[:100], files[100:]:
+    for number, each in [*enumerate(group)] * 2:
+        each.write(b"a%d\\n" % number)
+        assert each.readline() == b"A%d\\n" % number
+    for each in group:
+        each.close()
+"""
+_MARK = "curl -s 127.0.0.1:7000"
+
+
+@contextlib.asynccontextmanager
+async def upper_case_server() -> AsyncIterator[int]:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            async for line in reader:
+                writer.write(line.upper())
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0, backlog=256) as server:
+        yield server.sockets[0].getsockname()[1]
+
+
+async def _ask(sandbox: AsyncSandbox) -> str:
+    return (await sandbox.exec(ASK)).stdout
+
+
+@pytest.mark.parametrize(
+    "runtime", ["vm"] if os.getenv("PRISM_TEST_VM") else ["namespaces", "gvisor"]
+)
+async def test_a_reverse_forward_streams_and_stays_open(
+    tmp_path: Path, runtime: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if runtime == "gvisor":  # through the control node
+        monkeypatch.setattr("prism_client.aio.connection.direct_sandbox", lambda _: "")
+    async with (
+        start(tmp_path, flags=("--copies=1",)) as cluster,
+        run_agents(cluster.leader, tmp_path, f"--runtime={usable(runtime)}", names=["one"]),
+        upper_case_server() as to,
+    ):
+        sandbox = await cluster.prism.create(history="1h", mark_port=7000, runtime=runtime)
+        async with sandbox.reverse_forward(8000, to=to):
+            await sandbox.exec(["python3", "-c", _MANY], check=True)
+            await sandbox.restore(await sandbox.snapshot())
+            assert await _ask(sandbox) == "HELLO\n"
+            await sandbox.pause(to_disk=runtime == "vm")
+            await sandbox.resume()
+            assert await _ask(sandbox) == "HELLO\n"
+            (fork,) = await sandbox.fork(1)
+            assert await _ask(fork) == ""
+            for each in (sandbox, fork):
+                assert "step" in (await each.exec(f"{_MARK} -d a")).stdout
+        assert await _ask(sandbox) == ""
+        async with sandbox.reverse_forward(8001, to="127.0.0.1:1"):
+            assert (await sandbox.exec("curl 127.0.0.1:8001")).exit_code
+
+
+async def test_a_reverse_forward_follows_its_sandbox(tmp_path: Path, slack: int) -> None:
+    lease = _SHORT_LEASE.format(seconds=4 * slack)
+    async with (
+        start(tmp_path, "one", "two", control_prelude=lease) as cluster,
+        upper_case_server() as to,
+    ):
+        sandbox = await cluster.prism.create(on_node_loss="restore", mark_port=7000)
+        async with sandbox.reverse_forward(8000, to=to):
+            await sandbox.sync()
+            await cluster.agents[(await sandbox.info()).node].kill()
+            with pytest.raises(SandboxRestoredError):
+                await sandbox.files.list(".")
+            assert await _ask(sandbox) == "HELLO\n"
+            assert "step" in (await sandbox.exec(f"{_MARK} -d a")).stdout
+
+
+async def test_prismctl_forwards_through_a_restart_until_the_sandbox_is_gone(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster, upper_case_server() as to:
+        sandbox = await cluster.prism.create(name="a", history="1h", mark_port=7000)
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "prism_cli", f"--api={cluster.control.api}", "sandbox", "forward",
+            "a", "-R", f"8000:{to}", stdout=asyncio.subprocess.PIPE, env=harness.environment(),
+        )  # fmt: skip
+        try:
+            assert process.stdout is not None
+            assert await process.stdout.readline() == f"localhost:{to} <- a:8000\n".encode()
+            assert await _ask(sandbox) == "HELLO\n"
+            await cluster.agents["one"].kill()
+            await cluster.agents["one"].start()
+            await sandbox.exec(f"until {ASK} | grep HELLO && {_MARK} -d a; do sleep 0.1; done")
+            await sandbox.delete()
+            assert await process.wait() == 1
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+            await process.communicate()
+
+
+async def test_marks_are_claims_with_their_own_files_and_have_limits(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
+        await cluster.prism.secrets.create("KEY", "a-secret-value")
+        sandbox = await cluster.prism.create(
+            history="1h", mark_port=7000, secrets=["KEY"], disk="64Mi"
+        )
+        began_s = time.monotonic()
+        result = await sandbox.exec(f"""
+            touch a; {_MARK} -d "made a with $KEY"
+            touch b; {_MARK} -d '{{"tool_name": "Write", "tool_input": {{"path": "b", "n": 1}}}}'
+            yes [ | head -c 900K | {_MARK} --data-binary @-
+            touch c; {_MARK}""")
+        assert time.monotonic() - began_s >= 0.29
+        assert result.stdout.startswith('{"step":1}\n{"step":2}\n{"step":3}\n{"error":')
+        steps = (await sandbox.history())[1:]
+        assert [(it.kind, it.changed_paths, it.overlaps) for it in steps] == [
+            ("mark", ["/workspace/a"], False), ("mark", ["/workspace/b"], False),
+            ("mark", [], False), ("command", ["/workspace/c"], True),
+        ]  # fmt: skip
+        assert [it.argv for it in steps[:2]] == [["made a with ***"], ["Write", "path=b", "n=1"]]
+        assert cluster.run(f"history {sandbox.id}").count("claimed") == 3
+
+        fill = f"head -c 33M /dev/urandom > a; {_MARK} -d a -o /dev/null -w '%{{http_code}} ';"
+        assert (await sandbox.exec(fill * 3)).stdout == "200 200 429 "
