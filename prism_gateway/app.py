@@ -42,6 +42,7 @@ from prism_gateway.responses import (
 )
 from prism_gateway.rest.access import check_host
 from prism_gateway.rest.service import RestApi
+from prism_gateway.sandbox_fusion.service import PATHS, RunCodeService
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +72,7 @@ class GatewayApp:
         e2b: Settings of the E2B API.
         port_idle_timeout_s: Time without data after which a connection to a port is closed.
         builds_max: How many templates are built at the same time.
+        run_code: Serves the API of SandboxFusion.
     """
 
     def __init__(
@@ -80,11 +82,13 @@ class GatewayApp:
         e2b: Settings,
         port_idle_timeout_s: float,
         builds_max: int,
+        run_code: RunCodeService,
     ) -> None:
         self.metrics = GatewayMetrics()
         self._mcp = McpService(cluster, e2b.domain)
         self._cluster = cluster
         self._domain = domain
+        self._run_code = run_code
         self._keys = e2b.keys
         self._console = ConsolePages(domain)
         guard = SandboxGuard(e2b.access, e2b.keys)
@@ -199,6 +203,8 @@ class GatewayApp:
             return "e2b", self._e2b_api
         if path == "/mcp":
             return "mcp", self._mcp
+        if path in PATHS:
+            return "run_code", self._run_code
         if path == "/files" and b"signature=" in scope["query_string"]:
             return "envd", self._envd.serve_signed
         if self._console.serves(path):

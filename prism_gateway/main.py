@@ -30,7 +30,7 @@ Examples:
 
 For programs that use E2B:
   export E2B_API_URL=http://127.0.0.1:8080/e2b E2B_SANDBOX_URL=http://127.0.0.1:8080
-  export E2B_API_KEY=$(prismctl token create e2b -o name)
+  export E2B_API_KEY=$(prismctl token create e2b --role user -o name)
 
 The gateway needs an operator's token. It finds one as prismctl does, such as in PRISM_TOKEN.
 
@@ -67,7 +67,8 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
     default="",
     metavar="FILE",
     help="File with at least 32 random characters, from which the access tokens of E2B sandboxes "
-    "are derived. Several gateways need the same one (default: the gateway's own token).",
+    "and the URLs of /run_code are derived. Several gateways need the same one (default: the "
+    "gateway's own token).",
 )
 @click.option(
     "--connections-max",
@@ -120,6 +121,20 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
     help="How many E2B templates are built at the same time; others wait. The gateway starts a "
     "process for each, which can need 256 MiB of memory, but usually needs 60 MiB.",
 )
+@click.option(
+    "--run-code-languages",
+    default="",
+    metavar="FILE",
+    help="TOML file that changes or adds languages of SandboxFusion's /run_code.",
+)
+@click.option(
+    "--run-code-wait",
+    type=click.IntRange(0, 24 * 3600),
+    default=1800,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long a request to /run_code waits for a cluster that is full or fails.",
+)
 @settings.boolean_option(
     "--insecure", False, "Allow connections from other machines, although they are not encrypted."
 )
@@ -139,11 +154,13 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
 def command(log_level: str, log_format: log.Format, log_file: str | None, **flags: Any) -> int:
     """Run a Prism gateway: HTTP for programs that do not speak gRPC.
 
-    It serves the API of E2B at /e2b and tools for language models (MCP) at /mcp, and forwards
-    requests to ports of sandboxes. It has no data of its own: you can run several, and restart them
-    at any time. /healthz, /readyz and /metrics are for your monitoring.
+    It serves the API of E2B at /e2b, that of SandboxFusion at /run_code, and tools for language
+    models (MCP) at /mcp, and forwards requests to ports of sandboxes. It has no data of its own:
+    you can run several, and restart them at any time. /healthz, /readyz and /metrics are for your
+    monitoring.
     """
     # Imported here, because the documentation of the flags needs no server.
+    from prism_gateway.sandbox_fusion.languages import read_languages
     from prism_gateway.server import GatewaySettings, read_secret, serve
 
     settings.check_private_paths()
@@ -178,6 +195,8 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
         e2b_history_s=history_s,
         e2b_internet=flags["e2b_internet"],
         e2b_builds=flags["e2b_builds"],
+        languages=read_languages(flags["run_code_languages"]),
+        run_code_wait_s=flags["run_code_wait"],
         secret=read_secret(flags["secret_file"], cluster),
     )
     # The gateway's tokens and keys must not reach the processes that build templates.

@@ -25,6 +25,8 @@ from prism_gateway.e2b.keys import Keys
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.ports.websocket import MESSAGE_BYTES_MAX
 from prism_gateway.protocol import LimitedProtocol, SmallSocketProtocol
+from prism_gateway.sandbox_fusion.languages import Language
+from prism_gateway.sandbox_fusion.service import RunCodeService
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +53,8 @@ class GatewaySettings:
         e2b_history_s: The option `history` of E2B sandboxes; None means its default.
         e2b_internet: Whether E2B sandboxes have access to the internet.
         e2b_builds: How many templates are built at the same time.
+        languages: The languages of /run_code.
+        run_code_wait_s: How long a request to /run_code may wait for the cluster.
         secret: Derives the access tokens of sandboxes.
     """
 
@@ -64,6 +68,8 @@ class GatewaySettings:
     e2b_history_s: float | None
     e2b_internet: bool
     e2b_builds: int
+    languages: dict[str, Language]
+    run_code_wait_s: float
     secret: bytes
 
 
@@ -113,8 +119,11 @@ async def serve(settings: GatewaySettings) -> int:
         settings.e2b_image_key,
         settings.e2b_history_s,
     )
+    run_code = RunCodeService(
+        cluster, settings.domain, settings.secret, settings.languages, settings.run_code_wait_s
+    )
     app = GatewayApp(
-        cluster, settings.domain, e2b, settings.port_idle_timeout_s, settings.e2b_builds
+        cluster, settings.domain, e2b, settings.port_idle_timeout_s, settings.e2b_builds, run_code
     )
     server = _Server(
         uvicorn.Config(

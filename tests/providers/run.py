@@ -58,6 +58,9 @@ def install(provider: str, wheel: Path, base_python: str) -> Path:
     extra = provider.replace("_", "-")  # older releases of pip do not normalize the name
     environment = clean_environment()
     subprocess.run((*pip, f"{wheel}[{extra}]", *requirements), env=environment, check=True)
+    # Packages whose tested parts run without their large dependencies, such as PyTorch.
+    if (bare := HERE / provider / "without-dependencies.txt").exists():
+        subprocess.run((*pip, "--no-deps", "-r", bare), env=environment, check=True)
     # The version of the wheel is the same as last time, but its contents may have changed.
     again = ("--force-reinstall", "--no-deps", wheel)
     subprocess.run((*pip, *again), env=environment, check=True)

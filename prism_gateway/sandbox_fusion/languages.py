@@ -1,0 +1,60 @@
+"""The table of languages, and the operator's file that extends it."""
+
+import tomllib
+from pathlib import Path
+from typing import Annotated, Any, Final, cast
+
+import msgspec
+
+from prism_client.aio.options import SandboxOptions, make_request
+from prism_contract.errors import InvalidArgumentError
+
+#: The unusual name of the source files keeps them apart from the files of a request.
+_BUILT_IN: Final[dict[str, dict[str, Any]]] = {
+    "python": {"file": "_main.py", "run": ["python3", "_main.py"]},
+    "pytest": {"file": "_main.py", "run": ["pytest", "_main.py"]},
+    "bash": {"file": "_main.sh", "run": ["bash", "_main.sh"]},
+    "nodejs": {"file": "_main.js", "run": ["node", "_main.js"]},
+    "cpp": {
+        "file": "_main.cpp",
+        "compile": ["g++", "-std=c++17", "_main.cpp", "-o", "_main", "-lpthread"],
+        "run": ["./_main"],
+    },
+}
+
+
+class Language(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How to run the programs of a language.
+
+    Attributes:
+        file: Name of the file that gets the code.
+        run: The command that runs the program.
+        compile: The command that runs before it; empty if there is none.
+        image: Image of the sandboxes.
+        options: Options of the sandboxes, as in the SDK.
+    """
+
+    file: str
+    run: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
+    compile: tuple[str, ...] = ()
+    image: str = "host"
+    options: dict[str, Any] = msgspec.field(default_factory=dict)
+
+
+def read_languages(path: str) -> dict[str, Language]:
+    """Return the built-in languages, with the changes in a TOML file if there is a path.
+
+    Raises:
+        InvalidArgumentError: The file cannot be read, or is not valid.
+    """
+    languages, place = {}, path
+    try:
+        changes = tomllib.loads(Path(path).read_text()) if path else {}
+        for name in _BUILT_IN | changes:
+            place = f"{path}: [{name}]"
+            fields = {**_BUILT_IN.get(name, {}), **changes.get(name, {})}
+            languages[name] = language = msgspec.convert(fields, Language)
+            make_request(language.image, cast("SandboxOptions", language.options))
+    except (OSError, ValueError, TypeError, msgspec.MsgspecError, InvalidArgumentError) as error:
+        raise InvalidArgumentError(f"--run-code-languages: {place}: {error}") from None
+    return languages

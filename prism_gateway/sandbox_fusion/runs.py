@@ -1,0 +1,244 @@
+"""Runs the program of a request in a new sandbox, and repeats that if the cluster fails."""
+
+import asyncio
+import logging
+import os
+import posixpath
+import random
+import signal
+import time
+from collections.abc import Sequence
+from typing import Annotated, Final, Literal, cast
+
+import msgspec
+
+from prism_client.aio.connection import Connection
+from prism_client.aio.lifecycle import create_sandbox, delete_quietly
+from prism_client.aio.options import SandboxOptions
+from prism_client.aio.results import ExecTimeoutError, Result, describe_failure
+from prism_client.aio.sandbox import AsyncSandbox
+from prism_contract.causes import NODE_OVERLOADED
+from prism_contract.errors import PrismError
+from prism_contract.limits import MEMORY_BYTES_MAX, MEMORY_BYTES_MIN, MIB
+from prism_contract.origins import origin_of
+from prism_gateway.responses import RefusedError
+from prism_gateway.sandbox_fusion.languages import Language
+
+logger = logging.getLogger(__name__)
+
+_DIRECTORY: Final = "/tmp/run_code"  # noqa: S108 - in a new sandbox, and each user can create it
+#: The input is a file. With a stream, a program could time out while it waits for the cluster.
+_STDIN: Final = f"{_DIRECTORY}.stdin"
+#: Limit for each output stream, and for all fetched files together. They are held in memory.
+_OUTPUT_BYTES_MAX: Final = 4 * MIB
+#: Each file costs a call.
+_FILES_MAX: Final = 1000
+#: How often a program is started. It may be the cause of a failure that looks like the cluster's.
+_STARTS_MAX: Final = 8
+_PAUSE_MAX_S: Final = 10.0
+#: Reasons with the origin "caller" that a client of this API cannot avoid.
+_TEMPORARY: Final = ("QUOTA_EXCEEDED", "REQUESTED", "IDLE_TIMEOUT", "DISCONNECTED")
+_OPTIONS: Final[SandboxOptions] = {
+    # With a reservation, a burst waits in the scheduler's queue, and does not overload the nodes.
+    "reserved_cpu": 0.5,
+    "wait_for_quota": True,
+    "wait_for_node": True,
+    "on_preemption": "delete",
+    # Deletes the sandbox if the gateway could not.
+    "idle_timeout": 120,
+    "labels": {"created-by": "run_code"},
+}
+_PREPARE: Final = f"""
+for tool; do command -v "$tool" || {{ echo "$tool is not installed" >&2; exit 1; }}; done
+mkdir -p {_DIRECTORY}
+"""
+_Seconds = Annotated[float, msgspec.Meta(ge=0.001, le=86_400)]
+_Megabytes = Annotated[int, msgspec.Meta(le=MEMORY_BYTES_MAX // MIB)]
+
+
+class Request(msgspec.Struct, frozen=True, rename={"memory_mib": "memory_limit_MB"}):
+    """The body of a request. The contents of files are base64."""
+
+    code: str
+    language: str
+    stdin: str | None = None
+    compile_timeout: _Seconds = 10
+    run_timeout: _Seconds = 10
+    memory_mib: _Megabytes | None = None
+    files: Annotated[dict[str, bytes | None], msgspec.Meta(max_length=_FILES_MAX)] = {}
+    fetch_files: Annotated[tuple[str, ...], msgspec.Meta(max_length=_FILES_MAX)] = ()
+
+
+class CommandResult(msgspec.Struct, frozen=True):
+    """How the compiler or the program has ended. A negative `return_code` is a signal."""
+
+    status: Literal["Finished", "TimeLimitExceeded"]
+    execution_time: float
+    return_code: int | None
+    stdout: str
+    stderr: str
+
+
+class Response(msgspec.Struct):
+    """The body of a response. Only a fault of the program has the status "Failed"."""
+
+    status: Literal["Success", "Failed", "SandboxError"]
+    message: str = ""
+    compile_result: CommandResult | None = None
+    run_result: CommandResult | None = None
+    executor_pod_name: str | None = None
+    files: dict[str, bytes] = {}
+
+
+def is_temporary(error: PrismError) -> bool:
+    """Return whether another sandbox can succeed, such as after somebody has deleted this one."""
+    is_listed = (error.cause or error.reason) in _TEMPORARY
+    return error.origin == "cluster" or error.retry is not None or is_listed
+
+
+class Run:
+    """The attempts to get a verdict for one request."""
+
+    def __init__(self, connection: Connection, language: Language, request: Request) -> None:
+        self._connection = connection
+        self._language = language
+        self._request = request
+        self._memory_bytes = max(request.memory_mib or 0, 0) * MIB
+        self._starts = 0
+        self._lacked_memory = False
+        #: The ratio of elapsed time to CPU time at which a program that only waits is killed.
+        self._patience = 3
+        #: Why there is no verdict yet.
+        self.obstacle = "the cluster or the project has no free capacity"
+
+    @property
+    def duration_max_s(self) -> float:
+        """How long the commands of an attempt can take."""
+        compile_s = self._timeout_s(self._request.compile_timeout) if self._language.compile else 0
+        return compile_s + self._timeout_s(self._request.run_timeout)
+
+    def _timeout_s(self, cpu_s: float) -> float:
+        return self._patience * cpu_s + 1
+
+    async def judge(self) -> Response:
+        """Return the verdict. The caller must limit the time.
+
+        Raises:
+            PrismError: There is no verdict, and another attempt would not help.
+        """
+        pause_s = 0.2
+        while True:
+            try:
+                return await self._attempt()
+            except PrismError as error:
+                if not is_temporary(error) or self._starts >= _STARTS_MAX:
+                    raise
+                logger.info("run_code: trying again after %s: %s", error.reason, error.message)
+                self.obstacle = error.message
+                if error.reason == NODE_OVERLOADED:
+                    self._patience *= 2
+            await asyncio.sleep(random.uniform(pause_s / 2, pause_s))  # noqa: S311
+            pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+
+    async def _attempt(self) -> Response:
+        options = cast("SandboxOptions", {**_OPTIONS, **self._language.options})
+        if self._memory_bytes:
+            options["memory"] = max(self._memory_bytes, MEMORY_BYTES_MIN)
+        created = await create_sandbox(self._connection, self._language.image, options)
+        sandbox = AsyncSandbox(*created)
+        try:
+            await self._prepare(sandbox)
+            self._starts += 1
+            return await self._run(sandbox)
+        finally:
+            await delete_quietly(self._connection.to(created[1]), sandbox.id)
+
+    async def _prepare(self, sandbox: AsyncSandbox) -> None:
+        """Check the tools before the program can remove them, and write the files."""
+        language, request = self._language, self._request
+        tools = (it for it in (*language.compile[:1], language.run[0]) if not it.startswith("./"))
+        result = await sandbox.exec(["sh", "-c", _PREPARE, "sh", *tools], helper=True)
+        if result.signal:
+            raise PrismError(describe_failure(result))
+        if result.exit_code:
+            text = f"the image {language.image} cannot run {request.language}"
+            raise RefusedError(422, f"{text}: {describe_failure(result)}")
+        if request.stdin:
+            await sandbox.files.write(_STDIN, request.stdin)
+        for name, data in (request.files | {language.file: request.code.encode()}).items():
+            if data is not None:
+                await sandbox.files.write(posixpath.join(_DIRECTORY, name), data)
+
+    async def _run(self, sandbox: AsyncSandbox) -> Response:
+        language, request = self._language, self._request
+        response = Response("Failed", executor_pod_name=sandbox.id)
+        if language.compile:
+            response.compile_result = await self._exec(
+                sandbox, language.compile, request.compile_timeout, os.devnull, response
+            )
+        if response.compile_result is None or response.compile_result.return_code == 0:
+            response.run_result = await self._exec(
+                sandbox,
+                language.run,
+                request.run_timeout,
+                _STDIN if request.stdin else os.devnull,
+                response,
+            )
+            if response.run_result.return_code == 0:
+                response.status = "Success"
+        await self._fetch(sandbox, response)
+        return response
+
+    async def _exec(
+        self,
+        sandbox: AsyncSandbox,
+        argv: Sequence[str],
+        cpu_s: float,
+        stdin: str,
+        response: Response,
+    ) -> CommandResult:
+        """Run a command. Errors that the program has caused are results; others are raised."""
+        # As in SandboxFusion, a deep recursion may use all of the requested memory.
+        stack = f"ulimit -s {self._memory_bytes // 1024} 2>/dev/null;" if self._memory_bytes else ""
+        began_s = time.monotonic()
+        try:
+            result = await sandbox.exec(
+                ["sh", "-c", f'{stack} cd {_DIRECTORY} && exec "$@" <{stdin}', "sh", *argv],
+                cpu_time=cpu_s,
+                timeout=self._timeout_s(cpu_s),
+                output_limit=_OUTPUT_BYTES_MAX,
+                listed_argv=argv,
+            )
+            code: int | None = -result.signal or result.exit_code
+        except PrismError as error:
+            if error.origin != "sandbox":
+                raise
+            if isinstance(error, ExecTimeoutError):
+                result, code = error.result, None
+            else:  # the program has ended its sandbox
+                result, code = Result(0, reason=error.cause), -signal.SIGKILL
+        if result.reason and origin_of(result.reason) != "sandbox":
+            raise PrismError(describe_failure(result), metadata={"cause": result.reason})
+        is_out_of_memory = result.reason == "OUT_OF_MEMORY" or (
+            result.usage and result.usage.oom_kills
+        )
+        if is_out_of_memory and not self._lacked_memory:
+            # The kernel also kills processes if a node fills up too fast (docs/adr/0109).
+            self._lacked_memory = True
+            raise PrismError("a process was killed, perhaps because its node lacked memory")
+        response.message = result.reason or ("OUTPUT_TRUNCATED" if result.is_truncated else "")
+        status: Final = "TimeLimitExceeded" if code is None else "Finished"
+        return CommandResult(status, time.monotonic() - began_s, code, result.stdout, result.stderr)
+
+    async def _fetch(self, sandbox: AsyncSandbox, response: Response) -> None:
+        """Add the requested files, except those that the program has not made, or too large."""
+        for name in self._request.fetch_files:
+            path = posixpath.join(_DIRECTORY, name)
+            left = _OUTPUT_BYTES_MAX - sum(map(len, response.files.values()))
+            try:
+                response.files[name] = await sandbox.files.read_bytes(path, limit=left)
+            except PrismError as error:
+                if error.origin != "sandbox":
+                    raise
+                if error.reason == "FILE_TOO_LARGE":
+                    response.message = error.reason

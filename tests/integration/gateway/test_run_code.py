@@ -1,0 +1,185 @@
+"""SandboxFusion's /run_code. Its real clients are in tests/providers/sandbox_fusion."""
+
+import base64
+import http.client
+import json
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+import pytest_asyncio
+from prism.access.v1 import access_pb2
+
+from tests.integration import harness
+from tests.integration.agent.conftest import why_no_sandboxes
+from tests.integration.agent.process import AgentProcess
+from tests.integration.control.tokens import bearer, create
+from tests.integration.gateway.client import Answer, GatewayClient
+from tests.integration.gateway.conftest import run_gateway
+
+LANGUAGES = """
+[copied]
+file = "source"
+compile = ["sh", "-c", "sh -n source && install source program"]
+run = ["./program"]
+[missing]
+file = "source"
+run = ["no-such-tool"]
+"""
+SILENCE = "from prism_gateway.sandbox_fusion import service; service._SILENCE_MAX_S = {}"
+
+
+@dataclass
+class Setup:
+    node: harness.ControlNode
+    gateway: GatewayClient
+    operator: str
+    logs: Path
+
+    def ask_for_url(self, token: str) -> Answer:
+        return self.gateway.request("POST", "/run_code/url", None, dict(bearer(token)))
+
+    def sign_in(self, project: str, **quota: int) -> tuple[str, str]:
+        """Use a new project from now on. Return its token and the credential."""
+        self.node.call("CreateProject", bearer(self.operator), name=project, quota=quota)
+        token = create(self.node, project, access_pb2.ROLE_USER, self.operator, project)
+        credential = urlsplit(self.ask_for_url(token).body.decode()).password
+        self.gateway.headers = basic(credential)
+        return token, credential
+
+    def run(self, code: str, **fields: Any) -> Answer:
+        body = {"language": "bash", "code": code, "run_timeout": 60, **fields}
+        return self.gateway.request("POST", "/run_code", body)
+
+    @contextmanager
+    def begin(self, gateway: GatewayClient, code: str) -> Iterator[http.client.HTTPConnection]:
+        body = json.dumps({"language": "bash", "code": code, "run_timeout": 600})
+        with closing(http.client.HTTPConnection(gateway.address, timeout=60)) as connection:
+            connection.request("POST", "/run_code", body, self.gateway.headers)
+            yield connection
+
+    def sandboxes(self, token: str) -> list[str]:
+        found = self.node.call("ListSandboxes", bearer(token), states=["SANDBOX_STATE_READY"])
+        return [each.id for each in found.sandboxes]
+
+    def wait_for_program(self, token: str) -> str:
+        def find() -> str | None:
+            for each in self.sandboxes(token):
+                if self.node.call("ListExecs", bearer(token), sandbox=each).execs:
+                    return each
+            return None
+
+        return harness.wait_for("the program", find)
+
+
+def basic(password: str) -> dict[str, str]:
+    return {"Authorization": f"Basic {base64.b64encode(f'prism:{password}'.encode()).decode()}"}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def fusion(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Setup]:
+    if reason := why_no_sandboxes():
+        pytest.skip(reason)
+    folder, logs = tmp_path_factory.mktemp("cluster"), tmp_path_factory.mktemp("logs")
+    (folder / "languages").write_text(LANGUAGES)
+    flags = (f"--run-code-languages={folder}/languages", f"--log-file={logs}/gateway")
+    with harness.cluster(folder, 1, harness.OWN_TLS, f"--audit-log={logs}/audit") as cluster:
+        (node,) = cluster.nodes
+        token = create(node, "operator", access_pb2.ROLE_OPERATOR)
+        agent_flags = ("--runtime=namespaces", "--on-exit=delete", *node.agent_flags)
+        agent = AgentProcess(folder / "agent", node.api, *agent_flags)
+        await agent.start()
+        try:
+            with run_gateway(
+                node.api, *flags, "--log-level=debug", token=token, prelude=SILENCE.format(60)
+            ) as gateway:
+                yield Setup(node, gateway, token, logs)
+        finally:
+            await agent.end()
+
+
+def test_a_program_gets_its_input_and_files_in_a_new_sandbox(fusion: Setup) -> None:
+    token, _ = fusion.sign_in("files")
+    code = "cat - a/b; echo no >&2; cp a/b c; mkfifo pipe; ln -s loop loop; truncate -s 5M large"
+    wanted = ["c", "a", "pipe", "loop", "absent", "large"]
+    made = fusion.run(code, stdin="é", files={"a/b": "aGk=", "d": None}, fetch_files=wanted).json
+    assert (made["status"], made["files"]) == ("Success", {"c": "aGk="}), made
+    assert (made["run_result"]["stdout"], made["run_result"]["stderr"]) == ("éhi", "no\n")
+    assert fusion.run("test -e c").json["status"] == "Failed"
+    harness.wait_for("the deletes", lambda: not fusion.sandboxes(token))
+
+
+def test_faults_of_a_program_are_verdicts(fusion: Setup) -> None:
+    def verdict(code: str, step: str = "run_result", **fields: Any) -> tuple[str, int | None]:
+        made = fusion.run(code, **fields).json
+        assert made["status"] == "Failed", made
+        return made[step]["status"], made[step]["return_code"]
+
+    fusion.sign_in("verdicts")
+    assert verdict("no-such-tool", stdin="unread" * 500_000) == ("Finished", 127)
+    assert verdict("kill -9 $$") == ("Finished", -9)
+    assert verdict("exec tail /dev/zero", memory_limit_MB=32) == ("Finished", -9)
+    assert verdict("while :; do :; done", run_timeout=0.1) == ("TimeLimitExceeded", None)
+    assert verdict("exit 3", language="copied") == ("Finished", 3)
+    assert verdict("if", "compile_result", language="copied") == ("Finished", 2)
+
+
+def test_wrong_requests_and_missing_tools_are_not_verdicts(fusion: Setup) -> None:
+    fusion.sign_in("wrong")
+    for fields in ({"language": "missing"}, {"language": "cobol"}, {"run_timeout": "nan"}):
+        answer = fusion.run("", **fields)
+        assert (answer.status, answer.json["status"]) == (422, "SandboxError")
+
+
+def test_a_credential_only_runs_code_is_not_logged_and_ends_with_its_token(fusion: Setup) -> None:
+    token, credential = fusion.sign_in("narrow")
+    gateway = fusion.gateway
+    assert fusion.run("").json["status"] == "Success"
+    for headers in (basic(credential), dict(bearer(credential))):
+        for path in ("/run_code/url", "/v1/sandboxes"):
+            assert gateway.request("POST", path, {}, headers).status == 401
+    for headers in (basic(credential[:-2]), basic(token), basic(""), {"Accept": "*/*"}):
+        assert gateway.request("POST", "/run_code", {}, headers).status == 401
+    viewer = create(fusion.node, "viewer", access_pb2.ROLE_VIEWER, fusion.operator)
+    assert fusion.ask_for_url(viewer).status == 403
+    fusion.node.call("RevokeToken", bearer(fusion.operator), token="narrow")
+    assert fusion.run("").status == 401
+    logs = "".join(each.read_text() for each in fusion.logs.iterdir())
+    assert not any(each in logs for each in (token, credential, *basic(credential).values()))
+
+
+def test_a_run_is_repeated_if_its_sandbox_ends_and_ends_with_its_client(fusion: Setup) -> None:
+    token, _ = fusion.sign_in("repeated")
+    with fusion.begin(fusion.gateway, "sleep 600"):
+        first = fusion.wait_for_program(token)
+        fusion.node.call("StopSandbox", bearer(token), sandbox=first)
+        assert fusion.wait_for_program(token) != first
+    harness.wait_for("the delete", lambda: not fusion.sandboxes(token))
+
+
+def test_overload_waits_and_keeps_the_connection_alive(fusion: Setup) -> None:
+    token, _ = fusion.sign_in("full", sandboxes=1)
+    other = fusion.node.call("CreateSandbox", bearer(token))
+    with (
+        run_gateway(fusion.node.api, token=fusion.operator, prelude=SILENCE.format(0.5)) as gateway,
+        fusion.begin(gateway, "true") as connection,
+    ):
+        response = connection.getresponse()
+        assert response.read(1) == b" "
+        fusion.node.call("DeleteSandbox", bearer(token), sandbox=other.id, force=True)
+        assert json.load(response)["status"] == "Success"
+
+
+def test_a_request_that_has_waited_too_long_gets_504(fusion: Setup) -> None:
+    token, _ = fusion.sign_in("late", sandboxes=1)
+    fusion.node.call("CreateSandbox", bearer(token))
+    body = {"language": "bash", "code": "", "run_timeout": 0.01, "compile_timeout": 60}
+    with run_gateway(
+        fusion.node.api, "--run-code-wait=0", token=fusion.operator, prelude=SILENCE.format(60)
+    ) as gateway:
+        answer = gateway.request("POST", "/run_code", body, fusion.gateway.headers)
+    assert (answer.status, answer.json["status"]) == (504, "SandboxError")
