@@ -36,10 +36,19 @@ _PROGRAMS: Final = {
     "forking": ("setsid -f sh -c 'while :; do /bin/true; done'; sleep 99", "CPU_TIME_EXCEEDED"),
     "sleeping": ("sleep 99", "COMMAND_TIMEOUT"),
 }
-_CPU_TIME_S, _TIMEOUT_S = 0.05, 5.0
+_CPU_TIME_S: Final = 0.05
 #: A right program that needs half a second of CPU time.
 _SLOW: Final = "python3 -Sc 'import time\nwhile time.process_time() < 0.5: pass\nprint(42)'"
 _RATIO_MAX: Final = 1.5
+_MANY: Final = f"for i in $(seq 100); do ({_SPIN}) & done; wait"
+#: Programs that try to look starved on an idle node, with the CPU limits of their sandboxes.
+_CHEATS: Final = {
+    "many processes": (_MANY, 1),
+    "many on one core": (f"taskset -c {min(_CPUS)} sh -c '{_MANY}'", len(_CPUS)),
+    "small quota": (_MANY, 0.1),
+    "lowest priority": (f"chrt --idle 0 sh -c '{_SPIN}'", 1),
+    "short sleeps": ("chrt --batch 0 perl -e 'select(undef, undef, undef, 0.0005) while 1'", 1),
+}
 
 
 async def _judge(
@@ -62,12 +71,14 @@ async def _judge(
     return verdicts
 
 
-async def _check_verdicts(target: LocalTarget, label: str, runs: int, at_once: int) -> bool:
+async def _check_verdicts(
+    target: LocalTarget, label: str, runs: int, at_once: int, timeout_s: float
+) -> bool:
     began_s, each = time.monotonic(), runs // len(_PROGRAMS)
     *working, sleeping = (command for command, _ in _PROGRAMS.values())
     worked, slept = await asyncio.gather(
-        _judge(target, working * each, at_once, _TIMEOUT_S, _CPU_TIME_S),
-        _judge(target, [sleeping] * each, min(each, 34), _TIMEOUT_S, _CPU_TIME_S),
+        _judge(target, working * each, at_once, timeout_s, _CPU_TIME_S),
+        _judge(target, [sleeping] * each, min(each, 34), timeout_s, _CPU_TIME_S),
     )
     verdicts = worked + slept
     print(f"{label}: {verdicts.total()} runs in {time.monotonic() - began_s:.0f} s")
@@ -76,6 +87,19 @@ async def _check_verdicts(target: LocalTarget, label: str, runs: int, at_once: i
     slow = await _judge(target, [_SLOW] * max(4, runs // 25), at_once, 1, None)
     print("  0.5 s of work with only timeout=1:", {key[1]: count for key, count in slow.items()})
     return set(verdicts) == set(_PROGRAMS.values()) and not slow[_SLOW, "COMMAND_TIMEOUT"]
+
+
+def _check_cheats(target: LocalTarget) -> bool:
+    print("idle: programs that try to blame the node")
+    origins = []
+    for name, (command, cores) in _CHEATS.items():
+        with target.prism.create(cpu=cores) as sandbox:
+            try:
+                sandbox.exec(command, timeout=2, check=True)
+            except ExecTimeoutError as error:
+                print(f"  {name}: {error.reason}; {error.result.usage}")
+                origins.append(error.origin)
+    return origins == ["sandbox"] * len(_CHEATS)
 
 
 async def _add_load(target: LocalTarget) -> None:
@@ -111,6 +135,7 @@ def _check_recipe(target: LocalTarget, rounds: int) -> bool:
 def main(
     runs: Annotated[int, typer.Option(min=5, help="Runs when idle, and again when busy.")] = 1000,
     rounds: Annotated[int, typer.Option(min=1, help="Comparisons with Bubblewrap.")] = 9,
+    timeout: Annotated[float, typer.Option(help="Raise it if the machine has other work.")] = 5,
 ) -> None:
     """Fail if a verdict is wrong, or the judge takes over 1.5 times as long as Bubblewrap."""
     if shutil.which("bwrap") is None:
@@ -118,10 +143,11 @@ def main(
     with tempfile.TemporaryDirectory() as directory, one_node(Path(directory)) as (target, _):
         met = [
             _check_recipe(target, rounds),
-            run(_check_verdicts(target, "idle", runs, max(1, len(_CPUS) - 1))),
+            _check_cheats(target),
+            run(_check_verdicts(target, "idle", runs, max(1, len(_CPUS) - 1), timeout)),
         ]
         run(_add_load(target))
-        met.append(run(_check_verdicts(target, "busy", runs, 4 * len(_CPUS))))
+        met.append(run(_check_verdicts(target, "busy", runs, 4 * len(_CPUS), timeout)))
     print("all targets are met" if all(met) else "a target is MISSED")
     raise typer.Exit(not all(met))
 
