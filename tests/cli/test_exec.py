@@ -114,11 +114,12 @@ def test_detach_prints_the_exec_id(cli: Run, fake: FakePrism) -> None:
 
 def test_options_reach_the_server(inline: Run, fake: FakePrism) -> None:
     options = "--env A=1 -e B=x=y --cwd /tmp --user me --timeout 1m30s --on-disconnect kill"
-    inline("exec", "web", *options.split(), "--", "exit", "0")
+    inline("exec", "web", *options.split(), "--cpu-time=2s", "--", "exit", "0")
     inline("exec", "web", "exit", "0")
     start, plain = fake.requests("Exec")
     assert dict(start.env) == {"A": "1", "B": "x=y"}
     assert (start.cwd, start.user, start.timeout.seconds) == ("/tmp", "me", 90)
+    assert (start.cpu_time.seconds, plain.HasField("cpu_time")) == (2, False)
     assert (start.on_disconnect, plain.on_disconnect) == (pb.ON_DISCONNECT_KILL, 0)
     # A detached command cannot depend on a client.
     refused = inline("exec", "-d", "web", "--on-disconnect", "kill", "exit", "0")
