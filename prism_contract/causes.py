@@ -107,6 +107,7 @@ def restored(
     why: str,
     count: int,
     earlier: tuple[int, ...] = (),
+    lost_programs: tuple[str, ...] = (),
 ) -> SandboxRestoredError:
     """Return the error for a sandbox that was restored to a step, for the `count`th time.
 
@@ -123,6 +124,7 @@ def restored(
             "step": str(step),
             "steps": ",".join(map(str, (*earlier, step))),
             "cause": cause,
+            "lost_programs": "\n".join(lost_programs),
             "recoveries": str(count),
             "retry": "no",
         },

@@ -155,6 +155,11 @@ class SandboxRestoredError(WrongStateError):
         """The number of the last step of this program whose files the sandbox still has."""
         return int(self.metadata["step"])
 
+    @property
+    def lost_programs(self) -> list[str]:
+        """The programs that were running at that step, except for those of the start command."""
+        return self.metadata.get("lost_programs", "").splitlines()
+
 
 class QueueFullError(PrismError):
     """A queue of the server is full. Retry after `retry_after_s`."""

@@ -43,6 +43,9 @@ ARGUMENT_OVERHEAD_BYTES: Final = 9
 ARGUMENT_BYTES_MAX: Final = 128 * KIB - 1
 #: Size of the arguments for an image's own command. They are a part of the replicated state.
 MAIN_ARGS_BYTES_MAX: Final = 32 * KIB
+READY_COMMAND_BYTES_MAX: Final = 4 * KIB
+#: How long calls wait for a readiness check.
+READY_TIMEOUT_S_DEFAULT, READY_TIMEOUT_S_MAX = 60, 3600
 PATH_LENGTH_MAX: Final = 4096
 #: Output that a history keeps of one command. The default has room for any 30,000 characters, which
 #: is what a model sees. With the maximum, the record of a step still fits into 1 MiB.

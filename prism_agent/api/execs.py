@@ -160,9 +160,12 @@ class AgentService(PortService):
         validate_start(start)
         if start.wait_ready:
             await self._sandboxes.ready(start.sandbox)
-        if (history := self._sandboxes.histories.find(start.sandbox)) is not None:
-            if not start.helper:
+        history = self._sandboxes.histories.find(start.sandbox)
+        if not start.helper:
+            if history is not None:
                 history.raise_if_recovered(start.request_id)
+            await self._sandboxes.wait_for_server(start.sandbox, start.request_id)
+        if history is not None:
             await history.wait_for_files()
         execs = self._sandboxes.execs(start.sandbox)
         if start.session and (uid := await execs.find_uid(start.user)):

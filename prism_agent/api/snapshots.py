@@ -115,6 +115,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         self, request: snapshot_pb2.CreateSnapshotRequest, context: _Context
     ) -> snapshot_pb2.Snapshot:
         """Save the files of a sandbox."""
+        programs = await self._sandboxes.find_programs(request.sandbox)
         async with hold_files(self._sandboxes, self._store, request.sandbox) as (record, disk):
             snapshot = new_snapshot(self._images, request, record)
             history = self._sandboxes.histories.find(request.sandbox)
@@ -126,6 +127,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
                 with_memory=not request.without_memory,
             )
             proto = self._to_proto(saved)
+            proto.programs.extend(programs)
             proto.spec.parent.step = last_step  # the leader adds the sandbox
             return proto
 

@@ -20,10 +20,19 @@ from prism_agent.data.workers.seat import Seat
 from prism_agent.sandboxes.history.histories import Histories
 from prism_contract.errors import PrismError
 from prism_contract.image_names import parse_step_name, split_owner
+from prism_contract.programs import limit_programs
 from prism_daemon_base.objects import no_step
 
 #: For how many steps the checkpoint is remembered, and for how many the layers.
 _REMEMBERED_MAX: Final = 256
+
+
+def read_programs(log: LogReader, wanted: steps_pb2.StepFiles) -> tuple[str, ...]:
+    """Return the programs of a step. Blocking. Raises like `LogReader`."""
+    _, number = parse_step_name(plain_name(wanted.name)) or ("", 0)
+    entries = [it for it in log.entries(wanted.stream) if it.number == number]
+    found = map(steps.parse_step, steps.read_records(log, entries[:1]))
+    return limit_programs(it for step in found for it in step.programs)
 
 
 class StepOpener:

@@ -13,7 +13,7 @@ from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 from prism.history.v1 import history_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_agent.api.step_files import StepOpener
+from prism_agent.api.step_files import StepOpener, read_programs
 from prism_agent.data.logs import drafts, segment, summaries
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import READ_PLACES_MAX
@@ -177,6 +177,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         owner = split_owner(request.step.name)[0]
         with _explained(request.step.name), self._store.layers.holding() as hold:
             step, image = await self._opener.open(request.step, hold)
+            programs = await in_thread(step.log, read_programs, step.log, request.step)
             saved = await self._opener.save(step, owner, hold)
             if not isinstance(step.log, LogWriter):  # other nodes get the image from here too
                 await self._images.complete(image, lambda _: None)
@@ -197,6 +198,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 self._store.on_change()
         proto = to_proto(snapshot)
         proto.ClearField("spec")
+        proto.programs.extend(programs)
         return proto
 
 

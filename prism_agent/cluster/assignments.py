@@ -77,8 +77,8 @@ def _to_stream(message: agent_pb2.Stream) -> Stream:
 
 
 def _to_recovery(message: agent_pb2.Recovery) -> Recovery:
-    earlier = tuple(message.earlier_steps)
-    return Recovery(message.step, message.cause, message.message, message.count, earlier)
+    earlier, lost = tuple(message.earlier_steps), tuple(message.lost_programs)
+    return Recovery(message.step, message.cause, message.message, message.count, earlier, lost)
 
 
 def _to_restore(message: agent_pb2.Assignment) -> WantedRestore:

@@ -78,6 +78,7 @@ class Recovery(msgspec.Struct, frozen=True):
     message: str
     count: int
     earlier_steps: tuple[int, ...] = ()
+    lost_programs: tuple[str, ...] = ()
 
 
 class Stream(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -32,6 +32,8 @@ from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.listener import Listener
+from prism_agent.sandboxes.programs import find_programs
+from prism_agent.sandboxes.readiness import Readiness
 from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
@@ -82,6 +84,7 @@ class SandboxAccess:
         self.is_up, self.wait_until = reporter.is_up, reporter.wait_until
         self._failed_reads = failed_reads
         self._stopped = stopped
+        self.wait_for_server = Readiness(state, failed_reads, self.execs, self._new_forward).wait
 
     # ── execs, files and ports ──
 
@@ -128,6 +131,8 @@ class SandboxAccess:
         """
         phases = UP | {Phase.STOPPED} if accepts_stopped else UP
         handle = self._find_for_files(sandbox_id, phases)
+        if handle.ready_wait is not None:
+            handle.ready_wait.has_only_image = False
         if (history := self.histories.find(sandbox_id)) is not None:
             history.raise_if_recovered()
         self._check_room(
@@ -201,7 +206,7 @@ class SandboxAccess:
         )
         check_room(share, sandbox_id, sandboxes[sandbox_id].wanted.project, uses)
 
-    def open_forward(self, sandbox_id: str) -> PortForward:
+    async def open_forward(self, sandbox_id: str) -> PortForward:
         """Return a new forward to a port of a sandbox. The caller must connect and close it.
 
         Raises:
@@ -211,6 +216,10 @@ class SandboxAccess:
             SandboxGoneError: The sandbox has ended.
             QueueFullError: Too many connections are open.
         """
+        await self.wait_for_server(sandbox_id)
+        return self._new_forward(sandbox_id)
+
+    def _new_forward(self, sandbox_id: str) -> PortForward:
         self._refuse_saved(sandbox_id)
         handle = self._find(sandbox_id, frozenset({Phase.READY}))
         self._check_room(CONNECTIONS, sandbox_id, lambda each: len(each.connections.forwards))
@@ -360,6 +369,12 @@ class SandboxAccess:
         """Return the ports on which programs of a sandbox listen; empty if it does not run."""
         handle = self._state.handles.get(sandbox_id)
         return [] if handle is None else await handle.execs.link.find_ports()
+
+    async def find_programs(self, sandbox_id: str) -> list[str]:
+        """Return the programs for a snapshot of a sandbox."""
+        handle = self._find(sandbox_id, _WITH_DISK)
+        has_programs = handle.running is not None or handle.record.has_memory
+        return await find_programs(handle, None) if has_programs else []
 
     def network_in_force(self, sandbox_id: str) -> sandbox_pb2.Network | None:
         """Return the network of a running sandbox; None while it may be changing."""

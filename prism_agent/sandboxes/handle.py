@@ -15,6 +15,8 @@ from prism_agent.sandboxes.connections import Connections
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.storage.record import Record
+from prism_contract.errors import PrismError
+from prism_contract.programs import MORE
 
 
 @functools.lru_cache(maxsize=64)
@@ -31,6 +33,23 @@ class GracePeriod:
     kill_at_s: float
     #: Set when `kill_at_s` changes.
     shortened: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+@dataclass(slots=True)
+class ReadyWait:
+    """The wait for the readiness check after one start."""
+
+    #: Whether all files are those of an image, so that no model can have broken the server.
+    has_only_image: bool = False
+    #: Held by the call that runs the check.
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    #: The used part of the timeout, and how much of that the sandbox has waited for a CPU.
+    spent_s: float = 0.0
+    cpu_wait_s: float = 0.0
+    was_runnable: bool = False
+    failure: PrismError | None = None
+    #: The command that has ended the wait.
+    request_id: str = ""
 
 
 class DiskLock(asyncio.Lock):
@@ -96,6 +115,9 @@ class SandboxHandle:
     failed_read: str = ""
     #: The grace period of the stop in progress; None if there is none.
     grace: GracePeriod | None = None
+    ready_wait: ReadyWait | None = None
+    #: The commands of the processes that ended execs have left, as they were last listed.
+    orphans: tuple[list[str], ...] = ([MORE],)
     #: Code that needs both this lock and `guest_lock` must take this lock first.
     disk: DiskLock = field(default_factory=DiskLock)
     #: Held while the guest is frozen, thawed or resized, and while its end is handled.

@@ -8,6 +8,7 @@ from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.leases import Leases
+from prism_agent.sandboxes.programs import update_orphans
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.errors import SandboxGoneError
 
@@ -34,6 +35,7 @@ class PauseHandler:
 
     async def _pause(self, handle: SandboxHandle) -> None:
         state, record = self._state, handle.record
+        await update_orphans(handle)  # for snapshots during the pause
         async with handle.disk, handle.guest_lock:
             if not self._has_phase(handle, Phase.PAUSING) or handle.running is None:
                 return

@@ -18,10 +18,10 @@ from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.files.certificates import write_certificates
 from prism_agent.network.proxy.trust import CERTIFICATES, has_proxy
 from prism_agent.sandboxes.execs.context import RunningSandbox
-from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.handle import ReadyWait, SandboxHandle
 from prism_agent.secret_store import download_mode
 from prism_contract.errors import NotServedError, PrismError, SandboxGoneError
-from prism_contract.image_names import without_owner
+from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_contract.names import shorten
 
 logger = logging.getLogger(__name__)
@@ -34,8 +34,8 @@ _LDCONFIG_S: Final = 10
 async def start(handle: SandboxHandle, directory: Path) -> None:
     """Create the image's directories, and run the start command if the spec has one.
 
-    A command that cannot run fails only the first start; on a restart the error is only logged. A
-    failed sandbox would lose its files, which may show why the command cannot run.
+    A command that cannot run fails only the first start from an image. Otherwise the sandbox's
+    programs may have broken it, and a failed sandbox would lose the files that show how.
 
     Args:
         handle: The sandbox.
@@ -45,14 +45,18 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
         StartError: The command cannot run. The text says what to do.
         SandboxGoneError: The sandbox has ended.
     """
+    handle.orphans = ()
     await _make_directories(handle)
     await _write_certificates(handle, directory)
     await _link_libraries(handle)
     if not handle.spec.HasField("start_command"):
         return
+    record, spec = handle.record, handle.spec
+    is_copy, record.start_sessions = spec.image.startswith(SNAPSHOT), ()
+    is_new = record.start_count <= 1 and not is_copy
     try:
         main = await handle.execs.start_main()
-        header = main.header
+        header, record.start_sessions = main.header, (main.pid,)
         problem = os.strerror(header.error) if header is not None and header.error else ""
         if problem:
             # Wait for the process to exit. If the sandbox ended first, the exit status would be
@@ -69,7 +73,10 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
         raise
     except PrismError as error:
         problem = error.message
-    if problem and handle.record.start_count > 1:
+    record.awaits_ready = spec.start_command.HasField("ready_check") or bool(problem and is_copy)
+    record.start_problem = problem
+    handle.ready_wait = ReadyWait(is_new and not (spec.volumes or spec.mounts))
+    if problem and not is_new:
         logger.warning(
             "a command of an image does not run",
             extra={"sandbox": handle.record.sandbox_id, "error": problem},
@@ -79,7 +86,9 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
 
 
 async def resume(handle: SandboxHandle, directory: Path) -> None:
-    """Set up a resumed sandbox. Its command still runs, so only the certificates are written."""
+    """Set up a resumed sandbox. Its command still runs, but in a copy it may not be ready yet."""
+    if not handle.record.wanted.resumes:
+        handle.record.awaits_ready = handle.spec.start_command.HasField("ready_check")
     await _write_certificates(handle, directory)
 
 

@@ -40,6 +40,12 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     next_step: int = 0
     #: Full names of its devices, such as nvidia.com/gpu=0.
     devices: tuple[str, ...] = ()
+    #: Whether the next command must wait for the readiness check, or learn of `start_problem`.
+    awaits_ready: bool = False
+    #: Why the start command could not be executed.
+    start_problem: str = ""
+    #: The sessions of the processes of the start command, inside the sandbox.
+    start_sessions: tuple[int, ...] = ()
 
     @property
     def disk_key(self) -> str:

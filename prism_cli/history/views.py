@@ -187,6 +187,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
         ("Memory", _memory(step)),
         ("Out of memory", f"{usage.oom_kills} processes were killed" if usage.oom_kills else ""),
         ("Overlaps", "other commands or marks came at the same time" if step.overlaps else ""),
+        *titled_lines("Also running", [*step.programs]),
         ("Gap", step.gap),
         ("Snapshot", step.snapshot),
         ("Before it", step.previous_snapshot),

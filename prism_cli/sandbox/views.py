@@ -138,6 +138,9 @@ def info_rows(
     lines.append(("Image", f"fork of {original}" if original else spec.image or "host"))
     if spec.HasField("start_command"):
         lines.append(("Start command", _describe_main(spec.start_command, main)))
+    if check := spec.start_command.ready_command or spec.start_command.ready_port:
+        lines.append(("Ready check", str(check)))
+    lines += (("Lost program", it) for it in sandbox.lost_programs)
     lines.append(("Limits", _limits(spec.limits, sandbox.usage.limits)))
     if sandbox.HasField("usage"):
         lines.append(("Usage", describe_usage(sandbox.usage)))

@@ -123,6 +123,8 @@ def restore(
                     )
         snapshot_name = snapshot_name.removeprefix(SNAPSHOT)
         restored = run(restore_sandbox(client.connection, name, snapshot_name))
+    for program in restored.lost_programs:
+        print_message(f"no longer running: {program}")
     write_change(settings.format, restored, restored.name)
 
 

@@ -23,6 +23,8 @@ _FLAG_OF_FIELD: Final = {
     "page_token": "the page token",
     "spec.image": "--image",
     "spec.start_command.args": "ARG",
+    "spec.start_command.ready_check": "--ready-check",
+    "spec.start_command.ready_timeout": "--ready-timeout",
     "spec.volumes": "--volume",
     "spec.mounts": "--mount",
     "spec.secrets": "--secret",

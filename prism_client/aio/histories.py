@@ -161,6 +161,11 @@ class AsyncStep:
         return [*self._step.changed_paths]
 
     @property
+    def programs(self) -> list[str]:
+        """The other programs that were running after the step, except for the start command."""
+        return [*self._step.programs]
+
+    @property
     def overlaps(self) -> bool:
         """Whether other commands ran at the same time, so that the step includes their changes."""
         return self._step.overlaps

@@ -50,6 +50,8 @@ class SandboxInfo:
             fork or a migration.
         restored_step: With `on_node_loss="restore"`: the step from which the sandbox was last
             restored.
+        lost_programs: The programs that were running in the snapshot, step or original from which
+            the sandbox has its files, and that it lacks.
     """
 
     id: str
@@ -71,6 +73,7 @@ class SandboxInfo:
     region: str = ""
     can_save_memory: bool = False
     restored_step: int | None = None
+    lost_programs: list[str] = field(default_factory=list)
 
     @classmethod
     def from_proto(cls, sandbox: pb.Sandbox) -> "SandboxInfo":
@@ -98,6 +101,7 @@ class SandboxInfo:
             region=sandbox.region,
             can_save_memory=sandbox.can_save_memory,
             restored_step=sandbox.restored_step if sandbox.recoveries else None,
+            lost_programs=[*sandbox.lost_programs],
         )
 
 

@@ -79,6 +79,8 @@ class StageOptions(TypedDict, total=False):
     history_output: int | str
     mark_port: int
     start_command: bool | Sequence[str]
+    ready_check: int | str
+    ready_timeout: float | str
     public_ports: Sequence[int]
     wake_on_request: bool
 
@@ -163,7 +165,11 @@ class SandboxOptions(StageOptions, total=False):
         mark_port: With a history, programs in the sandbox can mark a step with an HTTP POST to this
             port of 127.0.0.1.
         start_command: True starts the image's own command, such as a database; a sequence replaces
-            its arguments.
+            its arguments. It runs again after a restore, and in each copy.
+        ready_check: With `start_command`: a port that must accept connections, or a shell command
+            that must succeed. After each start, commands and connections wait for that.
+        ready_timeout: How long they wait. Then commands fail once with the reason SERVER_NOT_READY.
+            Default: 60 s.
         public_ports: Ports that everybody can reach through the gateway. Other ports need a signed
             URL from `url`, or a token.
         wake_on_request: Resume or start a paused or stopped sandbox when a request arrives for one
@@ -187,6 +193,8 @@ _OPTION_OF_FIELD: Final = {
     "network.allow": "allow",
     "network.allow_dns": "allow_dns",
     "start_command.args": "start_command",
+    "start_command.ready_check": "ready_check",
+    "start_command.ready_timeout": "ready_timeout",
 }
 _FIELD_OF_OPTION: Final = {option: field for field, option in _OPTION_OF_FIELD.items()} | {
     "allow": "network",
@@ -357,7 +365,6 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         raise TypeError(f"a sandbox has no option {', '.join(sorted(unknown))}{hint}")
     _check_types(options)
     allow, allow_dns = options.get("allow", ()), options.get("allow_dns", ())
-    start_command = options.get("start_command", False)
     spec = pb.SandboxSpec(
         image="" if image == "host" else check_text("image", image),
         limits=pb.Limits(
@@ -394,11 +401,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         mounts=[parse_mount(text) for text in options.get("mounts", ())],
         secrets=[parse_secret(text) for text in options.get("secrets", ())],
         devices=_check_numbers("devices", options.get("devices", {})),
-        start_command=pb.StartCommand(
-            args=() if isinstance(start_command, bool) else tuple(start_command)
-        )
-        if start_command is not False
-        else None,
+        start_command=_start_command(options),
     )
     if node := options.get("node"):
         spec.node_selector[NODE_LABEL] = node
@@ -411,6 +414,27 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         wait_for_node=options.get("wait_for_node", False),
         near=options.get("near", ""),
     )
+
+
+def _start_command(options: SandboxOptions) -> pb.StartCommand | None:
+    args, check = options.get("start_command", False), options.get("ready_check")
+    timeout = positive_duration("ready_timeout", options.get("ready_timeout"))
+    if args is False:
+        if check is None and timeout is None:
+            return None
+        raise InvalidArgumentError("ready_check: give start_command too", field="ready_check")
+    start = pb.StartCommand(args=() if args is True else tuple(args), ready_timeout=timeout)
+    if check is not None:
+        start.MergeFrom(parse_ready_check(check))
+    return start
+
+
+def parse_ready_check(check: int | str) -> pb.StartCommand:
+    """Return a start command that has only a readiness check: a port, or else a command."""
+    text = str(check) if type(check) is int else check_text("ready_check", check)
+    if text.removeprefix("-").isdecimal():
+        return pb.StartCommand(ready_port=int(text[:9]))
+    return pb.StartCommand(ready_command=text)
 
 
 def _history_output(size: int | str | None) -> int | None:

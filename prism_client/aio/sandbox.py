@@ -733,7 +733,7 @@ class AsyncSandbox(HintsMixin):
             )
         return int(history.last_step)
 
-    async def restore(self, snapshot: str | int | SnapshotInfo) -> None:
+    async def restore(self, snapshot: str | int | SnapshotInfo) -> list[str]:
         """Replace all files by those of a snapshot, and start the sandbox again.
 
         The sandbox may be running, paused or stopped. It keeps its id, name, node, settings and
@@ -742,6 +742,9 @@ class AsyncSandbox(HintsMixin):
         Args:
             snapshot: A snapshot of the project, or its name. It can be a snapshot of another
                 sandbox. A number means that step of this sandbox's history.
+
+        Returns:
+            The other programs that were running at the time of the snapshot, and are gone now.
 
         Raises:
             NotFoundError: There is no such snapshot.
@@ -752,6 +755,7 @@ class AsyncSandbox(HintsMixin):
         name, self._origin = self._snapshot_name(snapshot), None
         with send_known_recoveries(self._known_recoveries()):
             self._sandbox = await restore_sandbox(self._connection, self.id, name)
+        return [*self._sandbox.lost_programs]
 
     def _snapshot_name(self, snapshot: str | int | SnapshotInfo | None) -> str:
         """Return the name of a snapshot, or of the step of this sandbox with a number."""

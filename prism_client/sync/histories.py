@@ -89,6 +89,11 @@ class Step:
         return self._async.changed_paths
 
     @property
+    def programs(self) -> list[str]:
+        """The other programs that were running after the step, except for the start command."""
+        return self._async.programs
+
+    @property
     def overlaps(self) -> bool:
         """Whether other commands ran at the same time, so that the step includes their changes."""
         return self._async.overlaps

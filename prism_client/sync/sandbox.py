@@ -527,7 +527,7 @@ class Sandbox(HintsMixin):
         """
         return run(self._async.sync(timeout=timeout))
 
-    def restore(self, snapshot: str | int | SnapshotInfo) -> None:
+    def restore(self, snapshot: str | int | SnapshotInfo) -> list[str]:
         """Replace all files by those of a snapshot, and start the sandbox again.
 
         The sandbox may be running, paused or stopped. It keeps its id, name, node, settings and
@@ -537,13 +537,16 @@ class Sandbox(HintsMixin):
             snapshot: A snapshot of the project, or its name. It can be a snapshot of another
                 sandbox. A number means that step of this sandbox's history.
 
+        Returns:
+            The other programs that were running at the time of the snapshot, and are gone now.
+
         Raises:
             NotFoundError: There is no such snapshot.
             WrongStateError: With the reason RESTORE_FAILED, the snapshot cannot be reached or does
                 not fit. The sandbox has kept its files and its programs.
             NoCapacityError: The sandbox is stopped, and its node cannot start it now.
         """
-        run(self._async.restore(snapshot))
+        return run(self._async.restore(snapshot))
 
     def fork(
         self, count: int = 1, *, with_memory: bool | None = None, **options: Unpack[SandboxOptions]

@@ -23,6 +23,7 @@ from prism_contract.image_names import (
     without_owner,
 )
 from prism_contract.names import generate_id
+from prism_contract.programs import limit_programs
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
     Answer,
@@ -105,6 +106,7 @@ def snapshot_save(
     owner, now_ms = split_owner(name)[0], time.time_ns() // 1_000_000
     # Another region must not add a step.
     kind = Kind(snapshot.kind) if 0 <= snapshot.kind <= Kind.TEMPLATE else Kind.SNAPSHOT
+    snapshot.programs[:] = programs = limit_programs(snapshot.programs)
     details = snapshot_pb2.Snapshot()
     details.CopyFrom(snapshot)
     details.name, details.spec.image = name.removeprefix(SNAPSHOT), name
@@ -118,7 +120,7 @@ def snapshot_save(
         origin=snapshot.origin, expire_ms=snapshot.expire_time.ToMilliseconds(),
         details=details.SerializeToString(), save_ms=snapshot.create_time.ToMilliseconds(),
         layers=tuple((it.blob, it.size_bytes) for it in snapshot.layers if not snapshot.has_disk),
-        added_to=snapshot.added_to, added_bytes=snapshot.added_bytes,
+        added_to=snapshot.added_to, added_bytes=snapshot.added_bytes, programs=programs,
     )  # fmt: skip
     base = SavedRow(
         object_reference(owner, lease, 1), details.image, Kind.BASE, *digests,

@@ -338,6 +338,7 @@ def recovery_error(row: SandboxRow) -> WrongStateError:
         recovery.message,
         recovery.count,
         recovery.earlier_steps,
+        row.spec.lost_programs,
     )
 
 

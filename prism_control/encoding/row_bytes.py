@@ -69,7 +69,7 @@ _STATES: Final = {
 
 @functools.lru_cache(maxsize=_SPECS_MAX)
 def _spec(spec: Spec) -> str:
-    return _encoded(sandbox_pb2.Sandbox(spec=spec_proto(spec)))
+    return _encoded(sandbox_pb2.Sandbox(spec=spec_proto(spec), lost_programs=spec.lost_programs))
 
 
 @functools.lru_cache(maxsize=_PLACEMENTS_MAX)

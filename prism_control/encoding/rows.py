@@ -202,6 +202,8 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
         proto.node_id, proto.node_name = row.node_id, row.node_name
     if row.runtime:
         proto.runtime = row.runtime
+    if row.spec.lost_programs:
+        proto.lost_programs.extend(row.spec.lost_programs)
     if row.image_digest:
         proto.image_digest = row.image_digest
     if row.recovery is not None and row.recovery.count:
@@ -263,6 +265,7 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
             proto.recovery.step, proto.recovery.cause = recovery.step, recovery.cause
             proto.recovery.message, proto.recovery.count = recovery.message, recovery.count
             proto.recovery.earlier_steps.extend(recovery.earlier_steps)
+            proto.recovery.lost_programs.extend(spec.lost_programs)
         if row.restore is not None:
             proto.restore.pin, proto.restore.image = row.restore.pin, row.restore.image
     return proto

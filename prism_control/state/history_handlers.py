@@ -109,8 +109,8 @@ def _find_waiting(tables: Tables, command: ResumeHistory | DelayHistory) -> Sand
 
 
 def _starting_from(tables: Tables, row: SandboxRow, image: str, pin: str) -> dict[str, object]:
-    spec = replace(row.spec, image=image, image_object=pin, memory_format="")
-    return {"spec": tables.intern(spec), "pin": pin}
+    spec = replace(row.spec, image=image, memory_format="")
+    return {"spec": tables.with_object(spec, pin), "pin": pin}
 
 
 def _recovered(earlier: Recovery, step: int, pin: str) -> Recovery:

@@ -71,7 +71,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
         log_id: For a step of a finished history: the log that its stream names.
         layers: For a snapshot that has only layers: the id and the size of each.
         save_ms: For a snapshot: when its node has saved it.
-        added_to: As in prism.snapshot.v1.Snapshot, and so is `added_bytes`.
+        added_to: As in prism.snapshot.v1.Snapshot, and so are `added_bytes` and `programs`.
     """
 
     reference: str
@@ -98,6 +98,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     save_ms: int = 0
     added_to: str = ""
     added_bytes: int = 0
+    programs: tuple[str, ...] = ()
 
     @property
     def owner(self) -> str:

@@ -41,11 +41,11 @@ def settle(tables: Tables, row: SandboxRow, restore: Restore, report: Report) ->
 
 def adopt(tables: Tables, row: SandboxRow, restore: Restore, **changes: object) -> SandboxRow:
     """Replace the image and the pin of a sandbox with the snapshot that it has restored."""
-    spec = replace(row.spec, image=restore.image, image_object=restore.pin, memory_format="")
+    spec = replace(row.spec, image=restore.image, memory_format="")
     image = tables.catalogue.rows.get(tables.catalogue.image_of(restore.pin))
     return tables.update_sandbox(
         row,
-        spec=tables.intern(spec),
+        spec=tables.with_object(spec, restore.pin),
         pin=restore.pin,
         image_digest="" if image is None else image.id,
         restore=None,

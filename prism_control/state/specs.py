@@ -209,6 +209,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
         history_ms: How long its history is kept; 0 means that it has none.
         image_mounts: The images and snapshots that it mounts.
         snapshot_id: The `SavedRow.id` that the first `image_object` must have; empty means any.
+        lost_programs: The `SavedRow.programs` of `image_object`, unless they are resumed.
     """
 
     image: str
@@ -239,6 +240,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
     history_ms: int = 0
     image_mounts: tuple[ImageMount, ...] = ()
     snapshot_id: str = ""
+    lost_programs: tuple[str, ...] = ()
 
     @property
     def reschedules(self) -> bool:

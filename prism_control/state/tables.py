@@ -259,9 +259,15 @@ class Tables:
         if spec.image_mounts:
             spec = self.with_mounted_objects(spec)
         reference = "" if spec.image == HOST_IMAGE else self.catalogue.reference_of(spec.image)
-        return self.intern(
-            spec if reference == spec.image_object else replace(spec, image_object=reference)
-        )
+        return self.with_object(spec, reference)
+
+    def with_object(self, spec: Spec, reference: str) -> Spec:
+        """Return the interned spec of a sandbox that starts from this object."""
+        saved = self.catalogue.rows.get(reference)
+        lost = () if saved is None or spec.memory_format else saved.programs
+        if reference != spec.image_object or lost != spec.lost_programs:
+            spec = replace(spec, image_object=reference, lost_programs=lost)
+        return self.intern(spec)
 
     def with_mounted_objects(self, spec: Spec) -> Spec:
         """Return a spec in which unresolved mounts are resolved to the objects that exist now."""

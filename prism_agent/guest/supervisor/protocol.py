@@ -136,6 +136,7 @@ class RingHeader(msgspec.Struct, frozen=True, gc=False):
     killed: bool
     waits_for_space: bool = False
     pid: int = 0
+    has_orphans: bool = False
 
 
 def decode_header(content: bytes) -> RingHeader | None:
@@ -156,7 +157,7 @@ def decode_header(content: bytes) -> RingHeader | None:
             _STATES[fields.state], fields.capacity, fields.head, fields.tail, fields.sequence,
             fields.drained_head, fields.start_ns / 1e9, fields.exit_ns / 1e9, fields.exit_code,
             fields.signal, reason, fields.error, bool(fields.killed), bool(fields.waits_for_space),
-            fields.pid,
+            fields.pid, bool(fields.has_orphans),
         )  # fmt: skip
     except KeyError:
         raise ProtocolError(f"{fields.state} is not a valid state") from None

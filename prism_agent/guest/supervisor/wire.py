@@ -8,7 +8,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 MAGIC: Final = 827151184
-VERSION: Final = 4
+VERSION: Final = 5
 VERSION_MIN: Final = 1
 EXECS_MAX: Final = 640
 SPEC_BYTES_MAX: Final = 4194304
@@ -21,6 +21,7 @@ OUTPUT_BYTES_PER_S_MAX: Final = 17179869184
 LEASE_NS_MAX: Final = 86400000000000
 FRAME_BYTES_MAX: Final = 65536
 PORTS_MAX: Final = 12
+LIST_ARGV_BYTES: Final = 256
 WINDOW_OVERWRITE: Final = -1
 SHARED_CONTROL: Final = "control"
 SHARED_SPEC: Final = ".spec"
@@ -37,6 +38,7 @@ EXEC_USER: Final = 8
 EXEC_CONFIRM: Final = 16
 EXEC_ANY_DIRECTORY: Final = 32
 EXEC_QUIET: Final = 64
+EXEC_LIST: Final = 4096
 
 
 class Request(IntEnum):
@@ -142,6 +144,7 @@ class RingHeaderFields(NamedTuple):
     waits_for_space: int
     pid: int
     end: int
+    has_orphans: int
 
 
 class RecordHeaderFields(NamedTuple):
@@ -161,9 +164,9 @@ class FrameHeaderFields(NamedTuple):
 
 MESSAGE: Final = Struct("=IIQqq")
 SPEC_HEADER: Final = Struct("=IIII")
-RING_HEADER: Final = Struct("=QIIQQQQQQQiiiihhiQ")
+RING_HEADER: Final = Struct("=QIIQQQQQQQiiiihhiQQ")
 RECORD_HEADER: Final = Struct("=IIQQ")
 FRAME_HEADER: Final = Struct("=I")
 #: The version that added a request or a flag, if that is not the first one.
 REQUEST_SINCE: Final[dict[int, int]] = {}
-EXEC_FLAG_SINCE: Final[dict[int, int]] = {64: 3}
+EXEC_FLAG_SINCE: Final[dict[int, int]] = {64: 3, 4096: 5}

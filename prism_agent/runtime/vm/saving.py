@@ -45,7 +45,7 @@ from prism_agent.runtime.vm.saved_execs import (
 
 #: Increase this when VMs that the last release has saved can no longer be resumed: after a change
 #: of the devices, of the channel's frames, or of the format of saved execs.
-FORMAT: Final = 1
+FORMAT: Final = 2
 #: A marker file in the sandbox's directory, which exists while a save is in progress.
 _UNFINISHED: Final = "unfinished-save"
 _EXECS: Final = "execs"

@@ -16,13 +16,13 @@ from prism_contract.errors import NotServedError
 
 #: A timeout is the cluster's failure if the exec has waited for this part of it. The docs promise
 #: it for a half; the difference is for the error of the estimate.
-_OVERLOAD_SHARE: Final = 1 / 3
+OVERLOAD_SHARE: Final = 1 / 3
 #: The mean time between samples is at least this, and this part of the age of the newest exec.
 #: A second then has 25 samples, and an hour 150.
 _INTERVAL_MIN_S, _INTERVAL_SHARE = 0.04, 1 / 16
 #: A sample reads at most this many threads, and each thread delays the next sample by this time. So
 #: a sandbox with many threads takes about a hundredth of the agent's time.
-_THREADS_MAX, _THREAD_DELAY_S = 256, 0.002
+THREADS_MAX, _THREAD_DELAY_S = 256, 0.002
 
 
 @dataclass(slots=True)
@@ -128,7 +128,7 @@ class CpuWatcher:
         self.forget(exec_)
         wait_s = max(0.0, min(self._wait.total_s - before_s, header.exit_s - record.start_time_s))
         record.overloaded = (
-            header.reason is Reason.TIMEOUT and wait_s > _OVERLOAD_SHARE * record.timeout_s > 0
+            header.reason is Reason.TIMEOUT and wait_s > OVERLOAD_SHARE * record.timeout_s > 0
         )
         if record.usage is not None:
             record.usage.cpu_wait_ns = int(wait_s * 1e9)
@@ -169,7 +169,7 @@ class CpuWatcher:
 
     def _sample(self, footprint: Footprint) -> None:
         def is_runnable() -> bool:
-            threads = footprint.threads()[: -_THREADS_MAX - 1 : -1]  # the newest first
+            threads = footprint.threads()[: -THREADS_MAX - 1 : -1]  # the newest first
             self._interval_min_s = max(_INTERVAL_MIN_S, _THREAD_DELAY_S * len(threads))
             return is_any_runnable(threads)
 

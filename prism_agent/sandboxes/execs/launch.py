@@ -22,6 +22,8 @@ from prism_contract.origins import BY_SANDBOX
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 #: Nearly every program supports this terminal type. A client can set another one in `env`.
 _TERM: Final = "xterm-256color"
+#: The prefix of the ids of execs that list the processes of their sandbox.
+LISTER: Final = "ps"
 _DISK_FULL: Final = "the node has no disk space left for the output of a command"
 
 
@@ -104,6 +106,8 @@ def _flags(record: ExecRecord, start: sandbox_pb2.ExecStart) -> int:
     flags = protocol.EXEC_USER | (protocol.EXEC_STDIN if record.stdin else 0)
     if record.exec_id == MAIN_ID:
         flags |= protocol.EXEC_CONFIRM
+    elif record.helper and record.exec_id.startswith(LISTER):
+        flags |= protocol.EXEC_LIST
     if not start.cwd:
         flags |= protocol.EXEC_ANY_DIRECTORY
     if record.detached:

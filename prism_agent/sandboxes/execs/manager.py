@@ -18,12 +18,12 @@ from prism_agent.guest.supervisor.output_store import RingStore
 from prism_agent.guest.supervisor.protocol import Event, Message, Reason, Request, State
 from prism_agent.metrics import AgentMetrics
 from prism_agent.network.proxy.trust import trust_options, trust_variables
-from prism_agent.runtime.guest import ExecChannel
+from prism_agent.runtime.guest import ROOT, ExecChannel
 from prism_agent.sandboxes.execs.activity import Activity
 from prism_agent.sandboxes.execs.context import ExecContext, RunningSandbox, find_context
 from prism_agent.sandboxes.execs.control import ExecControl
 from prism_agent.sandboxes.execs.exec import Exec, ExecRecord, request_digest, truncate_argv
-from prism_agent.sandboxes.execs.launch import launch, start_error
+from prism_agent.sandboxes.execs.launch import LISTER, launch, start_error
 from prism_agent.sandboxes.execs.meter import Meter
 from prism_agent.sandboxes.execs.session import in_session
 from prism_agent.sandboxes.execs.start_command import (
@@ -99,6 +99,10 @@ class ExecManager(ExecControl):
         self.stop_reason = ""
         #: The wall clock time at which the current stop began.
         self._stop_s = math.inf
+        #: The execs that were running when the sandbox began to end; None while it runs.
+        self._ended_execs: list[Exec] | None = None
+        #: Whether ended execs may have left processes.
+        self.has_orphans = False
         self.activity = Activity()
         self._meter = Meter()
         self._oom_kills_seen = 0
@@ -189,6 +193,7 @@ class ExecManager(ExecControl):
         self.link.complete_connect(client)
         self.ended = self.is_saved = False
         self._stop_s = math.inf
+        self._ended_execs, self.has_orphans = None, bool(self._table.all())
         bounds = self._spec.limits
         client.send(
             Message(Request.LIMITS, 0, bounds.open_files_max, bounds.output_bytes_per_second)
@@ -263,7 +268,7 @@ class ExecManager(ExecControl):
         Args:
             out_of_memory: They ended because the sandbox had used up its memory.
         """
-        self.ended = True
+        self.ended, self._ended_execs = True, self.last_running()
         self.ended_out_of_memory = out_of_memory
         self._disconnect()
         for exec_ in self._table.all():
@@ -358,7 +363,7 @@ class ExecManager(ExecControl):
         header, record = exec_.header, exec_.record
         if record.settled or header is None:
             return
-        record.settled = True
+        record.settled, self.has_orphans = True, header.has_orphans
         self._overdue.forget(exec_)
         killed = header.signal == SIGKILL or header.exit_code == 128 + SIGKILL
         oom_kills = self._oom_kills()
@@ -426,6 +431,24 @@ class ExecManager(ExecControl):
         self._table.rename(MAIN_ID, generate_id("ex"))
         return await self.start(request, MAIN_ID)
 
+    def start_lister(self) -> Exec:
+        """Start an exec that lists the processes. It needs no file of the sandbox."""
+        start = sandbox_pb2.ExecStart(argv=[LISTER], detach=True, helper=True)
+        return self._launch(start, generate_id(LISTER), ExecContext(ROOT, "/", {}, {}))
+
+    def discard(self, exec_: Exec) -> None:
+        """Kill and forget an exec of the agent, so that it displaces no exec of a client."""
+        if exec_.running:
+            self.link.send(Message(Request.SIGNAL, exec_.record.number, SIGKILL))
+        self._meter.forget(exec_)
+        self._table.remove(exec_)
+
+    def last_running(self) -> list[Exec]:
+        """Return the running execs, or those that the end of the sandbox has interrupted."""
+        if self._ended_execs is not None:
+            return self._ended_execs
+        return [it for it in self._table.running() if not it.record.settled]
+
     def _image_config(self) -> ImageConfig:
         return self._running.config if self._running is not None else ImageConfig()
 
@@ -436,7 +459,7 @@ class ExecManager(ExecControl):
             reason: An explanation for users; empty means that the stop was requested.
         """
         self.stop_reason = reason or "it was stopped or deleted"
-        self._stop_s = time.time()
+        self._stop_s, self._ended_execs = time.time(), self.last_running()
 
     def signal_main(self) -> Exec | None:
         """Send the image's stop signal to the command of the image, and return its exec.
@@ -518,7 +541,8 @@ class ExecManager(ExecControl):
         )
         self._table.add(exec_)
         try:
-            self._meter.begin(exec_, overlaps=running_count > 0)
+            if not exec_id.startswith(LISTER):
+                self._meter.begin(exec_, overlaps=running_count > 0)
             self.on_begin(exec_)  # a short command can end before `launch` returns
             self._cpu.begin(exec_)
             prepared_ring = self._ring_store.take_prepared()

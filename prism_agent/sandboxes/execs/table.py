@@ -86,10 +86,11 @@ class ExecTable:
 
     def drop(self, exec_: Exec) -> None:
         """Remove an exec from the table and from the disk."""
-        self._remove(exec_)
+        self.remove(exec_)
         self._rewrite_stale()
 
-    def _remove(self, exec_: Exec) -> None:
+    def remove(self, exec_: Exec) -> None:
+        """Like `drop`, but cheaper: the record stays on the disk for some time."""
         exec_.input.close()
         number = exec_.record.number
         self._by_id.pop(exec_.record.exec_id, None)
@@ -205,7 +206,7 @@ class ExecTable:
             oldest = _first_without_readers(self._without_output)
             if oldest is None:
                 break
-            self._remove(oldest)
+            self.remove(oldest)
         if self._stale and self.next_number % EXECS_PER_FILE == 0:
             self._rewrite_stale()
 

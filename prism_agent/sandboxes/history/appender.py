@@ -56,6 +56,8 @@ class StepAppender:
         self.redactor = texts.Redactor()
         #: A restarted agent that lacks the value of a secret cannot redact it, and stores no texts.
         self.can_redact = True
+        #: The programs for the next steps.
+        self.programs: Sequence[str] = ()
         #: The number of the last step that has files, or -1.
         self.files_number = -1
         #: Steps that the log has refused. They are appended later, without their files.
@@ -80,6 +82,7 @@ class StepAppender:
                 step, record, flags = each.step, StepRecord(), 0
                 if not gap:
                     self._name_files(step)
+                step.programs.extend(self.programs)
                 if changes.is_cut:
                     step.message = f"{step.message}; {_CUT}".removeprefix("; ")
                 if not (gap or done):

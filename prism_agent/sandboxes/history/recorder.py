@@ -37,6 +37,7 @@ from prism_agent.sandboxes.history.head import (
     write_head,
 )
 from prism_agent.sandboxes.history.tracking import Tracking
+from prism_agent.sandboxes.programs import find_programs
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.secret_store import SecretStore
 from prism_contract.causes import restored
@@ -191,7 +192,7 @@ class Recorder:
             return
         raise restored(
             wanted.sandbox_id, wanted.name, recovery.step, recovery.cause, recovery.message,
-            recovery.count, recovery.earlier_steps,
+            recovery.count, recovery.earlier_steps, recovery.lost_programs,
         )  # fmt: skip
 
     async def wait_for_files(self) -> None:
@@ -397,6 +398,7 @@ class Recorder:
                 await node.secrets.wait(spec)
             appender.redactor.learn(values := node.secrets.values(spec))
             appender.can_redact = len(values) >= sum(not use.hosts for use in spec.secrets)
+        await self._find_programs()
         ended, log = self._unread[:1], None
         try:
             log = self._open_log()
@@ -417,6 +419,16 @@ class Recorder:
             self.tracker = None
         node.logs.commit_soon(log)
         return ended
+
+    async def _find_programs(self) -> None:
+        appender, recovery = self._appender, self.handle.record.wanted.recovery
+        redact = appender.redactor.text if appender.can_redact else None
+        if recovery is not None and self._head is not None and self._head.must_tell:
+            appender.programs = recovery.lost_programs  # for the error of the next recovery
+        elif self._unread[-1].step.kind == pb.STEP_KIND_START:
+            appender.programs = ()
+        else:
+            appender.programs = await find_programs(self.handle, redact)
 
     async def _store_with_files(
         self, log: LogWriter, ended: list[PendingStep], source: SourceDisk

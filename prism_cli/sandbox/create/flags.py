@@ -16,7 +16,7 @@ from prism_cli.completion import complete_image, complete_sandbox, complete_secr
 from prism_cli.option_kinds import cpu_option, node_option, size_option, time_option
 from prism_cli.sandbox import options
 from prism_cli.terminal import quantities
-from prism_client.aio.options import reset_fields
+from prism_client.aio.options import parse_ready_check, reset_fields
 from prism_client.ports import WAKE, public_labels
 from prism_client.spec_texts import parse_mount, parse_secret, parse_volume
 from prism_contract.names import NODE_LABEL, shorten
@@ -103,6 +103,31 @@ FLAGS: Final = (
         ],
         default=False,
         convert=lambda _: pb.StartCommand(),
+        in_run=False,
+    ),
+    Flag(
+        "ready_check",
+        "spec.start_command",
+        Annotated[
+            str | None,
+            typer.Option(
+                "--ready-check",
+                metavar="PORT|COMMAND",
+                parser=str,  # so a file can have a number
+                help="After each start, commands wait until the start command listens on this "
+                "port, or until this shell command succeeds.",
+            ),
+        ],
+        convert=parse_ready_check,
+        in_run=False,
+    ),
+    Flag(
+        "ready_timeout",
+        "spec.start_command.ready_timeout",
+        Annotated[
+            float | None,
+            time_option("--ready-timeout", "How long to wait for --ready-check.  [default: 1m]"),
+        ],
         in_run=False,
     ),
     Flag("cpu", "spec.limits.cpu_millicores", options.Cpu),

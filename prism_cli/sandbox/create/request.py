@@ -54,6 +54,9 @@ def make_request(name: str = "", args: Sequence[str] = (), **given: Any) -> pb.C
         request.spec.history.CopyFrom(history)
     if args:
         request.spec.start_command.args.extend(args)
+    elif request.spec.HasField("start_command") and not given.get("start_command"):
+        text = "add --start-command, or a command after --"
+        raise typer.BadParameter(text, param_hint="'--ready-check'")
     return request
 
 

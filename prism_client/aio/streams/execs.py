@@ -31,6 +31,8 @@ from prism_contract.rpc.status import RemoteError
 _INPUT_ARRIVED_S: Final = 30.0
 #: Time for the control plane to learn that a node has checkpointed a sandbox.
 _SAVED_PAUSE_S: Final = 0.1
+#: The time that a node may need after the timeout of a readiness check.
+_LAST_CHECK_S: Final = 10.0
 
 
 class ExecStream:
@@ -300,12 +302,18 @@ class ExecStream:
     ) -> None:
         """Wait while a late command can still start. Then cancel `reader`, and raise the reason."""
         timeout_s, had_more_time = self._connection.timeout_s, False
+
+        checked_s = 0.0
         try:
             while True:
                 sandbox = await get_latest(self._connection, pb.Sandbox(id=self._sandbox))
                 # The wait for capacity may have ended a moment ago.
                 has_more_time = will_start(sandbox) or (starts_now(sandbox) and not had_more_time)
                 had_more_time = starts_now(sandbox)
+                if ready_s := sandbox.spec.start_command.ready_timeout.ToNanoseconds() / 1e9:
+                    # The node holds the command until the readiness check has a result.
+                    has_more_time |= sandbox.state == READY and checked_s < ready_s + _LAST_CHECK_S
+                    checked_s += timeout_s * (sandbox.state == READY)
                 # The node has failed. `find_cause` waits for the recovery, with its own timeout.
                 has_more_time |= call.has_ended and self._sandbox in self._connection.recoveries
                 # A command that is checkpointed with its sandbox continues afterwards, however long

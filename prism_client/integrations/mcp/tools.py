@@ -105,6 +105,12 @@ class Tools:
         idle_minutes: Annotated[
             float, Field(gt=0, description="Delete the sandbox after this time without a command")
         ] = 60,
+        start_command: Annotated[
+            list[str] | None, Field(description="A server that also starts after each restore")
+        ] = None,
+        ready_check: Annotated[
+            int | str, Field(description="Its port, or a shell command. Commands wait for it")
+        ] = "",
     ) -> str:
         """Create a sandbox: an isolated Linux machine, in which you can run any code as root.
 
@@ -118,6 +124,10 @@ class Tools:
             "labels": _LABELS,
             "start_timeout": _START_SECONDS,
         }
+        if start_command is not None:
+            options["start_command"] = start_command
+        if ready_check:
+            options["ready_check"] = ready_check
         _, sandbox, _ = await create_sandbox(self._connect(), image, options)
         return f"Created sandbox {full_name(sandbox)} with the image {image}."
 
@@ -165,8 +175,9 @@ class Tools:
         snapshot: Annotated[str, Field(description="Name from snapshot_sandbox")],
     ) -> str:
         """Replace all files of a sandbox by those of a snapshot. Running commands are killed."""
-        await (await self._find(sandbox)).restore(snapshot)
-        return f"Restored sandbox {sandbox} from snapshot {snapshot}. Start servers again."
+        lost = await (await self._find(sandbox)).restore(snapshot)
+        notes = "".join(f"\nNo longer running: {it}" for it in lost)
+        return f"Restored sandbox {sandbox} from snapshot {snapshot}.{notes}"
 
     async def expose_port(
         self, sandbox: SandboxName, port: Annotated[int, Field(ge=1, le=65535)]

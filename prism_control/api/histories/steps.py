@@ -238,6 +238,7 @@ async def _save(
         for field in _DATA_FIELDS:
             setattr(snapshot, field, getattr(saved, field))
         snapshot.layers.extend(saved.layers)
+        snapshot.programs.extend(saved.programs)
         snapshot.host_directories.extend(saved.host_directories)
         snapshot.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + _STEP_SNAPSHOT_TTL_MS)
         content = saved.image_digest, saved.image_content_digest

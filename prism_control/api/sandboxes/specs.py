@@ -3,7 +3,7 @@
 import functools
 import posixpath
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from google.protobuf import duration_pb2
 from msgspec.structs import replace
@@ -359,7 +359,22 @@ def _check_start_command(
             f"spec.start_command.args: {size} bytes; use at most {limits.MAIN_ARGS_BYTES_MAX}",
             field="spec.start_command.args",
         )
-    return sandbox_pb2.StartCommand(args=args)
+    return sandbox_pb2.StartCommand(args=args, **_check_readiness(proto.start_command))
+
+
+def _check_readiness(start: sandbox_pb2.StartCommand) -> dict[str, Any]:
+    """Return the fields of the readiness check, with their defaults."""
+    kind, field = start.WhichOneof("ready_check"), "spec.start_command.ready_check"
+    if kind is None and not start.HasField("ready_timeout"):
+        return {}
+    size_max, command = limits.READY_COMMAND_BYTES_MAX, start.ready_command.encode()
+    if not (0 < start.ready_port < 2**16 or 0 < len(command) <= size_max) or 0 in command:
+        text = f"{field}: use a port from 1 to 65535, or a command of up to {size_max} bytes"
+        raise InvalidArgumentError(text, field=field)
+    field = "spec.start_command.ready_timeout"
+    timeout_ms = parse_duration_ms(start.ready_timeout, field, 0, limits.READY_TIMEOUT_S_MAX)
+    timeout = duration(timeout_ms or 1000 * limits.READY_TIMEOUT_S_DEFAULT)
+    return {str(kind): start.ready_port or start.ready_command, "ready_timeout": timeout}
 
 
 #: The minimum and maximum of each limit, by name.

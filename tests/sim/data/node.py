@@ -378,6 +378,9 @@ class Agent(Process):
                 SourceDisk(disk, None, stop, False, sandbox.saved, sandbox.disk_key),
             )
 
+    async def find_programs(self, _sandbox_id: str) -> list[str]:
+        return []
+
     def files(self, sandbox_id: str, *, with_data: bool) -> frozenset[str]:
         """Return the files of a sandbox. With their data, this blocks until that has come."""
         sandbox, read = self.running(sandbox_id), self.store.fetcher.read_content

@@ -33,7 +33,7 @@ def ring_header(
 ) -> bytes:
     """Return the header of a ring, as a supervisor writes it."""
     numbers = (capacity, head, tail, 0, 0, 0, exit_ns, 0, 0, 0, 0, 0, 0, 0)
-    return _RING_HEADER.pack(2, protocol.MAGIC, state, *numbers, 2)
+    return _RING_HEADER.pack(2, protocol.MAGIC, state, *numbers, 2, 0)
 
 
 def make_exec(directory: Path, number: int = 1, digest: str = "") -> Exec:

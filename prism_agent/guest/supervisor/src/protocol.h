@@ -23,8 +23,8 @@
 #include <stdint.h>
 
 #define PRISM_MAGIC 0x314d5350u /* "PSM1" */
-/* 2: HELLO agrees on a version. 3: EXEC_QUIET. 4: FORWARD_LISTEN. */
-#define PRISM_VERSION 4
+/* 2: HELLO agrees on a version. 3: EXEC_QUIET. 4: FORWARD_LISTEN. 5: EXEC_LIST. */
+#define PRISM_VERSION 5
 /* The oldest version that this release speaks. To raise it stops the sandboxes that are older. */
 #define PRISM_VERSION_MIN 1
 
@@ -45,6 +45,8 @@
 #define FRAME_BYTES_MAX (64 * 1024)
 /* Ports in one PORTS event. */
 #define PORTS_MAX 12
+/* The part of the arguments of a process that EXEC_LIST shows. */
+#define LIST_ARGV_BYTES 256
 /* The offset of REQUEST_WINDOW that means no limit. */
 #define WINDOW_OVERWRITE (-1)
 
@@ -113,6 +115,9 @@ enum exec_flag {
     /* Report the exec only when it has ended, or after some milliseconds. Its last UPDATE can be a
      * REMOVED. So a short exec needs one message in each direction. Since version 3. */
     EXEC_QUIET = 64,
+    /* Execute no program, but write a line for each process: its pid, parent and session, and its
+     * arguments in hexadecimal. Exit status 0 means that the list is complete. Since version 5. */
+    EXEC_LIST = 4096,
 };
 /* Where the flags hold the size of a terminal, in 16 bits each. */
 #define EXEC_ROWS_SHIFT 16
@@ -194,6 +199,7 @@ struct ring_header {
     int16_t waits_for_space; /* the disk has no space for the next output */
     int32_t pid;    /* inside the sandbox */
     uint64_t end;
+    uint64_t has_orphans; /* at the exit, processes may have run whose parents had ended */
 };
 
 enum output_stream { STREAM_STDOUT = 1, STREAM_STDERR = 2 };

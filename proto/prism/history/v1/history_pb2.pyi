@@ -282,6 +282,7 @@ class Step(_message.Message):
     CHANGED_PATHS_FIELD_NUMBER: _builtins.int
     CHANGED_COUNT_FIELD_NUMBER: _builtins.int
     ADDED_BYTES_FIELD_NUMBER: _builtins.int
+    PROGRAMS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Steps are numbered in the order in which they end. A missing number is a step that was lost."""
     kind: Global___StepKind.ValueType
@@ -336,6 +337,13 @@ class Step(_message.Message):
     def changed_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 100 of the paths that a diff with `previous_snapshot` shows; see `all_paths`."""
 
+    @_builtins.property
+    def programs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The commands of the other programs that were running after this step, as the sandbox reports
+        them, without those of the start command. Up to 16, shortened; a last item "…" means that there
+        may be more. For an end, and for the start after the loss of a node: the programs that it ended.
+        """
+
     def __init__(
         self,
         *,
@@ -356,10 +364,11 @@ class Step(_message.Message):
         changed_paths: _abc.Iterable[_builtins.str] | None = ...,
         changed_count: _builtins.int = ...,
         added_bytes: _builtins.int = ...,
+        programs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "exit", b"exit", "start_time", b"start_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "argv", b"argv", "changed_count", b"changed_count", "changed_paths", b"changed_paths", "end_time", b"end_time", "exec_id", b"exec_id", "exit", b"exit", "gap", b"gap", "kind", b"kind", "message", b"message", "number", b"number", "output", b"output", "output_bytes", b"output_bytes", "overlaps", b"overlaps", "previous_snapshot", b"previous_snapshot", "snapshot", b"snapshot", "start_time", b"start_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "argv", b"argv", "changed_count", b"changed_count", "changed_paths", b"changed_paths", "end_time", b"end_time", "exec_id", b"exec_id", "exit", b"exit", "gap", b"gap", "kind", b"kind", "message", b"message", "number", b"number", "output", b"output", "output_bytes", b"output_bytes", "overlaps", b"overlaps", "previous_snapshot", b"previous_snapshot", "programs", b"programs", "snapshot", b"snapshot", "start_time", b"start_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

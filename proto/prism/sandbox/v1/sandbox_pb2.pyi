@@ -704,26 +704,47 @@ class StartCommand(_message.Message):
     The command consists of the image's entrypoint and its arguments, and runs with the image's user
     and working directory. It is an exec with the id "main": GetExec returns its state and exit
     status, AttachExec and StreamLogs its output. The sandbox keeps running when the command has
-    ended. StartSandbox starts the command again.
+    ended. It runs again at each start: after a stop, a restore or the loss of a
+    node, and in each copy.
+
+    With a readiness check, commands and connections to ports wait after each start until the check
+    passes. If it does not pass in time, or the start command fails, the waiting commands fail with
+    the reason SERVER_NOT_READY. Later commands run.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     ARGS_FIELD_NUMBER: _builtins.int
+    READY_PORT_FIELD_NUMBER: _builtins.int
+    READY_COMMAND_FIELD_NUMBER: _builtins.int
+    READY_TIMEOUT_FIELD_NUMBER: _builtins.int
+    ready_port: _builtins.int
+    """The check passes when this TCP port accepts a connection."""
+    ready_command: _builtins.str
+    """The check passes when this command for /bin/sh exits with status 0. Up to 4 KiB."""
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Arguments that replace those of the image. If empty, the arguments of the image are used."""
+
+    @_builtins.property
+    def ready_timeout(self) -> _duration_pb2.Duration:
+        """How long calls wait for the check. Default: 60 s. Maximum: 1 hour."""
 
     def __init__(
         self,
         *,
         args: _abc.Iterable[_builtins.str] | None = ...,
+        ready_port: _builtins.int = ...,
+        ready_command: _builtins.str = ...,
+        ready_timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ready_check", b"ready_check", "ready_command", b"ready_command", "ready_port", b"ready_port", "ready_timeout", b"ready_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "ready_check", b"ready_check", "ready_command", b"ready_command", "ready_port", b"ready_port", "ready_timeout", b"ready_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType_ready_check: _TypeAlias = _typing.Literal["ready_port", "ready_command"]  # noqa: Y015
+    _WhichOneofArgType_ready_check: _TypeAlias = _typing.Literal["ready_check", b"ready_check"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_ready_check) -> _WhichOneofReturnType_ready_check | None: ...
 
 Global___StartCommand: _TypeAlias = StartCommand  # noqa: Y015
 
@@ -1324,6 +1345,7 @@ class Sandbox(_message.Message):
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     RESTORED_STEP_FIELD_NUMBER: _builtins.int
     RECOVERIES_FIELD_NUMBER: _builtins.int
+    LOST_PROGRAMS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "sb-0f3a…". The system chooses it and never uses it again. It works in all regions."""
     name: _builtins.str
@@ -1423,6 +1445,13 @@ class Sandbox(_message.Message):
         its node. Set only by GetSandbox with `with_explanation`.
         """
 
+    @_builtins.property
+    def lost_programs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The `programs` of the snapshot or step from which the sandbox has last got its files: by a
+        create, a fork, a restore or the loss of its node. They do not run in this sandbox. Complete
+        when the sandbox is READY. Empty if the programs were resumed with their memory.
+        """
+
     def __init__(
         self,
         *,
@@ -1454,10 +1483,11 @@ class Sandbox(_message.Message):
         image_digest: _builtins.str = ...,
         restored_step: _builtins.int | None = ...,
         recoveries: _builtins.int = ...,
+        lost_programs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "last_seen_time", b"last_seen_time", "ready_time", b"ready_time", "restored_step", b"restored_step", "schedule_time", b"schedule_time", "spec", b"spec", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "can_save_memory", b"can_save_memory", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "explanation", b"explanation", "generation", b"generation", "has_saved_memory", b"has_saved_memory", "id", b"id", "image_digest", b"image_digest", "last_seen_time", b"last_seen_time", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "recoveries", b"recoveries", "region", b"region", "restored_step", b"restored_step", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "can_save_memory", b"can_save_memory", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "explanation", b"explanation", "generation", b"generation", "has_saved_memory", b"has_saved_memory", "id", b"id", "image_digest", b"image_digest", "last_seen_time", b"last_seen_time", "lost_programs", b"lost_programs", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "recoveries", b"recoveries", "region", b"region", "restored_step", b"restored_step", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__restored_step: _TypeAlias = _typing.Literal["restored_step"]  # noqa: Y015
     _WhichOneofArgType__restored_step: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step"]  # noqa: Y015

@@ -180,6 +180,7 @@ class Snapshot(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     OBJECT_ID_FIELD_NUMBER: _builtins.int
     FILE_BYTES_FIELD_NUMBER: _builtins.int
+    PROGRAMS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "snap-0f3a…"."""
     name: _builtins.str
@@ -281,6 +282,10 @@ class Snapshot(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Labels of the snapshot. The labels of its sandbox are in `spec`."""
 
+    @_builtins.property
+    def programs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The programs that were running, as in prism.history.v1.Step."""
+
     def __init__(
         self,
         *,
@@ -318,10 +323,11 @@ class Snapshot(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         object_id: _builtins.str = ...,
         file_bytes: _builtins.int = ...,
+        programs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "redundancy", b"redundancy", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "file_bytes", b"file_bytes", "has_disk", b"has_disk", "hole_bytes", b"hole_bytes", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "is_machine", b"is_machine", "kind", b"kind", "labels", b"labels", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "object_id", b"object_id", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "file_bytes", b"file_bytes", "has_disk", b"has_disk", "hole_bytes", b"hole_bytes", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "is_machine", b"is_machine", "kind", b"kind", "labels", b"labels", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "object_id", b"object_id", "origin", b"origin", "parent", b"parent", "previous", b"previous", "programs", b"programs", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

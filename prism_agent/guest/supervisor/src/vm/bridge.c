@@ -171,6 +171,7 @@ static void take_header(struct exec *exec, const struct ring_header *told)
         header->exit_code = told->exit_code & 255;
         header->signal = told->signal & 127;
         header->reason = told->reason;
+        header->has_orphans = told->has_orphans != 0;
         header->error = told->error & 255;
         header->killed = told->killed != 0;
         header->pid = header->pid ?: told->pid & INT32_MAX;

@@ -1,0 +1,76 @@
+#define _GNU_SOURCE
+#include "programs.h"
+
+#include <dirent.h>
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "state.h"
+#include "vm/init.h"
+
+/* The list must fit into the smallest ring. */
+#define LIST_BYTES_MAX (RING_BYTES_MIN / 2)
+
+/* Read the beginning of a file in /proc/PID, and append a NUL. Returns the length, or -1. */
+static ssize_t read_proc(const char *pid, const char *name, char *text, size_t size)
+{
+    char path[64];
+    snprintf(path, sizeof path, "/proc/%.20s/%.20s", pid, name);
+    int fd = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
+    ssize_t length = fd < 0 ? -1 : read(fd, text, size - 1);
+    if (fd >= 0)
+        close(fd);
+    text[length > 0 ? length : 0] = 0;
+    return length;
+}
+
+static bool is_exec(pid_t pid)
+{
+    for (int i = 0; i < EXECS_MAX; i++)
+        if (execs[i].used && execs[i].pid == pid)
+            return true;
+    return false;
+}
+
+bool has_orphans(void)
+{
+    char children[256], *next = children;
+    if (waitid(P_ALL, 0, &(siginfo_t){0}, WEXITED | WNOHANG | WNOWAIT) != 0)
+        return false;
+    ssize_t length = read_proc("1", "task/1/children", children, sizeof children);
+    /* An init system adopts the orphans itself. */
+    for (pid_t pid; (pid = (pid_t)strtol(next, &next, 10)) > 0;)
+        if (!is_exec(pid) || is_init(pid))
+            return true;
+    return length <= 0 || length == sizeof children - 1;
+}
+
+void list_processes(void)
+{
+    char own[LIST_ARGV_BYTES + 1], argv[sizeof own], stat[512];
+    ssize_t own_length = read_proc("self", "cmdline", own, sizeof own), total = 0;
+    DIR *directory = opendir("/proc");
+    for (struct dirent *entry; directory && total < LIST_BYTES_MAX && (entry = readdir(directory));) {
+        int pid = atoi(entry->d_name), parent, session;
+        char *name, *end, state;
+        /* Sessions up to 1 have the threads of the kernel, and the helpers of the supervisor. */
+        if (pid <= 1 || read_proc(entry->d_name, "stat", stat, sizeof stat) <= 0 ||
+            !(name = strchr(stat, '(')) || !(end = strrchr(name, ')')) ||
+            sscanf(end + 1, " %c %d %*d %d", &state, &parent, &session) != 3 || state == 'Z' || session <= 1)
+            continue;
+        ssize_t length = read_proc(entry->d_name, "cmdline", argv, sizeof argv);
+        if (length <= 0) /* it is executing a program right now */
+            length = snprintf(argv, sizeof argv, "%.*s", (int)(end - name - 1) & 63, name + 1);
+        if (length == own_length && memcmp(argv, own, (size_t)length) == 0)
+            continue;
+        total += printf("%d %d %d ", pid, parent, session) + 2 * length + 1;
+        for (ssize_t i = 0; i < length; i++)
+            printf("%02x", (unsigned char)argv[i]);
+        putchar('\n');
+    }
+    _exit(fflush(stdout) != 0 || !directory || total >= LIST_BYTES_MAX);
+}

@@ -1,0 +1,13 @@
+/* Finds the programs that execs have left running (docs/adr/0243). */
+#ifndef PRISM_PROGRAMS_H
+#define PRISM_PROGRAMS_H
+
+#include <stdbool.h>
+
+/* Return whether the supervisor may have children other than the first processes of execs. */
+bool has_orphans(void);
+/* Write the output of EXEC_LIST, and exit. Only for a child of the supervisor: a process can block
+ * the readers of its arguments. */
+_Noreturn void list_processes(void);
+
+#endif

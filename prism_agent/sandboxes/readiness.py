@@ -1,0 +1,205 @@
+"""Holds the first calls after a start until the start command is ready (docs/adr/0243)."""
+
+import asyncio
+import contextlib
+import copy
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent.guest.ports.forward import PortForward
+from prism_agent.linux.cpu_load import is_any_runnable, read_idle_time
+from prism_agent.sandboxes.execs.cpu import OVERLOAD_SHARE, THREADS_MAX, CpuWait
+from prism_agent.sandboxes.execs.exec import Exec
+from prism_agent.sandboxes.execs.start_command import MAIN_ID
+from prism_agent.sandboxes.failed_reads import FailedReads
+from prism_agent.sandboxes.handle import ReadyWait, SandboxHandle
+from prism_agent.sandboxes.history.texts import Redactor, last_output
+from prism_agent.sandboxes.programs import find_sessions
+from prism_agent.sandboxes.state import AgentState
+from prism_contract.causes import NODE_OVERLOADED, explain_unavailable_data
+from prism_contract.errors import (
+    RECREATE,
+    NotFoundError,
+    PrismError,
+    SandboxGoneError,
+    WrongStateError,
+)
+from prism_contract.names import generate_id
+
+#: The pause between two checks is a tenth of the time so far, within these limits.
+_PAUSE_MIN_S, _PAUSE_MAX_S = 0.01, 0.25
+#: A check gets this time even if the timeout is nearly over.
+_CHECK_MIN_S: Final = 1.0
+#: The end of an output in an error, which must fit into the headers of a response.
+_OUTPUT_BYTES: Final = 300
+
+
+class Readiness:
+    """Runs readiness checks. The waiting calls take turns at that, so there is no task.
+
+    Args:
+        state: The sandboxes on this node.
+        failed_reads: Says whether the node is to blame for a failure.
+        require_running: Raises the error for a call to a sandbox that does not run.
+        open_forward: Returns a new forward to a port of a sandbox.
+    """
+
+    def __init__(
+        self,
+        state: AgentState,
+        failed_reads: FailedReads,
+        require_running: Callable[[str], object],
+        open_forward: Callable[[str], PortForward],
+    ) -> None:
+        self._state, self._failed_reads = state, failed_reads
+        self._require_running, self._open_forward = require_running, open_forward
+
+    async def wait(self, sandbox_id: str, request_id: str | None = None) -> None:
+        """Wait until the start command of a sandbox is ready, or has failed.
+
+        Args:
+            sandbox_id: The sandbox.
+            request_id: That of a command. Only commands get the failure: those that have waited for
+                it, and a retry. Later ones run, so that they can repair the server.
+
+        Raises:
+            PrismError: The start command has failed, or the sandbox does not run.
+        """
+        if (handle := self._state.handles.get(sandbox_id)) is None:
+            return
+        has_waited = handle.record.awaits_ready
+        while handle.record.awaits_ready:
+            wait = handle.ready_wait = handle.ready_wait or ReadyWait()
+            with handle.execs.activity.in_use():
+                async with wait.lock:
+                    if request_id is None and wait.failure:
+                        return
+                    await self._take_turn(handle, wait, request_id)
+        last = handle.ready_wait
+        is_retry = last and request_id and request_id == last.request_id
+        if last and last.failure and request_id is not None and (has_waited or is_retry):
+            raise copy.copy(last.failure)
+
+    async def _take_turn(
+        self, handle: SandboxHandle, wait: ReadyWait, request_id: str | None
+    ) -> None:
+        """Check once, and then pause or decide. A new start makes the result void."""
+        record, began_s = handle.record, time.monotonic()
+        if not record.awaits_ready:
+            return
+        self._require_running(record.sandbox_id)
+        left_s = handle.spec.start_command.ready_timeout.ToNanoseconds() / 1e9 - wait.spent_s
+        with _measuring(handle, wait):
+            crash = record.start_problem or await _describe_crash(handle)
+            problem = record.start_problem or await self._check(handle, max(left_s, _CHECK_MIN_S))
+            if problem and not crash and time.monotonic() - began_s < left_s:
+                await asyncio.sleep(min(max(wait.spent_s / 10, _PAUSE_MIN_S), _PAUSE_MAX_S))
+                return
+        # No command has run yet, so all daemons are those of the start command.
+        sessions = await find_sessions(handle.execs) if record.start_sessions else ()
+        self._require_running(record.sandbox_id)
+        if handle.ready_wait is not wait:
+            return
+        wait.failure = self._explain(handle, wait, crash, problem) if problem else None
+        if not problem or request_id is not None:
+            record.awaits_ready, wait.request_id = False, request_id or ""
+            record.start_sessions += sessions
+            self._state.batch.put(record)
+
+    async def _check(self, handle: SandboxHandle, timeout_s: float) -> str:
+        """Return why the server is not ready; empty if it is."""
+        start = handle.spec.start_command
+        try:
+            async with asyncio.timeout(timeout_s):
+                if start.ready_command:
+                    return await self._run(handle, start.ready_command)
+                async with self._open_forward(handle.record.sandbox_id) as forward:
+                    (await forward.open_connection(start.ready_port)).close()
+        except TimeoutError:
+            return "the check has not ended"
+        except PrismError as error:
+            self._require_running(handle.record.sandbox_id)
+            if error.origin == "cluster":
+                raise
+            return error.message
+        return ""
+
+    async def _run(self, handle: SandboxHandle, command: str) -> str:
+        argv, execs = ["/bin/sh", "-c", command], handle.execs
+        start = sandbox_pb2.ExecStart(argv=argv, detach=True, helper=True)
+        try:
+            check = await execs.start(start, exec_id := generate_id("ex"))
+            while check.running:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(check.wait(), _PAUSE_MAX_S)
+                self._require_running(handle.record.sandbox_id)
+            if check.lost:
+                raise SandboxGoneError("the sandbox ended")
+            return await _describe_failure(handle, check, "the check")
+        finally:
+            with contextlib.suppress(NotFoundError):
+                execs.discard(execs.get(exec_id))
+
+    def _explain(
+        self, handle: SandboxHandle, wait: ReadyWait, crash: str, problem: str
+    ) -> PrismError:
+        why = crash or f"after {wait.spent_s:.0f} s, {problem}"
+        error = WrongStateError(
+            f"the server of sandbox {handle.record.wanted.name} is not ready, so the command was "
+            f"not run (further commands will be): {why}",
+            reason="SERVER_NOT_READY",
+        )
+        if self._failed_reads.since(handle, handle.record.mounted_s):
+            return explain_unavailable_data(error)
+        if not crash and wait.cpu_wait_s > OVERLOAD_SHARE * wait.spent_s:
+            error.metadata |= {"cause": NODE_OVERLOADED, "retry": RECREATE}
+            error.message += f" ({NODE_OVERLOADED}: it has waited for a CPU)"
+        elif wait.has_only_image:
+            error.metadata["origin"] = "caller"
+        return error
+
+
+@contextlib.contextmanager
+def _measuring(handle: SandboxHandle, wait: ReadyWait) -> Iterator[None]:
+    """Add the duration of the block to a wait, and the time in which the sandbox lacked a CPU."""
+    footprint, began_s, loop = handle.footprint, time.monotonic(), asyncio.get_running_loop()
+    cpu_ns = footprint.cpu_ns() if footprint else None
+    cpu = CpuWait(read_idle_time(), cpu_ns or 0, wait.was_runnable)
+
+    def sample() -> None:
+        nonlocal timer
+        timer.cancel()
+        timer = loop.call_later(2 * _PAUSE_MAX_S, sample)
+        if footprint and cpu_ns is not None and handle.running:
+            threads = footprint.threads
+            cpu.add(read_idle_time(), footprint, lambda: is_any_runnable(threads()[-THREADS_MAX:]))
+
+    timer: asyncio.TimerHandle = loop.call_later(2 * _PAUSE_MAX_S, sample)
+    try:
+        yield
+    finally:
+        sample()
+        timer.cancel()
+        wait.spent_s += time.monotonic() - began_s
+        wait.cpu_wait_s, wait.was_runnable = wait.cpu_wait_s + cpu.total_s, cpu.was_runnable
+
+
+async def _describe_crash(handle: SandboxHandle) -> str:
+    try:
+        return await _describe_failure(handle, handle.execs.get(MAIN_ID), "the start command")
+    except NotFoundError:
+        return ""
+
+
+async def _describe_failure(handle: SandboxHandle, exec_: Exec, name: str) -> str:
+    """Return how an exec has failed; empty if it runs or has succeeded."""
+    if (status := exec_.exit()) is None or not status.exit_code:
+        return ""
+    text = f"{name} has ended with {status.reason or f'status {status.exit_code}'}"
+    if handle.spec.secrets:  # errors get into logs
+        return text
+    output, _ = await asyncio.to_thread(last_output, exec_, Redactor(), _OUTPUT_BYTES)
+    return f"{text}: {output.decode(errors='ignore').strip()!r}" if output else text

@@ -1,0 +1,35 @@
+"""Readiness checks and lists of programs, on a real agent with each runtime."""
+
+import asyncio
+
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_daemon_base.capabilities import Capability
+from tests.integration.agent.control_plane import FakeControlPlane
+from tests.integration.agent.process import AgentProcess
+from tests.integration.agent.shared_fixtures import SHARED_LOOP
+from tests.integration.agent.steps import kill_and_restart, pause
+from tests.integration.agent.suite import needs
+from tests.integration.agent.suite.test_snapshots import remove, save
+
+pytestmark = [SHARED_LOOP, needs(Capability.DISK)]
+_STARTED = "& until grep -qa ^sleep /proc/$!/cmdline; do sleep 0.01; done"
+
+
+async def test_a_command_waits_for_the_check_and_only_its_own_daemon_is_listed(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    # The daemon starts only after a check has failed.
+    script = f"until [ -e asked ]; do sleep 0.05; done; (setsid sleep 500 {_STARTED}); touch up"
+    start = pb.StartCommand(
+        args=["sh", "-c", script], ready_command="[ -e up ] || ! touch asked",
+        ready_timeout={"seconds": 600},
+    )  # fmt: skip
+    await control_plane.create("sb-1", spec=pb.SandboxSpec(start_command=start))
+    await kill_and_restart(agent, control_plane)
+    results = await asyncio.gather(*(agent.run("sb-1", ["ls", "up"]) for _ in range(3)))
+    assert [it.code for it in results] == [0] * 3
+    await agent.run("sb-1", ["sh", "-c", f"rm up; setsid sleep 600 {_STARTED}"])
+    await pause(control_plane, "sb-1")
+    assert (await save(agent, "sb-1", "daemons", without_memory=True)).programs == ["sleep 600"]
+    await remove(agent, "daemons")

@@ -1,0 +1,80 @@
+"""Servers come back, and lost programs have names (docs/sandboxes/servers.md)."""
+
+from pathlib import Path
+
+import pytest
+
+from prism_client import AsyncSandbox, PrismError, SandboxRestoredError
+from tests.integration.test_catalogue import _SHORT_LEASE, pytestmark, start  # noqa: F401
+from tests.integration.test_history_faults import drain, has_recovered
+
+SERVER = ["sh", "-c", "sleep 0.2; exec python3 -m http.server -b 127.0.0.1 8000"]
+GET = ["bash", "-c", ": < /dev/tcp/127.0.0.1/8000"]
+LEAVE = "sleep 600 & until grep -qa ^sleep /proc/$!/cmdline; do :; done"
+
+
+async def test_each_copy_has_its_server_and_names_the_lost_programs(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        prism = cluster.prism
+        web = await prism.create(name="web", start_command=SERVER, ready_check=8000, history="1h")
+        await web.exec(GET, check=True)
+        await web.start_exec("sleep 700")
+        step, lost = (await web.exec(LEAVE)).step, ["sleep 700", "sleep 600"]
+        steps = [*await prism.history(web.id)]
+        assert [it.programs for it in steps] == [[], [], lost]
+        copies = [*await web.fork(), await prism.create(snapshot=steps[step].snapshot)]
+        copies.append(await prism.create(snapshot=await web.snapshot()))
+        assert await web.restore(step) == lost
+        for each in (web, *copies):
+            await each.exec(GET, check=True)
+            assert (await each.info()).lost_programs == lost
+        assert "sleep 600" in cluster.run("sandbox info web")
+        assert await web.restore(1) == []
+
+
+async def test_a_recovery_has_its_server_and_names_the_lost_programs(
+    tmp_path: Path, slack: int
+) -> None:
+    async def check() -> None:
+        with pytest.raises(SandboxRestoredError) as restored:
+            await web.exec(GET)
+        assert restored.value.lost_programs == ["sleep 600"]
+        await web.exec(GET, check=True)
+
+    lease = _SHORT_LEASE.format(seconds=4 * slack)
+    async with start(tmp_path, "one", "two", control_prelude=lease) as cluster:
+        web = await cluster.prism.create(
+            start_command=SERVER, ready_check=8000, on_node_loss="restore"
+        )
+        await web.start_exec("sleep 600")
+        await drain(cluster, web, 1)
+        await drain(cluster, web, 2)
+        await check()
+        await web.exec(LEAVE)
+        await web.sync()
+        await cluster.agents[(await web.info()).node].kill()
+        await has_recovered(cluster, web, 3)
+        await check()
+
+
+async def fails_once(sandbox: AsyncSandbox, text: str) -> PrismError:
+    with pytest.raises(PrismError, match=text) as failed:
+        await sandbox.exec("touch ran")
+    assert failed.value.reason == "SERVER_NOT_READY"
+    await sandbox.exec("test ! -e ran", check=True)
+    return failed.value
+
+
+async def test_a_broken_server_fails_one_command_with_its_origin(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        typo = await cluster.prism.create(start_command=["false"], ready_check=1)
+        assert (await fails_once(typo, "status 1")).origin == "caller"
+        model = await cluster.prism.create()
+        await model.exec("echo 'echo oops; exit 3' > server", check=True)
+        (crashed,) = await model.fork(start_command=["sh", "server"], ready_check=1)
+        assert (await fails_once(crashed, "status 3: 'oops'")).origin == "sandbox"
+        (removed,) = await model.fork(start_command=["./removed"])
+        assert (await fails_once(removed, "cannot run")).origin == "sandbox"
+        (hung,) = await model.fork(start_command=["true"], ready_check="sleep 1d", ready_timeout=1)
+        error = await fails_once(hung, "has not ended")
+        assert error.origin == "sandbox" or error.cause == "NODE_OVERLOADED"
