@@ -168,6 +168,7 @@ def _measuring(handle: SandboxHandle, wait: ReadyWait) -> Iterator[None]:
     footprint, began_s, loop = handle.footprint, time.monotonic(), asyncio.get_running_loop()
     cpu_ns = footprint.cpu_ns() if footprint else None
     cpu = CpuWait(read_idle_time(), cpu_ns or 0, wait.was_runnable)
+    timer: asyncio.TimerHandle
 
     def sample() -> None:
         nonlocal timer
@@ -177,7 +178,7 @@ def _measuring(handle: SandboxHandle, wait: ReadyWait) -> Iterator[None]:
             threads = footprint.threads
             cpu.add(read_idle_time(), footprint, lambda: is_any_runnable(threads()[-THREADS_MAX:]))
 
-    timer: asyncio.TimerHandle = loop.call_later(2 * _PAUSE_MAX_S, sample)
+    timer = loop.call_later(2 * _PAUSE_MAX_S, sample)
     try:
         yield
     finally:
