@@ -98,9 +98,10 @@ async def test_a_repair_waits_for_the_leader_after_a_restart_of_either_side(tmp_
             losses = agent.log.read_text().count("no session")
             cluster.leader.kill()
             wait_for("the loss", lambda: agent.log.read_text().count("no session") > losses)
-            reading = asyncio.create_task(process.communicate("\n"))
-            await asyncio.to_thread(cluster.leader.start().wait_ready)
-            assert hashlib.sha256(FILES["e"]).hexdigest() in (await reading).stdout
+            result, _ = await asyncio.gather(
+                process.communicate("\n"), asyncio.to_thread(cluster.leader.start().wait_ready)
+            )
+            assert hashlib.sha256(FILES["e"]).hexdigest() in result.stdout
 
 
 async def test_the_scrub_repairs_replicas_and_damaged_ones_do_not_count(tmp_path: Path) -> None:
