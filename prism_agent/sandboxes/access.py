@@ -31,8 +31,8 @@ from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
+from prism_agent.sandboxes.history.programs import find_programs
 from prism_agent.sandboxes.listener import Listener
-from prism_agent.sandboxes.programs import find_programs
 from prism_agent.sandboxes.readiness import Readiness
 from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState

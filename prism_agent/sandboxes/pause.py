@@ -7,8 +7,8 @@ from collections.abc import Awaitable
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.history.programs import update_orphans
 from prism_agent.sandboxes.leases import Leases
-from prism_agent.sandboxes.programs import update_orphans
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.errors import SandboxGoneError
 

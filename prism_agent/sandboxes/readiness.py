@@ -16,8 +16,8 @@ from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import ReadyWait, SandboxHandle
+from prism_agent.sandboxes.history.programs import find_sessions
 from prism_agent.sandboxes.history.texts import Redactor, last_output
-from prism_agent.sandboxes.programs import find_sessions
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.causes import NODE_OVERLOADED, explain_unavailable_data
 from prism_contract.errors import (

@@ -36,8 +36,8 @@ from prism_agent.sandboxes.history.head import (
     record_file_call,
     write_head,
 )
+from prism_agent.sandboxes.history.programs import find_programs
 from prism_agent.sandboxes.history.tracking import Tracking
-from prism_agent.sandboxes.programs import find_programs
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.secret_store import SecretStore
 from prism_contract.causes import restored
