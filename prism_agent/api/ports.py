@@ -65,7 +65,7 @@ class PortService(ArchiveService):
     async def _find_forward(self, start: sandbox_pb2.ForwardPortStart) -> PortForward:
         if not start.connection:
             _check_port(start.port, "start.port")
-            return await self._sandboxes.open_forward(start.sandbox)
+            return await self._sandboxes.open_forward(start.sandbox, start.port)
         if start.port:  # otherwise a ticket for a port could take the connection
             raise InvalidArgumentError("start.port: use 0 with a connection", field="start.port")
         if (start.sandbox, start.connection) not in self._accepted:

@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.guest.files.base import FileAccess, Files
-from prism_agent.guest.ports.forward import PortForward
+from prism_agent.guest.ports.forward import PortForward, port_closed_error
 from prism_agent.guest.ports.open_limits import (
     ACCEPTED,
     CONNECTIONS,
@@ -206,7 +206,7 @@ class SandboxAccess:
         )
         check_room(share, sandbox_id, sandboxes[sandbox_id].wanted.project, uses)
 
-    async def open_forward(self, sandbox_id: str) -> PortForward:
+    async def open_forward(self, sandbox_id: str, port: int) -> PortForward:
         """Return a new forward to a port of a sandbox. The caller must connect and close it.
 
         Raises:
@@ -217,6 +217,8 @@ class SandboxAccess:
             QueueFullError: Too many connections are open.
         """
         await self.wait_for_server(sandbox_id)
+        if port in self._find(sandbox_id, None).connections.listeners:
+            raise port_closed_error(port)  # a public port must not lead to a client's machine
         return self._new_forward(sandbox_id)
 
     def _new_forward(self, sandbox_id: str) -> PortForward:

@@ -22,7 +22,7 @@ class Listener:
 
     def __init__(self, handle: SandboxHandle, port: int) -> None:
         if handle.connections.listeners.setdefault(port, self) is not self:
-            raise port_in_use_error(port)
+            raise port_in_use_error(port, "caller")
         self.handle, self._port = handle, port
         self.is_closed = False
         #: Has the listening socket in the current guest.

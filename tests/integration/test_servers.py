@@ -1,5 +1,7 @@
 """Servers come back, and lost programs have names (docs/sandboxes/servers.md)."""
 
+import asyncio
+import contextlib
 from pathlib import Path
 
 import pytest
@@ -78,3 +80,37 @@ async def test_a_broken_server_fails_one_command_with_its_origin(tmp_path: Path)
         (hung,) = await model.fork(start_command=["true"], ready_check="sleep 1d", ready_timeout=1)
         error = await fails_once(hung, "has not ended")
         assert error.origin == "sandbox" or error.cause == "NODE_OVERLOADED"
+
+
+async def test_lists_of_programs_hide_values_and_keep_no_sandbox_alive(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
+        prism, env = cluster.prism, {"TOKEN": "private-token"}
+        await prism.secrets.create("LONG", "private" + "x" * 300)
+        await prism.secrets.create("WORDS", "two private-words")
+        leave = LEAVE.replace("sleep 600", "(exec -a sleep bash -c read {} <>pipe)")
+        for secrets, arguments in ((["LONG", "WORDS"], "$WORDS é $LONG"), ([], "$TOKEN")):
+            sandbox = await prism.create(history="1h", mark_port=7000, secrets=secrets, env=env)
+            await sandbox.exec(f"mkfifo pipe; {leave.format(arguments)}", bash=True)
+            (fork,) = await sandbox.fork()
+            listed = str([(await sandbox.history())[1].programs, (await fork.info()).lost_programs])
+            assert "***" in listed
+            assert "private" not in listed
+        with contextlib.suppress(PrismError):  # it has ended
+            sandbox = await prism.create(history="1h", mark_port=7000, idle_timeout=2)
+            await sandbox.exec("while sleep 0.3; do curl -sd a 127.0.0.1:7000; done >/dev/null &")
+            while (await sandbox.info()).state == "READY":  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+
+
+async def test_a_submission_does_not_race_with_the_server_of_its_grader(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
+        model = await cluster.prism.create()
+        await model.files.write("code", "old")
+        task = await model.snapshot()
+        await model.files.write("code", "new")
+        submission = await model.submission(task, ["/workspace"])
+        for server in ("sleep 0.5; cp code loaded; touch up", "cp code loaded; exit 1"):
+            grader = await cluster.prism.create_grader(
+                submission, start_command=["sh", "-c", server], ready_check="test -e up"
+            )
+            assert (await grader.exec("cat loaded code")).stdout == "oldnew"

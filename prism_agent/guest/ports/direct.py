@@ -45,7 +45,10 @@ class DirectPorts:
     """
 
     def __init__(
-        self, listen: Address, grants: Grants, open_forward: Callable[[str], Awaitable[PortForward]]
+        self,
+        listen: Address,
+        grants: Grants,
+        open_forward: Callable[[str, int], Awaitable[PortForward]],
     ) -> None:
         self._grants = grants
         self._open_forward = open_forward
@@ -113,7 +116,7 @@ class DirectPorts:
                 await self._connect(client, grant.secret, *grant.caller.only_port)
 
     async def _connect(self, client: Endpoint, secret: bytes, sandbox_id: str, port: int) -> None:
-        async with await self._open_forward(sandbox_id) as forward:
+        async with await self._open_forward(sandbox_id, port) as forward:
             with await forward.open_connection(port) as program:
                 client.transport.write(prove(secret))
                 await forward.copied(client.copy(program))

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from prism_agent import limits
 from prism_contract.errors import NotServedError, PrismError, SandboxGoneError, WrongStateError
+from prism_contract.origins import Origin
 
 #: Value of SO_LINGER that makes `close` reset the connection. The program in the sandbox must not
 #: mistake an interrupted transfer for a complete one.
@@ -229,12 +230,13 @@ def port_closed_error(port: int) -> PrismError:
     )
 
 
-def port_in_use_error(port: int) -> PrismError:
+def port_in_use_error(port: int, origin: Origin = "sandbox") -> PrismError:
     """Return the error for a port on which the node cannot listen."""
     return WrongStateError(
         f"port {port} of the sandbox is in use, by a program or by another reverse forward: "
         "choose another port",
         reason="PORT_IN_USE",
+        metadata={"origin": origin},
     )
 
 

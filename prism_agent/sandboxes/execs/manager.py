@@ -317,7 +317,8 @@ class ExecManager(ExecControl):
     def busy(self) -> bool:
         """Whether an exec runs, a client follows an exec, or another call is in progress."""
         return self.activity.in_call or any(
-            exec_.running or exec_.readers for exec_ in self._table.all()
+            (exec_.running or exec_.readers) and not exec_.record.exec_id.startswith(LISTER)
+            for exec_ in self._table.all()
         )
 
     def idle_s(self) -> float:
@@ -377,7 +378,8 @@ class ExecManager(ExecControl):
         record.interrupted = (
             header.exit_s >= self._stop_s and header.exit_code >= _SIGNAL_EXIT_CODE_MIN
         )
-        self.activity.record_use(header.exit_s)
+        if not record.exec_id.startswith(LISTER):  # programs can cause lists, with marks
+            self.activity.record_use(header.exit_s)
         exec_.input.close()
         self._metrics.execs_with_result(exec_.result()).inc()
         self.on_end(exec_)

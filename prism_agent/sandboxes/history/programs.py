@@ -27,6 +27,8 @@ _LIST_S: Final = 5.0
 _EXECUTE_S: Final = 0.01
 #: More orphans than this do not fit into a list of programs anyway.
 _ORPHANS_MAX: Final = 64
+#: Shorter values of environment variables also occur by chance.
+_VALUE_LENGTH_MIN: Final = 8
 _LINE: Final = re.compile(rb"^(\d{1,9}) (\d{1,9}) (\d{1,9}) ((?:[0-9a-f]{2})*+)$", re.MULTILINE)
 _SHELLS: Final = frozenset({"sh", "ash", "bash", "dash", "zsh"})
 
@@ -54,20 +56,24 @@ async def find_programs(handle: SandboxHandle, redact: Callable[[str], str] | No
     if not (commands := [*commands, *handle.orphans]):
         return []
     commands = [truncate_argv(it, LIST_ARGV_BYTES) for it in commands[:_ORPHANS_MAX]]
-    if redact is not None:
-        commands = [[*map(redact, it)] for it in commands]
-    elif handle.spec.secrets:
+    if redact is None and handle.spec.secrets:
         commands = [" ".join(it).split()[:1] for it in commands]
-    return [*limit_programs(dict.fromkeys(map(_format, commands)))]
+    variables = Redactor()  # a shell has expanded them, and viewers must not see their values
+    variables.learn([it for it in handle.spec.env.values() if len(it) >= _VALUE_LENGTH_MIN])
+    unique = {_format(it, str): it for it in commands}.values()
+    texts = (_format(it, lambda text: variables.text((redact or str)(text))) for it in unique)
+    return [*await asyncio.to_thread(limit_programs, texts)]  # large secrets take long
 
 
 def _is_script(argv: list[str]) -> bool:
     return len(argv) > 2 and argv[0].rpartition("/")[2] in _SHELLS and argv[1] in ("-c", "-lc")
 
 
-def _format(argv: list[str]) -> str:
-    is_text = len(argv) == 1 or (len(argv) == 3 and _is_script(argv))
-    return argv[-1] if is_text else shlex.join(argv)
+def _format(argv: list[str], redact: Callable[[str], str]) -> str:
+    if len(argv) == 1 or (len(argv) == 3 and _is_script(argv)):
+        return redact(argv[-1])
+    hidden = redact(text := " ".join(argv))  # a shell can split a value into arguments
+    return shlex.join(argv) if hidden == text else hidden
 
 
 async def update_orphans(handle: SandboxHandle) -> None:

@@ -61,7 +61,7 @@ class Redactor:
         return self._trim(data, lacks_begin, lacks_end)
 
     def _trim(self, data: bytes, lacks_begin: bool, lacks_end: bool) -> bytes:
-        for value in self._values:
+        for value in self._values if lacks_begin or lacks_end else ():
             sizes = range(min(len(value), len(data)), 0, -1)
             if lacks_begin:
                 data = data[next((it for it in sizes if data.startswith(value[-it:])), 0) :]
@@ -83,7 +83,7 @@ class Redactor:
 
     def text(self, text: str) -> str:
         """Return the redacted text. A final "…" means that it is truncated."""
-        without_ellipsis = text.removesuffix("…")
+        without_ellipsis = text.rstrip("…")
         data = self.data(without_ellipsis.encode(), lacks_end=without_ellipsis != text)
         return data.decode(errors="replace") + text[len(without_ellipsis) :]
 

@@ -53,7 +53,7 @@ class Node:
         yield grant.secret
         self.grants.renew(time.monotonic() + 600, ["ticket"])
 
-    async def open_forward(self, sandbox_id: str) -> PortForward:
+    async def open_forward(self, sandbox_id: str, _port: int) -> PortForward:
         assert sandbox_id == SANDBOX
         forward = _LocalForward(self)
         self.forwards.add(forward)
