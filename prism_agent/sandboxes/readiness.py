@@ -11,6 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.linux.cpu_load import is_any_runnable, read_idle_time
+from prism_agent.sandboxes import start_command
 from prism_agent.sandboxes.execs.cpu import OVERLOAD_SHARE, THREADS_MAX, CpuWait
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
@@ -91,6 +92,8 @@ class Readiness:
         if not record.awaits_ready:
             return
         self._require_running(record.sandbox_id)
+        if record.awaits_demand:
+            record.start_problem, record.awaits_demand = await start_command.run(handle), False
         left_s = handle.spec.start_command.ready_timeout.ToNanoseconds() / 1e9 - wait.spent_s
         with _measuring(handle, wait):
             crash = record.start_problem or await _describe_crash(handle)
@@ -111,7 +114,8 @@ class Readiness:
 
     async def _check(self, handle: SandboxHandle, timeout_s: float) -> str:
         """Return why the server is not ready; empty if it is."""
-        start = handle.spec.start_command
+        if not (start := handle.spec.start_command).HasField("ready_check"):
+            return ""
         try:
             async with asyncio.timeout(timeout_s):
                 if start.ready_command:

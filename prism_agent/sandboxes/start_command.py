@@ -18,9 +18,10 @@ from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.files.certificates import write_certificates
 from prism_agent.network.proxy.trust import CERTIFICATES, has_proxy
 from prism_agent.sandboxes.execs.context import RunningSandbox
+from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import ReadyWait, SandboxHandle
 from prism_agent.secret_store import download_mode
-from prism_contract.errors import NotServedError, PrismError, SandboxGoneError
+from prism_contract.errors import NotFoundError, NotServedError, PrismError, SandboxGoneError
 from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_contract.names import shorten
 
@@ -54,8 +55,29 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
     record, spec = handle.record, handle.spec
     is_copy, record.start_sessions = spec.image.startswith(SNAPSHOT), ()
     is_new = record.start_count <= 1 and not is_copy
+    record.awaits_demand = spec.start_command.on_demand and record.start_count <= 1
+    problem = "" if record.awaits_demand else await run(handle)
+    record.awaits_ready = spec.start_command.HasField("ready_check") or bool(problem and is_copy)
+    record.awaits_ready |= record.awaits_demand
+    record.start_problem = problem
+    handle.ready_wait = ReadyWait(is_new and not (spec.volumes or spec.mounts))
+    if problem and not is_new:
+        logger.warning(
+            "a command of an image does not run",
+            extra={"sandbox": handle.record.sandbox_id, "error": problem},
+        )
+    elif problem:
+        raise StartError(problem)
+
+
+async def run(handle: SandboxHandle) -> str:
+    """Run the start command. Return why it cannot run, or raise a SandboxGoneError."""
+    record, main = handle.record, None
+    if record.awaits_demand:  # a cancelled call or an earlier agent process may have started it
+        with contextlib.suppress(NotFoundError):
+            main = handle.execs.get(MAIN_ID)
     try:
-        main = await handle.execs.start_main()
+        main = main or await handle.execs.start_main()
         header, record.start_sessions = main.header, (main.pid,)
         problem = os.strerror(header.error) if header is not None and header.error else ""
         if problem:
@@ -72,17 +94,10 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
     except SandboxGoneError:
         raise
     except PrismError as error:
+        if record.awaits_demand and error.origin == "cluster":
+            raise
         problem = error.message
-    record.awaits_ready = spec.start_command.HasField("ready_check") or bool(problem and is_copy)
-    record.start_problem = problem
-    handle.ready_wait = ReadyWait(is_new and not (spec.volumes or spec.mounts))
-    if problem and not is_new:
-        logger.warning(
-            "a command of an image does not run",
-            extra={"sandbox": handle.record.sandbox_id, "error": problem},
-        )
-    elif problem:
-        raise StartError(problem)
+    return problem
 
 
 async def resume(handle: SandboxHandle, directory: Path) -> None:

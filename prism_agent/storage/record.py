@@ -46,6 +46,8 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     start_problem: str = ""
     #: The sessions of the processes of the start command, inside the sandbox.
     start_sessions: tuple[int, ...] = ()
+    #: Whether the start command waits for the first exec or connection.
+    awaits_demand: bool = False
 
     @property
     def disk_key(self) -> str:

@@ -8,7 +8,7 @@ module writes a new archive, which has only validated paths and the contents of 
 import heapq
 import posixpath
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import aclosing, closing
+from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
@@ -22,16 +22,9 @@ from prism_client.aio.files import AsyncFiles
 from prism_client.aio.history_models import StepReference
 from prism_client.aio.images import apply_snapshot, get_snapshot
 from prism_client.aio.lifecycle import delete_quietly, start_sandbox
-from prism_client.aio.options import (
-    SandboxOptions,
-    check_text,
-    make_request,
-    new_request_id,
-    start_timeout_s,
-)
+from prism_client.aio.options import SandboxOptions, check_text, make_request, start_timeout_s
 from prism_client.aio.snapshot_files import list_changes, path_of, read_changes
 from prism_client.aio.streams.archives import send
-from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.watching import wait_for_start
 from prism_client.errors import ClientError
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
@@ -365,6 +358,8 @@ async def start_grader(
     for name in _NOT_INHERITED:
         snapshot.spec.ClearField(name)
     apply_snapshot(snapshot, request)
+    if request.spec.HasField("start_command"):
+        request.spec.start_command.on_demand = True  # a server must load the submitted files
     if (parent := submission.parent) is not None:
         request.spec.parent.sandbox_id, request.spec.parent.step = parent.sandbox_id, parent.step
     request.snapshot_id, request.wait_until = submission.snapshot_id, sandbox_pb2.WAIT_UNTIL_STARTED
@@ -377,8 +372,6 @@ async def start_grader(
     regional = connection.to(sandbox)
     try:
         sandbox = await wait_for_start(regional, sandbox)
-        if request.spec.start_command.HasField("ready_check"):
-            await _wait_for_server(regional, sandbox)
         removed = set(submission.removed)
         for path in submission.removed:
             if posixpath.dirname(path) not in removed and not _is_in(path, hidden):
@@ -398,19 +391,6 @@ async def start_grader(
             raise _classify_error(error) from None
         raise
     return connection, sandbox
-
-
-async def _wait_for_server(connection: Connection, sandbox: sandbox_pb2.Sandbox) -> None:
-    """Run a command, which waits. A starting server would load old, new or half-written files."""
-    start = sandbox_pb2.ExecStart(sandbox=sandbox.id, argv=["true"], request_id=new_request_id())
-    try:
-        with closing(ExecStream(connection, sandbox.id, start)) as stream:
-            await stream.open()
-            while not isinstance(await stream.receive(), sandbox_pb2.ExecExit):
-                pass
-    except PrismError as error:
-        if error.reason != "SERVER_NOT_READY" or error.cause:  # the task may be to repair it
-            raise
 
 
 async def _write(

@@ -154,12 +154,14 @@ def test_options_of_a_new_sandbox_have_the_same_names() -> None:
     of_sdk |= {"image", *arguments(sdk.Prism.create_many)}
     of_api = fields(pb.CreateSandboxRequest.DESCRIPTOR)
     of_api |= fields(pb.BatchCreateSandboxesRequest.DESCRIPTOR)
-    # These become an image or labels; the client waits for the start.
+    # These become an image, labels or a part of the start command; the client waits for the start.
     assert of_sdk - of_api == {
         "node",
         "snapshot",
         "public_port",
         "wake_on_request",
+        "ready_check",
+        "ready_timeout",
         "start_timeout",
     }
     of_cli = flags("sandbox create")

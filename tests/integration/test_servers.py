@@ -102,15 +102,22 @@ async def test_lists_of_programs_hide_values_and_keep_no_sandbox_alive(tmp_path:
                 await asyncio.sleep(0.1)
 
 
-async def test_a_submission_does_not_race_with_the_server_of_its_grader(tmp_path: Path) -> None:
+async def test_the_server_of_a_grader_loads_the_submitted_files_once(tmp_path: Path) -> None:
     async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
         model = await cluster.prism.create()
         await model.files.write("code", "old")
         task = await model.snapshot()
         await model.files.write("code", "new")
         submission = await model.submission(task, ["/workspace"])
-        for server in ("sleep 0.5; cp code loaded; touch up", "cp code loaded; exit 1"):
-            grader = await cluster.prism.create_grader(
-                submission, start_command=["sh", "-c", server], ready_check="test -e up"
-            )
-            assert (await grader.exec("cat loaded code")).stdout == "oldnew"
+        create, server = cluster.prism.create_grader, ["sh", "-c", "cat code >> loaded"]
+        checked = await create(submission, start_command=server, ready_check="test -s loaded")
+        unchecked = await create(submission, start_command=server)
+        await cluster.agents["one"].kill()
+        await cluster.agents["one"].start()
+        for result in await asyncio.gather(*(checked.exec("cat loaded") for _ in range(3))):
+            assert result.stdout == "new"
+        await unchecked.files.write("code", "later")
+        result = await unchecked.exec("until test -s loaded; do sleep 0.05; done; cat loaded")
+        assert result.stdout == "later"
+        broken = await create(submission, start_command=["false"], ready_check=1)
+        assert (await fails_once(broken, "status 1")).origin == "sandbox"

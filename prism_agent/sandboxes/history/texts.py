@@ -1,6 +1,7 @@
 """The texts of steps: the command and the end of the output, without values of secrets."""
 
 import contextlib
+import json
 import re
 from collections.abc import Collection
 from typing import Final
@@ -43,6 +44,8 @@ class Redactor:
         """Add secret values to redact."""
         whole = {each.encode() for each in values if each}
         lines = {it for each in whole for it in each.splitlines() if len(it) >= _LINE_BYTES_MIN}
+        # Marks and the output of agents are often JSON.
+        whole |= {json.dumps(each, ensure_ascii=False)[1:-1].encode() for each in values if each}
         if not (whole | lines).issubset(self._values):
             self._values = sorted({*self._values, *whole, *lines}, key=len, reverse=True)
 

@@ -359,7 +359,9 @@ def _check_start_command(
             f"spec.start_command.args: {size} bytes; use at most {limits.MAIN_ARGS_BYTES_MAX}",
             field="spec.start_command.args",
         )
-    return sandbox_pb2.StartCommand(args=args, **_check_readiness(proto.start_command))
+    return sandbox_pb2.StartCommand(
+        args=args, on_demand=proto.start_command.on_demand, **_check_readiness(proto.start_command)
+    )
 
 
 def _check_readiness(start: sandbox_pb2.StartCommand) -> dict[str, Any]:

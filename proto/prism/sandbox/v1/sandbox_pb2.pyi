@@ -718,10 +718,15 @@ class StartCommand(_message.Message):
     READY_PORT_FIELD_NUMBER: _builtins.int
     READY_COMMAND_FIELD_NUMBER: _builtins.int
     READY_TIMEOUT_FIELD_NUMBER: _builtins.int
+    ON_DEMAND_FIELD_NUMBER: _builtins.int
     ready_port: _builtins.int
     """The check passes when this TCP port accepts a connection."""
     ready_command: _builtins.str
     """The check passes when this command for /bin/sh exits with status 0. Up to 4 KiB."""
+    on_demand: _builtins.bool
+    """At the first start of the sandbox, run the command only when the first exec or connection
+    arrives. So a client can write files before the command reads them.
+    """
     @_builtins.property
     def args(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Arguments that replace those of the image. If empty, the arguments of the image are used."""
@@ -737,10 +742,11 @@ class StartCommand(_message.Message):
         ready_port: _builtins.int = ...,
         ready_command: _builtins.str = ...,
         ready_timeout: _duration_pb2.Duration | None = ...,
+        on_demand: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ready_check", b"ready_check", "ready_command", b"ready_command", "ready_port", b"ready_port", "ready_timeout", b"ready_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "ready_check", b"ready_check", "ready_command", b"ready_command", "ready_port", b"ready_port", "ready_timeout", b"ready_timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["args", b"args", "on_demand", b"on_demand", "ready_check", b"ready_check", "ready_command", b"ready_command", "ready_port", b"ready_port", "ready_timeout", b"ready_timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_ready_check: _TypeAlias = _typing.Literal["ready_port", "ready_command"]  # noqa: Y015
     _WhichOneofArgType_ready_check: _TypeAlias = _typing.Literal["ready_check", b"ready_check"]  # noqa: Y015

@@ -62,3 +62,9 @@ def test_what_a_terminal_does_not_show_hides_no_value(marked: bytes) -> None:
     assert redactor.data(b"KEY=0-%s123456\n" % marked) == b"KEY=***\n"
     assert redactor.data(b"%s123456\n" % marked, lacks_begin=True) == b"\n"
     assert redactor.data(marked) == marked
+
+
+def test_a_value_is_redacted_in_json() -> None:
+    redactor = Redactor()
+    redactor.learn(['pass"word'])
+    assert redactor.text(r'edits=[{"new":"pass\"word"}]') == 'edits=[{"new":"***"}]'
