@@ -4,6 +4,7 @@ import ast
 import asyncio
 import os
 import re
+import runpy
 import subprocess
 import sys
 import textwrap
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.data.images import store as image_store
+from prism_client import Prism
 from tests.image_builder import debian_image
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
@@ -86,3 +88,21 @@ async def test_commands_of_a_guide_work(
     if "python:3.12-slim" in "".join(lines):
         await provide_python(api, tmp_path)
     assert output in await asyncio.to_thread(run, lines, tmp_path, PRISM_API=api)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.asyncio(loop_scope="module")
+async def test_training_rewards_only_the_right_completion(
+    cluster: harness.Cluster, node: AgentProcess
+) -> None:
+    folder = harness.ROOT / "docs/examples/training"
+    score = runpy.run_path(str(folder / "rewards.py"))["score"]
+    problem = runpy.run_path(str(folder / "problems.py"))["PROBLEMS"][0]
+
+    def reward(completion: str) -> float:
+        program = f"{problem['prompt']} {completion}\n{problem['test']}"
+        with Prism(cluster.nodes[0].api) as prism:
+            return score(prism, program, problem["answer"], problem["task"])
+
+    completions = "items[-1]", "items[0]", "items[", "sum(iter(int, 1))"
+    assert [await asyncio.to_thread(reward, each) for each in completions] == [1, 0, 0, 0]

@@ -1,4 +1,4 @@
-"""A grader gets the allowed changes of a model, and nothing else (docs/guides/rollouts.md)."""
+"""A grader gets the allowed changes of a model, and nothing else (docs/guides/grading.md)."""
 
 import asyncio
 import os
@@ -297,8 +297,6 @@ async def test_each_cheat_gets_the_rewards_that_the_guide_lists(
         return tuple(str(int(each)) for each in (status == 0, passes, is_right))
 
     found = dict(zip(models, await asyncio.gather(*map(rewards, models.values())), strict=True))
-    guide = (
-        (harness.ROOT / "docs/guides/rollouts.md").read_text().replace("**", "").replace("`", "")
-    )
+    guide = (harness.ROOT / "docs/guides/grading.md").read_text().replace("**", "").replace("`", "")
     rows = re.findall(r"^\| ([^|]*) \| ([01]) \| ([01]) \| ([01]) \|", guide, re.M)
     assert found == {name: tuple(row) for name, *row in rows}
