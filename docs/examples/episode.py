@@ -13,12 +13,13 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from prism_client import ExecTimeoutError, Prism, Sandbox
+from prism_client import ExecTimeoutError, Prism, PrismError, Sandbox
 
 COMMANDS = ["cd /tmp; echo one > log", "echo two >> log", "echo $PWD: $(cat log)", None]
 
 
 def play(sandbox: Sandbox, turns: list[dict], save: Callable) -> None:
+    save(sandbox.id, turns)
     while command := ask_model(turns):
         try:
             result = sandbox.exec(command, session="main", timeout=60, output_limit=16_000)
@@ -26,15 +27,23 @@ def play(sandbox: Sandbox, turns: list[dict], save: Callable) -> None:
             if error.origin != "sandbox":
                 raise
             result = error.result
-        output = f"{result.stdout}{result.stderr}exit status {result.exit_code}"
+        cut = "[the beginning is missing]\n" if result.is_truncated else ""
+        output = f"{cut}{result.stdout}{result.stderr}exit status {result.exit_code}"
         turns.append({"command": command, "output": output, "step": result.step})
         save(sandbox.id, turns)
 
 
 def resume(prism: Prism, sandbox_id: str, turns: list[dict], save: Callable) -> None:
     sandbox = prism.connect(sandbox_id)
-    if lost := sandbox.restore(turns[-1]["step"]):  # undoes the commands that were not saved
-        turns[-1]["output"] += f"\nThese programs have ended: {lost}"
+    last = turns[-1] if turns else {"step": 0, "output": ""}
+    if lost := sandbox.restore(last["step"]):  # undoes the commands that were not saved
+        last["output"] += f"\nThese programs have ended: {lost}"
+    try:
+        sandbox.exec("true")  # waits for the task's server, which the model may have broken
+    except PrismError as error:
+        if error.origin != "sandbox":
+            raise
+        last["output"] += f"\n{error}"
     play(sandbox, turns, save)
 
 

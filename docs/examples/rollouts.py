@@ -60,7 +60,7 @@ async def gives_right_answers(grader: AsyncSandbox) -> bool:
     """The sandbox gets only the inputs. This program compares the outputs."""
     program = "import idna, sys; [print(idna.encode(name).decode()) for name in sys.argv[1:]]"
     result = await grader.exec(["python3", "-c", program, *task.HELD_OUT], timeout=60)
-    return result.stdout.split() == task.ANSWERS
+    return result.stdout.split() == task.ANSWERS and not result.is_truncated
 
 
 async def score(prism: AsyncPrism, commands: str, retries: int = 2) -> dict:

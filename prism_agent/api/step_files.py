@@ -20,8 +20,8 @@ from prism_agent.data.workers.seat import Seat
 from prism_agent.sandboxes.history.histories import Histories
 from prism_contract.errors import PrismError
 from prism_contract.image_names import parse_step_name, split_owner
-from prism_contract.programs import limit_programs
 from prism_daemon_base.objects import no_step
+from prism_daemon_base.programs import limit_programs
 
 #: For how many steps the checkpoint is remembered, and for how many the layers.
 _REMEMBERED_MAX: Final = 256

@@ -16,7 +16,7 @@ from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError
-from prism_contract.programs import MORE
+from prism_daemon_base.programs import MORE
 
 
 @functools.lru_cache(maxsize=64)

@@ -23,7 +23,6 @@ from prism_contract.image_names import (
     without_owner,
 )
 from prism_contract.names import generate_id
-from prism_contract.programs import limit_programs
 from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import (
     Answer,
@@ -39,6 +38,7 @@ from prism_control.state.nodes import IMAGE_LABEL, NodeRow, NodeState
 from prism_control.state.objects import BeginSave, FinishSave, Kind, RemoveNames, SavedRow
 from prism_control.state.results import Leased
 from prism_daemon_base.objects import object_reference
+from prism_daemon_base.programs import limit_programs
 from prism_daemon_base.recording_gaps import describe_gaps, read_gaps
 
 #: The error reasons of an agent that does not have an image or a snapshot.

@@ -228,7 +228,10 @@ class Run:
             raise PrismError("a process was killed, perhaps because its node lacked memory")
         response.message = result.reason or ("OUTPUT_TRUNCATED" if result.is_truncated else "")
         status: Final = "TimeLimitExceeded" if code is None else "Finished"
-        return CommandResult(status, time.monotonic() - began_s, code, result.stdout, result.stderr)
+        # Clients ignore `message`. The end of a wrong output must not pass as the right one.
+        is_cut = result.is_truncated and len(result.stdout.encode()) >= _OUTPUT_BYTES_MAX
+        stdout = "[truncated]\n" * is_cut + result.stdout
+        return CommandResult(status, time.monotonic() - began_s, code, stdout, result.stderr)
 
     async def _fetch(self, sandbox: AsyncSandbox, response: Response) -> None:
         """Add the requested files, except those that the program has not made, or too large."""

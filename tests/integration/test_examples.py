@@ -106,3 +106,27 @@ async def test_training_rewards_only_the_right_completion(
 
     completions = "items[-1]", "items[0]", "items[", "sum(iter(int, 1))"
     assert [await asyncio.to_thread(reward, each) for each in completions] == [1, 0, 0, 0]
+    assert not await asyncio.to_thread(reward, "items[-1]\nprint('wrong', ' ' * 70_000_000)")
+    assert await asyncio.to_thread(reward, "items[-1]  # \ud800")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.asyncio(loop_scope="module")
+async def test_an_episode_resumes_before_its_first_turn_and_with_a_broken_server(
+    cluster: harness.Cluster, node: AgentProcess
+) -> None:
+    episode, turns = runpy.run_path(str(harness.ROOT / "docs/examples/episode.py")), list[dict]()
+    check = "test ! -e broken"
+
+    def run() -> None:
+        with (
+            Prism(cluster.nodes[0].api) as prism,
+            prism.create(history="1h", start_command=check.split(), ready_check=check) as sandbox,
+        ):
+            for commands in (["touch broken", None], ["", "rm broken", None]):
+                episode["COMMANDS"][:] = commands
+                episode["resume"](prism, sandbox.id, turns, lambda *_: None)
+
+    await asyncio.to_thread(run)
+    assert "is not ready" in turns[0]["output"]
+    assert turns[1]["output"] == "exit status 0"

@@ -10,9 +10,9 @@ RUN = {"run": "grpo"}
 def attempt(prism: Prism, program: str, answer: str, task: str, **options) -> float:
     with prism.create(labels=RUN, history="7d", memory="256Mi", ttl="10m", **options) as sandbox:
         try:
-            sandbox.files.write("main.py", program)
+            sandbox.files.write("main.py", program.encode(errors="replace"))
             result = sandbox.exec(["python3", "main.py"], cpu_time=1, timeout=30, check=True)
-            reward = float(result.stdout.strip() == answer)
+            reward = float(result.stdout.strip() == answer and not result.is_truncated)
         except PrismError as error:
             if error.origin != "sandbox":
                 raise

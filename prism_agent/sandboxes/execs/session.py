@@ -49,6 +49,9 @@ _CHOOSE_SHELL: Final = (
 
 def validate_session(start: sandbox_pb2.ExecStart) -> None:
     """Check the session and the command of a request. Raises an InvalidArgumentError."""
+    if not start.session:
+        text = "start.session: `command` needs the name of a session; without one, use `argv`"
+        raise InvalidArgumentError(text, field="start.session")
     validate_name(start.session, "start.session")
     if start.argv or start.image_command:
         text = "start.argv: a session runs a text; use `command`, without argv or image_command"

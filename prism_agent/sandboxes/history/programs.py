@@ -19,7 +19,7 @@ from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.texts import Redactor, last_output
 from prism_contract.errors import PrismError
-from prism_contract.programs import MORE, limit_programs
+from prism_daemon_base.programs import MORE, limit_programs
 
 #: A list takes a millisecond, unless the programs hinder it. The next command waits for it.
 _LIST_S: Final = 5.0

@@ -133,6 +133,10 @@ async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> 
     (sandbox_id, number), note = parsed, ""
     if sandbox_id in api.machine().histories.of_owner(owner):
         await SandboxWaiter(api).wait_if_deleting(sandbox_id)
+        # A create returns before the node records step 0. Later starts can need that step.
+        row = api.machine().sandbox_by_id(sandbox_id)
+        if row and not number and row.generation <= 1 and row.start_count <= 1:
+            await SandboxWaiter(api).wait_started([sandbox_id], float("inf"))
     found = await find_history(api, owner, sandbox_id)
     if found is None or (history := found.row).id != sandbox_id:
         raise no_step(sandbox_id, number, "it has no history, or that was removed or has expired")

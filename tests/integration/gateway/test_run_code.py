@@ -120,6 +120,8 @@ def test_faults_of_a_program_are_verdicts(fusion: Setup) -> None:
         return made[step]["status"], made[step]["return_code"]
 
     fusion.sign_in("verdicts")
+    padded = fusion.run("printf 'wrong%5000000s' 42").json["run_result"]["stdout"]
+    assert padded.split() == ["[truncated]", "42"]
     assert verdict("no-such-tool", stdin="unread" * 500_000) == ("Finished", 127)
     assert verdict("kill -9 $$") == ("Finished", -9)
     assert verdict("exec tail /dev/zero", memory_limit_MB=32) == ("Finished", -9)

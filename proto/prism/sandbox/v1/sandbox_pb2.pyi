@@ -1203,7 +1203,7 @@ class SandboxSpec(_message.Message):
     @_builtins.property
     def start_command(self) -> Global___StartCommand:
         """If set, the image's own command is started with the sandbox. The image "host" has no command, so
-        it cannot be used with this field.
+        it needs `args`.
         """
 
     @_builtins.property

@@ -321,6 +321,9 @@ async def test_only_the_node_that_made_a_snapshot_says_what_its_data_is(leader: 
     digests["n3"] = "a" * 64
     assert (await find(leader, row.reference)).content_digest == "a" * 64
     del digests["n3"]
+    with pytest.raises(WrongStateError):  # n2 is not asked, so it does not learn the reference
+        await find(leader, row.reference)
+    leader.hold("n2", row.reference, is_partial=True)
     answer = await find(leader, row.reference)
     assert (answer.content_digest, answer.neighbours[0].address) == ("a" * 64, "n2")
     assert snapshot_pb2.Snapshot.FromString(answer.config).image == "true"
