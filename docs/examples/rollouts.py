@@ -38,7 +38,7 @@ PYTEST = "python3 -m pytest -q --junitxml=/tmp/report.xml tests"
 async def rollout(prism: AsyncPrism, sandbox: AsyncSandbox, commands: str) -> dict:
     async with sandbox:  # deletes it at the end
         # Your model works here.
-        await sandbox.exec('eval "$(cat)"', input=commands, bash=True, cwd="/repo", timeout=60)
+        await sandbox.exec(commands, session="main", cwd="/repo", timeout=60)
         usage = await sandbox.usage()
         submission = await sandbox.submission("task-1", ["/repo/idna"], exclude=["__pycache__"])
     async with prism.create_grader(submission, mounts=[HIDDEN_TESTS], priority="batch") as grader:
