@@ -55,7 +55,7 @@ check: install-dev ## Check style, types and imports, and run the unit tests of 
 	@output=$$($(BIN)/lint-imports) || { echo "$$output"; exit 1; }
 	$(BIN)/python -m pytest -q -n $(WORKERS) $$($(BIN)/python -m tests.affected)
 
-test: ## Run all quick tests, and a real path through each feature: about five minutes.
+test: ## Run all quick tests, and a real path through each feature: about seven minutes.
 	@deploy/install.sh test
 	$(PYTEST) --part=quick
 
