@@ -193,7 +193,7 @@ def _serve() -> list[str]:
     for module in _MODULES[sys.argv[1]]:
         importlib.import_module(module)
     if sys.argv[1] == "prismd":
-        vars(sys.modules["prism_control.api.records"])["_REPORT_TIMEOUT_S"] = _REPORT_TIMEOUT_S
+        vars(sys.modules["prism_control.data.records"])["_REPORT_TIMEOUT_S"] = _REPORT_TIMEOUT_S
     of_imports = {key: value for key, value in os.environ.items() if key not in before}
     gc.freeze()  # a search for garbage in a fork would copy all pages
     with socket.socket(fileno=os.dup(0)) as connection:

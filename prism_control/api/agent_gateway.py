@@ -20,7 +20,7 @@ from prism_contract.errors import (
 )
 from prism_contract.names import validate_device_kind, validate_id, validate_labels, validate_name
 from prism_contract.rpc import tls
-from prism_control.api.forward import Context, LeaderView, not_leader, wait_for_leader
+from prism_control.calls.forward import Context, LeaderView, not_leader, wait_for_leader
 from prism_control.scaling.authority import NodeAuthority, admission_of
 from prism_control.state.joining import GROUP_ADMISSION
 from prism_control.state.machine import Machine

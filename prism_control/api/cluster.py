@@ -15,11 +15,11 @@ from prism.region.v1 import region_pb2
 from prism_contract.addresses import parse_address
 from prism_contract.errors import NoLeaderError, NotLeaderError, PrismError
 from prism_contract.limits import AMOUNT_MAX
-from prism_control.api import validation
-from prism_control.api.context import wait_for_writes
-from prism_control.api.forward import Context, Forwarder, accept_missing, time_left_s
-from prism_control.api.histories.protection import cluster_warnings
-from prism_control.api.records import redundancy
+from prism_control.calls import validation
+from prism_control.calls.context import wait_for_writes
+from prism_control.calls.forward import Context, Forwarder, accept_missing, time_left_s
+from prism_control.data.histories.protection import cluster_warnings
+from prism_control.data.records import redundancy
 from prism_control.raft.types import Member, MemberId
 from prism_control.state.machine import Machine
 

@@ -17,12 +17,13 @@ from prism.agent.v1 import downloads_pb2_grpc
 from prism_contract.downloads import Downloads, Mode, owned_downloads, parse_version, version_name
 from prism_contract.errors import NotLeaderError, PermissionDeniedError
 from prism_contract.image_names import add_owner, without_owner
-from prism_control.api import records, validation
-from prism_control.api.agent_calls import authenticate_node, call_agent, call_options
-from prism_control.api.context import ApiContext, latest_machine
-from prism_control.api.forward import Context
-from prism_control.api.projects.quota import StoredQuota
-from prism_control.api.recordings import settle, usable_heads, versions_of
+from prism_control.calls import validation
+from prism_control.calls.agent_calls import authenticate_node, call_agent, call_options
+from prism_control.calls.context import ApiContext, latest_machine
+from prism_control.calls.forward import Context
+from prism_control.data import records
+from prism_control.data.quota import StoredQuota
+from prism_control.data.recordings import settle, usable_heads, versions_of
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import FinishSave, SavedRow

@@ -15,9 +15,9 @@ from prism_contract.names import generate_id, validate_name
 from prism_contract.rpc import tls
 from prism_contract.rpc.trust import UntrustedError, fetch_certificates, fingerprint_of
 from prism_contract.tokens import with_fingerprint
-from prism_control.api.context import ApiContext, commit
-from prism_control.api.forward import Context
-from prism_control.api.validation import parse_duration_ms
+from prism_control.calls.context import ApiContext, commit
+from prism_control.calls.forward import Context
+from prism_control.calls.validation import parse_duration_ms
 from prism_control.encoding.rows import timestamp
 from prism_control.scaling.authority import NodeAuthority, admission_of
 from prism_control.state.joining import (

@@ -8,9 +8,9 @@ from prism.node.v1 import node_group_pb2_grpc
 
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.names import validate_name
-from prism_control.api.context import ApiContext, commit, latest_machine
-from prism_control.api.forward import Context
-from prism_control.api.validation import parse_duration_ms
+from prism_control.calls.context import ApiContext, commit, latest_machine
+from prism_control.calls.forward import Context
+from prism_control.calls.validation import parse_duration_ms
 from prism_control.encoding.rows import amounts_proto, duration, timestamp
 from prism_control.scaling.schedules import parse_schedule
 from prism_control.scheduler.logs import LogPlanner

@@ -11,18 +11,18 @@ from prism.node.v1 import node_pb2, node_pb2_grpc
 
 from prism_contract.errors import NodeUnreachableError
 from prism_contract.rpc.status import from_peer_error
-from prism_control.api import validation
-from prism_control.api.agent_calls import AGENT_TIMEOUT_S, find_node
-from prism_control.api.context import (
+from prism_control.batching.rates import WatchRates
+from prism_control.calls import validation
+from prism_control.calls.agent_calls import AGENT_TIMEOUT_S, find_node
+from prism_control.calls.context import (
     ApiContext,
     commit,
     current_project,
     image_owner,
     latest_machine,
 )
-from prism_control.api.forward import Context, time_left_s
-from prism_control.api.histories.protection import lag_of_node
-from prism_control.batching.rates import WatchRates
+from prism_control.calls.forward import Context, time_left_s
+from prism_control.data.histories.protection import lag_of_node
 from prism_control.encoding.rows import node_proto
 from prism_control.scheduler.logs import LogPlanner
 from prism_control.scheduler.replicas import count_moving

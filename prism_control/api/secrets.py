@@ -25,7 +25,7 @@ from prism_contract.names import (
     validate_secret_name,
     validate_secret_path,
 )
-from prism_control.api.context import (
+from prism_control.calls.context import (
     ApiContext,
     check_project,
     commit,
@@ -33,8 +33,8 @@ from prism_control.api.context import (
     full_name,
     latest_machine,
 )
-from prism_control.api.forward import Context, accept_missing
-from prism_control.api.waiter import wait_for_pending_deletes
+from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.waiter import wait_for_pending_deletes
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.results import Refused

@@ -11,9 +11,9 @@ from prism.volume.v1 import volume_pb2_grpc
 from prism_contract.errors import InvalidArgumentError, NotFoundError, WrongStateError
 from prism_contract.limits import VOLUME_BYTES_DEFAULT, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN
 from prism_contract.names import generate_id, shorten, validate_name
-from prism_control.api import validation
-from prism_control.api.agent_calls import ask_some, call_agent, call_options, ready_nodes
-from prism_control.api.context import (
+from prism_control.calls import validation
+from prism_control.calls.agent_calls import ask_some, call_agent, call_options, ready_nodes
+from prism_control.calls.context import (
     ApiContext,
     check_project,
     commit,
@@ -21,9 +21,9 @@ from prism_control.api.context import (
     full_name,
     latest_machine,
 )
-from prism_control.api.forward import Context, accept_missing
-from prism_control.api.validation import format_size
-from prism_control.api.waiter import wait_for_pending_deletes
+from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.validation import format_size
+from prism_control.calls.waiter import wait_for_pending_deletes
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NETWORK_VOLUMES_LABEL, NodeRow, NodeState

@@ -37,7 +37,7 @@ from prism_contract.rpc import tls, trust
 from prism_contract.rpc.channels import open_without_client_certificate
 from prism_contract.rpc.status import from_rpc_error
 from prism_contract.tokens import split_token
-from prism_control.api.forward import Context
+from prism_control.calls.forward import Context
 from prism_control.node.own_authority import OwnAuthority
 from prism_control.node.settings import NodeSettings
 from prism_control.state.machine import Machine

@@ -15,8 +15,6 @@ from prism_control.api.access.service import AccessServicer
 from prism_control.api.access.wrong_tokens import AuthFailureLimiter
 from prism_control.api.agent_gateway import GatewayServicer
 from prism_control.api.cluster import ClusterView
-from prism_control.api.context import ApiContext
-from prism_control.api.forward import Forwarder
 from prism_control.api.joining import JoinServicer
 from prism_control.api.login.service import LoginServicer
 from prism_control.api.nodes import NodeServicer
@@ -28,19 +26,21 @@ from prism_control.archive.index import Index
 from prism_control.batching.admission import AdmissionControl
 from prism_control.batching.batcher import Batcher
 from prism_control.batching.rates import CreateRates
+from prism_control.calls.context import ApiContext
+from prism_control.calls.forward import Forwarder
+from prism_control.data.catalogue_keeper import CatalogueKeeper
+from prism_control.data.histories.indexer import Indexer
+from prism_control.data.mover import Mover
 from prism_control.dispatch.dispatcher import Dispatcher
 from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import ControlMetrics
-from prism_control.node.catalogue_keeper import CatalogueKeeper
 from prism_control.node.formation import ClusterFormation, new_cluster_id
 from prism_control.node.gauges import Gauges
 from prism_control.node.identity import as_member, load_identity
-from prism_control.node.indexer import Indexer
 from prism_control.node.local_agent import LocalAgent
 from prism_control.node.machine_tokens import MachineTokens
 from prism_control.node.member import ClusterMember, load_core
-from prism_control.node.mover import Mover
 from prism_control.node.restore import open_data
 from prism_control.node.security import Security
 from prism_control.node.services import add_services

@@ -20,11 +20,8 @@ from prism_contract.rpc.tls import PeerRole
 from prism_control.api.access.service import AccessServicer
 from prism_control.api.agent_gateway import GatewayServicer
 from prism_control.api.cluster import ClusterServicer, ClusterView
-from prism_control.api.context import ApiContext
-from prism_control.api.copies.regions import OtherRegions
-from prism_control.api.copies.table import CopyTable
 from prism_control.api.downloads import DownloadServicer
-from prism_control.api.histories.service import HistoryServicer
+from prism_control.api.histories import HistoryServicer
 from prism_control.api.images.registries import RegistryServicer
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.images.transfers import ImageTransferServicer
@@ -32,7 +29,6 @@ from prism_control.api.joining import JoinServicer
 from prism_control.api.login.service import LoginServicer
 from prism_control.api.node_groups import NodeGroupServicer
 from prism_control.api.nodes import NodeServicer
-from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.projects.service import ProjectServicer
 from prism_control.api.recordings import RecordingServicer
 from prism_control.api.regions.exports import RegionTransferServicer
@@ -44,6 +40,10 @@ from prism_control.api.secrets import SecretServicer
 from prism_control.api.snapshots.files import SnapshotFileServicer
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.api.volumes import VolumeServicer
+from prism_control.calls.context import ApiContext
+from prism_control.data.copies.regions import OtherRegions
+from prism_control.data.copies.table import CopyTable
+from prism_control.data.quota import StoredQuota
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 from prism_daemon_base.grpc_server.server import RpcServer
 

@@ -12,9 +12,9 @@ from prism_contract.names import validate_name
 from prism_contract.rpc import tls
 from prism_control.api.login.config import LoginConfigFile
 from prism_control.batching.request_queue import BatchingSettings
+from prism_control.data.histories.archiver import ArchiveDelays
 from prism_control.driver.compaction import TRAILING_ENTRIES, SnapshotPolicy
 from prism_control.encoding.secret_cipher import read_keys
-from prism_control.node.archiver import ArchiveDelays
 from prism_daemon_base import settings
 from prism_daemon_base.audit import AuditLog
 

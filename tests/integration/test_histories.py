@@ -199,7 +199,7 @@ async def test_a_full_quota_leaves_a_gap_and_fails_no_command(tmp_path: Path) ->
 async def test_a_history_goes_on_through_restarts_and_restores_and_then_expires(
     tmp_path: Path,
 ) -> None:
-    quick = "from prism_control.node import collector; collector._NAMES_S = 0.2"
+    quick = "from prism_control.data import collector; collector._NAMES_S = 0.2"
     async with start(tmp_path, "one", control_prelude=quick) as cluster:
         prism, agent = cluster.prism, cluster.agents["one"]
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")

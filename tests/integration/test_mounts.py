@@ -176,8 +176,8 @@ async def test_a_directory_of_a_snapshot_or_a_step_is_mounted_and_nothing_is_lef
     tmp_path: Path,
 ) -> None:
     quick = """
-from prism_control.api.histories import steps
-from prism_control.node import collector
+from prism_control.data.histories import steps
+from prism_control.data import collector
 collector._NAMES_S, steps._STEP_SNAPSHOT_TTL_MS = 0.2, 3000
 """
     async with start(tmp_path, "one", "two", control_prelude=quick) as cluster:

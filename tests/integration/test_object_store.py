@@ -30,7 +30,7 @@ RANDOM = "busybox head -c 10000000 /dev/urandom"
 FILL = f"({RANDOM}; echo {MARK}; {RANDOM}) > /data"
 SUM = "busybox sha1sum /data"
 #: A leader that looks for garbage ten times as often.
-_QUICK_SWEEPS = "from prism_control.node import collector; collector._STORE_MIN_S /= 10"
+_QUICK_SWEEPS = "from prism_control.data import collector; collector._STORE_MIN_S /= 10"
 
 
 @pytest.fixture

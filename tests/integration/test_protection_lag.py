@@ -9,7 +9,7 @@ from tests.integration.test_catalogue import _SHORT_LEASE, pytestmark, start  # 
 
 #: For control nodes: a lag is reported after two seconds.
 _QUICK_REPORTS = """
-from prism_control.node import log_keeper
+from prism_control.data.histories import log_keeper
 log_keeper._LAG_MS_MAX, log_keeper._POLL_S = 2000, 0.5
 """
 METRIC = "prism_history_lag_seconds"

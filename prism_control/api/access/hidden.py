@@ -14,7 +14,7 @@ from google.protobuf.message_factory import GetMessageClass
 from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_control.api.agent_calls import find_method
+from prism_control.calls.agent_calls import find_method
 
 #: The placeholder that a caller sees instead of each value.
 HIDDEN: Final = "***"

@@ -27,9 +27,9 @@ from prism_contract.names import generate_id, validate_name
 from prism_contract.rpc import tls
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.tokens import with_fingerprint
-from prism_control.api import validation
 from prism_control.api.access.authority import Authority
-from prism_control.api.context import (
+from prism_control.calls import validation
+from prism_control.calls.context import (
     DEFAULT_PROJECT,
     ApiContext,
     check_project,
@@ -38,7 +38,7 @@ from prism_control.api.context import (
     find_exact_sandbox,
     latest_machine,
 )
-from prism_control.api.forward import Context, accept_missing, forwarded_metadata
+from prism_control.calls.forward import Context, accept_missing, forwarded_metadata
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.secrets import TICKET_KEY, PutSecret, SecretRow

@@ -13,14 +13,14 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PermissionDeniedError
 from prism_contract.image_names import parse_registry
 from prism_contract.limits import KIB
-from prism_control.api.context import (
+from prism_control.calls.context import (
     ApiContext,
     check_project,
     commit,
     current_project,
     latest_machine,
 )
-from prism_control.api.forward import Context, accept_missing
+from prism_control.calls.forward import Context, accept_missing
 from prism_control.encoding.rows import timestamp
 from prism_control.encoding.secret_cipher import login_name
 from prism_control.state.commands import RemoveRegistryLogin, SetRegistryLogin

@@ -25,8 +25,8 @@ from prism_contract.image_names import (
     snapshot_name,
 )
 from prism_contract.names import HOST_IMAGE, shorten
-from prism_control.api import records, validation
-from prism_control.api.agent_calls import (
+from prism_control.calls import validation
+from prism_control.calls.agent_calls import (
     AGENT_TIMEOUT_S,
     ask_nodes,
     ask_some,
@@ -41,7 +41,7 @@ from prism_control.api.agent_calls import (
     read_first,
     ready_nodes,
 )
-from prism_control.api.context import (
+from prism_control.calls.context import (
     ApiContext,
     check_project,
     current_project,
@@ -49,11 +49,13 @@ from prism_control.api.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.api.copies.sources import find_object, unreachable
-from prism_control.api.copies.table import CopyTable
-from prism_control.api.forward import Context, time_left_s
-from prism_control.api.images.imports import ImportHandler
-from prism_control.api.images.lookup import (
+from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.waiter import SandboxWaiter
+from prism_control.data import records
+from prism_control.data.copies.sources import find_object, unreachable
+from prism_control.data.copies.table import CopyTable
+from prism_control.data.images.imports import ImportHandler
+from prism_control.data.images.lookup import (
     check_image,
     find_rows,
     image_not_found,
@@ -64,8 +66,8 @@ from prism_control.api.images.lookup import (
     rows_on_node,
     with_snapshot_hint,
 )
-from prism_control.api.images.pulls import PullHandler
-from prism_control.api.images.references import (
+from prism_control.data.images.pulls import PullHandler
+from prism_control.data.images.references import (
     agent_of,
     as_saved,
     confirm,
@@ -73,8 +75,7 @@ from prism_control.api.images.references import (
     parse_new_name,
     show,
 )
-from prism_control.api.projects.quota import RemainingQuota, StoredQuota
-from prism_control.api.waiter import SandboxWaiter
+from prism_control.data.quota import RemainingQuota, StoredQuota
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import FinishSave, SavedRow

@@ -14,16 +14,16 @@ from prism_contract.image_names import (
     without_owner,
 )
 from prism_contract.names import shorten
-from prism_control.api import validation
-from prism_control.api.agent_calls import authenticate_node, open_call, pass_on
-from prism_control.api.context import ApiContext, commit, latest_machine
-from prism_control.api.copies import sources
-from prism_control.api.copies.table import CopyTable
-from prism_control.api.forward import Context
-from prism_control.api.histories.steps import save_step
-from prism_control.api.images.forgeries import ForgeryHandler
-from prism_control.api.images.mounts import MountPins
-from prism_control.api.images.references import nearest_name
+from prism_control.calls import validation
+from prism_control.calls.agent_calls import authenticate_node, open_call, pass_on
+from prism_control.calls.context import ApiContext, commit, latest_machine
+from prism_control.calls.forward import Context
+from prism_control.data.copies import sources
+from prism_control.data.copies.table import CopyTable
+from prism_control.data.histories.steps import save_step
+from prism_control.data.images.forgeries import ForgeryHandler
+from prism_control.data.images.mounts import MountPins
+from prism_control.data.images.references import nearest_name
 from prism_control.state.machine import Machine
 from prism_control.state.model import has_unresolved_image, is_pending_or_starting
 from prism_control.state.nodes import NodeRow

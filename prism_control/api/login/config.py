@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from prism_contract.addresses import Address
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.names import validate_name
-from prism_control.api.context import DEFAULT_PROJECT
+from prism_control.calls.context import DEFAULT_PROJECT
 
 logger = logging.getLogger(__name__)
 

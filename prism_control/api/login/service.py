@@ -20,11 +20,11 @@ from prism_contract.errors import (
 )
 from prism_contract.names import generate_id
 from prism_control.api.access.service import new_token, to_proto
-from prism_control.api.context import DEFAULT_PROJECT, ApiContext, commit
-from prism_control.api.forward import Context
 from prism_control.api.login.config import LoginConfigFile
 from prism_control.api.login.person import Person, identify
 from prism_control.api.login.provider import PendingError, Provider
+from prism_control.calls.context import DEFAULT_PROJECT, ApiContext, commit
+from prism_control.calls.forward import Context
 from prism_control.state.tokens import LOGIN_MARK, PutToken, RemoveToken
 
 logger = logging.getLogger(__name__)

@@ -1,1 +1,1 @@
-"""ProjectService, the use of resources by projects, and their quotas for images and snapshots."""
+"""ProjectService, and the use of resources by projects."""

@@ -14,8 +14,9 @@ from prism_contract.image_names import SNAPSHOT, add_owner
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import generate_id, shorten, validate_name
 from prism_contract.regions import ANY, validate_patterns
-from prism_control.api import validation
-from prism_control.api.context import (
+from prism_control.api.projects.usage import list_usage
+from prism_control.calls import validation
+from prism_control.calls.context import (
     DEFAULT_PROJECT,
     ApiContext,
     check_project,
@@ -24,11 +25,10 @@ from prism_control.api.context import (
     image_owner,
     latest_machine,
 )
-from prism_control.api.forward import Context, accept_missing
-from prism_control.api.projects.quota import stored_amounts
-from prism_control.api.projects.usage import list_usage
-from prism_control.api.records import unknown_snapshots
-from prism_control.api.waiter import wait_for_pending_deletes
+from prism_control.calls.forward import Context, accept_missing
+from prism_control.calls.waiter import wait_for_pending_deletes
+from prism_control.data.quota import stored_amounts
+from prism_control.data.records import unknown_snapshots
 from prism_control.encoding.rows import duration, timestamp
 from prism_control.state import projects
 from prism_control.state.machine import Machine

@@ -7,8 +7,8 @@ from prism.project.v1 import project_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
-from prism_control.api import validation
-from prism_control.api.context import DEFAULT_PROJECT
+from prism_control.calls import validation
+from prism_control.calls.context import DEFAULT_PROJECT
 from prism_control.state.machine import Machine
 from prism_control.state.usage import UsedAmounts
 

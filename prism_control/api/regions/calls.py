@@ -14,10 +14,10 @@ from prism_contract.names import shorten
 from prism_contract.rpc.call_end import CallEnd
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.status import RemoteError, from_rpc_error
-from prism_control.api.agent_calls import early_failure, encode, method_kind
-from prism_control.api.forward import SAFE_TO_RESEND, regional_metadata
 from prism_control.api.sandboxes.batches import failed_item
-from prism_control.api.shared_channels import start_call
+from prism_control.calls.agent_calls import early_failure, encode, method_kind
+from prism_control.calls.forward import SAFE_TO_RESEND, regional_metadata
+from prism_control.calls.shared_channels import start_call
 from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
 from prism_daemon_base.grpc_server.call import ServerCall

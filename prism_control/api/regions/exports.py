@@ -23,17 +23,17 @@ from prism_contract.image_names import (
     snapshot_name,
 )
 from prism_contract.names import validate_name
-from prism_control.api.context import (
+from prism_control.calls.context import (
     ApiContext,
     check_project,
     current_project,
     image_owner,
     latest_machine,
 )
-from prism_control.api.copies import sources
-from prism_control.api.copies.regions import PROJECT_ID, check_policy
-from prism_control.api.forward import Context
-from prism_control.api.snapshots.messages import from_row, without_owners
+from prism_control.calls.forward import Context
+from prism_control.data.copies import sources
+from prism_control.data.copies.regions import PROJECT_ID, check_policy
+from prism_control.data.snapshots.messages import from_row, without_owners
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NODE_LABEL
 from prism_control.state.objects import SavedRow

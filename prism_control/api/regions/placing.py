@@ -20,11 +20,11 @@ from prism_contract.errors import (
 )
 from prism_contract.names import shorten, validate_request_id
 from prism_contract.regions import HERE, matches
-from prism_control.api.context import ApiContext, current_project
-from prism_control.api.forward import REGION
 from prism_control.api.regions.calls import RegionCalls
 from prism_control.api.regions.router import check_may_be_here
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command
+from prism_control.calls.context import ApiContext, current_project
+from prism_control.calls.forward import REGION
 from prism_control.regions.directory import OwnRegion
 from prism_control.regions.exchange import RegionExchange
 from prism_control.scheduler.regions import Candidate, choose, is_tied, needs_of

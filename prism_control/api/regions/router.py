@@ -15,11 +15,11 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_contract.errors import WrongStateError
 from prism_contract.regions import HERE, is_region_pattern, tag_of_region, tag_of_sandbox
 from prism_control.api.access.rules import ROLES
-from prism_control.api.agent_calls import chain, method_kind
-from prism_control.api.context import current_project, wait_for_writes
-from prism_control.api.forward import REGION, time_left_s
 from prism_control.api.regions.calls import RegionCalls, no_region
 from prism_control.api.sandboxes.batches import check_batch
+from prism_control.calls.agent_calls import chain, method_kind
+from prism_control.calls.context import current_project, wait_for_writes
+from prism_control.calls.forward import REGION, time_left_s
 from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
 from prism_daemon_base import caller

@@ -31,8 +31,8 @@ from prism_contract.regions import tag_of_region, validate_region_name
 from prism_contract.rpc import tls, trust
 from prism_contract.rpc.channels import ChannelPool, open_without_client_certificate
 from prism_contract.tokens import split_token
-from prism_control.api.context import ApiContext, commit
-from prism_control.api.forward import Context, accept_missing
+from prism_control.calls.context import ApiContext, commit
+from prism_control.calls.forward import Context, accept_missing
 from prism_control.regions.directory import (
     OwnRegion,
     Summary,

@@ -11,10 +11,6 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract import limits, names
 from prism_contract.errors import InvalidArgumentError, OutcomeUnknownError, PrismError
 from prism_contract.rpc.status import to_status
-from prism_control.api import validation
-from prism_control.api.context import ApiContext, current_project
-from prism_control.api.forward import NOT_PROPOSED, SAFE_TO_RESEND
-from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.name_holders import free_names, wait_created
 from prism_control.api.sandboxes.requests import (
     COMMAND_BYTES,
@@ -22,8 +18,12 @@ from prism_control.api.sandboxes.requests import (
     delete_command,
     row_of,
 )
-from prism_control.api.waiter import SandboxWaiter
 from prism_control.batching.admission import AdmissionControl
+from prism_control.calls import validation
+from prism_control.calls.context import ApiContext, current_project
+from prism_control.calls.forward import NOT_PROPOSED, SAFE_TO_RESEND
+from prism_control.calls.waiter import SandboxWaiter
+from prism_control.data.quota import StoredQuota
 from prism_control.encoding.row_bytes import encode_results
 from prism_control.state.commands import Command, CreateGang, CreateSandbox, Member
 from prism_control.state.machine import Machine

@@ -23,8 +23,10 @@ from prism_contract.errors import (
 from prism_contract.limits import MIB
 from prism_contract.names import NO_WAKE, generate_id
 from prism_contract.rpc.call_end import CallEnd
-from prism_control.api import validation
-from prism_control.api.agent_calls import (
+from prism_control.api.sandboxes.node_loss import RestorableCall
+from prism_control.api.sandboxes.requests import COMMAND_BYTES, resume_command
+from prism_control.calls import validation
+from prism_control.calls.agent_calls import (
     call_agent,
     call_options,
     chain,
@@ -34,17 +36,15 @@ from prism_control.api.agent_calls import (
     pass_on,
     read_first,
 )
-from prism_control.api.context import (
+from prism_control.calls.context import (
     ApiContext,
     commit,
     current_project,
     find_exact_sandbox,
     latest_machine,
 )
-from prism_control.api.forward import Context, time_left_s
-from prism_control.api.sandboxes.node_loss import RestorableCall
-from prism_control.api.sandboxes.requests import COMMAND_BYTES, resume_command
-from prism_control.api.waiter import SandboxWaiter, gone_error, state_error
+from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.waiter import SandboxWaiter, gone_error, state_error
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.state.machine import Machine
 from prism_control.state.model import (

@@ -5,8 +5,8 @@ from itertools import islice
 from typing import Final
 
 from prism_contract.causes import DATA_UNAVAILABLE, REQUESTED
-from prism_control.api.records import holders
-from prism_control.api.waiter import condition_of
+from prism_control.calls.waiter import condition_of
+from prism_control.data.records import holders
 from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of, shape_of_stopped
 from prism_control.state.history_handlers import HISTORY_UNREACHABLE
 from prism_control.state.machine import Machine

@@ -12,20 +12,21 @@ from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import SNAPSHOT, fork_name
 from prism_contract.specs import inherit
-from prism_control.api import records, validation
-from prism_control.api.context import (
+from prism_control.api.sandboxes.name_holders import free_names
+from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command, with_memory_of
+from prism_control.api.sandboxes.specs import with_parent
+from prism_control.calls import validation
+from prism_control.calls.context import (
     ApiContext,
     commit,
     current_project,
     latest_machine,
 )
-from prism_control.api.forward import Context, time_left_s
-from prism_control.api.projects.quota import StoredQuota
-from prism_control.api.sandboxes.name_holders import free_names
-from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command, with_memory_of
-from prism_control.api.sandboxes.specs import with_parent
-from prism_control.api.snapshots.saving import find_source_sandbox, save_disk
-from prism_control.api.waiter import SandboxWaiter
+from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.waiter import SandboxWaiter
+from prism_control.data import records
+from prism_control.data.quota import StoredQuota
+from prism_control.data.snapshots.saving import find_source_sandbox, save_disk
 from prism_control.encoding.rows import sandbox_proto, spec_proto
 from prism_control.state.commands import CreateGang, CreateSandbox, Member
 from prism_control.state.model import SandboxRow

@@ -16,17 +16,17 @@ from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import InvalidArgumentError, NodeUnreachableError
 from prism_contract.rpc import tls
 from prism_contract.rpc.status import RemoteError, to_status
-from prism_control.api import validation
-from prism_control.api.agent_calls import AGENT_TIMEOUT_S, call_agent, call_options
-from prism_control.api.context import (
+from prism_control.api.sandboxes.data_path import DataPath
+from prism_control.calls import validation
+from prism_control.calls.agent_calls import AGENT_TIMEOUT_S, call_agent, call_options
+from prism_control.calls.context import (
     ApiContext,
     current_project,
     find_exact_sandbox,
     latest_machine,
 )
-from prism_control.api.forward import Context
-from prism_control.api.sandboxes.data_path import DataPath
-from prism_control.api.waiter import SandboxWaiter, gone_error, state_error
+from prism_control.calls.forward import Context
+from prism_control.calls.waiter import SandboxWaiter, gone_error, state_error
 from prism_control.state.model import SandboxRow, SandboxState
 from prism_daemon_base import caller
 from prism_daemon_base.audit import AuditLog, level_of

@@ -14,8 +14,8 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract import limits, names
 from prism_contract.errors import InvalidArgumentError, PermissionDeniedError
-from prism_control.api import validation
-from prism_control.api.context import check_project, current_project
+from prism_control.calls import validation
+from prism_control.calls.context import check_project, current_project
 from prism_control.encoding.row_bytes import encode_rows
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow, SandboxState

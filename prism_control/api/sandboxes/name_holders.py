@@ -6,9 +6,9 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.errors import WrongStateError
 from prism_contract.names import generate_id
-from prism_control.api.context import ApiContext
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, delete_command
-from prism_control.api.waiter import SandboxWaiter
+from prism_control.calls.context import ApiContext
+from prism_control.calls.waiter import SandboxWaiter
 from prism_control.state.commands import CreateSandbox
 from prism_control.state.model import (
     GENERATION_FIRST,

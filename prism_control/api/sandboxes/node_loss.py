@@ -15,11 +15,11 @@ from prism.agent.v1 import agent_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.errors import DeadlineError, NodeUnreachableError, PrismError
-from prism_control.api.agent_calls import call_agent, call_options, pass_on
-from prism_control.api.context import ApiContext
-from prism_control.api.forward import Context
-from prism_control.api.histories.protection import raise_if_recovered
-from prism_control.api.waiter import DEADLINE_MARGIN_S, SandboxWaiter, recovery_error
+from prism_control.calls.agent_calls import call_agent, call_options, pass_on
+from prism_control.calls.context import ApiContext
+from prism_control.calls.forward import Context
+from prism_control.calls.waiter import DEADLINE_MARGIN_S, SandboxWaiter, recovery_error
+from prism_control.data.histories.protection import raise_if_recovered
 from prism_control.state.model import SandboxRow, is_placed, is_recovering_from_history
 from prism_control.state.nodes import NodeRow
 from prism_daemon_base import caller

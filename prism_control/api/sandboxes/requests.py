@@ -17,14 +17,14 @@ from prism_contract.errors import (
 )
 from prism_contract.image_names import SNAPSHOT, add_owner, parse_step_name
 from prism_contract.regions import add_tag
-from prism_control.api import validation
-from prism_control.api.context import current_project, full_name, image_owner
-from prism_control.api.recordings import find_recording, users_of, versions_of
 from prism_control.api.sandboxes import specs
 from prism_control.api.sandboxes.network import parse_added_rules
 from prism_control.api.secrets import add_hosts
-from prism_control.api.validation import format_size
-from prism_control.api.waiter import condition_of
+from prism_control.calls import validation
+from prism_control.calls.context import current_project, full_name, image_owner
+from prism_control.calls.validation import format_size
+from prism_control.calls.waiter import condition_of
+from prism_control.data.recordings import find_recording, users_of, versions_of
 from prism_control.encoding.rows import MEMORY_FORMAT_LENGTH_MAX, sanitize_agent_text
 from prism_control.state import commands
 from prism_control.state.commands import Command

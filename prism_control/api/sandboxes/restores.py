@@ -8,21 +8,21 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_contract.errors import WrongStateError
 from prism_contract.image_names import SNAPSHOT, add_owner
 from prism_contract.names import validate_name
-from prism_control.api import validation
-from prism_control.api.context import (
+from prism_control.api.sandboxes.requests import COMMAND_BYTES, row_of
+from prism_control.calls import validation
+from prism_control.calls.context import (
     ApiContext,
     current_project,
     find_exact_sandbox,
     image_owner,
     latest_machine,
 )
-from prism_control.api.copies.sources import not_found
-from prism_control.api.copies.table import CopyTable
-from prism_control.api.forward import Context, time_left_s
-from prism_control.api.histories.protection import raise_if_recovered
-from prism_control.api.histories.steps import save_step
-from prism_control.api.sandboxes.requests import COMMAND_BYTES, row_of
-from prism_control.api.waiter import SandboxWaiter
+from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.waiter import SandboxWaiter
+from prism_control.data.copies.sources import not_found
+from prism_control.data.copies.table import CopyTable
+from prism_control.data.histories.protection import raise_if_recovered
+from prism_control.data.histories.steps import save_step
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.state.commands import RestoreSandbox
 from prism_control.state.machine import Machine

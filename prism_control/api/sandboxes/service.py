@@ -14,18 +14,6 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract import limits, names
 from prism_contract.errors import CompactedError, InvalidArgumentError, NotFoundError, PrismError
-from prism_control.api import validation
-from prism_control.api.agent_calls import encode
-from prism_control.api.context import (
-    ApiContext,
-    check_project,
-    current_project,
-    last_with_name,
-    with_cause,
-)
-from prism_control.api.copies.table import CopyTable
-from prism_control.api.forward import Context, time_left_s
-from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.batches import BatchHandler, check_batch, resolve_batch_retry
 from prism_control.api.sandboxes.data_path import DataPath
 from prism_control.api.sandboxes.explaining import explain
@@ -45,9 +33,21 @@ from prism_control.api.sandboxes.requests import (
     update_command,
 )
 from prism_control.api.sandboxes.restores import check_restore, restore
-from prism_control.api.waiter import DEADLINE_MARGIN_S
 from prism_control.batching.quota_queue import QuotaQueue
 from prism_control.batching.rates import WatchRates
+from prism_control.calls import validation
+from prism_control.calls.agent_calls import encode
+from prism_control.calls.context import (
+    ApiContext,
+    check_project,
+    current_project,
+    last_with_name,
+    with_cause,
+)
+from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.waiter import DEADLINE_MARGIN_S
+from prism_control.data.copies.table import CopyTable
+from prism_control.data.quota import StoredQuota
 from prism_control.encoding.row_bytes import WatchEventCache, encode_row
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.state.commands import Command

@@ -15,7 +15,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_image, snapshot_name
 from prism_control.api.sandboxes.network import parse_network, parse_private_network
 from prism_control.api.secrets import parse_secrets
-from prism_control.api.validation import fingerprint, format_size, parse_duration_ms
+from prism_control.calls.validation import fingerprint, format_size, parse_duration_ms
 from prism_control.encoding.rows import duration
 from prism_control.state.specs import (
     Counts,

@@ -1,1 +1,1 @@
-"""SnapshotService, and the transfers of snapshots between nodes."""
+"""SnapshotService and SnapshotFileService."""

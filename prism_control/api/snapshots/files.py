@@ -9,21 +9,21 @@ from prism.snapshot.v1 import files_pb2, files_pb2_grpc, snapshot_pb2
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.image_names import SNAPSHOT, add_owner
 from prism_contract.names import validate_name
-from prism_control.api import validation
-from prism_control.api.agent_calls import call_leader, only, open_call, pass_on, ready_nodes
-from prism_control.api.context import (
+from prism_control.calls import validation
+from prism_control.calls.agent_calls import call_leader, only, open_call, pass_on, ready_nodes
+from prism_control.calls.context import (
     ApiContext,
     check_project,
     current_project,
     image_owner,
     latest_machine,
 )
-from prism_control.api.copies.sources import not_found, unreachable
-from prism_control.api.copies.table import CopyTable
-from prism_control.api.forward import Context, time_left_s
-from prism_control.api.histories import readers
-from prism_control.api.histories.steps import Step, find_step, make_snapshot, start_before_recovery
-from prism_control.api.snapshots.saving import find_source_sandbox
+from prism_control.calls.forward import Context, time_left_s
+from prism_control.data.copies.sources import not_found, unreachable
+from prism_control.data.copies.table import CopyTable
+from prism_control.data.histories import readers
+from prism_control.data.histories.steps import Step, find_step, make_snapshot, start_before_recovery
+from prism_control.data.snapshots.saving import find_source_sandbox
 from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow

@@ -15,33 +15,34 @@ from prism_contract.errors import (
 )
 from prism_contract.image_names import SNAPSHOT, add_owner, parse_step_name
 from prism_contract.names import validate_labels, validate_name
-from prism_control.api import records, validation
-from prism_control.api.agent_calls import (
+from prism_control.calls import validation
+from prism_control.calls.agent_calls import (
     AGENT_TIMEOUT_S,
     ask_some,
     call_agent,
     call_options,
     ready_nodes,
 )
-from prism_control.api.context import (
+from prism_control.calls.context import (
     ApiContext,
     check_project,
     current_project,
     image_owner,
     latest_machine,
 )
-from prism_control.api.copies.regions import OtherRegions
-from prism_control.api.copies.sources import not_found
-from prism_control.api.forward import Context, time_left_s
-from prism_control.api.histories.steps import describe_step, find_step
-from prism_control.api.projects.quota import StoredQuota
-from prism_control.api.snapshots.messages import (
+from prism_control.calls.forward import Context, time_left_s
+from prism_control.data import records
+from prism_control.data.copies.regions import OtherRegions
+from prism_control.data.copies.sources import not_found
+from prism_control.data.histories.steps import describe_step, find_step
+from prism_control.data.quota import StoredQuota
+from prism_control.data.snapshots.messages import (
     from_row,
     position,
     snapshots_of,
     without_owners,
 )
-from prism_control.api.snapshots.saving import find_source_sandbox, save_disk
+from prism_control.data.snapshots.saving import find_source_sandbox, save_disk
 from prism_control.state.catalogue_handlers import snapshot_exists
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NODE_LABEL, NodeRow

@@ -20,7 +20,7 @@ from prism_contract.errors import StartupError
 from prism_contract.rpc import tls
 from prism_contract.rpc.tls import CertificateFiles, PeerRole
 from prism_control.api.access import rules
-from prism_control.api.agent_calls import method_kind
+from prism_control.calls.agent_calls import method_kind
 from prism_control.node.own_authority import OwnAuthority
 from prism_control.scaling.authority import NodeAuthority
 from prism_daemon_base import certificates

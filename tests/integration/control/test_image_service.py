@@ -20,7 +20,7 @@ from prism_control.state.nodes import PULLS_IMAGES_LABEL
 from tests.calls import response_of
 from tests.image_builder import busybox_image
 from tests.registry import Registry, open_registries
-from tests.unit.control.api.leader import Leader
+from tests.unit.control.leader import Leader
 from tests.unit.control.state.builders import register
 from tests.unit.daemon_base.grpc_server.servers import failure, serving
 

@@ -16,7 +16,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
 from prism.access.v1 import access_pb2_grpc
 
 from prism_contract.rpc.status import RemoteError, from_rpc_error
-from prism_control.api.agent_calls import method_kind
+from prism_control.calls.agent_calls import method_kind
 from prism_daemon_base import tokens
 from tests.integration.harness import ROOT, ControlNode
 

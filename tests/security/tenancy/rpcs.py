@@ -15,7 +15,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from prism_contract.rpc.status import from_rpc_error
 from prism_control.api.access.rules import ROLES
-from prism_control.api.agent_calls import method_kind
+from prism_control.calls.agent_calls import method_kind
 from prism_daemon_base.caller import Role
 from tests.integration.control.tokens import described_methods
 from tests.security.tenancy.answers import Answer, Attempt

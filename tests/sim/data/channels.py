@@ -16,7 +16,7 @@ from grpc import StatusCode
 
 from prism_contract.errors import PrismError
 from prism_contract.rpc.status import DETAILS_KEY, code_from_number, to_status
-from prism_control.api.agent_calls import encode, find_method
+from prism_control.calls.agent_calls import encode, find_method
 from prism_daemon_base import caller
 from tests.sim.data.processes import Condition, Process, current, delay, running_loop
 

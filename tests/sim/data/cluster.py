@@ -13,8 +13,8 @@ from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import NodeUnreachableError, PrismError, SandboxGoneError
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.names import generate_id
-from prism_control.api.agent_calls import call_agent
-from prism_control.node.archiver import ArchiveDelays
+from prism_control.calls.agent_calls import call_agent
+from prism_control.data.histories.archiver import ArchiveDelays
 from prism_control.state.commands import Command, DeleteSandbox
 from prism_control.state.machine import Machine
 from prism_control.state.model import (

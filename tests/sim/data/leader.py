@@ -14,30 +14,30 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prometheus_client import CollectorRegistry
 
 from prism_contract.errors import NotLeaderError, OutcomeUnknownError
-from prism_control.api.context import ApiContext, commit
-from prism_control.api.copies.regions import OtherRegions
-from prism_control.api.copies.table import CopyTable
-from prism_control.api.forward import Forwarder
-from prism_control.api.histories.service import HistoryServicer
+from prism_control.api.histories import HistoryServicer
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.images.transfers import ImageTransferServicer
-from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.forks import ForkHandler, check_fork
 from prism_control.api.sandboxes.requests import create_command
 from prism_control.api.sandboxes.restores import restore
 from prism_control.api.snapshots.service import SnapshotServicer
-from prism_control.api.waiter import SandboxWaiter
 from prism_control.archive.index import Index
 from prism_control.archive.parts import decode_episode, split_part
 from prism_control.archive.protocol import Query, Reply, Update
+from prism_control.calls.context import ApiContext, commit
+from prism_control.calls.forward import Forwarder
+from prism_control.calls.waiter import SandboxWaiter
+from prism_control.data.catalogue_keeper import CatalogueKeeper
+from prism_control.data.copies.regions import OtherRegions
+from prism_control.data.copies.table import CopyTable
+from prism_control.data.histories.archiver import ArchiveDelays
+from prism_control.data.histories.indexer import Indexer
+from prism_control.data.quota import StoredQuota
 from prism_control.driver.replica import Replica
 from prism_control.encoding.logs import set_stream
 from prism_control.encoding.rows import assignment_proto
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import LeaderMetrics
-from prism_control.node.archiver import ArchiveDelays
-from prism_control.node.catalogue_keeper import CatalogueKeeper
-from prism_control.node.indexer import Indexer
 from prism_control.state import commands
 from prism_control.state.commands import Command
 from prism_control.state.events import Event, SandboxChanged

@@ -12,10 +12,9 @@ from prism_agent.data.images.store import ImageStore
 from prism_agent.data.logs import drafts, summaries
 from prism_agent.sandboxes.pull import PullHandler
 from prism_contract.errors import PrismError
-from prism_control.api.copies.table import CopyTable
-from prism_control.api.histories import protection
-from prism_control.node import recoveries
-from prism_control.node.collector import Collector
+from prism_control.data.collector import Collector
+from prism_control.data.copies.table import CopyTable
+from prism_control.data.histories import protection, recoveries
 from prism_control.scheduler.logs import LogPlanner
 from prism_control.state.catalogue import Catalogue, Status
 from prism_control.state.machine import Machine

@@ -51,13 +51,13 @@ def _replacements(
         "prism_": {"time": time, "random": random},
         "prism_contract.names": {"os": Fake(urandom=random.randbytes)},
         "prism_contract.image_names": {"secrets": VirtualSecrets(random)},
-        "prism_control.api.leader_memory": {"secrets": VirtualSecrets(random)},
-        "prism_control.api.histories.steps": {
+        "prism_control.calls.leader_memory": {"secrets": VirtualSecrets(random)},
+        "prism_control.data.histories.steps": {
             "_STEP_SNAPSHOT_TTL_MS": 5000,
             "secrets": VirtualSecrets(random),
         },
-        "prism_control.node.drafts": {"secrets": VirtualSecrets(random)},
-        "prism_control.node.replicator": {
+        "prism_control.data.histories.drafts": {"secrets": VirtualSecrets(random)},
+        "prism_control.data.replicator": {
             "uuid": Fake(uuid4=lambda: Fake(hex=random.randbytes(16).hex()))
         },
         "prism_agent.data.chunks.fetcher": {"threading": Fake(Condition=processes.Condition)},

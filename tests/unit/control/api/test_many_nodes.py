@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 
 from prism_contract.errors import NodeUnreachableError
-from prism_control.api.records import ask_for_copy
 from prism_control.api.sandboxes.node_loss import RestorableCall
+from prism_control.data.records import ask_for_copy
 from prism_control.state.commands import SetNodeImages
 from tests.unit.control.state.builders import Driver, create, register
 

@@ -16,7 +16,7 @@ from prism_control.batching.rates import WatchRates
 from prism_control.state.machine import Machine
 from prism_control.state.model import ObservedState, SandboxState
 from prism_daemon_base.caller import Caller, identity
-from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.leader import CALL, Leader
 from tests.unit.control.state.builders import register
 
 

@@ -15,18 +15,17 @@ from prism.history.v1 import history_pb2 as pb
 
 from prism_contract.errors import WrongStateError
 from prism_contract.limits import MIB
-from prism_control.api.histories import readers
-from prism_control.api.histories.episodes import Searcher, encoded, episode_of, streams_of
 from prism_control.archive import parts, protocol
 from prism_control.archive.database import Database
 from prism_control.archive.protocol import Query, Reply, Update
 from prism_control.archive.queries import Search
 from prism_control.archive.worker import answer
-from prism_control.node import archiver, indexer
+from prism_control.data.histories import archiver, indexer, readers
+from prism_control.data.histories.episodes import Searcher, encoded, episode_of, streams_of
 from prism_control.state.archive_commands import BeginDraft
 from prism_control.state.histories import HistoryRow, Stream
-from tests.unit.control.api.leader import Leader
 from tests.unit.control.archive.test_index import NOW_MS, episode, part
+from tests.unit.control.leader import Leader
 from tests.unit.control.state.builders import register
 from tests.unit.control.state.test_histories import delete, start
 

@@ -15,7 +15,7 @@ from prism_contract.rpc.channels import ChannelPool
 from prism_control.api.regions.calls import RegionCalls
 from prism_control.api.regions.router import RegionRouter
 from prism_control.state.regions import PutRegions, RegionRow
-from tests.unit.control.api.leader import CALL
+from tests.unit.control.leader import CALL
 from tests.unit.control.state.builders import Driver
 from tests.unit.daemon_base.grpc_server.servers import serving
 
@@ -60,7 +60,7 @@ async def test_calls_that_fail_together_go_on_to_a_control_node_that_works(calls
 
 
 async def test_calls_to_one_region_have_a_limit(calls: RegionCalls, monkeypatch):
-    monkeypatch.setattr("prism_control.api.shared_channels._CALLS_MAX", 1)
+    monkeypatch.setattr("prism_control.calls.shared_channels._CALLS_MAX", 1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         row = west(f"127.0.0.1:{silent.getsockname()[1]}")
         for _ in range(2):  # a cancelled call gives its room back

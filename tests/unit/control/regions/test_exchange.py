@@ -32,7 +32,7 @@ from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
 from prism_control.state.specs import ResourceAmounts
 from prism_control.state.tokens import RemoveToken, TokenRow
 from tests.integration.harness import until
-from tests.unit.control.api.leader import Leader
+from tests.unit.control.leader import Leader
 from tests.unit.control.state.builders import Driver, create, register, spec
 from tests.unit.daemon_base.grpc_server.servers import serving
 

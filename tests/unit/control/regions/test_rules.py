@@ -11,16 +11,16 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_contract.errors import NotFoundError, PermissionDeniedError, WrongStateError
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.regions import matches
-from prism_control.api.copies.regions import OtherRegions
-from prism_control.api.copies.sources import digest_of
 from prism_control.api.regions import exports
 from prism_control.api.regions.router import RegionRouter
+from prism_control.data.copies.regions import OtherRegions
+from prism_control.data.copies.sources import digest_of
 from prism_control.scheduler.regions import is_tied
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionRow
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.caller import Caller
-from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.leader import CALL, Leader
 from tests.unit.control.state.builders import register, spec
 
 

@@ -7,8 +7,8 @@ import pytest
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
-from prism_control.api.leader_memory import LeaderMemory
 from prism_control.api.nodes import NodeServicer
+from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.dispatch.inventory import InventoryTracker
 from prism_control.state import commands as c
 from prism_control.state.node_groups import ChangeInstances, InstanceChange, PutNodeGroup

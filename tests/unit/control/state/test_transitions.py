@@ -7,7 +7,7 @@ from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_control.api.waiter import state_error
+from prism_control.calls.waiter import state_error
 from prism_control.encoding.row_bytes import encode_row
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.state import commands as c

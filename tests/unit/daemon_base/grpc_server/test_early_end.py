@@ -15,8 +15,8 @@ from prism_client.aio.forwarding import PortStream
 from prism_client.aio.streams.requests import RequestStream
 from prism_contract.rpc import call_end
 from prism_contract.rpc.status import RemoteError
-from prism_control.api.agent_calls import pass_on
 from prism_control.api.regions.calls import RegionCalls
+from prism_control.calls.agent_calls import pass_on
 
 
 async def answer(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:

@@ -32,7 +32,7 @@ from tests.identity_provider import (
     identity_provider,
     write_login_config,
 )
-from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.leader import CALL, Leader
 
 Check = Callable[[object], Awaitable[dict[str, Any]]]
 

@@ -8,11 +8,11 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import NoLeaderError, PermissionDeniedError, WrongStateError
 from prism_control.api.sandboxes.data_path import DataPath
-from prism_control.api.shared_channels import start_call
+from prism_control.calls.shared_channels import start_call
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.specs import Egress
 from prism_daemon_base import caller
-from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.leader import CALL, Leader
 
 
 def leader_with(state: SandboxState) -> Leader:

@@ -22,7 +22,7 @@ from prism_control.state.objects import (
     EndLeases,
 )
 from prism_control.state.projects import Quota, UpdateProject
-from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.leader import CALL, Leader
 from tests.unit.control.state.builders import create, register, restored
 
 

@@ -16,11 +16,11 @@ from prism_contract.errors import (
 )
 from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_control.api.sandboxes.name_holders import free_names
-from prism_control.api.waiter import SandboxWaiter
+from prism_control.calls.waiter import SandboxWaiter
 from prism_control.state import commands as c
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.specs import OnNodeLoss
-from tests.unit.control.api.leader import CALL, Leader
+from tests.unit.control.leader import CALL, Leader
 from tests.unit.control.state.builders import create, report, reports, with_env
 
 

@@ -9,8 +9,8 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.rpc.status import RemoteError, to_status
-from prism_control.api import validation
 from prism_control.api.sandboxes import specs
+from prism_control.calls import validation
 from prism_control.encoding.rows import spec_proto
 
 Spec = sandbox_pb2.SandboxSpec

@@ -1,0 +1,1 @@
+"""What all work on calls needs: the state, forwarding to the leader, and calls to agents."""

@@ -1,0 +1,1 @@
+"""Coordinates saved data: saves, quotas, copies, logs and garbage collection (docs/data.md)."""

@@ -1,0 +1,361 @@
+"""The leader's task that tells nodes where to send their logs (docs/adr/0200).
+
+Its work depends on the number of nodes and open logs, not on the number of steps. The pure module
+`scheduler.logs` decides where replicas are.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+from prism.agent.v1 import steps_pb2
+
+from prism_contract.errors import PrismError
+from prism_contract.image_names import project_of_owner
+from prism_control.calls.agent_calls import AGENT_TIMEOUT_S, call_agent, call_options, ready_nodes
+from prism_control.calls.context import ApiContext, commit
+from prism_control.data import records
+from prism_control.data.copies.sources import find_by_digest
+from prism_control.data.histories.readers import ask_readers, steps_of, summarize_on
+from prism_control.data.quota import stored_amounts
+from prism_control.encoding.logs import peer_proto
+from prism_control.encoding.rows import sanitize_agent_text
+from prism_control.metrics import LeaderMetrics
+from prism_control.scheduler.logs import LogPlanner, Progress
+from prism_control.state.logs import STORE, ChangeLog, LogRow, PinLogImage, PulledImage, rank_for
+from prism_control.state.nodes import NodeRow, NodeState, object_store_of
+from prism_control.state.objects import Kind, SavedRow
+from prism_daemon_base.objects import object_reference
+
+logger = logging.getLogger(__name__)
+
+#: The longest and the shortest time between two passes.
+_INTERVAL_S, _PAUSE_S = 0.5, 0.05
+#: How often a node is asked about its open logs.
+_POLL_S: Final = 5.0
+#: A longer lag is shown to users, and a node that causes it is replaced and avoided for a while.
+_LAG_MS_MAX, _AVOIDED_S = 10_000, 30.0
+#: Maximum changes in one pass, removals in one call, and finished logs that are copied at a time.
+_CHANGES_MAX, _REMOVALS_MAX, _COPIES_MAX = 500, 100, 32
+
+
+@dataclass(slots=True)
+class _Orders:
+    """What one node must do: the logs that it receives and sends, and the replicas to remove."""
+
+    received: list[LogRow] = field(default_factory=list)
+    sent: list[LogRow] = field(default_factory=list)
+    removals: list[tuple[LogRow, str]] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class _News:
+    """What nodes have said about a log since the last pass, and the log's row at that time."""
+
+    log: LogRow
+    status: steps_pb2.LogStatus | None = None
+    #: Whether nobody can add to what `status` describes.
+    is_final: bool = False
+    removed: list[str] = field(default_factory=list)
+
+
+class LogKeeper:
+    """Keeps the replicas of logs in line with the plan. Each new leader creates a new one.
+
+    Args:
+        api: This control node.
+        short_nodes: Returns the ids of the nodes that have a shortage.
+        metrics: Metrics of the leader.
+    """
+
+    def __init__(
+        self, api: ApiContext, short_nodes: Callable[[], Collection[str]], metrics: LeaderMetrics
+    ) -> None:
+        self._api, self._short_nodes, self._metrics = api, short_nodes, metrics
+        self._wake, self._group = asyncio.Event(), asyncio.TaskGroup()
+        #: The ids of the logs for the next pass, and for one of the next passes.
+        self._watched, self._unchecked = (
+            set[str](),
+            dict.fromkeys(api.machine().histories.logs.rows),
+        )
+        #: The ids of the logs that lack a replica until some node changes.
+        self._stuck: set[str] = set()
+        #: The role of each node at the last pass.
+        self._roles: set[tuple[object, ...]] = set()
+        self._news: dict[str, _News] = {}
+        #: By the id of a log and a place: the loop time until which the place is avoided.
+        self._avoided: dict[tuple[str, str], float] = {}
+        #: By node id: a summary of the orders that the node has, and until when that is enough.
+        self._delivered: dict[str, tuple[object, float]] = {}
+        #: By the id of an incomplete log: its size, as a node has last reported it.
+        self._open_bytes: dict[str, int] = {}
+        #: The keys of the jobs that `_start` runs now.
+        self._jobs: set[object] = set()
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        async with self._group:
+            self._group.create_task(self._notice_new_logs())
+            while True:
+                self._wake.clear()
+                if self._api.machine().histories.logs.rows:
+                    await self._plan()
+                    self._count_bytes()
+                    self._send_orders()
+                else:
+                    self._count_bytes()
+                    self._metrics.history_lag.set(0)
+                await asyncio.sleep(_PAUSE_S)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_INTERVAL_S):
+                        await self._wake.wait()
+
+    async def _notice_new_logs(self) -> None:
+        while True:
+            count = len(self._api.machine().histories.logs.busy)
+            await self._api.changed.wait()
+            if len(self._api.machine().histories.logs.busy) > count:
+                self._wake.set()
+
+    def _start(self, key: object, job: Callable[[], Awaitable[None]], pause_s: float) -> None:
+        """Run a job, unless one with this key runs or has ended less than `pause_s` ago."""
+
+        async def run() -> None:
+            try:
+                await job()
+            except PrismError as error:
+                logger.debug("a job for logs has failed: %s: %s", key, error)
+            await asyncio.sleep(pause_s)
+            self._jobs.remove(key)
+
+        if key not in self._jobs:
+            self._jobs.add(key)
+            self._group.create_task(run())
+
+    # ── changes of the state ──
+
+    async def _plan(self) -> None:
+        machine, now_s = self._api.machine(), asyncio.get_running_loop().time()
+        logs, now_ms = machine.histories.logs, time.time_ns() // 1_000_000
+        planner = LogPlanner(machine, self._api.copies_wanted, self._short_nodes())
+        self._watch_changed_nodes(planner)
+        self._avoided = {key: end_s for key, end_s in self._avoided.items() if end_s > now_s}
+        news, self._news, changes = self._news, {}, list[tuple[ChangeLog, int]]()
+        copies = sum(logs.rows[it].is_complete and bool(logs.rows[it].joining) for it in logs.busy)
+        for _ in range(min(len(self._unchecked), _CHANGES_MAX)):
+            self._watched.add(self._unchecked.popitem()[0])
+        watched, self._watched = sorted(self._watched | logs.busy), set()
+        for log in filter(None, map(logs.rows.get, watched)):
+            known, progress = self._apply_news(planner, log, news.get(log.id), now_ms)
+            avoided = [place for key, place in self._avoided if key == log.id]
+            new = planner.plan(known, progress, avoided, now_ms)
+            begins_copy = log.is_complete and bool(new.joining) and not log.joining
+            copies += begins_copy
+            is_deferred = begins_copy and copies > _COPIES_MAX
+            if new != log and not is_deferred:
+                changes.append((ChangeLog.to(new), 512))
+            if is_deferred:
+                self._unchecked[log.id] = None
+            elif new != log or log.id in logs.busy or avoided or planner.is_recent(log, now_ms):
+                self._watched.add(log.id)
+            elif not planner.is_settled(log):
+                self._stuck.add(log.id)
+        since_ms = min((logs.rows[it].lag_since_ms for it in logs.lagging), default=now_ms)
+        self._metrics.history_lag.set((now_ms - since_ms) / 1000)
+        if changes:
+            with contextlib.suppress(PrismError):  # a later pass finds these changes again
+                await self._api.submit_all(changes[:_CHANGES_MAX])
+
+    def _watch_changed_nodes(self, planner: LogPlanner) -> None:
+        machine, roles = self._api.machine(), planner.roles
+        common = frozenset(roles.stores), roles.staying <= roles.grouped
+        sets = roles.staying, roles.idle, {it.id for it in roles.receivers}
+        latest: set[tuple[object, ...]] = {
+            (it.id, it.state, common, *(it.id in each for each in sets)) for it in machine.nodes()
+        }
+        if latest != self._roles:
+            self._unchecked.update(dict.fromkeys(sorted(self._stuck)))
+            self._stuck.clear()
+        elif len(self._stuck) > 2 * len(machine.histories.logs.rows):
+            self._stuck.intersection_update(machine.histories.logs.rows)
+        for node_id in sorted({str(it[0]) for it in latest ^ self._roles}):
+            self._unchecked.update((it.id, None) for it in machine.histories.logs.held_by(node_id))
+        self._roles = latest
+
+    def _apply_news(
+        self, planner: LogPlanner, log: LogRow, news: _News | None, now_ms: int
+    ) -> tuple[LogRow, Progress]:
+        if log.problem and log.writer not in planner.roles.sources:
+            log = replace(log, problem="", lag_since_ms=0)
+        if news is None or news.log.epoch != log.epoch:
+            return log, Progress()
+        log = replace(log, stale=tuple(it for it in log.stale if it not in news.removed))
+        if (status := news.status) is None or status.epoch != log.epoch:
+            return log, Progress()
+        if status.size_bytes < log.size_bytes:  # this replica must not replace a good one
+            return log, Progress()
+        others = [it for it in log.places if it != log.writer]
+        if others and all(it in status.targets and status.targets[it].segments for it in others):
+            log = replace(log, size_bytes=max(1, log.size_bytes))
+        failed = {key: it.problem for key, it in sorted(status.targets.items()) if it.problem}
+        problem = ""
+        if status.lag_ms > _LAG_MS_MAX:
+            end_s = asyncio.get_running_loop().time() + _AVOIDED_S
+            self._avoided.update(((log.id, it), end_s) for it in log.places if it in failed)
+            problem = planner.obstacle(log) or next(iter(failed.values()), "its replica is slow")
+        elif len(log.holders) > 1:  # if the other holders are lost, even sent steps are not safe
+            problem = planner.obstacle(log)
+        if not problem and status.gap_ms > _LAG_MS_MAX:
+            problem = "steps of a restorable sandbox have no files: its quota or disk may be full"
+        if log.writer in planner.roles.sources and not log.is_complete:
+            lag_ms = max(status.lag_ms, status.gap_ms)
+            since_ms = (log.lag_since_ms or max(1, now_ms - lag_ms)) * bool(problem)
+            log = replace(log, problem=sanitize_agent_text(problem, 300), lag_since_ms=since_ms)
+        is_complete = status.is_complete and news.is_final and news.log.streams == log.streams
+        caught_up = [key for key, it in status.targets.items() if it.has_caught_up]
+        return log, Progress(caught_up, status.size_bytes if is_complete else None)
+
+    # ── calls to nodes ──
+
+    def _send_orders(self) -> None:
+        machine = self._api.machine()
+        planner, logs = LogPlanner(machine), machine.histories.logs
+        orders = defaultdict(_Orders, {key: _Orders() for key in self._delivered})
+        for log in map(logs.rows.__getitem__, sorted(logs.busy)):
+            source = planner.source_of(log)
+            for place in log.places if log.joining or not log.is_complete else ():
+                is_source = source is not None and place == source.id
+                (orders[place].sent if is_source else orders[place].received).append(log)
+            for place in log.stale if planner.may_remove_stale(log) else ():
+                orders[self._remover_of(log, place)].removals.append((log, place))
+            for image in (it for it in log.images if not it.pin):
+                self._start((log.id, image), partial(self._pin_image, log, image), _POLL_S)
+            if log.store and not (source or log.is_complete or machine.node(log.writer)):
+                self._start(log.id, partial(self._measure_orphan, log), _POLL_S)
+        rooms = self._room_bytes({project_of_owner(logs.rows[it].owner) for it in logs.busy})
+        for node_id, each in orders.items():
+            if (node := machine.node(node_id)) is None or node.state is NodeState.LOST:
+                self._delivered.pop(node_id, None)
+            else:
+                self._deliver_if_due(node, each, rooms)
+
+    def _remover_of(self, log: LogRow, place: str) -> str:
+        """Return the id of the node that removes a replica now; empty if none does."""
+        if not place.startswith(STORE):
+            return place
+        if log.writer in log.stale:
+            return ""  # it may still be writing to the store, even if it is LOST
+        nodes = [
+            it for it in ready_nodes(self._api.machine()) if STORE + object_store_of(it) == place
+        ]
+        return min(nodes, key=lambda it: rank_for(log.id, it)).id if nodes else ""
+
+    def _deliver_if_due(self, node: NodeRow, orders: _Orders, rooms: dict[str, int]) -> None:
+        machine, now_s = self._api.machine(), asyncio.get_running_loop().time()
+        written = [it for it in orders.sent if it.writer == node.id and not it.is_complete]
+        room = {key: rooms[key] for it in written if (key := project_of_owner(it.owner)) in rooms}
+        epochs = [[(it.id, it.epoch) for it in each] for each in (orders.received, orders.sent)]
+        # The room changes all the time. Nodes get it early only if it has doubled or halved.
+        summary = node.incarnation, epochs, {key: it.bit_length() for key, it in room.items()}
+        delivered, until_s = self._delivered.get(node.id, (None, 0.0))
+        is_awaited = any(it.joining for it in orders.sent) or not all(
+            machine.histories.is_written(it.id) for it in written
+        )
+        is_awaited |= any(len(it.holders) > 1 and not it.size_bytes for it in written)
+        is_old = any(epochs) and now_s >= until_s
+        if summary != delivered or is_old or is_awaited or orders.removals:
+            self._start(node.id, partial(self._deliver, node, orders, room, summary), 0)
+
+    async def _deliver(
+        self, node: NodeRow, orders: _Orders, room: dict[str, int], summary: object
+    ) -> None:
+        machine, request = self._api.machine(), steps_pb2.UpdateLogsRequest(room_bytes=room)
+        request.orders.extend(map(_order, orders.received))
+        for log in orders.sent:
+            request.orders.append(_order(log))
+            # Nobody sends to the writer, unless it has given up its replica.
+            for place in log.joining + tuple(it for it in log.holders if it != log.writer):
+                if place.startswith(STORE):
+                    request.orders[-1].targets.add(place=place)
+                elif place != node.id and (peer := machine.node(place)) is not None:
+                    request.orders[-1].targets.add(place=place, node=peer_proto(peer))
+        removals = orders.removals[:_REMOVALS_MAX]
+        request.removals.extend(_order(log, place) for log, place in removals)
+        final = {
+            log.id
+            for log in orders.sent
+            if not machine.histories.is_written(log.id)
+            and (log.writer == node.id or machine.node(log.writer) is None)
+        }
+        call = steps_of(self._api, node).UpdateLogs(request, **call_options(AGENT_TIMEOUT_S))
+        answer = await call_agent(call, node.name)
+        self._delivered[node.id] = summary, asyncio.get_running_loop().time() + _POLL_S
+        for log in (it for it in orders.sent if it.id in answer.logs):
+            news = self._news_of(log)
+            news.status, news.is_final = answer.logs[log.id], log.id in final
+            self._open_bytes[log.id] = news.status.size_bytes
+        for number, (log, place) in enumerate(removals):
+            if number in answer.removed:
+                self._news_of(log).removed.append(place)
+
+    def _news_of(self, log: LogRow) -> _News:
+        if (news := self._news.get(log.id)) is None or news.log is not log:
+            news = self._news[log.id] = _News(log)
+        return news
+
+    async def _measure_orphan(self, log: LogRow) -> None:
+        """Complete a log in the object store whose writer was removed."""
+        api = self._api
+        found = await ask_readers(api.machine(), log, lambda it: summarize_on(api, it, log, ()))
+        status = steps_pb2.LogStatus(epoch=log.epoch, is_complete=True, size_bytes=found.size_bytes)
+        self._news[log.id] = _News(log, status, is_final=True)
+
+    async def _pin_image(self, log: LogRow, pulled: PulledImage) -> None:
+        """Make an object of a pulled image, so that steps do not depend on its registry."""
+        api = self._api
+        writers = [it for it in ready_nodes(api.machine()) if it.id == log.writer]
+        known = api.machine().catalogue.with_digest(log.owner, pulled.digest)
+        if bases := [it for it in known if it.kind is Kind.BASE and not writers]:
+            await commit(api, PinLogImage(log.id, "", bases[0]), bases[0].row_bytes)
+        for image, node in await find_by_digest(api, log.owner, pulled.digest, writers):
+            records.check_ids(node.name, image.content_digest)
+            async with records.leased(api) as lease:
+                base = SavedRow(
+                    object_reference(log.owner, lease), pulled.name, Kind.BASE, pulled.digest,
+                    image.content_digest, min(sum(image.layer_sizes), 2**60),
+                    time.time_ns() // 1_000_000, node.id, is_named=False,
+                )  # fmt: skip
+                await commit(api, PinLogImage(log.id, lease, base), base.row_bytes)
+            api.memory.mark_for_replication([base.reference])
+
+    def _count_bytes(self) -> None:
+        logs, reported = self._api.machine().histories.logs, self._open_bytes
+        self._open_bytes, totals = {}, logs.complete_bytes.copy()
+        for log in map(logs.rows.__getitem__, logs.busy):
+            if log.holders and log.counts_for_quota and not log.is_complete:
+                self._open_bytes[log.id] = max(log.size_bytes, reported.get(log.id, 0))
+                totals[log.owner] += self._open_bytes[log.id]
+        self._api.memory.log_bytes = totals
+
+    def _room_bytes(self, projects: set[str]) -> dict[str, int]:
+        """Return the remaining snapshot quota of each of these projects that has such a quota."""
+        room = {}
+        for project in sorted(projects):
+            if (row := self._api.machine().project(project)) and row.quota.snapshot_bytes:
+                used_bytes = stored_amounts(self._api, project).snapshot_bytes
+                room[project] = max(0, row.quota.snapshot_bytes - used_bytes)
+        return room
+
+
+def _order(log: LogRow, place: str = "") -> steps_pb2.LogOrder:
+    store = place.removeprefix(STORE) if place.startswith(STORE) else ""
+    return steps_pb2.LogOrder(
+        log=steps_pb2.Log(id=log.id, key=log.key, store=store), epoch=log.epoch
+    )

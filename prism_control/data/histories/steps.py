@@ -1,0 +1,261 @@
+"""Finds steps in the logs, and makes snapshots of them."""
+
+import contextlib
+import secrets
+import time
+from collections.abc import Callable
+from typing import Final, NamedTuple, TypeAlias
+
+from msgspec.structs import replace
+from prism.agent.v1 import steps_pb2
+from prism.sandbox.v1 import sandbox_pb2
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_contract.errors import AlreadyExistsError, NotFoundError, WrongStateError
+from prism_contract.image_names import SNAPSHOT, add_owner, parse_step_name, split_owner, step_name
+from prism_contract.limits import SNAPSHOT_LAYERS_MAX
+from prism_contract.names import HOST_IMAGE
+from prism_control.calls.agent_answers import WrongAnswerError
+from prism_control.calls.agent_calls import call_agent, call_options
+from prism_control.calls.context import ApiContext, commit
+from prism_control.calls.waiter import SandboxWaiter
+from prism_control.data import records
+from prism_control.data.histories.episodes import find_history, image_name
+from prism_control.data.histories.readers import (
+    ask_readers,
+    can_read,
+    log_of,
+    readers_of,
+    steps_of,
+    summarize,
+    summarize_on,
+)
+from prism_control.encoding.logs import log_proto, peer_proto
+from prism_control.encoding.rows import assignment_proto, timestamp
+from prism_control.state.histories import HistoryRow, Stream
+from prism_control.state.logs import LogRow, PulledImage
+from prism_control.state.machine import Machine
+from prism_control.state.model import SandboxRow, new_sandbox
+from prism_control.state.nodes import NodeRow, NodeState
+from prism_control.state.objects import Kind, RemoveNames, SavedRow
+from prism_daemon_base.objects import known_as, no_step, object_reference
+
+#: `CopyTable.pulling`.
+Pulling: TypeAlias = Callable[[str, str], contextlib.AbstractContextManager[None]]
+#: The snapshot of a step keeps its name for this time. It is created again when it is needed.
+_STEP_SNAPSHOT_TTL_MS: Final = 600_000
+#: Timeout for saving a step. The node may first have to get its data from the object store.
+_SAVE_TIMEOUT_S: Final = 600.0
+#: The fields of a step's snapshot that its node provides. The leader sets all others.
+_DATA_FIELDS: Final = (
+    "content_digest", "data_bytes", "needs_disk", "hole_bytes", "file_bytes", "image_digest",
+    "image_content_digest", "image_bytes",
+)  # fmt: skip
+
+
+class Step(NamedTuple):
+    """Where a step is, if it exists."""
+
+    history: HistoryRow
+    stream: Stream
+    log: LogRow
+    number: int
+
+    @property
+    def name(self) -> str:
+        """The name of its snapshot, with snapshot:// and the owner."""
+        return add_owner(self.history.owner, SNAPSHOT + step_name(self.history.id, self.number))
+
+    @property
+    def pulled(self) -> list[PulledImage]:
+        """The image of a registry that its stream has used, if any."""
+        return [it for it in self.log.images if it.digest == self.stream.pulled]
+
+    def needs(self, machine: Machine) -> list[SavedRow]:
+        """Return the objects that a node may have to fetch to read the step's files."""
+        pins = self.history.base, *self.history.pins, *(it.pin for it in self.pulled)
+        return [*filter(None, map(machine.catalogue.rows.get, pins))]
+
+    def for_node(self, machine: Machine, node: NodeRow) -> steps_pb2.StepFiles:
+        """Return what a node needs to read the step's files."""
+        spec = _spec_of(self.history)
+        spec = sandbox_pb2.SandboxSpec(mounts=spec.mounts, volumes=spec.volumes)
+        files = steps_pb2.StepFiles(
+            log=log_proto(self.log, node.id), stream=self.stream.id, name=self.name,
+            base=self.history.base, spec=spec.SerializeToString(),
+        )  # fmt: skip
+        for row in self.needs(machine):
+            if not row.is_snapshot:
+                files.images.add(digest=row.id, reference=row.reference)
+        for pulled in self.pulled:
+            files.images.add(digest=pulled.digest, reference=pulled.name)
+        return files
+
+
+def _spec_of(history: HistoryRow) -> sandbox_pb2.SandboxSpec:
+    return assignment_proto(new_sandbox(history.id, history.name, history.spec, 0, 0)).spec
+
+
+def start_before_recovery(sandbox: SandboxRow) -> str:
+    """Return the name of the step with a sandbox's initial files.
+
+    The name is empty if the sandbox's node still has these files. After a recovery, the node would
+    mistake the step of the recovery for the start of the sandbox.
+
+    Raises:
+        WrongStateError: That step is not known.
+    """
+    if sandbox.recovery is None or not sandbox.recovery.pin:
+        return ""
+    if sandbox.restored_revision:
+        raise WrongStateError(
+            f"sandbox {sandbox.name} has gone back to a step, and its initial files are not "
+            "known: compare with a snapshot, or with a step of its history",
+            reason="START_UNKNOWN",
+        )
+    return step_name(sandbox.id, 0)
+
+
+async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> Step | None:
+    """Return where a step is; None if a name does not have that form.
+
+    Args:
+        api: This control node, whose state must be up to date.
+        name: The name of a snapshot, with snapshot:// and its owner.
+        must_exist: Ask a node even if only one stream can have the step.
+
+    Raises:
+        NotFoundError: There is no such step.
+    """
+    owner, plain = split_owner(name)
+    if (parsed := parse_step_name(plain.removeprefix(SNAPSHOT))) is None:
+        return None
+    (sandbox_id, number), note = parsed, ""
+    if sandbox_id in api.machine().histories.of_owner(owner):
+        await SandboxWaiter(api).wait_if_deleting(sandbox_id)
+        # A create returns before the node records step 0. Later starts can need that step.
+        row = api.machine().sandbox_by_id(sandbox_id)
+        if row and not number and row.generation <= 1 and row.start_count <= 1:
+            await SandboxWaiter(api).wait_started([sandbox_id], float("inf"))
+    found = await find_history(api, owner, sandbox_id)
+    if found is None or (history := found.row).id != sandbox_id:
+        raise no_step(sandbox_id, number, "it has no history, or that was removed or has expired")
+    for stream in (it for it in history.streams if it.may_have(number)):
+        if must_exist or (stream.last_step is None and stream is not history.streams[-1]):
+            summary = (await summarize(api, [stream], waits=True))[stream]
+            if not (summary.steps and summary.first_step <= number <= summary.last_step):
+                note = note or summary.problem
+                continue
+        return Step(history, stream, log_of(api.machine(), stream), number)
+    raise no_step(sandbox_id, number, note)
+
+
+def describe_step(machine: Machine, step: Step) -> snapshot_pb2.Snapshot:
+    """Describe the snapshot of a step without its data. Names include the owner."""
+    history = step.history
+    snapshot = snapshot_pb2.Snapshot(
+        id=step_name(history.id, step.number), name=step.name.removeprefix(SNAPSHOT),
+        kind=snapshot_pb2.SNAPSHOT_KIND_STEP, image=image_name(machine, history),
+        disk_bytes=history.spec.disk_bytes, sandbox_id=history.id, sandbox_name=history.name,
+        create_time=timestamp(history.create_ms), spec=_spec_of(history),
+    )  # fmt: skip
+    snapshot.spec.image = step.name
+    snapshot.spec.parent.sandbox_id, snapshot.spec.parent.step = history.id, step.number
+    return snapshot
+
+
+async def save_step(api: ApiContext, name: str, pulling: Pulling) -> None:
+    """If `name` is a step, call `make_snapshot`; else do nothing. Raises a PrismError."""
+    if (step := await find_step(api, name)) is not None:
+        await make_snapshot(api, step, pulling)
+
+
+async def make_snapshot(
+    api: ApiContext, step: Step, pulling: Pulling, target: NodeRow | None = None
+) -> SavedRow:
+    """Return a snapshot of a step that a READY node has. Its name lasts some minutes.
+
+    Args:
+        api: The leader.
+        step: The step.
+        pulling: Lets the node fetch what it lacks.
+        target: The node of a recovery. Only it and the writer are trusted with the files, so it
+            reads the other replicas itself, and checks their signatures.
+
+    Raises:
+        PrismError: There is no such step, it has no files, or no node can read them.
+    """
+    machine = api.machine()
+    if (known := machine.catalogue.named(step.name)) is not None:
+        is_new = known.reference in machine.catalogue.awaited
+        holders = map(machine.node, [known.node_id] if is_new else machine.catalogue.holders(known))
+        is_trusted = target is None or known.node_id in (target.id, step.log.writer)
+        if is_trusted and any(it is not None and it.state is NodeState.READY for it in holders):
+            return known
+        with contextlib.suppress(NotFoundError):
+            await commit(api, RemoveNames((known.reference,)), 128)
+    nodes = sorted(readers_of(machine, step.log), key=lambda it: bool(it.drain_ms))
+    if target is not None and can_read(target, step.log):
+        # Other nodes without a replica would only read the same object store.
+        nodes = [target, *(it for it in nodes if it.id in {*step.log.holders} - {target.id})]
+
+    async def save(node: NodeRow) -> None:
+        files = step.for_node(machine, node)
+        if target is not None and node.id not in (target.id, step.log.writer):
+            files.log.ticket = secrets.token_hex(16)
+            files.log.node.CopyFrom(peer_proto(node))
+            await summarize_on(api, node, step.log, (), ticket=files.log.ticket)
+            node = target
+        await _save(api, step, files, node, pulling, is_recovery=target is not None)
+
+    await ask_readers(machine, step.log, save, nodes)
+    if (saved := api.machine().catalogue.named(step.name)) is None:
+        raise no_step(step.history.id, step.number)
+    return saved
+
+
+async def _save(
+    api: ApiContext,
+    step: Step,
+    files: steps_pb2.StepFiles,
+    node: NodeRow,
+    pulling: Pulling,
+    *,
+    is_recovery: bool,
+) -> None:
+    machine, history = api.machine(), step.history
+    async with records.leased(api) as lease:
+        name = object_reference(history.owner, lease, is_snapshot=True).removeprefix(SNAPSHOT)
+        request = steps_pb2.SaveStepRequest(step=files, name=name)
+        with contextlib.ExitStack() as stack, known_as(step.name):
+            for row in (needs := step.needs(machine)):
+                stack.enter_context(pulling(node.id, row.reference))
+            call = steps_of(api, node).SaveStep(request, **call_options(_SAVE_TIMEOUT_S))
+            saved = await call_agent(call, node.name)
+        if (
+            saved.name != name
+            or len(saved.layers) > SNAPSHOT_LAYERS_MAX
+            or saved.ByteSize() > 2**14
+        ):
+            raise WrongAnswerError(f"node {node.name} has described the step wrongly")
+        snapshot = describe_step(machine, step)
+        for field in _DATA_FIELDS:
+            setattr(snapshot, field, getattr(saved, field))
+        snapshot.layers.extend(saved.layers)
+        snapshot.programs.extend(saved.programs)
+        snapshot.host_directories.extend(saved.host_directories)
+        snapshot.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + _STEP_SNAPSHOT_TTL_MS)
+        content = saved.image_digest, saved.image_content_digest
+        image = next((it for it in needs if not it.is_snapshot and it.content == content), None)
+        snapshot.image = image.name if image else snapshot.image if content[0] else HOST_IMAGE
+        command = records.snapshot_save(api, lease, step.name, snapshot, node)
+        row = replace(
+            command.rows[0], kind=Kind.STEP, sandbox_id=history.id, stream=step.stream.id,
+            log_id=step.stream.log_id if history.expire_ms else "",
+            parent=image.reference if image else "", save_ms=saved.create_time.ToMilliseconds(),
+            mounted=tuple(it.pin for it in history.spec.image_mounts if it.pin),
+        )  # fmt: skip
+        command = replace(command, rows=(row,), base=None if image else command.base)
+        # A concurrent call may have created the snapshot already.
+        with contextlib.suppress(AlreadyExistsError):
+            await commit(api, replace(command, is_recovery=is_recovery), row.row_bytes)

@@ -1,0 +1,1 @@
+"""Lets nodes pull, import, save and remove images, and resolves their names."""

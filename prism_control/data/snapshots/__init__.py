@@ -1,0 +1,1 @@
+"""Lets nodes save snapshots, and describes them to clients."""

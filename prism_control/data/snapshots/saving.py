@@ -1,0 +1,115 @@
+"""Lets a node save the disk of a sandbox, for a snapshot or for forks."""
+
+from msgspec.structs import replace
+from prism.snapshot.v1 import snapshot_pb2 as pb
+
+from prism_contract.errors import WrongStateError
+from prism_contract.image_names import SNAPSHOT, add_owner
+from prism_contract.limits import STEP_MAX
+from prism_contract.names import generate_id
+from prism_control.calls.agent_answers import WrongAnswerError
+from prism_control.calls.agent_calls import call_agent, call_options
+from prism_control.calls.context import ApiContext, find_exact_sandbox
+from prism_control.calls.waiter import SandboxWaiter, condition_of
+from prism_control.data import records
+from prism_control.data.snapshots.messages import snapshots_of
+from prism_control.encoding.rows import assignment_proto
+from prism_control.state.machine import Machine
+from prism_control.state.model import SandboxRow, SandboxState
+from prism_control.state.nodes import NodeRow
+from prism_control.state.objects import FinishSave
+from prism_daemon_base.objects import known_as, object_reference
+
+
+async def find_source_sandbox(
+    api: ApiContext, machine: Machine, reference: str, left_s: float
+) -> tuple[SandboxRow, NodeRow]:
+    """Return a sandbox whose disk is to be saved, and its node. Wait if it is starting.
+
+    Raises:
+        NotFoundError: There is no such sandbox.
+        WrongStateError: It has no disk.
+    """
+    sandbox = find_exact_sandbox(machine, reference)
+    sandbox = await SandboxWaiter(api).wait_if_starting(sandbox, left_s)
+    node = machine.node(sandbox.node_id)
+    if node is None or sandbox.state in (SandboxState.LOST, SandboxState.DELETED):
+        text = f"sandbox {sandbox.name} is {sandbox.state.public.name}"
+        error = WrongStateError(f"{text}; a copy of its disk needs READY, PAUSED or STOPPED")
+        raise condition_of(sandbox).explain(error)
+    return sandbox, node
+
+
+async def save_disk(
+    api: ApiContext,
+    lease: str,
+    sandbox: SandboxRow,
+    request: pb.CreateSnapshotRequest,
+    timeout_s: float | None,
+    snapshot_id: str = "",
+) -> tuple[pb.Snapshot, FinishSave]:
+    """Let a node write a snapshot. Return it with owners, and the command that adds it.
+
+    Args:
+        api: The leader.
+        lease: The lease, which was taken for the sandbox.
+        sandbox: The sandbox.
+        request: The request, with a name that has no owner.
+        timeout_s: Timeout for the call to the node; None means no limit.
+        snapshot_id: The id that clients see; empty means a new one.
+    """
+    machine = api.machine()
+    node, owner = machine.find_node(sandbox.node_id), machine.image_owner(sandbox.project)
+    name, catalogue = add_owner(owner, SNAPSHOT + request.name), machine.catalogue
+    agent_request = pb.CreateSnapshotRequest()
+    agent_request.CopyFrom(request)
+    agent_request.sandbox = sandbox.id
+    agent_request.ClearField("labels")
+    agent_request.name = object_reference(owner, lease, is_snapshot=True).removeprefix(SNAPSHOT)
+    call = snapshots_of(api, node).CreateSnapshot(agent_request, **call_options(timeout_s))
+    with known_as(name):
+        snapshot = await call_agent(call, node.name)
+    if snapshot.name != agent_request.name:
+        raise WrongAnswerError(f"node {node.name} has stored the snapshot under another name")
+    if request.require_memory and not snapshot.memory_format:
+        raise WrongStateError(
+            f"the programs of sandbox {sandbox.name} cannot be saved. That needs a running virtual "
+            "machine with an image and without volumes; leave out with_memory to save only files"
+        )
+
+    # Trust the node only to describe the data. The leader sets all other fields.
+    snapshot.id, snapshot.kind = snapshot_id or generate_id("snap"), request.kind
+    _set_origin(machine, sandbox, snapshot)
+    snapshot.labels.update(request.labels)
+    if sandbox.spec.egress is not None:
+        # The node of a sandbox without processes gets new rules only at the next start.
+        snapshot.spec.network.CopyFrom(assignment_proto(sandbox, with_spec=True).spec.network)
+    if not request.ttl.ToNanoseconds():
+        snapshot.ClearField("expire_time")
+    previous = sandbox.spec.image_object if snapshot.parent else ""
+    for row in reversed(catalogue.of_owner(owner)):
+        if row.sandbox_id == sandbox.id and row.is_durable and row.is_listed:
+            previous, snapshot.previous = row.reference, row.plain_name
+            break
+    save = records.snapshot_save(api, lease, name, snapshot, node)
+    row = replace(
+        save.rows[0], request_id=request.request_id, sandbox_id=sandbox.id, previous=previous
+    )
+    snapshot.name, snapshot.spec.image = name.removeprefix(SNAPSHOT), name
+    return snapshot, replace(save, rows=(row,))
+
+
+def _set_origin(machine: Machine, sandbox: SandboxRow, snapshot: pb.Snapshot) -> None:
+    """Overwrite the image, parent and labels of a new snapshot, because the node is not trusted."""
+    snapshot.origin = snapshot.parent = snapshot.previous = ""
+    snapshot.labels.clear()
+    step = min(max(0, snapshot.spec.parent.step), STEP_MAX)
+    snapshot.spec.ClearField("parent")
+    if sandbox.spec.history_ms:
+        snapshot.spec.parent.sandbox_id, snapshot.spec.parent.step = sandbox.id, step
+    if sandbox.spec.image.startswith(SNAPSHOT):
+        image = machine.catalogue.rows.get(machine.catalogue.image_of(sandbox.pin))
+        snapshot.parent = sandbox.spec.image.removeprefix(SNAPSHOT)
+        snapshot.image = snapshot.image if image is None else image.name
+    else:
+        snapshot.image = sandbox.spec.image

@@ -1,0 +1,215 @@
+"""Forwarder: any node serves a write, also during a change of leader, with a correct outcome."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.sandbox.v1 import sandbox_pb2_grpc
+
+from prism_contract.errors import (
+    DeadlineError,
+    DiskFullError,
+    NoLeaderError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    PrismError,
+    QueueFullError,
+    TooManyCallsError,
+)
+from prism_contract.rpc.channels import ChannelPool
+from prism_control.calls import forward, shared_channels
+from prism_control.calls.forward import FORWARDED, Forwarder
+from prism_daemon_base import caller
+from prism_daemon_base.grpc_server.server import RpcServer
+from prism_daemon_base.notifier import Notifier
+from tests.unit.daemon_base.grpc_server.servers import serving
+
+#: An error, an answer, or a function that returns one.
+Outcome = PrismError | pb.Sandbox | Callable[[], Awaitable[pb.Sandbox]]
+HERE, REMOTE = pb.Sandbox(id="here"), pb.Sandbox(id="remote")
+
+
+async def hang() -> pb.Sandbox:
+    return await asyncio.Future()
+
+
+class Node(sandbox_pb2_grpc.SandboxServiceServicer):
+    """Serves creates with the outcomes that the test gives it. The last one is repeated."""
+
+    server: RpcServer
+
+    def __init__(self, *outcomes: Outcome) -> None:
+        self._outcomes = list(outcomes)
+        self.reached = asyncio.Event()
+        #: Of each call: the request id, the client, and the mark of a forwarded call.
+        self.calls: list[tuple[str, str, str]] = []
+
+    async def CreateSandbox(self, request: pb.CreateSandboxRequest, _: object) -> pb.Sandbox:
+        mark = caller.metadata_text(caller.metadata.get(), FORWARDED)
+        self.calls.append((request.request_id, caller.client.get(), mark))
+        self.reached.set()
+        outcome = self._outcomes.pop(0) if len(self._outcomes) > 1 else self._outcomes[0]
+        if isinstance(outcome, PrismError):
+            raise outcome
+        return await outcome() if callable(outcome) else outcome
+
+
+class Member:
+    """The control node that gets the calls of the test."""
+
+    def __init__(self, stack: AsyncExitStack) -> None:
+        self.leads, self.leader_api_address, self.changed = False, "", Notifier()
+        self._stack, self._pool = stack, ChannelPool()
+        stack.push_async_callback(self._pool.close)
+        self._here = Node(HERE)
+
+    def lead(self, *outcomes: Outcome) -> None:
+        self.leads, self._here = True, Node(*outcomes)
+        self.changed.notify()
+
+    async def follow(self, *outcomes: Outcome) -> Node:
+        """Start another node, and take it for the leader."""
+        node, add = Node(*outcomes), sandbox_pb2_grpc.add_SandboxServiceServicer_to_server
+        node.server = await self._stack.enter_async_context(serving(add, node))
+        self.leads, self.leader_api_address = False, str(node.server.address)
+        self.changed.notify()
+        return node
+
+    def call(self, timeout_s: float = 60, metadata: Any = ()) -> asyncio.Task[pb.Sandbox]:
+        async def call() -> pb.Sandbox:
+            context = Mock(time_remaining=lambda: timeout_s, invocation_metadata=lambda: metadata)
+            answer = await Forwarder(self, self._pool).call(
+                pb.CreateSandboxRequest(request_id="r1"),
+                context,
+                lambda *given: self._here.CreateSandbox(*given),
+            )
+            return pb.Sandbox.FromString(answer) if isinstance(answer, bytes) else answer
+
+        return asyncio.get_running_loop().create_task(call())
+
+
+@pytest.fixture
+async def member() -> AsyncIterator[Member]:
+    async with AsyncExitStack() as stack:
+        yield Member(stack)
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch, slack: int) -> float:
+    """Calls wait only for this time until there is a leader."""
+    monkeypatch.setattr(forward, "_LEADER_WAIT_S", 0.4 * slack)
+    return 0.4 * slack
+
+
+async def test_follower_repeats_the_request_with_its_client_and_forwards_it_once(
+    member: Member,
+) -> None:
+    leader = await member.follow(NotLeaderError("no"), REMOTE)
+    caller.client.set("ipv4:10.0.0.1:5")
+    assert await member.call() == REMOTE
+    with pytest.raises(NotLeaderError) as caught:
+        await member.call(metadata=[(FORWARDED, "1")])
+    assert caught.value.metadata == {"leader": member.leader_api_address}
+    assert leader.calls == [("r1", "ipv4:10.0.0.1:5", "1")] * 2
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "reason"),
+    [
+        ([QueueFullError("full"), REMOTE], "QUEUE_FULL"),
+        ([OutcomeUnknownError("lost"), QueueFullError("full")], "OUTCOME_UNKNOWN"),
+        ([OutcomeUnknownError("lost"), DiskFullError("full")], "OUTCOME_UNKNOWN"),
+    ],
+)
+async def test_a_refusal_is_final_unless_an_earlier_attempt_may_be_committed(
+    member: Member, outcomes: list[Outcome], reason: str
+) -> None:
+    await member.follow(*outcomes)
+    with pytest.raises(PrismError) as caught:
+        await member.call()
+    assert caught.value.reason == reason
+
+
+async def test_call_waits_for_an_election_but_only_for_a_while(
+    member: Member, impatient: float
+) -> None:
+    with pytest.raises(DeadlineError):
+        await member.call(timeout_s=0.05)
+    with pytest.raises(NoLeaderError):
+        await member.call()
+
+    async def long_attempt() -> pb.Sandbox:
+        await asyncio.sleep(impatient)  # a slow leader: this is no time without a leader
+        raise OutcomeUnknownError("leadership was lost")
+
+    call = member.call()
+    await asyncio.sleep(0)
+    member.lead(long_attempt, HERE)
+    assert await call == HERE
+
+
+async def test_new_leader_that_is_not_ready_yet_does_other_work_meanwhile(member: Member) -> None:
+    member.lead(NoLeaderError("the leader is not ready yet"))
+    call = member.call()
+    await asyncio.sleep(0)
+    member.lead(HERE)
+    assert await call == HERE
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_lost_connection_or_deadline_is_an_unknown_outcome(
+    member: Member, slack: int
+) -> None:
+    """NO_LEADER would mean that nothing was done, but the leader may have received the request."""
+    leader = await member.follow(hang)
+    call = member.call()
+    await leader.reached.wait()
+    member.leader_api_address = ""
+    await leader.server.stop(0)
+    with pytest.raises(OutcomeUnknownError):
+        await call
+    member.lead(hang)
+    with pytest.raises(OutcomeUnknownError, match="deadline"):
+        await member.call(timeout_s=0.1 * slack)
+
+
+@pytest.mark.parametrize("answers", [False, True])
+async def test_former_leader_has_a_moment_to_answer_after_an_election(
+    member: Member, answers: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It answers a TransferLeadership then, which must not be sent to the next leader too."""
+    answer = asyncio.Future[pb.Sandbox]()
+    old = await member.follow(lambda: answer)
+    call = member.call()
+    await old.reached.wait()
+    if answers:
+        monkeypatch.setattr(forward, "_OLD_LEADER_GRACE_S", 60.0)
+        answer.set_result(REMOTE)
+    member.lead(HERE)
+    assert await call == (REMOTE if answers else HERE)
+
+
+async def test_one_project_leaves_room_for_others_on_the_connection_to_the_leader(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("prism_daemon_base.grpc_server.connection._CALLS_MAX", 5)
+    monkeypatch.setattr(shared_channels, "_CALLS_MAX", 4)
+    leader = await member.follow(REMOTE, hang)
+    assert await member.call() == REMOTE
+    calls = [member.call() for _ in range(6)]
+    for refused in calls[3:]:
+        with pytest.raises(TooManyCallsError, match="the project default already has 3 calls"):
+            await asyncio.wait_for(refused, 5)
+    caller.identity.set(caller.Caller(project="other"))
+    calls = [*calls[:3], member.call()]
+    async with asyncio.timeout(5):
+        while len(leader.calls) < 5:
+            leader.reached.clear()
+            await leader.reached.wait()
+    for call in calls:
+        call.cancel()
+    await asyncio.wait(calls)

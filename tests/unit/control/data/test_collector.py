@@ -1,0 +1,71 @@
+"""What the leader has deleted on nodes and in the object store, and which references it ends."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from unittest.mock import Mock
+
+import pytest
+from prism.agent.v1 import agent_pb2
+
+from prism_contract.errors import WrongStateError
+from prism_control.data import collector, records
+from prism_control.state.nodes import OBJECT_STORE_LABEL
+from prism_control.state.objects import Kind
+from prism_daemon_base.objects import object_reference
+from tests.integration.agent.steps import wait_until
+from tests.unit.control.leader import Leader
+from tests.unit.control.state.builders import register
+
+
+@pytest.fixture
+async def leader(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Leader]:
+    for name in ("_INTERVAL_S", "_AGAIN_S", "_NAMES_S", "_STORE_MIN_S"):
+        monkeypatch.setattr(collector, name, 0.001)
+    made, labels = Leader(), ((OBJECT_STORE_LABEL, "s"),)
+    made.run(*(register(key, address=key, labels=labels) for key in ("n1", "n2")))
+    running = asyncio.get_running_loop().create_task(
+        collector.Collector(made.api, lambda _: False).run()
+    )
+    yield made
+    assert running.cancel()
+    await asyncio.wait([running])
+
+
+async def test_only_what_has_a_tombstone_is_deleted_also_while_a_node_hangs(leader: Leader) -> None:
+    deleted = set[str]()
+    leader.agents["DeleteImage"] = lambda node, request: (
+        asyncio.Future() if node == "n1" else deleted.add(request.image)
+    )
+    async with records.leased(leader.api) as lease:
+        of_old_leader, written = leader.begin_save("app:2").rows[0], object_reference("", lease)
+        leader.hold("n2", written, of_old_leader.reference, "@ffffffffffff-1-0")
+        old, _ = leader.save("app:1", "n1", "n2"), leader.save("app:1", "n2")
+        await wait_until(lambda: len(deleted) >= 2)
+        assert deleted == {old.reference, of_old_leader.reference}
+    await wait_until(lambda: written in deleted)
+    assert len(deleted) == 3
+
+
+async def test_a_name_ends_with_its_ttl_or_when_no_node_has_a_cache(leader: Leader) -> None:
+    now_ms = int(time.time() * 1000)
+    ended = leader.save("snapshot://expired", expire_ms=1, create_ms=now_ms)
+    leader.save("evicted:1", kind=Kind.BUILD_CACHE)
+    kept = [
+        leader.save("lost:1"),
+        leader.save("cached:1", "n1", kind=Kind.BUILD_CACHE),
+        leader.save("coming:1", origin="west", create_ms=now_ms),
+        leader.save("snapshot://later", "n1", expire_ms=2 * now_ms),
+    ]
+    await wait_until(lambda: ended.reference not in leader.machine.catalogue.rows)
+    assert list(leader.machine.catalogue.rows.values()) == kept
+
+
+async def test_a_folder_is_forgotten_only_after_a_node_has_removed_it(leader: Leader) -> None:
+    answers = [WrongStateError("the store is slow"), agent_pb2.RemoveFolderResponse()]
+    leader.agents["RemoveFolder"] = remove = Mock(side_effect=answers)
+    leader.upload(leader.save("kept:1"))
+    leader.upload(row := leader.save("old:1"))
+    leader.remove(row)
+    await wait_until(lambda: not leader.machine.catalogue.stored.garbage)
+    assert [call.args[1].folder for call in remove.call_args_list] == ["old:1"] * 2
