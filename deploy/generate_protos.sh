@@ -14,7 +14,7 @@ find proto/prism -name '*.proto' | LC_ALL=C sort | xargs python3 -m grpc_tools.p
   --include_source_info --descriptor_set_out="$descriptors"
 python3 deploy/write_comments.py "$descriptors" "$out/prism/comments.json"
 # The generated code refuses older versions of protobuf and grpcio than the generators', but works with
-# them. Users of the Python SDK have the versions that their other packages need (docs/adr/0048).
+# them. Users of the Python SDK have the versions that their other packages need.
 find "$out" -name '*_pb2.py' -exec sed -i \
   -e '/^from google.protobuf import runtime_version /d' \
   -e '/^_runtime_version.ValidateProtobufRuntimeVersion($/,/^)$/d' {} +

@@ -1,4 +1,4 @@
-"""Error hints for names from other SDKs: what to write in Prism instead (docs/adr/0223).
+"""Error hints for names from other SDKs: what to write in Prism instead.
 
 The names are those of E2B, Modal, Daytona, Docker's SDK and `subprocess`. They are not aliases:
 they do not exist for `hasattr`, `dir` or a type checker.

@@ -1,4 +1,8 @@
-"""Starts bash where the image has it, and sh otherwise (docs/adr/0223)."""
+"""Starts bash where the image has it, and sh otherwise.
+
+Bash is not the default: `true` needs 3.9 ms of CPU time in it instead of 1.5 ms, and the same text
+would mean different things in different images.
+"""
 
 from typing import Final
 

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 #: Thresholds of Python's garbage collector. A call creates hundreds of objects that live until it
 #: ends. So with the default of 700, the collector scans all running calls again and again and frees
 #: nothing. But a scan stops the process, so the threshold must not be too high either. It was
-#: chosen by the length of these pauses (docs/adr/0026).
+#: chosen by the length of these pauses.
 _GC_THRESHOLDS = (10_000, 5, 1000)
 
 _EPILOG = """\b

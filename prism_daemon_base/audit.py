@@ -2,6 +2,8 @@
 
 The log names sandboxes, files and other objects, but has no contents: no environment variables,
 commands, data or secrets. A field of a request is written only if its name is in `_TARGETS`.
+
+Both control nodes record a forwarded call. Otherwise a client could hide by claiming to forward.
 """
 
 import json

@@ -84,7 +84,7 @@ class QuietOwners:
 
     During a burst, requests are delayed by some milliseconds at several places, so that they can be
     batched. This saves CPU time. But a single request of another project gains nothing from the
-    delay, and should skip it (docs/adr/0022).
+    delay, and should skip it.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Builds the documentation site in build/site/html: `make site` (docs/adr/0169).
+"""Builds the documentation site in build/site/html: `make site`.
 
 The pages of docs/ are written for a forge. This script copies them, and adds what Sphinx needs.
 """

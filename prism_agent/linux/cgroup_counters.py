@@ -1,4 +1,4 @@
-"""The counters of a cgroup that each exec reads twice (docs/adr/0210)."""
+"""The counters of a cgroup that each exec reads twice."""
 
 import os
 import re

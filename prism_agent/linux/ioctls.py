@@ -1,4 +1,4 @@
-"""The `ioctl` requests that programs in a sandbox may make, and the filter for them (ADR 131).
+"""The `ioctl` requests that programs in a sandbox may make, and the filter for them.
 
 Each file system has requests of its own, and many need no capability: `XFS_IOC_SWAPEXT` exchanges
 the blocks of two files. All requests that are not listed here fail with ENOTTY, as if the file did

@@ -1,6 +1,6 @@
 """Memory accounting for helper processes outside of sandboxes: proxies and workers.
 
-Each works for one project, so the kernel measures what this project takes (docs/adr/0173).
+Each works for one project, so the kernel measures what this project takes.
 """
 
 import contextlib

@@ -2,7 +2,9 @@
 
 A log has two files in the sandbox's directory. The relay counts its connections in a table
 (`relay_table.py`). The agent's own file holds refused DNS names, requests to its proxy,
-and the tables of earlier relays. A reader gets the sum of both (docs/adr/0153).
+and the tables of earlier relays. A reader gets the sum of both.
+
+A full log keeps its first entries, so that hostile code cannot erase what it has done.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """The certificate of this agent: gets the first one with a join token, and renews it.
 
-See docs/adr/0116 and docs/adr/0122.
+See docs/adr/0122.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A port inside a sandbox on which the node listens (docs/adr/0242)."""
+"""A port inside a sandbox on which the node listens."""
 
 import asyncio
 import contextlib

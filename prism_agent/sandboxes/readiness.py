@@ -1,4 +1,7 @@
-"""Holds the first calls after a start until the start command is ready (docs/adr/0243)."""
+"""Holds the first calls after a start until the start command is ready.
+
+The state READY does not wait: a broken server must not hold a start slot or delay a recovery.
+"""
 
 import asyncio
 import contextlib

@@ -1,7 +1,10 @@
-"""Replaces the files of a sandbox with the files of a snapshot (docs/adr/0190).
+"""Replaces the files of a sandbox with the files of a snapshot.
 
 `prepare` fetches the snapshot without changing the sandbox, so a failure loses nothing. `discard`
 then removes the sandbox's programs and its disk. An ordinary start does the rest.
+
+The synced journal record with the phase RESTORING is the decision. A stop before it cancels the
+restore, and a restarted agent that finds it goes on.
 """
 
 import asyncio

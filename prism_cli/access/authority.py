@@ -1,4 +1,4 @@
-"""Creates certificates for daemons with the user's own certificate authority (docs/adr/0031)."""
+"""Creates certificates for daemons with the user's own certificate authority."""
 
 from collections.abc import Sequence
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""Uploads a data set, skipping the parts that the node already has (docs/adr/0213)."""
+"""Uploads a data set, skipping the parts that the node already has."""
 
 import asyncio
 import itertools

@@ -400,7 +400,7 @@ async def _write(
     hidden: Collection[str],
 ) -> None:
     """Write the files and directories. The node follows no symbolic link in their paths."""
-    # For `make`, the files are newer than those of the task, and keep their order (docs/adr/0236).
+    # For `make`, the files are newer than those of the task, and keep their order.
     pieces, start_ns = list[bytes](), sandbox.create_time.ToNanoseconds()
     times, directories = submission.times, {*submission.directories}
     ranks = {time_ns: rank for rank, time_ns in enumerate(sorted({*times.values()}))}

@@ -1,4 +1,8 @@
-"""Forwards connections from a port of a sandbox to this machine (docs/adr/0242)."""
+"""Forwards connections from a port of a sandbox to this machine.
+
+`ReverseForward` announces connections, and `ForwardPort` takes each one. No message has the
+target's address, so neither a sandbox nor a node can choose another one.
+"""
 
 import asyncio
 import contextlib

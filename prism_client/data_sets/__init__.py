@@ -1,1 +1,1 @@
-"""Reads a directory or a prefix of S3 as the archive of a data set (docs/adr/0213)."""
+"""Reads a directory or a prefix of S3 as the archive of a data set."""

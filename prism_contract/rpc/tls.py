@@ -1,12 +1,12 @@
 """TLS of the daemons. Each proves its role with a certificate, and checks the role of its peer.
 
-A certificate proves a role by a DNS name that it is valid for: control.prism or agent.prism
-(docs/adr/0031). A certificate that is also valid for NAME.agent.prism belongs to the node NAME
+A certificate proves a role by a DNS name that it is valid for: control.prism or agent.prism.
+A certificate that is also valid for NAME.agent.prism belongs to the node NAME
 only. Clients have no certificates. They have tokens; see `trust`.
 
 A process has one identity. It must call `set_identity` before it opens a channel or a port; from
 then on all its gRPC channels and ports use TLS. If the certificate files change, new connections
-use the new files (docs/adr/0031).
+use the new files.
 """
 
 import enum

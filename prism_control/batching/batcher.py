@@ -3,7 +3,7 @@
 The driver calls `Batcher.take` in each iteration of its loop, when the previous entries have been
 handed to the disk. A batch therefore holds what arrived in the meantime, and no request waits for a
 fixed time window. Under load, requests wait a few milliseconds more so that more of them share an
-entry (docs/adr/0003).
+entry.
 
 An entry with creates also places their sandboxes: see `placements.py`.
 """

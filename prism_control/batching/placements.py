@@ -3,7 +3,7 @@
 A sandbox gets its node in one of two ways:
 
 - `place_new`: in the log entry that creates it. This is the usual way. It saves a second entry and
-  its round trip to the followers (docs/adr/0028).
+  its round trip to the followers.
 - `place_pending`: in a later entry, if it had to wait for room or must leave its node.
 """
 

@@ -59,7 +59,7 @@ logger = logging.getLogger(__name__)
 
 #: If one commit has assignments for more agents than this, the remaining agents get theirs at a
 #: limited rate. Later commits of the burst usually have assignments for the same agents, which can
-#: then share one message (docs/adr/0030).
+#: then share one message.
 _AGENTS_AT_ONCE: Final = 64
 _AGENTS_PER_S: Final = 1000.0
 #: Limit for the commit of a registration. After a change of leader all agents register together.

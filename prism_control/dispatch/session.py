@@ -190,7 +190,7 @@ class NodePace:
 
 
 async def pause(session: Session, pause_s: float) -> None:
-    """Wait before the next message to an agent, unless a start should not wait (docs/adr/0022)."""
+    """Wait before the next message to an agent, unless a start should not wait."""
     if not session.agent.has_prompt_start:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(pause_s):

@@ -1,4 +1,4 @@
-"""Encodes sandbox rows for lists, watches and batches, from cached parts (docs/adr/0024).
+"""Encodes sandbox rows for lists, watches and batches, from cached parts.
 
 Encoded protobuf messages can be concatenated: the result parses as one message with the fields of
 all parts. So the fields that rows share, such as the spec, are encoded once and cached. Only id,

@@ -260,7 +260,7 @@ class Core:
 
         This is a hint and may be wrong. If `member` is the leader, a follower asks for pre-votes
         at once or soon instead of after a full election timeout, and it no longer refuses votes to
-        protect the leader (docs/adr/0015). Members that still hear from the leader ignore the
+        protect the leader. Members that still hear from the leader ignore the
         pre-vote, so a broken connection alone does not depose a leader.
         """
         state = self._state

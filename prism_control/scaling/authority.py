@@ -1,8 +1,11 @@
-"""Issues certificates to the agents of a cluster (docs/adr/0116).
+"""Issues certificates to the agents of a cluster.
 
 A new machine of a node group gets a certificate that is valid for an hour. Its agent uses that
 certificate to request a long-lived one, whose key never leaves the machine. Other agents get their
 first certificate with a join token. All agents renew their certificates before expiry.
+
+The name `ID.admission.prism` ties a certificate to one admission of its node. The state says which
+admission is valid, so there is no revocation list, which grpcio could not check.
 """
 
 import hashlib

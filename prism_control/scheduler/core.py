@@ -328,7 +328,7 @@ class Scheduler:
             self._pending.add(claim.entry, claim.shape)
 
     def decide_creates(self, creates: Sequence[CreateSandbox]) -> tuple[AssignSandboxes, int]:
-        """Place sandboxes that are about to be created, in the same log entry (docs/adr/0028).
+        """Place sandboxes that are about to be created, in the same log entry.
 
         Sandboxes for which no node is found, or which must wait behind others, are left to
         `decide`. Placements reserve capacity as in `decide`. If such a sandbox is not created,

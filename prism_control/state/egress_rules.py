@@ -1,4 +1,4 @@
-"""Decides whether a sandbox can get other network rules (docs/adr/0222)."""
+"""Decides whether a sandbox can get other network rules."""
 
 from __future__ import annotations
 

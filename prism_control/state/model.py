@@ -162,7 +162,7 @@ class SavedMemory(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Restore(Struct, frozen=True, array_like=True, gc=False):
-    """A requested restore: the snapshot whose files the latest start must use (docs/adr/0190).
+    """A requested restore: the snapshot whose files the latest start must use.
 
     Attributes:
         revision: The revision of the sandbox when the restore was requested. It identifies the

@@ -1,4 +1,4 @@
-"""Records how a restore has ended (docs/adr/0190).
+"""Records how a restore has ended.
 
 A restore is a start that also replaces the files. Until its node reports that start, the sandbox
 keeps its image and its pin, and `SandboxRow.restore` pins the snapshot too.

@@ -187,7 +187,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
 
     Attributes:
         for_agent: The other fields, as an encoded prism.sandbox.v1.SandboxSpec. The API has checked
-            them; the state only stores and compares the bytes (docs/adr/0145).
+            them; the state only stores and compares the bytes.
         ttl_ms: Time from creation to deletion; 0 means no limit.
         runtime: Empty: the best runtime of the node.
         priority: A higher priority is placed first, and stopped last if the node is out of memory.

@@ -13,7 +13,7 @@ from typing import Final
 BLOCK: Final = 512
 #: Prefix of the key of a pax record with an extended attribute, as GNU tar and bsdtar write it.
 ATTRIBUTE: Final = b"SCHILY.xattr."
-#: In the layer of a data set, this entry gives its time to all later entries (docs/adr/0236).
+#: In the layer of a data set, this entry gives its time to all later entries.
 TIME_MARKER: Final = b".wh..wh.prism-time"
 #: The end-of-archive marker.
 END: Final = bytes(2 * BLOCK)

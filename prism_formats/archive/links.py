@@ -1,4 +1,4 @@
-"""Symbolic links that sandboxes have put on the user's machine (docs/adr/0175).
+"""Symbolic links that sandboxes have put on the user's machine.
 
 Such a link can point to any file of the user, and a later command can name a path through it. So
 each link is marked before it gets its final name, and `resolve` refuses to follow marked links.

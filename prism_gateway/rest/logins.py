@@ -1,4 +1,4 @@
-"""Logins of the web console with the identity provider of the cluster (docs/adr/0082).
+"""Logins of the web console with the identity provider of the cluster.
 
 `/session/login` sends the browser to the provider, which sends it back to `/session/callback`.
 """

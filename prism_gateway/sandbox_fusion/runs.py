@@ -223,7 +223,7 @@ class Run:
             result.usage and result.usage.oom_kills
         )
         if is_out_of_memory and not self._lacked_memory:
-            # The kernel also kills processes if a node fills up too fast (docs/adr/0109).
+            # The kernel also kills processes if a node fills up too fast.
             self._lacked_memory = True
             raise PrismError("a process was killed, perhaps because its node lacked memory")
         response.message = result.reason or ("OUTPUT_TRUNCATED" if result.is_truncated else "")

@@ -1,4 +1,4 @@
-"""Counts what a graded episode asks of the control plane (docs/adr/0234)."""
+"""Counts what a graded episode asks of the control plane."""
 
 import asyncio
 import os

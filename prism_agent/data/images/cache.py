@@ -303,7 +303,7 @@ class ImageCache:
             raise self.too_large(name)
 
     def check_share(self, name: OwnedName, spaces: Mapping[str, int]) -> None:
-        """Check that pinning more layers keeps a project within its share (docs/adr/0173).
+        """Check that pinning more layers keeps a project within its share.
 
         Args:
             name: The image that is arriving, or that a sandbox is about to use.

@@ -1,4 +1,4 @@
-"""Stores a data set while a client sends its archive (docs/adr/0213).
+"""Stores a data set while a client sends its archive.
 
 The client leaves out the parts that this node has in a *base*: the archive of the last version, or
 the beginning of an import that was interrupted. This node only copies ranges of bytes. It does not

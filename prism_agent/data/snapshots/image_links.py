@@ -1,4 +1,4 @@
-"""Finds all names of an image's files that a sandbox has changed through a hard link (ADR 237).
+"""Finds all names of an image's files that a sandbox has changed through a hard link.
 
 With `index=on`, overlayfs keeps one copy of such a file in its index, and shows that copy under
 all names. The disk does not have these names: an index entry is named after a file handle.

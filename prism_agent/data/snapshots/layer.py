@@ -4,7 +4,7 @@
 
 The *manifest* is the layer's list of `Change`. Agents read it; the kernel reads the same files from
 the metadata. The file system has the paths of a disk, and `N/links` if overlay N has hard links.
-The symbolic links `N/database-0` and so on name the files that the launcher copies up (ADR 237).
+The symbolic links `N/database-0` and so on name the files that the launcher copies up.
 
 A manifest takes up to forty times its size when it is decoded. So it consists of *frames*, each a
 size and a short list, and the reader checks its memory use after each frame. A directory can

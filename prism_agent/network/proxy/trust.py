@@ -1,4 +1,4 @@
-"""The variables and files that make unchanged programs work with the proxy (docs/adr/0174)."""
+"""The variables and files that make unchanged programs work with the proxy."""
 
 import binascii
 import contextlib

@@ -1,4 +1,8 @@
-"""Measures the resource usage of a sandbox while its execs run (docs/adr/0210)."""
+"""Measures the resource usage of a sandbox while its execs run.
+
+The counters are those of the whole sandbox, which no program can change. `wait4` would miss
+children that nobody waits for, and root of a virtual machine controls it.
+"""
 
 import asyncio
 from dataclasses import dataclass

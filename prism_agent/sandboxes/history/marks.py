@@ -1,4 +1,4 @@
-"""The HTTP server at which programs of a sandbox mark steps (docs/adr/0242)."""
+"""The HTTP server at which programs of a sandbox mark steps."""
 
 import asyncio
 import contextlib

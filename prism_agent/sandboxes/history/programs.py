@@ -1,4 +1,4 @@
-"""Names the programs of a sandbox that its next start would not bring back (docs/adr/0243).
+"""Names the programs of a sandbox that its next start would not bring back.
 
 These are its running execs, and the orphans that ended execs have left. Only orphans cost anything
 to find, and the supervisor says with each exit status whether there are any.

@@ -1,6 +1,6 @@
 """RegistryService: the credentials with which the nodes use private registries.
 
-They are a part of the replicated state (docs/adr/0047). No method returns a password. The
+They are a part of the replicated state. No method returns a password. The
 credentials of the default project are those of the cluster.
 """
 

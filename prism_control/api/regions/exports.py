@@ -1,4 +1,4 @@
-"""RegionTransferService: sends images and snapshots to other regions (docs/adr/0120).
+"""RegionTransferService: sends images and snapshots to other regions.
 
 This region decides which data leaves it: each call checks the calling region, and the policy of the
 project.

@@ -1,4 +1,4 @@
-"""Passes new sandboxes on to the region that suits them best (docs/adr/0119).
+"""Passes new sandboxes on to the region that suits them best.
 
 The leader chooses, and commits its choice under the request id before it calls the other region. So
 a repeated request goes to the same region, whatever has happened in the meantime.

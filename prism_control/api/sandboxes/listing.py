@@ -1,6 +1,6 @@
 """Serves ListSandboxes: builds encoded pages, and prepares the next page in advance.
 
-See docs/adr/0024 for the encoding.
+See `prism_control.encoding.row_bytes` for the encoding.
 """
 
 import asyncio

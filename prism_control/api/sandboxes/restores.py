@@ -1,4 +1,4 @@
-"""RestoreSandbox: gives a sandbox the files of a snapshot (docs/adr/0190)."""
+"""RestoreSandbox: gives a sandbox the files of a snapshot."""
 
 import asyncio
 

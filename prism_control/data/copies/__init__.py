@@ -1,1 +1,1 @@
-"""Copies images and snapshots from other regions, each only once (docs/adr/0120)."""
+"""Copies images and snapshots from other regions, each only once."""

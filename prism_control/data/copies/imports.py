@@ -1,4 +1,4 @@
-"""Imports images and snapshots of other regions into the catalogue (docs/adr/0120).
+"""Imports images and snapshots of other regions into the catalogue.
 
 An imported object gets its row first. Then one node fetches its data, and all other nodes get the
 data from that node.

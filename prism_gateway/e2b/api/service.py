@@ -75,7 +75,7 @@ class SandboxApi:
         """Return an ASGI application."""
         sandbox_path = "/sandboxes/{id}"
         snapshots = Snapshots(self._connect)
-        # All gateways of this region must find the sandboxes of builds (docs/adr/0080).
+        # All gateways of this region must find the sandboxes of builds.
         connect_here = partial(self._connect, region=HERE)
         templates = Templates(connect_here, self._cluster, self._settings, self._builds)
         return Router(

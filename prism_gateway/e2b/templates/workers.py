@@ -1,8 +1,7 @@
 """Starts a process for each build of a template, and ends it when it reaches a limit.
 
 A build reads images and archives that clients have made. Even if they crash or exploit the build
-process, the gateway keeps running. The process has only the permissions of the client (`worker.py`,
-docs/adr/0103).
+process, the gateway keeps running. The process has only the client's permissions (`worker.py`).
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-/* Finds the programs that execs have left running (docs/adr/0243). */
+/* Finds the programs that execs have left running. */
 #ifndef PRISM_PROGRAMS_H
 #define PRISM_PROGRAMS_H
 

@@ -6,7 +6,7 @@
  * exec's ring file, which the agent reads. Messages only report that there is new output.
  *
  * A supervisor runs as long as its sandbox, so it meets older and newer agents. They agree on the
- * lower of their versions in HELLO. The rules for a change (docs/adr/0143):
+ * lower of their versions in HELLO. The rules for a change:
  *
  * 1. Only add. No number, limit, field or meaning ever changes or goes away.
  * 2. Raise PRISM_VERSION. Write "Since version N." in the comment of a new request or flag: the agent

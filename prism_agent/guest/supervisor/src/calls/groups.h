@@ -5,7 +5,10 @@
  * system call that the supervisor intercepts (listener.h).
  *
  * The kernel signals a whole group atomically, so a fork bomb cannot outrun the signal. This code
- * allocates no memory, so a program that has exhausted the memory can still be killed. */
+ * allocates no memory, so a program that has exhausted the memory can still be killed.
+ *
+ * A cgroup for each exec would hide the limits from Java 17 and Node.js, and entering it takes a
+ * lock that stops all forks of the machine. */
 #ifndef PRISM_GROUPS_H
 #define PRISM_GROUPS_H
 

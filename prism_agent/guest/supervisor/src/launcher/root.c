@@ -180,7 +180,7 @@ static int mount_overlay(const struct tree *tree, int upper, int work, const int
 }
 
 /* Copy the databases of a snapshot to the disk, by opening them for writing. A reader that maps a
- * file of a layer would never see later writes (docs/adr/0237). Errors are ignored: an earlier run
+ * file of a layer would never see later writes. Errors are ignored: an earlier run
  * may have removed the file, and a program that opens it for writing gets any other error too. */
 static void copy_up_databases(int number)
 {

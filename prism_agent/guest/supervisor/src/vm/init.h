@@ -1,4 +1,4 @@
-/* Lets an init system, such as systemd, be process 1 for the programs of a virtual machine (docs/adr/0168).
+/* Lets an init system, such as systemd, be process 1 for the programs of a virtual machine.
  *
  * The init system is an ordinary exec, with new PID and mount namespaces. Execs and file calls that
  * start while it runs join these namespaces. The supervisor stays outside. Other runtimes never

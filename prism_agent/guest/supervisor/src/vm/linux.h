@@ -1,5 +1,5 @@
 /* Makes a virtual machine a complete Linux system for its programs: cgroups, devices, modules, and
- * storage for containers (docs/adr/0168). Functions that return an int return 0, or -1 with
+ * storage for containers. Functions that return an int return 0, or -1 with
  * errno. */
 #ifndef PRISM_VM_LINUX_H
 #define PRISM_VM_LINUX_H
