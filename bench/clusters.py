@@ -189,7 +189,7 @@ def real(_: Size) -> Iterator[LocalTarget]:
 
 @contextlib.contextmanager
 def disk(directory: Path) -> Iterator[Path]:
-    """Mount a new XFS file system, on which forks share blocks, or return a plain directory."""
+    """Mount a new XFS file system, on which files share blocks, or return a plain directory."""
     if os.geteuid() or not shutil.which("mkfs.xfs"):
         yield directory
         return

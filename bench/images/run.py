@@ -93,7 +93,6 @@ _CASES: Final = {
         bars=(Bar("first_read_by_plain", "at most", 1.3),),
     ),
     "snapshot-step": _step(f"{_STEP}; 125 files, on ext4"),
-    "snapshot-step-xfs": _step(f"{_STEP}; 125 files, on XFS", prism=snapshots.on_xfs),
     "snapshot-step-files": _step(f"{_STEP}; 36,000 files, on ext4", prism=snapshots.small_files),
     "history-step": _Case(
         "steps that change one of 20,000 files, with and without a history; 1 Gbit/s", 1000,

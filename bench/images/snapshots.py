@@ -12,7 +12,6 @@ from bench.images.cases import Figures, first_command, median_ms, time_s
 from bench.images.lab import TIMEOUT_S, Lab, Node
 from prism_cli.bench.runner import Size
 from prism_client import AsyncPrism, AsyncSandbox
-from tests.nemesis import network
 
 #: Files of 10 MiB: alone, and beside a copy of /usr.
 _LARGE_FILES, _BESIDE_USR = 125, 35
@@ -40,19 +39,6 @@ async def large_files(lab: Lab, size: Size) -> Figures:
 async def small_files(lab: Lab, size: Size) -> Figures:
     """Measure a sandbox that has installed many programs."""
     return await _measure(lab, size, f"cp -a /usr /srv/usr; {_fill(size.limit(_BESIDE_USR))}")
-
-
-async def on_xfs(lab: Lab, size: Size) -> Figures:
-    """Do what `large_files` does on nodes whose files can share blocks."""
-    disk, lab.directory = lab.directory / "xfs.disk", lab.directory / "xfs"
-    lab.directory.mkdir()
-    network.run("truncate", "-s", "40G", str(disk))
-    network.run("mkfs.xfs", "-q", "-m", "reflink=1", str(disk))
-    network.run("mount", "-o", "loop", str(disk), str(lab.directory))
-    try:
-        return await large_files(lab, size)
-    finally:
-        network.run("umount", "--lazy", str(lab.directory))
 
 
 def _fill(count: int) -> str:

@@ -130,7 +130,7 @@ class ImageTransferService(
             return self.find_moving(request.move_id, request.blob)
         if (snapshot := self._snapshots.find(key_of(request.image))) is not None:
             if request.blob not in snapshot.blobs:
-                return await run(self._snapshots.indexes.blob, snapshot)
+                return None
             return await self._open_layer(request.blob, pins)
         image = self._store.load(request.digest, None)  # knowing the blob id is the permission
         if image is not None and request.blob in self._store.record(image).blobs:

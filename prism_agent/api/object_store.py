@@ -72,19 +72,15 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
             raise missing
         layers = self._snapshots.layers
         with layers.holding(snapshot.blobs):
-            disks: list[Blob] = (
-                [await self._snapshots.indexes.index(snapshot)] if snapshot.has_disk else []
-            )
-            disk_id = "".join(each.id for each in disks)
-            if (disk_id or layers_digest(snapshot.blobs)) != request.content_digest:
+            if layers_digest(snapshot.blobs) != request.content_digest:
                 raise missing
             await self._snapshots.fetch_missing_chunks(snapshot)
             blobs = [await layers.run(layers.fetcher.open, each) for each in snapshot.blobs]
             record = Record(
-                reference=request.reference, disk=disk_id, layers=[*snapshot.layers],
+                reference=request.reference, layers=[*snapshot.layers],
                 snapshot=msgspec.to_builtins(snapshot),
             )  # fmt: skip
-            return await self._write(bucket, request, record, [*blobs, *disks])
+            return await self._write(bucket, request, record, blobs)
 
     async def _write(
         self,

@@ -1,6 +1,5 @@
 """The service for the snapshots of this node."""
 
-import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator
@@ -24,15 +23,13 @@ from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.handle import parse_spec
 from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
-from prism_contract.errors import CopyInProgressError, WrongStateError
+from prism_contract.errors import WrongStateError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.names import HOST_IMAGE, generate_id, shorten
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Maximum snapshots in a list, so that it fits into one message. The newest ones are listed.
 _LISTED_MAX: Final = 2000
-#: How long a call waits for the index of a disk. Another region waits only 2 s for an answer.
-_INDEX_WAIT_S: Final = 1.0
 
 
 @contextlib.asynccontextmanager
@@ -144,18 +141,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         self, request: snapshot_pb2.GetSnapshotRequest, context: _Context
     ) -> snapshot_pb2.Snapshot:
         """Return one snapshot."""
-        snapshot = self._find(request.name)
-        proto = self._to_proto(snapshot)
-        if request.with_content_digest and snapshot.has_disk:
-            proto.content_digest = await self._content_digest(snapshot)
-        return proto
-
-    async def _content_digest(self, snapshot: Snapshot) -> str:
-        try:
-            async with asyncio.timeout(_INDEX_WAIT_S):
-                return (await self._store.indexes.index(snapshot)).id
-        except TimeoutError:
-            raise CopyInProgressError(f"node {self._node_name} still reads the disk") from None
+        return self._to_proto(self._find(request.name))
 
     async def DeleteSnapshot(
         self, request: snapshot_pb2.DeleteSnapshotRequest, context: _Context

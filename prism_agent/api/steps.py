@@ -185,7 +185,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 id=generate_id("snap"), name=request.name, kind=snapshot_pb2.SNAPSHOT_KIND_STEP,
                 image=add_owner(owner, image.reference), image_digest=image.digest,
                 image_content_digest=image.content_digest, image_bytes=image.size_bytes,
-                host_directories=tuple(image.directories), disk_bytes=0, has_disk=False,
+                host_directories=tuple(image.directories), disk_bytes=0,
                 data_bytes=saved.data_bytes, layers=saved.layers, needs_disk=saved.needs_disk,
                 hole_bytes=saved.hole_bytes, file_bytes=saved.file_bytes, sandbox_id="",
                 sandbox_name="", create_time_s=time.time(), spec=request.step.spec,

@@ -138,7 +138,7 @@ class ViewReader:
             raise NotLeaderError("the snapshot is not on its node yet", retry_after_s=1.0) from None
         if (snapshot := views.snapshots.find(name)) is None:
             raise SnapshotNotFoundError(f"snapshot {plain_name(name)} was removed")
-        if snapshot.has_disk or snapshot.is_machine:
+        if snapshot.is_machine:
             raise files_in_disk(f"snapshot {plain_name(name)}")
         state = self._pin(image, snapshot.blobs, snapshot.spec)
         await views.snapshots.fetch_missing_chunks(snapshot)
@@ -177,8 +177,7 @@ class ViewReader:
         if not record.began_with_disk:
             return FileState(state.image, record.layers, state.spec)
         reference = record.wanted.pin or state.spec.image
-        snapshot = self._views.snapshots.find(key_of(reference))
-        if snapshot is None or snapshot.has_disk:
+        if self._views.snapshots.find(key_of(reference)) is None:
             raise WrongStateError(
                 f"sandbox {record.wanted.name} has begun with a copy of a disk, and its node no "
                 "longer has the original: take a snapshot before you change the sandbox, and "

@@ -192,7 +192,6 @@ class AgentParts:
     async def close(self) -> None:
         """Close the stores, and remove the agent's cgroup if it is empty."""
         if self._snapshots is not None:
-            self._snapshots.indexes.close()
             users = self._snapshots.users
             is_needed = users is None or any(users().values())
             await self._snapshots.layers.close(is_needed=is_needed)
@@ -227,7 +226,6 @@ class AgentParts:
         cluster_images.wait_for_leader = self._wait_for_leader
         fetcher = SnapshotFetcher(snapshots, cluster_images.locate, cluster_images.through_leader)
         images = ImagesAndSnapshots(cluster_images, snapshots, fetcher.fetch, store)
-        snapshots.indexes.load_image = images.load
         reports = ReportQueue()
         sandboxes = self._create_sandboxes(machine, images, snapshots, reports, metrics)
         _forward_failed_reads(store, snapshots.layers, sandboxes)
@@ -245,7 +243,7 @@ class AgentParts:
         layers = SnapshotLayers(data.layers, data.path / "image", data.frozen)
         layers.fetcher.wait_for_sources = self._wait_for_session
         await asyncio.to_thread(layers.open)
-        self._snapshots = SnapshotStore(data.snapshots, layers, data.frozen, self._report_images)
+        self._snapshots = SnapshotStore(data.snapshots, layers, self._report_images)
         await asyncio.to_thread(self._snapshots.recover)
         return self._snapshots
 

@@ -82,7 +82,7 @@ def _mounts_of(handle: SandboxHandle) -> Iterator[tuple[sandbox_pb2.Mount, str]]
 def _without_host_directories(image: Image, mount: sandbox_pb2.Mount) -> Image:
     """Return an image without the directories of this node, which the image `host` has."""
     subject = f"snapshot {mount.image.removeprefix(SNAPSHOT)}"
-    if image.disk or image.is_machine:
+    if image.is_machine:
         raise files_in_disk(subject)
     if image.make_disk and not image.saved:
         raise ImageUnusableError(

@@ -2,11 +2,9 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
 from typing import Final
 
 from prism_agent.data.disks.disk import DISK
-from prism_agent.data.disks.disk_copy import disk_data_bytes
 from prism_agent.data.disks.snapshot_disk import check_files_fit, copy_for_sandbox
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.pull import PullProgress
@@ -75,8 +73,8 @@ class PullHandler:
                         pulled = await self._images.pull(pin or image, record)
                         if is_recovering:
                             await self._images.complete(pulled, record)
-                    if pulled.disk or pulled.make_disk:
-                        await self._copy_disk(sandbox_id, pulled, record)
+                    if pulled.make_disk:
+                        await self._copy_disk(sandbox_id, pulled)
                 await self._mounted.pull(state.handles[sandbox_id], record)
             except PrismError as error:
                 reason, message = error.reason, error.message
@@ -113,25 +111,16 @@ class PullHandler:
             return False
         return bool(handle.record.image) or image in ("", HOST_IMAGE)
 
-    async def _copy_disk(
-        self, sandbox_id: str, source: Image, record: Callable[[PullProgress], None]
-    ) -> None:
+    async def _copy_disk(self, sandbox_id: str, source: Image) -> None:
         """Give a sandbox a copy of the disk of a snapshot, unless it has one."""
         disk = self._state.journal.directory(sandbox_id) / DISK
         handle = self._state.handles[sandbox_id]
-        total_bytes = 0 if source.disk is None else disk_data_bytes(source.disk)
-
-        def report() -> None:
-            if total_bytes:
-                done_bytes = disk_data_bytes(disk.with_suffix(".new"))
-                record(PullProgress(min(done_bytes, total_bytes - 1), total_bytes))
-
         async with handle.disk:
             with handle.disk.copying():  # a delete waits until the copy has ended
                 if not disk.exists():
                     if not handle.record.wanted.is_recovering:
                         check_files_fit(source, handle.spec)
-                    await copy_for_sandbox(source, disk, handle.spec, report)
+                    await copy_for_sandbox(source, disk, handle.spec, lambda: None)
 
 
 def _describe(progress: PullProgress) -> str:

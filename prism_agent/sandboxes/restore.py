@@ -104,7 +104,7 @@ class RestoreHandler:
         if handle is None or runtime is None:
             raise StartError("it has never run on its node: start it first")
         state.journal.write(handle.record)  # fails if the node's disk is full
-        has_files = image.disk or image.saved or image.make_disk
+        has_files = image.saved or image.make_disk
         if not has_files or Capability.PROGRAMS not in runtime.capabilities:
             return
         # Taking the lock also waits for a snapshot that is in progress.

@@ -185,7 +185,7 @@ class StartHandler:
                 name = without_owner(reference)
                 raise StartError(f"image {name} is a data set: use --mount {name}:/data")
             record.layers = tuple(each.blob for each in reversed(image.saved))
-            has_own_files = image.disk or (image.make_disk and not image.saved)
+            has_own_files = image.make_disk and not image.saved
             # The blob of a virtual machine has untrusted bytes of its guest, and must never be read
             # as a layer.
             record.began_with_disk = bool(has_own_files or image.is_machine)
@@ -204,7 +204,7 @@ class StartHandler:
         check_disk_limit(image, handle.spec)
         if not handle.record.wanted.is_recovering:  # the loss of a node must not cost the files
             check_files_fit(image, handle.spec)
-        if not (image.disk or image.make_disk):
+        if not image.make_disk:
             return True
         # A later agent process must know the image that belongs to the disk.
         self._state.journal.write(handle.record)

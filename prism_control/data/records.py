@@ -119,7 +119,7 @@ def snapshot_save(
         snapshot.id, snapshot.content_digest, snapshot.data_bytes, now_ms, node.id,
         origin=snapshot.origin, expire_ms=snapshot.expire_time.ToMilliseconds(),
         details=details.SerializeToString(), save_ms=snapshot.create_time.ToMilliseconds(),
-        layers=tuple((it.blob, it.size_bytes) for it in snapshot.layers if not snapshot.has_disk),
+        layers=tuple((it.blob, it.size_bytes) for it in snapshot.layers),
         added_to=snapshot.added_to, added_bytes=snapshot.added_bytes, programs=programs,
     )  # fmt: skip
     base = SavedRow(

@@ -13,7 +13,7 @@ from typing import Final
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.image.v1 import image_pb2
 
-from prism_contract.errors import CopyInProgressError, PrismError
+from prism_contract.errors import PrismError
 from prism_contract.image_names import without_tag
 from prism_contract.limits import MIB, STORED_NEEDS_MAX
 from prism_control.calls.agent_answers import WrongAnswerError
@@ -132,7 +132,7 @@ class Replicator:
             raise WrongAnswerError("it has stored another image")
 
     async def _upload(self, task: ReplicaTask, node: NodeRow) -> None:
-        api, (row, fingerprints) = self._api, await self._describe(task.row, node)
+        api, row, fingerprints = self._api, task.row, await self._fingerprints(task.row, node)
         folder = Folder(uuid.uuid4().hex, task.store, row.reference)
         request = agent_pb2.WriteFolderRequest(
             store=folder.store,
@@ -153,15 +153,11 @@ class Replicator:
             raise WrongAnswerError("it has uploaded different data")
         await commit(api, FinishUpload(StoredCopy(folder, needs, fingerprints)), 2048)
 
-    async def _describe(self, row: SavedRow, node: NodeRow) -> tuple[SavedRow, tuple[int, ...]]:
-        """Return a row with its `content_digest`, and its fingerprints."""
-        while row.is_snapshot:
-            with contextlib.suppress(CopyInProgressError):
-                row = await sources.with_content_digest(self._api, row)
-                return row, fingerprints_of((row.sandbox_id, row.reference, row.previous))
-            await asyncio.sleep(_INTERVAL_S)
+    async def _fingerprints(self, row: SavedRow, node: NodeRow) -> tuple[int, ...]:
+        if row.is_snapshot:
+            return fingerprints_of((row.sandbox_id, row.reference, row.previous))
         image, _ = await sources.check_node_has_object(self._api, row, node)
         # The versions of a data set share chunks, but no layer.
-        return row, fingerprints_of(
+        return fingerprints_of(
             (row.id, without_tag(row.name), *image.layer_blobs[:_LAYER_FINGERPRINTS_MAX])
         )

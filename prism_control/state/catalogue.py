@@ -403,12 +403,6 @@ class Catalogue:
         self.awaited.discard(row.reference)
         self.stored.remove(row.reference)
 
-    def set_content_digest(self, row: SavedRow, content_digest: str) -> None:
-        """Give a snapshot its digest."""
-        self._count(row, -1)
-        self._put(row := replace(row, content_digest=content_digest))
-        self._count(row, 1)
-
     def _put(self, row: SavedRow) -> None:
         self.rows[row.reference] = self._by_owner.setdefault(row.owner, {})[row.reference] = row
 

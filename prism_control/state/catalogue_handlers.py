@@ -21,7 +21,6 @@ from prism_control.state.objects import (
     PinMounts,
     RemoveNames,
     SavedRow,
-    SetContentDigest,
 )
 from prism_control.state.results import Applied, Leased, RefusalKind, Refused, Result
 from prism_control.state.specs import mounted_by
@@ -137,14 +136,6 @@ def pin_mounts(tables: Tables, command: PinMounts) -> Result:
         return Applied()
 
     return pin() if command.save is None else finish_save(tables, command.save, pin)
-
-
-def set_content_digest(tables: Tables, command: SetContentDigest) -> Applied:
-    """Give a snapshot its digest. It never changes afterwards."""
-    row = tables.catalogue.rows.get(command.reference)
-    if row is not None and not row.content_digest:
-        tables.catalogue.set_content_digest(row, command.content_digest)
-    return Applied()
 
 
 def begin_upload(tables: Tables, command: BeginUpload) -> Applied | Refused:

@@ -34,7 +34,6 @@ from prism_control.state.objects import (
     PinMounts,
     PinSandboxes,
     RemoveNames,
-    SetContentDigest,
 )
 from prism_control.state.projects import CreateProject, DeleteProject, UpdateProject
 from prism_control.state.regions import LeaveRegions, PassOn, PutRegions, RegionAccess, SetRegionUse
@@ -508,7 +507,6 @@ Command: TypeAlias = (
     | RemoveNames
     | PinSandboxes
     | PinMounts
-    | SetContentDigest
     | BeginUpload
     | FinishUpload
     | ForgetFolders

@@ -42,7 +42,6 @@ from prism_control.state.objects import (
     PinMounts,
     PinSandboxes,
     RemoveNames,
-    SetContentDigest,
 )
 from prism_control.state.projects import (
     CreateProject,
@@ -154,7 +153,6 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     RemoveNames: catalogue_handlers.remove_names,
     PinMounts: catalogue_handlers.pin_mounts,
     PinSandboxes: placement_handlers.pin_sandboxes,
-    SetContentDigest: catalogue_handlers.set_content_digest,
     BeginUpload: catalogue_handlers.begin_upload,
     FinishUpload: catalogue_handlers.finish_upload,
     ForgetFolders: catalogue_handlers.forget_folders,

@@ -248,10 +248,3 @@ class PinMounts(Struct, frozen=True, array_like=True, gc=False, tag=136):
     name: str = ""
     digest: str = ""
     save: FinishSave | None = None
-
-
-class SetContentDigest(Struct, frozen=True, array_like=True, gc=False, tag=110):
-    """Gives a snapshot its digest, if it has none. Result: Applied."""
-
-    reference: str
-    content_digest: str

@@ -9,8 +9,7 @@ from typing import Any
 
 from prism_agent.cluster import moves
 from prism_agent.data.chunks.store import ChunkStore
-from prism_agent.data.disks.disk_copy import copy_disk
-from prism_agent.data.snapshots import clones, layers, saving
+from prism_agent.data.snapshots import layers, saving
 from prism_agent.data.snapshots.transfer import receive_files
 from prism_agent.sandboxes.history import tracking
 from tests.integration.agent.process import AgentProcess
@@ -63,10 +62,6 @@ def install() -> None:
             fetcher, index, sources, stop, *new, lambda *_: wait(stop) if is_volume else None
         )  # type: ignore[call-arg]
 
-    def copy(*arguments: Any) -> None:
-        wait(threading.Event())
-        copy_disk(*arguments)
-
     # These run in the agent, also if a worker reads the disk.
     class HeldAccess(saving.DiskAccess):
         def open(self) -> int:
@@ -87,4 +82,4 @@ def install() -> None:
 
     vars(layers).update(DiskAccess=HeldAccess, ChunkStore=HeldChunks)
     vars(tracking)["DiskAccess"] = HeldAccess
-    vars(moves)["receive_files"], vars(clones)["copy_disk"] = receive, copy
+    vars(moves)["receive_files"] = receive

@@ -17,7 +17,6 @@ from tests.integration.agent.process import AgentProcess
 from tests.integration.harness import wait_for
 from tests.integration.held_copies import PRELUDE, holding, wait_until_held
 from tests.integration.test_catalogue import Cluster, pytestmark, received_bytes, start
-from tests.integration.test_exact_copies import file_systems
 
 __all__ = ["pytestmark"]
 
@@ -149,30 +148,6 @@ async def test_an_older_kernel_gets_large_sparse_files_before_the_start(tmp_path
         # Only a file on the sandbox's own disk shows that its holes take no space.
         check = "cd /opt/apt; du -m sparse; echo end >> sparse; tail -c 4 /linked; ls -R"
         assert await output_in(cluster, "ready", check) == await run(sandbox, check)
-
-
-@pytest.mark.skipif(not shutil.which("mkfs.xfs"), reason="needs mkfs.xfs")
-async def test_on_xfs_the_first_fork_of_much_data_is_a_clone(tmp_path: Path) -> None:
-    with (image := tmp_path / "xfs").open("wb") as file:
-        file.truncate(2048 * MIB)
-    subprocess.run(["mkfs.xfs", "-q", image], check=True)  # noqa: ASYNC221
-    with mounted(tmp_path / "one", "-o", "loop", image):
-        async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
-            sandbox, _ = await filled(cluster)
-            await sandbox.snapshot("ready")
-            copy = await cluster.prism.create(snapshot="ready")
-            await run(copy, "head -c 40M /dev/urandom > small/more")
-            sums, before_bytes = await run(copy, CHECK), read_bytes(cluster.agents["one"])
-            (near,) = await copy.fork(1)
-            assert await run(near, CHECK) == sums
-            assert read_bytes(cluster.agents["one"]) - before_bytes < 8 * MIB
-            with pytest.raises(PrismError, match="take a snapshot before you change"):
-                await near.diff()
-            (far,) = await copy.fork(1, node_selector={"n": "two"})
-            on_one = file_systems(tmp_path / "one", near.id)
-            assert on_one.isdisjoint(file_systems(tmp_path / "two", far.id))
-            await far.snapshot("later")
-            assert await run(far, CHECK) == await output_in(cluster, "later", CHECK) == sums
 
 
 @pytest.mark.parametrize("lost", ["one", "two"])

@@ -23,14 +23,8 @@ _DESCRIBE = (
 _PERL_LINKS = [it for it in Path("/usr/bin").glob("perl5*") if it.lstat().st_nlink > 1]
 #: A flag in the superblock of ext4, which only a clean unmount clears.
 _FEATURES_OFFSET, _NEEDS_RECOVERY = 1024 + 0x60, 4
-#: For agents: each fork gets a clone of the disk, and all reading happens in workers.
-_CLONES_AND_WORKERS = """
-from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.data.workers import allowance
-async def always(*_):
-    return True
-SnapshotStore._should_clone, allowance.SMALL_BYTES = always, 0
-"""
+#: For agents: all reading happens in workers.
+_WORKERS = "from prism_agent.data.workers import allowance; allowance.SMALL_BYTES = 0"
 
 
 def _linked_image(path: Path) -> str:
@@ -52,7 +46,7 @@ def _hidden_write(path: object) -> str:
 async def test_a_write_through_a_hard_link_of_the_image_shows_under_all_names(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two", prelude=_CLONES_AND_WORKERS) as cluster:
+    async with start(tmp_path, "one", "two", prelude=_WORKERS) as cluster:
         prism = cluster.prism
         cluster.run(f"image import {_linked_image(tmp_path / 'image')} {BASE}")
         async with prism.create(BASE) as first:

@@ -350,16 +350,6 @@ def mount_again(path: Path) -> int:
     return create_mount("ext4", device, OPTIONS)
 
 
-def mounted_data_bytes(path: Path) -> int:
-    """Return the space used by the files on a mounted disk. Raises like `mount_again`."""
-    mount = mount_again(path)
-    try:
-        status = os.fstatvfs(mount)
-    finally:
-        os.close(mount)
-    return (status.f_blocks - status.f_bfree) * status.f_frsize
-
-
 def unwritten_bytes(path: Path) -> int:
     """Return the size of a disk's new data in memory. Raises an OSError if it is not mounted."""
     name = os.path.basename(loop_device.find(path) or "")

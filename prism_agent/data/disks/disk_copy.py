@@ -7,9 +7,7 @@ space only for what is changed later. On others the data is copied.
 import asyncio
 import errno
 import fcntl
-import functools
 import os
-import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -50,21 +48,6 @@ async def run_copy(
     return await join_thread(copying, stop.set)
 
 
-def copy_disk(source: Path, target: Path, on_part: Callable[[], None]) -> None:
-    """Copy a disk.
-
-    Args:
-        source: The disk.
-        target: The new disk, which must not exist. After an error it is incomplete.
-        on_part: Called periodically during a long copy. If it raises, the copy ends.
-
-    Raises:
-        OSError: ENOSPC: The node's disk has too little space. Or another error.
-    """
-    with source.open("rb") as file:
-        copy_file(file.fileno(), target, on_part)
-
-
 def remove_disk(path: Path) -> None:
     """Remove a disk, or the directory that takes its place. Does nothing if there is none."""
     if path.is_dir():
@@ -78,20 +61,12 @@ def disk_data_bytes(path: Path) -> int:
     return path.stat().st_blocks * 512
 
 
-@functools.cache
-def can_share(directory: Path) -> bool:
-    """Return whether the files in a directory can share blocks."""
-    with tempfile.TemporaryFile(dir=directory) as old, tempfile.TemporaryFile(dir=directory) as new:
-        return share_blocks(old.fileno(), new.fileno())
-
-
-def copy_file(source: int, target: Path, on_part: Callable[[], None] = lambda: None) -> None:
+def copy_file(source: int, target: Path) -> None:
     """Copy an open file to a new one, without its holes.
 
     Args:
         source: Descriptor of the file.
         target: The new file, which must not exist. After an error it is incomplete.
-        on_part: Called while data is copied, before each 64 MiB. If it raises, the copy ends.
 
     Raises:
         OSError: ENOSPC: The node's disk has too little space. Or another error.
@@ -100,7 +75,7 @@ def copy_file(source: int, target: Path, on_part: Callable[[], None] = lambda: N
         os.fchmod(new.fileno(), 0o600)
         if not share_blocks(source, new.fileno()):
             check_space(target.parent, data_bytes(source))
-            copy_data(source, new.fileno(), on_part)
+            _copy_data(source, new.fileno())
 
 
 def share_blocks(source: int, target: int) -> bool:
@@ -153,22 +128,11 @@ def _free_bytes(directory: Path | int) -> int:
     return disk.f_bavail * disk.f_frsize - reserve
 
 
-def copy_data(old: int, new: int, on_part: Callable[[], None] = lambda: None) -> None:
-    """Copy the content of an open file to an empty one, without its holes.
-
-    Args:
-        old: Descriptor of the file.
-        new: Descriptor of the empty file.
-        on_part: Called before each 64 MiB of data. If it raises, the copy ends.
-
-    Raises:
-        OSError: The content could not be copied.
-    """
+def _copy_data(old: int, new: int) -> None:
     os.ftruncate(new, os.fstat(old).st_size)
     for start, end in data_ranges(old):
         os.lseek(new, start, os.SEEK_SET)
         while start < end:
-            on_part()
             copied_bytes = os.sendfile(new, old, start, min(end - start, _PART_BYTES))
             if not copied_bytes:
                 raise OSError(errno.EIO, "the file became shorter during the copy")

@@ -1,25 +1,20 @@
 """Creates the disk of a new sandbox, for snapshots that need more than mounted layers."""
 
-import functools
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.data.disks.disk_copy import copy_disk, disk_data_bytes, remove_disk, run_copy
+from prism_agent.data.disks.disk_copy import remove_disk, run_copy
 from prism_agent.data.images.image import Image
 from prism_agent.errors import StartError
 from prism_agent.linux import loop_device
 from prism_contract.limits import DISK_BYTES_DEFAULT, MIB
 
-#: Maximum size of a copy during a start. A larger copy would delay the starts of other sandboxes.
-_QUICK_COPY_BYTES_MAX: Final = 64 * MIB
-
 
 class SlowCopyError(Exception):
-    """The node's file system cannot share blocks, so much data must be copied."""
+    """Much data must be written, which would delay the starts of other sandboxes."""
 
 
 class FilesExceedDiskError(StartError):
@@ -57,10 +52,8 @@ async def copy_quickly(source: Image, disk: Path, spec: sandbox_pb2.SandboxSpec)
         StartError, OSError: See `copy_for_sandbox`.
     """
 
-    @functools.cache
     def give_up() -> None:
-        if source.disk is None or disk_data_bytes(source.disk) > _QUICK_COPY_BYTES_MAX:
-            raise SlowCopyError
+        raise SlowCopyError
 
     await copy_for_sandbox(source, disk, spec, give_up)
 
@@ -71,7 +64,7 @@ async def copy_for_sandbox(
     """Give a new sandbox the disk of a snapshot.
 
     Args:
-        source: The snapshot, which has a `disk` or `make_disk`.
+        source: The snapshot, which has `make_disk`.
         disk: The disk of the sandbox, which does not exist yet.
         spec: The spec of the sandbox.
         on_part: Called periodically in another thread while data is copied. If it raises, the
@@ -96,8 +89,6 @@ async def copy_for_sandbox(
         try:
             if source.make_disk is not None:
                 source.make_disk(draft, spec.limits.disk_bytes or DISK_BYTES_DEFAULT, check)
-            elif source.disk is not None:
-                copy_disk(source.disk, draft, check)
             loop_device.mark_new(draft)
             draft.rename(disk)
         finally:

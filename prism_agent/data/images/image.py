@@ -115,14 +115,12 @@ class Image:
         config: The image's settings.
         directories: Directories of the node that are part of the image, by their paths inside. Only
             `host` has them.
-        disk: The disk of a snapshot, of which each new sandbox gets a copy; None means an empty
-            disk.
         content_digest: A digest of all its data; empty for `host`.
         size_bytes: Size of its layers.
         saved: The snapshot layers on top of the image, topmost first.
         saved_bytes: Size of the files in these layers.
-        make_disk: Alternative to `disk`: creates a disk, given its path, its size, and a callback
-            that it calls periodically to check for cancellation. Blocking.
+        make_disk: Creates the disk of a new sandbox, given its path, its size, and a callback that
+            checks for cancellation. Blocking. None means an empty disk.
         disk_bytes: The size that the disk of a sandbox must have at least.
         is_machine: Whether it is the snapshot of a virtual machine. Then `saved` is its one blob.
         is_data_set: Whether sandboxes can only mount it. It was not checked as a root file system.
@@ -133,7 +131,6 @@ class Image:
     layers: tuple[Path | MountedLayer, ...]
     config: ImageConfig = ImageConfig()
     directories: Mapping[str, Path] = field(default_factory=dict)
-    disk: Path | None = None
     content_digest: str = ""
     size_bytes: int = 0
     saved: tuple[MountedLayer, ...] = ()

@@ -42,14 +42,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         reference: The reference of the object.
-        disk: Id of the blob with the disk of a snapshot; empty if there is none.
         snapshot: The record that nodes have of a snapshot.
         config: The configuration of the image; empty for a snapshot.
         layers: The blob id and the size of each layer of this image or snapshot.
     """
 
     reference: str
-    disk: str = ""
     snapshot: dict[str, object] = {}
     config: bytes = b""
     layers: list[tuple[str, int]] = []
@@ -57,7 +55,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def blobs(self) -> list[str]:
         """The ids of all blobs, each once."""
-        return [*filter(None, dict.fromkeys((*(blob for blob, _ in self.layers), self.disk)))]
+        return [*dict(self.layers)]
 
 
 class Place(NamedTuple):

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, TypeAlias
@@ -14,8 +13,7 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Source
 from prism_agent.data.images.fetches import Fetches
-from prism_agent.data.images.pull import OnProgress, PullProgress
-from prism_agent.data.snapshots.clones import DISK
+from prism_agent.data.images.pull import OnProgress
 from prism_agent.data.snapshots.messages import from_proto
 from prism_agent.data.snapshots.snapshot import (
     Snapshot,
@@ -25,7 +23,6 @@ from prism_agent.data.snapshots.snapshot import (
     plain_name,
 )
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.data.snapshots.transfer import lists_files, receive_files
 from prism_contract.errors import PrismError
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.rpc.status import to_status
@@ -51,7 +48,7 @@ class SnapshotFetcher:
     """Gets the snapshots that this node does not have.
 
     A sandbox starts when the metadata of the layers is stored locally. Their data is fetched on
-    demand, and completed after a few seconds. A cloned disk is fetched completely before the start.
+    demand, and completed after a few seconds.
 
     Args:
         store: Stores the snapshots.
@@ -159,61 +156,28 @@ class SnapshotFetcher:
         self._arriving.add(name)
         try:
             with self._store.layers.holding(snapshot.blobs):
-                await self._store_snapshot(snapshot, found, sources, on_progress)
+                await self._store_snapshot(snapshot, found, on_progress)
         finally:  # it may be complete although this call is cancelled
             self._arriving.discard(name)
             self._store.on_change()
 
     async def _store_snapshot(
-        self,
-        snapshot: Snapshot,
-        found: image_pb2.FindImageResponse,
-        sources: Sequence[Source],
-        on_progress: OnProgress,
+        self, snapshot: Snapshot, found: image_pb2.FindImageResponse, on_progress: OnProgress
     ) -> None:
         layers = self._store.layers
-        if not snapshot.has_disk and layers_digest(snapshot.blobs) != found.content_digest:
-            raise _described_wrongly(snapshot)
+        if layers_digest(snapshot.blobs) != found.content_digest:
+            name = plain_name(snapshot.name)
+            raise SnapshotError(f"snapshot {name}: its node has described it wrongly")
         await layers.prepare(snapshot.blobs)
         if snapshot.is_machine:
             layers.prefetch_memory(snapshot.blobs[0])
         # Fetch everything now if the sources may disappear: another region sends only to a waiting
-        # sandbox, a disk may be gone after a reboot, and a paused sandbox's snapshot is removed
-        # when it resumes.
-        sources_may_disappear = found.sender or snapshot.has_disk or snapshot.kind == _PAUSED
+        # sandbox, and a paused sandbox's snapshot is removed when it resumes.
+        sources_may_disappear = found.sender or snapshot.kind == _PAUSED
         if snapshot.layers and (sources_may_disappear or layers.has_all(snapshot.blobs)):
             async with self._fetches.turn(found.sender):
                 await layers.complete(snapshot.blobs, snapshot.owner, on_progress)
             await layers.sync()
             snapshot = msgspec.structs.replace(snapshot, is_partial=False)
-        loop, stop = asyncio.get_running_loop(), threading.Event()
-
-        def report(done_bytes: int, total_bytes: int) -> None:
-            loop.call_soon_threadsafe(on_progress, PullProgress(done_bytes, total_bytes))
-
-        if not snapshot.has_disk:
-            await join_thread(loop.run_in_executor(None, self._store.put, snapshot))
-            return
-        receive = partial(self._receive, snapshot, found.content_digest, sources, stop, report)
-        async with self._fetches.turn(found.sender):
-            await join_thread(loop.run_in_executor(None, receive), stop.set)
-
-    def _receive(
-        self,
-        snapshot: Snapshot,
-        blob_id: str,
-        sources: Sequence[Source],
-        stop: threading.Event,
-        report: Callable[[int, int], None],
-    ) -> None:
-        index = self._fetcher.read_index(blob_id, sources)
-        if not lists_files(index):
-            raise _described_wrongly(snapshot)
-        with self._store.add(snapshot) as draft:
-            new = draft / DISK, snapshot.disk_bytes, self._store.layers.disks, snapshot.owner
-            files = receive_files(self._fetcher, index, sources, stop, *new, report)
-            self._store.complete(snapshot, draft, files.encode())
-
-
-def _described_wrongly(snapshot: Snapshot) -> SnapshotError:
-    return SnapshotError(f"snapshot {plain_name(snapshot.name)}: its node has described it wrongly")
+        loop = asyncio.get_running_loop()
+        await join_thread(loop.run_in_executor(None, self._store.put, snapshot))

@@ -292,10 +292,6 @@ class SnapshotLayers:
 
     # ── save ──
 
-    def has_saved(self, source: SourceDisk) -> bool:
-        """Return whether a save of a disk would read only what has changed since the last one."""
-        return source.key in self._savers
-
     def seat_near(self, source: SourceDisk, owner: str) -> Seat:
         """Return a seat in the process that has the tree of a disk's last save."""
         saver = self._savers.get(source.key)

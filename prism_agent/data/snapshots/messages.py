@@ -6,7 +6,6 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_agent.data.chunks.store import ID
 from prism_agent.data.snapshots.snapshot import Snapshot, layers_digest
-from prism_agent.storage.journal import boot_id
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import DISK_BYTES_MAX, SNAPSHOT_LAYERS_MAX
 from prism_contract.names import generate_id
@@ -41,14 +40,13 @@ def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         layers=[
             snapshot_pb2.SnapshotLayer(blob=it, size_bytes=size) for it, size in snapshot.layers
         ],
-        has_disk=snapshot.has_disk,
         is_machine=snapshot.is_machine,
         needs_disk=snapshot.needs_disk,
         hole_bytes=snapshot.hole_bytes,
         file_bytes=snapshot.file_bytes,
         added_bytes=snapshot.added_bytes,
         added_to=snapshot.added_to,
-        content_digest="" if snapshot.has_disk else layers_digest(snapshot.blobs),
+        content_digest=layers_digest(snapshot.blobs),
     )
 
 
@@ -58,7 +56,7 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
     Raises:
         InvalidArgumentError: A field is invalid.
     """
-    if not proto.has_disk <= proto.disk_bytes <= DISK_BYTES_MAX:
+    if not 0 <= proto.disk_bytes <= DISK_BYTES_MAX:
         raise InvalidArgumentError(
             f"snapshot.disk_bytes: {proto.disk_bytes} is out of range", field="snapshot.disk_bytes"
         )
@@ -71,7 +69,6 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
             field="snapshot.layers",
         )
     expire_time_s = _seconds(proto.expire_time) if proto.HasField("expire_time") else 0.0
-    is_temporary = expire_time_s or proto.kind == snapshot_pb2.SNAPSHOT_KIND_FORK
     return Snapshot(
         id=generate_id("snap"),
         name=proto.name,
@@ -90,13 +87,11 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
         create_time_s=_seconds(proto.create_time),
         expire_time_s=expire_time_s,
         spec=proto.spec.SerializeToString(deterministic=True),
-        boot_id=boot_id() if proto.has_disk and is_temporary else "",
         kind=proto.kind,
         image_bytes=proto.image_bytes,
         image_object=image_object,
         is_copy=True,
         layers=tuple((each.blob, each.size_bytes) for each in proto.layers),
-        has_disk=proto.has_disk,
         is_machine=proto.is_machine,
         needs_disk=proto.needs_disk,
         hole_bytes=proto.hole_bytes,

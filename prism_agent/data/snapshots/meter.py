@@ -114,8 +114,6 @@ def _measure(chunks: ChunkStore, owner: str, data: _Data) -> tuple[_Measurement,
     sizes, counted = dict[str, int](), set[str]()
     for each in data.snapshots:
         size_bytes = _new_bytes(chunks, each.blobs, counted)
-        if each.has_disk:
-            size_bytes += each.data_bytes - sum(size for _, size in each.layers)
         sizes[each.reference] = size_bytes if counted >= {*each.blobs} else each.data_bytes
     if kept_bytes := sum(_new_bytes(chunks, stack, counted) for stack in data.stacks):
         sizes[add_owner(owner, SNAPSHOT)] = kept_bytes

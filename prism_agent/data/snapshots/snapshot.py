@@ -75,8 +75,6 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     data_bytes: int
     #: The id and the size of each layer, the lowest first.
     layers: tuple[tuple[str, int], ...] = ()
-    #: Whether it has a copy of the disk, on top of its layers.
-    has_disk: bool = True
     #: Whether its one layer is the disk and the memory of a virtual machine (`machines.py`).
     is_machine: bool = False
     #: As in `saving.Saved`; `added_to` is a `content_digest`.
@@ -123,7 +121,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def layers_digest(blobs: Iterable[str]) -> str:
-    """Return the `content_digest` of a snapshot that has only layers."""
+    """Return the `content_digest` of the snapshot with these layers."""
     return blake3_digest(" ".join(blobs).encode())
 
 

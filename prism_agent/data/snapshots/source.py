@@ -29,7 +29,7 @@ Fetch: TypeAlias = Callable[[str, Callable[[PullProgress], None]], Awaitable[Non
 
 
 class ImagesAndSnapshots:
-    """Provides images, and snapshots as images that come with layers or a disk.
+    """Provides images, and snapshots as images that come with layers.
 
     Args:
         images: The images of this node.
@@ -91,13 +91,6 @@ class ImagesAndSnapshots:
             return replace(image, saved=layers.stack(blobs), make_disk=make_disk, is_machine=True)
         if not layers.files.unpack_reason:
             image = replace(image, saved=layers.stack(blobs), saved_bytes=snapshot.file_bytes)
-        if snapshot.has_disk:
-            if blobs and layers.files.unpack_reason:
-                raise SnapshotUnusableError(
-                    f"snapshot {plain_name(name)}: this node cannot use its disk, because "
-                    f"{layers.files.unpack_reason}: use another node"
-                )
-            return replace(image, disk=self._snapshots.disk(snapshot))
         is_sparse = snapshot.hole_bytes > _FILLED_BYTES_MAX and filling.kernel_fills_holes()
         if snapshot.needs_disk or is_sparse or layers.files.unpack_reason:
             return replace(image, make_disk=partial(layers.make_disk, owner, blobs))

@@ -1,16 +1,14 @@
 """The snapshots on this node: a directory for each, with its record.
 
-Most snapshots are layers (`layers.py`), including VM snapshots. A snapshot for forks can have a
-clone of a disk in its directory (`clones.py`).
+The data of a snapshot is in layers (`layers.py`).
 A directory that is not complete has the prefix `new-`. The next agent process removes it.
 """
 
 import asyncio
 import contextlib
-import functools
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -19,11 +17,8 @@ from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError
 from prism_agent.data.chunks.scrubber import Scrubber
-from prism_agent.data.disks.disk import mounted_data_bytes
-from prism_agent.data.disks.disk_copy import can_share, disk_data_bytes, run_copy
 from prism_agent.data.disks.user import GuestMemory
 from prism_agent.data.images.pull import OnProgress
-from prism_agent.data.snapshots.clones import DISK, INDEX, CloneIndexes, clone_disk
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.machines import SavedBlob
 from prism_agent.data.snapshots.snapshot import (
@@ -51,8 +46,6 @@ _DRAFT_PREFIX: Final = "new-"
 #: Delay before a fork snapshot is reported. The snapshot is removed after the report, which would
 #: slow down the first command in a fork.
 _REPORT_DELAY_S: Final = 0.5
-#: Forks get clones of a disk with more new data than this, if the file system can share blocks.
-_CLONED_BYTES_MIN: Final = 32 * MIB
 #: Interval of the garbage collection of layers.
 _COLLECT_INTERVAL_S: Final = 1.0
 
@@ -63,7 +56,6 @@ class SnapshotStore:
     Args:
         directory: The directory, on the file system of the sandboxes. Created if necessary.
         layers: Their layers.
-        marker_directory: The directory for the markers of `recording_freeze`.
         on_change: Called on the event loop after a snapshot was added, completed or removed.
     """
 
@@ -71,10 +63,9 @@ class SnapshotStore:
         self,
         directory: Path,
         layers: SnapshotLayers,
-        marker_directory: Path,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        self._directory, self._marker_directory = directory, marker_directory
+        self._directory = directory
         self.layers = layers
         #: Returns the layers of each sandbox by its `SourceDisk.key`; None means that they are not
         #: known yet.
@@ -90,7 +81,6 @@ class SnapshotStore:
         self._lock = threading.Lock()
         #: Held while a record is written again, or removed.
         self._write_lock = asyncio.Lock()
-        self.indexes = CloneIndexes(directory, layers)
 
     def recover(self) -> None:
         """Load the snapshots, and remove what an earlier agent process has left unfinished.
@@ -114,7 +104,7 @@ class SnapshotStore:
                 remove_tree(path)
             else:
                 self._snapshots[snapshot.name] = snapshot
-                self._is_unsynced |= bool(snapshot.boot_id) and not snapshot.has_disk
+                self._is_unsynced |= bool(snapshot.boot_id)
 
     def find(self, name: str) -> Snapshot | None:
         """Return a snapshot; None if it is not on this node."""
@@ -139,10 +129,6 @@ class SnapshotStore:
     def image_uses(self) -> set[tuple[str, str]]:
         """Return the digest of the image of each snapshot, and the snapshot's reference."""
         return {(each.image_digest, each.reference) for each in self._snapshots.copy().values()}
-
-    def disk(self, snapshot: Snapshot) -> Path:
-        """Return the path of a snapshot's disk. Nothing may change the file."""
-        return self._directory / snapshot.id / DISK
 
     # ── add ──
 
@@ -183,25 +169,12 @@ class SnapshotStore:
 
         is_fork = snapshot.kind == SNAPSHOT_KIND_FORK
         try:
-            if is_fork and not source.is_of_guest and await self._should_clone(source):
-                copy = functools.partial(self._save_disk, snapshot, source, check_quota)
-                return await run_copy(copy, source.stop)
             return await self._save_layers(snapshot, source, check_quota, with_memory)
         except OSError as error:
             raise explain(snapshot.name, error) from None
         finally:
             # Report even after a cancellation, because the copy may have finished.
             asyncio.get_running_loop().call_later(_REPORT_DELAY_S * is_fork, self.on_change)
-
-    async def _should_clone(self, source: SourceDisk) -> bool:
-        """Return whether to clone the disk for a fork, because saving layers would be too slow."""
-        if self.layers.has_saved(source) or not source.path.is_file():
-            return False
-        if not can_share(self._directory):
-            return False
-        # The file of a mounted disk lacks the data that is still in the page cache.
-        measure = disk_data_bytes if source.guest is None else mounted_data_bytes
-        return await asyncio.to_thread(measure, source.path) > _CLONED_BYTES_MIN
 
     async def _save_layers(
         self,
@@ -226,7 +199,6 @@ class SnapshotStore:
                 snapshot,
                 data_bytes=saved.data_bytes,
                 layers=saved.layers,
-                has_disk=False,
                 needs_disk=saved.needs_disk,
                 hole_bytes=saved.hole_bytes,
                 file_bytes=saved.file_bytes,
@@ -244,36 +216,11 @@ class SnapshotStore:
         return next((it.blobs for it in own if it.sandbox_id == sandbox_id), ())
 
     def put(self, snapshot: Snapshot) -> None:
-        """Add a snapshot that consists only of pinned layers. Blocking. Raises like `add`."""
-        with self.add(snapshot) as draft:
-            self.complete(snapshot, draft)
-        if snapshot.boot_id:
-            self._is_unsynced = True
-
-    def _save_disk(
-        self, snapshot: Snapshot, source: SourceDisk, check_quota: Callable[[int], None]
-    ) -> Snapshot:
-        with self.add(snapshot) as draft:
-            clone_disk(source, disk := draft / DISK, self._marker_directory)
-            layers = [(it, self.layers.chunks.open(it).index.disk_bytes()) for it in source.layers]
-            check_quota(added_bytes := disk_data_bytes(disk))
-            snapshot = msgspec.structs.replace(
-                snapshot,
-                disk_bytes=disk.stat().st_size,
-                data_bytes=added_bytes + sum(size for _, size in layers),
-                layers=tuple(layers),
-                added_bytes=added_bytes,
-                added_to=layers_digest(source.layers) if layers else "",
-            )
-            self.complete(snapshot, draft)
-        return snapshot
-
-    @contextlib.contextmanager
-    def add(self, snapshot: Snapshot) -> Iterator[Path]:
-        """Return the directory for a new snapshot. It is removed unless `complete` is called.
+        """Add a snapshot whose layers are pinned. Blocking.
 
         Raises:
             AlreadyExistsError: This node has a snapshot with this name.
+            OSError: The record cannot be written.
         """
         with self._lock:
             if snapshot.name in self._snapshots or snapshot.name in self._names_in_progress:
@@ -282,33 +229,24 @@ class SnapshotStore:
         draft = self._directory / f"{_DRAFT_PREFIX}{snapshot.id}"
         try:
             draft.mkdir(mode=0o700)
-            yield draft
+            self._write(snapshot, draft)
         finally:
             self._names_in_progress.discard(snapshot.name)
             if draft.exists():
                 remove_tree(draft)
 
-    def complete(self, snapshot: Snapshot, draft: Path, index: bytes = b"") -> None:
-        """Make a snapshot usable whose disk, if any, is in the directory of `add`. Blocking.
-
-        A replica of a disk comes with its `index`.
-
-        Raises:
-            OSError: The disk or the record cannot be written.
-        """
+    def _write(self, snapshot: Snapshot, draft: Path) -> None:
         # A temporary snapshot is removed after a reboot, so it need not survive one.
         is_durable = not snapshot.boot_id
-        if is_durable and snapshot.has_disk:
-            sync_path(draft / DISK)
         if is_durable and snapshot.layers and not snapshot.is_partial:
             sync_path(self.layers.chunks.directory)
-        if index:
-            write_atomically(draft / INDEX, index, is_durable)
         write_atomically(draft / _RECORD, msgspec.json.encode(snapshot), is_durable)
         draft.rename(self._directory / snapshot.id)
         if is_durable:
             sync_directory(self._directory)
         self._snapshots[snapshot.name] = snapshot
+        if not is_durable:
+            self._is_unsynced = True
 
     async def fetch_missing_chunks(
         self, snapshot: Snapshot, report: OnProgress = lambda _: None, *, can_wait: bool = False
@@ -353,7 +291,7 @@ class SnapshotStore:
     async def _sync_forks(self) -> None:
         """Let the layers of forks survive a reboot, here and as the source of other nodes."""
         self._is_unsynced = False
-        unsynced = [each for each in self.all() if each.boot_id and not each.has_disk]
+        unsynced = [each for each in self.all() if each.boot_id]
         await self.layers.sync()
         for each in unsynced:
             await self._rewrite(each, boot_id="")
@@ -397,7 +335,6 @@ class SnapshotStore:
         Raises:
             OSError: Its files cannot be removed. The next agent process tries again.
         """
-        self.indexes.cancel(snapshot)
         if (found := self.find(snapshot.name)) is not None and found.id == snapshot.id:
             del self._snapshots[snapshot.name]
         trash_path = self._directory / f"{_DRAFT_PREFIX}{snapshot.id}"

@@ -59,7 +59,6 @@ from prism_agent.linux.user_namespace import has_root
 from prism_contract.limits import MIB
 from prism_formats.archive.attributes import is_user_settable
 
-_MAGIC: Final = b"prism-f1"
 #: A part of a chunk: its offset in the chunk, its offset in the file of the disk, and its size.
 _PLACE: Final = struct.Struct("<IQI")
 #: Nothing writes to the disk, so the first pass is consistent, unless the clock was set back.
@@ -88,19 +87,6 @@ class FilesBlob(Blob):
     def memory_bytes(self) -> int:
         """The approximate memory that the blob uses in the agent."""
         return 2 * len(self.index.data) + sum(map(len, self._parts))
-
-    def encode(self) -> bytes:
-        """Serialize the blob for `decode`. The result is valid only for this disk file."""
-        return _MAGIC + msgspec.msgpack.encode((self.index.data, self._parts))
-
-    @classmethod
-    def decode(cls, disk: Path, data: bytes) -> "FilesBlob":
-        """Return a blob. Raises a ValueError if the data is damaged."""
-        if not data.startswith(_MAGIC):
-            raise ValueError("the data is of another kind")
-        return cls(
-            disk, *msgspec.msgpack.decode(data[len(_MAGIC) :], type=tuple[bytes, list[bytes]])
-        )
 
     def has(self, number: int) -> bool:
         """Return True: a disk is complete."""
@@ -232,6 +218,33 @@ def _own_tree(known: DirectoriesByInode, base: _Base, budget: Budget) -> Tree:
     return own
 
 
+def _locate(top: int, placed: Iterable[Placed], on_part: Callable[[], None]) -> dict[bytes, bytes]:
+    """Return the places of the chunks of the given synced files, by the digests of the chunks."""
+    places, seen = defaultdict[bytes, bytearray](bytearray), set[tuple[bytes, int, int]]()
+    for path, name, file in placed:
+        if not file.pieces:
+            continue
+        on_part()
+        opened = open_deep(top, join(path, name), os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            for piece in file.pieces:
+                if (key := (piece.chunk, piece.start, piece.size)) not in seen:
+                    seen.add(key)
+                    for start, offset, size in extents(opened, piece.offset, piece.size):
+                        places[piece.chunk] += _PLACE.pack(piece.start + start, offset, size)
+        finally:
+            os.close(opened)
+    return {chunk: bytes(each) for chunk, each in places.items()}
+
+
+def _parts(index: bytes, manifest: list[bytes], places: dict[bytes, bytes]) -> list[bytes]:
+    parsed_index = Index(index)
+    names = (
+        bytes.fromhex(parsed_index.name(it)) for it in range(len(manifest), parsed_index.count)
+    )
+    return [*manifest, *(places.get(each, b"") for each in names)]
+
+
 # ── the receiver ──
 
 
@@ -245,7 +258,7 @@ def receive_files(
     disks: Disks | None,
     owner: str,
     on_progress: Callable[[int, int], None] = lambda _done, _total: None,
-) -> FilesBlob:
+) -> None:
     """Create a disk with the files of a blob. Its file is not synced. Blocking.
 
     Args:
@@ -293,8 +306,7 @@ def receive_files(
         on_progress(done_bytes, total_bytes)
 
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(LANES, "disk-chunks") as lanes:
-        parts = Seat(owner).call(_receive, index, disks is None, fetch, create, report, stop)
-    return FilesBlob(disk, index, parts)
+        Seat(owner).call(_receive, index, disks is None, fetch, create, report, stop)
 
 
 def _receive(
@@ -304,9 +316,9 @@ def _receive(
     create: Callable[[int, int], int],
     report: Callable[[int, int], None],
     stop: threading.Event,
-) -> list[bytes]:
+) -> None:
     try:
-        blob, manifest, tree = _read_tree(fetch, index, is_volume=is_volume)
+        blob, tree = _read_tree(fetch, index, is_volume=is_volume)
     except ValueError as error:
         raise OSError(errno.EBADMSG, f"the source sends wrong data: {error}") from None
     files = {it.link or -id(it): it for each in tree.values() for it in each.files.values()}
@@ -327,20 +339,19 @@ def _receive(
             set_properties(top, placed)
         # Only a sync reports that a write to the node's own disk has failed.
         _sync(top)
-        return _parts(index, manifest, _locate(top, placed, check_stop))
 
 
 def _read_tree(
     fetch: Callable[[Sequence[int]], Iterable[bytes]], index: bytes, *, is_volume: bool
-) -> tuple[Blob, list[bytes], Tree]:
-    """Return a blob that has only its manifest, the manifest's chunks, and the checked files."""
+) -> tuple[Blob, Tree]:
+    """Return a blob that has only its manifest, and the checked files."""
     need(len(index) + (parsed_index := Index(index)).content_bytes)
     parsed_index.check()
     if parsed_index.device_bytes:
         raise ValueError("it has the blocks of a disk, and not its files")
     if parsed_index.content_bytes > layer.MANIFEST_BYTES_MAX:
         raise ValueError("its manifest is too large")
-    blob = FilesBlob(Path(), index, manifest := [*fetch(range(parsed_index.content_chunks))])
+    blob = FilesBlob(Path(), index, [*fetch(range(parsed_index.content_chunks))])
     changes = layer.read_manifest(blob, parsed_index.content_bytes)
     layer.check_chunks(changes, parsed_index)
     tree = apply({}, changes, is_user_settable)
@@ -351,7 +362,7 @@ def _read_tree(
             VOLUME + path.removeprefix(UPPERS[0]): msgspec.structs.replace(each, origin=None)
             for path, each in tree.items()
         }
-    return blob, manifest, tree
+    return blob, tree
 
 
 def _write_data(
@@ -388,33 +399,6 @@ def _explaining_full() -> Iterator[None]:
 
 
 # ── both ──
-
-
-def _locate(top: int, placed: Iterable[Placed], on_part: Callable[[], None]) -> dict[bytes, bytes]:
-    """Return the places of the chunks of the given synced files, by the digests of the chunks."""
-    places, seen = defaultdict[bytes, bytearray](bytearray), set[tuple[bytes, int, int]]()
-    for path, name, file in placed:
-        if not file.pieces:
-            continue
-        on_part()
-        opened = open_deep(top, join(path, name), os.O_RDONLY | os.O_NONBLOCK)
-        try:
-            for piece in file.pieces:
-                if (key := (piece.chunk, piece.start, piece.size)) not in seen:
-                    seen.add(key)
-                    for start, offset, size in extents(opened, piece.offset, piece.size):
-                        places[piece.chunk] += _PLACE.pack(piece.start + start, offset, size)
-        finally:
-            os.close(opened)
-    return {chunk: bytes(each) for chunk, each in places.items()}
-
-
-def _parts(index: bytes, manifest: list[bytes], places: dict[bytes, bytes]) -> list[bytes]:
-    parsed_index = Index(index)
-    names = (
-        bytes.fromhex(parsed_index.name(it)) for it in range(len(manifest), parsed_index.count)
-    )
-    return [*manifest, *(places.get(each, b"") for each in names)]
 
 
 @contextlib.contextmanager

@@ -61,7 +61,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
     async def ReadChunks(  # type: ignore[override]  # encoded already
         self, request: image_pb2.ReadChunksRequest, context: Context
     ) -> AsyncIterator[bytes]:
-        """Read chunks of a layer or of a disk from a node that has them."""
+        """Read chunks of a layer from a node that has them."""
         row = await self._find(request.image, context, request.digest, shared=request.shared)
         request.node_id = ""
         async for response in self._relay.read(row.owner, row, request, context):
@@ -73,8 +73,8 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         """Find a snapshot of a project for another region."""
         row = await self._find(SNAPSHOT + validate_name(request.name, "name"), context)
         snapshot = from_row(self._api.machine(), row)
-        if request.with_content_digest:
-            snapshot.content_digest = (await self._describe(row)).content_digest
+        if request.for_copy:
+            await self._describe(row)
         # Set the origin, and remove the fields that have a meaning only in this region.
         snapshot.origin = self._api.region()
         snapshot.ClearField("copies")
@@ -110,7 +110,6 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
 
     async def _describe(self, row: SavedRow) -> image_pb2.FindImageResponse:
         """Return the answer of a node that can send all of an object, or raise a PrismError."""
-        row = await sources.with_content_digest(self._api, row, for_region=True)
         for found, _ in await sources.find_object(self._api, row):
             if found.is_complete:
                 return found

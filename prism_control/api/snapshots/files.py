@@ -141,8 +141,7 @@ def _find(machine: Machine, name: str) -> SavedRow:
     owned_name = add_owner(image_owner(machine), SNAPSHOT + name)
     if (row := machine.catalogue.named(owned_name)) is None:
         raise not_found(owned_name)
-    details = snapshot_pb2.Snapshot.FromString(row.details)
-    if details.has_disk or details.is_machine:
+    if snapshot_pb2.Snapshot.FromString(row.details).is_machine:
         raise files_in_disk(f"snapshot {name}")
     return row
 

@@ -152,7 +152,7 @@ class RegionImports:
         request: pb.FindImageRequest | snapshot_pb2.GetSnapshotRequest
         if plain.startswith(SNAPSHOT):
             method, plain = "GetSnapshot", plain.removeprefix(SNAPSHOT)
-            request = snapshot_pb2.GetSnapshotRequest(name=plain, with_content_digest=True)
+            request = snapshot_pb2.GetSnapshotRequest(name=plain, for_copy=True)
         else:
             method = "FindImage"
             request = pb.FindImageRequest(image=plain, digest=digest, shared=owner == SHARED)

@@ -4,12 +4,10 @@ import asyncio
 import contextlib
 import hashlib
 import random
-import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from functools import partial
 from typing import Final, TypeAlias
 
-from msgspec.structs import replace
 from prism.image.v1 import image_pb2 as pb
 from prism.image.v1 import image_pb2_grpc
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
@@ -27,12 +25,12 @@ from prism_control.calls.agent_calls import (
     pass_on,
     ready_nodes,
 )
-from prism_control.calls.context import ApiContext, commit
+from prism_control.calls.context import ApiContext
 from prism_control.calls.forward import Context
 from prism_control.data import records
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow, object_store_of
-from prism_control.state.objects import Kind, SavedRow, SetContentDigest
+from prism_control.state.objects import Kind, SavedRow
 
 #: The description of an image or a snapshot, and a node that can send it.
 Found: TypeAlias = tuple[pb.FindImageResponse, NodeRow]
@@ -48,7 +46,6 @@ _STORE_READERS_MAX: Final = 3
 _NEIGHBOURS_MAX: Final = 3
 #: Maximum number of images for which the result of the last search is remembered.
 _SEARCHES_MAX: Final = 10_000
-_BLOB_ID: Final = re.compile("[0-9a-f]{64}")
 
 
 async def find_object(api: ApiContext, row: SavedRow) -> list[Found]:
@@ -56,11 +53,8 @@ async def find_object(api: ApiContext, row: SavedRow) -> list[Found]:
 
     If no node has the complete data, the first result is a node that can read the data from the
     object store.
-
-    Raises:
-        PrismError: As for `with_content_digest`.
     """
-    machine, row = api.machine(), await with_content_digest(api, row)
+    machine = api.machine()
     found = await records.ask_for_copy(
         machine,
         row,
@@ -115,43 +109,8 @@ def describe_snapshot(row: SavedRow) -> pb.FindImageResponse:
     )
 
 
-async def with_content_digest(
-    api: ApiContext, row: SavedRow, *, for_region: bool = False
-) -> SavedRow:
-    """Return the row with its `content_digest`, which a snapshot gets before its first transfer.
-
-    Only the node that has created the snapshot is asked for the digest, so no other node can
-    substitute its own data. The digest is committed first, because a replica is useless without it
-    when that node is gone. Only a follower that responds to another region (`for_region`) skips the
-    commit, and leaves it to that region.
-
-    Raises:
-        CopyInProgressError: That node is still computing it.
-        PrismError: That node has failed.
-    """
-    if row.content_digest or not row.is_snapshot:
-        return row
-    machine = api.machine()
-    creator = next((node for node in ready_nodes(machine) if node.id == row.node_id), None)
-    if creator is None:
-        raise unreachable(machine, row)
-    snapshot = await _get_snapshot(api, creator, row, with_content_digest=True)
-    if not _BLOB_ID.fullmatch(snapshot.content_digest):
-        raise WrongAnswerError(f"node {creator.name} has sent an invalid digest")
-    if for_region and not api.forwarder.leads:
-        return replace(row, content_digest=snapshot.content_digest)
-    await commit(api, SetContentDigest(row.reference, snapshot.content_digest), 256)
-    if (latest := api.machine().catalogue.rows.get(row.reference)) is None:
-        raise not_found(row.name)
-    return latest
-
-
-async def _get_snapshot(
-    api: ApiContext, node: NodeRow, row: SavedRow, *, with_content_digest: bool = False
-) -> snapshot_pb2.Snapshot:
-    request = snapshot_pb2.GetSnapshotRequest(
-        name=row.reference.removeprefix(SNAPSHOT), with_content_digest=with_content_digest
-    )
+async def _get_snapshot(api: ApiContext, node: NodeRow, row: SavedRow) -> snapshot_pb2.Snapshot:
+    request = snapshot_pb2.GetSnapshotRequest(name=row.reference.removeprefix(SNAPSHOT))
     agent: snapshot_pb2_grpc.SnapshotServiceAsyncStub
     agent = snapshot_pb2_grpc.SnapshotServiceStub(api.channel_to(node))
     return await call_agent(agent.GetSnapshot(request, **call_options(AGENT_TIMEOUT_S)), node.name)

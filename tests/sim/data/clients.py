@@ -232,5 +232,6 @@ class Clients:
     async def remove_all(self) -> None:
         """Remove all names and sandboxes, and check the whole history."""
         await self.run(Step("remove", name=each) for each in self._saved)
+        self._cleared = 0  # a cancelled fork can be committed after its first delete
         await self.check_sandboxes()
         self.model.check_names()

@@ -209,16 +209,6 @@ class Mounts:
         pass
 
 
-class FilesBlob(Blob):
-    """Replaces `FilesBlob`. Its one chunk is equal to its index."""
-
-    def read(self, number: int) -> bytes:
-        return self.index.data
-
-    def encode(self) -> bytes:
-        return self.index.data
-
-
 class Levels(levels.Levels):
     def read(self, blobs: Any, piece: Any) -> bytes:
         words = b" ".join(self.chunks.open(each).read(0) or b"" for each in blobs).split()

@@ -69,7 +69,7 @@ _STARTED = (ObservedState.READY, ObservedState.STOPPED)
 class Sandbox:
     """What survives the agent. `image` is a digest; `layers` and `saved` have ids of blobs.
 
-    Its snapshots are layers. Some of those for forks have a clone of its disk.
+    Its snapshots are layers.
     """
 
     row: SandboxRow
@@ -83,7 +83,6 @@ class Sandbox:
     start_count: int = 1
     restored_start: int = 0
     restore_failure: str = ""
-    began_with_disk: bool = False
     is_ending: bool = False
     has_lease: bool = True
     execs: list[Exec] = field(default_factory=list)
@@ -162,7 +161,7 @@ class Agent(Process):
         root: Any = MemoryPath("", node.files)
         self.store = ImageStore(root / "images", ImageSettings(), self._images_in_use)
         layers = SnapshotLayers(root / "layers", root, root)
-        self.snapshots = SnapshotStore(root / "snapshots", layers, root, self.has_images.set)
+        self.snapshots = SnapshotStore(root / "snapshots", layers, self.has_images.set)
         self.store.on_change = self.has_images.set
         own = NodeImages(Image("host", "", ()), self.store)
         others = ClusterImages(own, self.store, node.id, lambda: self.leader, node.bucket)
@@ -303,9 +302,8 @@ class Agent(Process):
                 await delay()
             sandbox.image, sandbox.layers = image.digest, image.layers
             sandbox.saved = tuple(each.blob for each in reversed(image.saved))
-            sandbox.began_with_disk = bool(image.disk)
             await delay()
-            sandbox.disk = image.disk.read_bytes() if image.disk else b""
+            sandbox.disk = b""
         except (PrismError, OSError) as error:
             reason = getattr(error, "reason", "START_FAILED")
             self._report(sandbox, ObservedState.FAILED, reason, str(error))
@@ -343,7 +341,7 @@ class Agent(Process):
             sandbox.start_count = sandbox.restored_start = row.start_count
             sandbox.image, sandbox.layers = image.digest, image.layers
             sandbox.saved = tuple(each.blob for each in reversed(image.saved))
-            sandbox.disk, sandbox.began_with_disk, sandbox.restore_failure = b"", False, ""
+            sandbox.disk, sandbox.restore_failure = b"", ""
             self.recording.add(sandbox, is_new=True)
         self._report(sandbox, ObservedState.READY)
 

@@ -62,7 +62,7 @@ class Recording:
         record = Fake(
             sandbox_id=key, generation=wanted.generation, wanted=wanted, image=sandbox.image,
             disk_key=sandbox.disk_key, layers=sandbox.saved, next_step=0, boot_id=not is_new,
-            began_with_disk=sandbox.began_with_disk, start_count=sandbox.start_count, runtime="",
+            began_with_disk=False, start_count=sandbox.start_count, runtime="",
         )  # fmt: skip
         handle: Any = Fake(
             record=record, spec=parse_spec(wanted.spec), disk=DiskLock(), running=_RUNNING,

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from datetime import datetime
 from types import ModuleType
 from types import SimpleNamespace as Fake
-from typing import Any
 
 from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths
@@ -26,20 +25,6 @@ class _Fetcher(Fetcher):
     """Has no socket for chunk servers."""
 
     __enter__ = __exit__ = _do_nothing
-
-
-def _copy_disk(source: disk.MemoryPath, target: disk.MemoryPath, check_stop: Any) -> None:
-    check_stop()
-    target.write_bytes(source.read_bytes())
-    processes.block()
-
-
-def _receive_files(
-    fetcher: Fetcher, index: bytes, sources: Any, _stop: object, path: disk.MemoryPath, *_: object
-) -> disk.FilesBlob:
-    blob: Any = disk.FilesBlob(path, index)
-    fetcher.read_chunks(blob, [0], sources, lambda _, data: path.write_bytes(data))
-    return disk.FilesBlob(path, index)
 
 
 def _replacements(
@@ -115,16 +100,6 @@ def _replacements(
             "save_tree": disk.save_tree,
             "check_kernel_directories": _do_nothing,
             "configure": lambda config, *_: json.loads(config),
-            # The clones of disks for forks.
-            "FilesBlob": Fake(decode=disk.FilesBlob),
-            "index_files": lambda path, *_: disk.FilesBlob(path, path.read_bytes()),
-            "lists_files": lambda _: True,
-            "disk_data_bytes": lambda path: len(path.read_bytes()),
-            "can_share": lambda _: random.random() < 0.5,
-            "_CLONED_BYTES_MIN": 0,
-            "copy_disk": _copy_disk,
-            "receive_files": _receive_files,
-            "wait_until_released": _do_nothing,
         },
     }
 

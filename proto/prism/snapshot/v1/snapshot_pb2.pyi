@@ -171,7 +171,6 @@ class Snapshot(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     IMAGE_BYTES_FIELD_NUMBER: _builtins.int
     LAYERS_FIELD_NUMBER: _builtins.int
-    HAS_DISK_FIELD_NUMBER: _builtins.int
     NEEDS_DISK_FIELD_NUMBER: _builtins.int
     ADDED_BYTES_FIELD_NUMBER: _builtins.int
     ADDED_TO_FIELD_NUMBER: _builtins.int
@@ -202,9 +201,7 @@ class Snapshot(_message.Message):
     parent: _builtins.str
     """Name of the snapshot from which the sandbox was started. Empty if there was none."""
     content_digest: _builtins.str
-    """A digest of the snapshot's layers. With `has_disk`: the id of the blob with the disk, which is
-    empty until the first replica is made.
-    """
+    """A digest of the snapshot's layers."""
     origin: _builtins.str
     """The region in which the snapshot was created, if that is not this region."""
     previous: _builtins.str
@@ -223,8 +220,6 @@ class Snapshot(_message.Message):
     """The purpose of the snapshot."""
     image_bytes: _builtins.int
     """Size of its image, in bytes."""
-    has_disk: _builtins.bool
-    """Whether the snapshot contains a clone of a whole disk, as some snapshots for forks do."""
     needs_disk: _builtins.bool
     """Whether a new sandbox gets some of the files on its own disk, such as those of its mounts."""
     added_bytes: _builtins.int
@@ -244,7 +239,7 @@ class Snapshot(_message.Message):
     """The id by which the nodes of this region know the snapshot. Set if the catalogue has it."""
     file_bytes: _builtins.int
     """Size of its files without holes, in bytes. A sandbox that starts from the snapshot needs at
-    least this disk limit. 0 with `has_disk` or `is_machine`.
+    least this disk limit. 0 with `is_machine`.
     """
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
@@ -314,7 +309,6 @@ class Snapshot(_message.Message):
         kind: Global___SnapshotKind.ValueType = ...,
         image_bytes: _builtins.int = ...,
         layers: _abc.Iterable[Global___SnapshotLayer] | None = ...,
-        has_disk: _builtins.bool = ...,
         needs_disk: _builtins.bool = ...,
         added_bytes: _builtins.int = ...,
         added_to: _builtins.str = ...,
@@ -327,7 +321,7 @@ class Snapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "redundancy", b"redundancy", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "file_bytes", b"file_bytes", "has_disk", b"has_disk", "hole_bytes", b"hole_bytes", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "is_machine", b"is_machine", "kind", b"kind", "labels", b"labels", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "object_id", b"object_id", "origin", b"origin", "parent", b"parent", "previous", b"previous", "programs", b"programs", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "file_bytes", b"file_bytes", "hole_bytes", b"hole_bytes", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "is_machine", b"is_machine", "kind", b"kind", "labels", b"labels", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "object_id", b"object_id", "origin", b"origin", "parent", b"parent", "previous", b"previous", "programs", b"programs", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -386,8 +380,8 @@ class CreateSnapshotRequest(_message.Message):
     """The purpose of the snapshot. Clients can only set TEMPLATE, together with `ttl`."""
     @_builtins.property
     def ttl(self) -> _duration_pb2.Duration:
-        """Time after which the snapshot is removed, at most a day. With `has_disk`, it is also removed after a
-        restart of its node. If not set, it stays until DeleteSnapshot.
+        """Time after which the snapshot is removed, at most a day. If not set, it stays until
+        DeleteSnapshot.
         """
 
     @_builtins.property
@@ -508,26 +502,24 @@ class GetSnapshotRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    WITH_CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
+    FOR_COPY_FIELD_NUMBER: _builtins.int
     HERE_ONLY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the snapshot."""
-    with_content_digest: _builtins.bool
-    """Internal: the response must have `content_digest`. While the node computes it, the call fails
-    with the reason COPY_IN_PROGRESS; retry the call.
-    """
+    for_copy: _builtins.bool
+    """Internal, between regions: fail unless a node can send all data of the snapshot."""
     here_only: _builtins.bool
     """Do not ask other regions."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
-        with_content_digest: _builtins.bool = ...,
+        for_copy: _builtins.bool = ...,
         here_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["here_only", b"here_only", "name", b"name", "with_content_digest", b"with_content_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_copy", b"for_copy", "here_only", b"here_only", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -265,23 +265,21 @@ async def test_sandboxes_keep_their_files_over_a_reboot(
         assert (await agent.run(name, ["cat", "/root/kept"])).stdout.decode() == f"{name}\n"
 
 
-#: An agent that kills itself when it has copied half of a disk, while the disk is frozen.
+#: An agent that kills itself during a snapshot, while the disk is frozen.
 _KILLED: Final = """
 import os, signal
-from prism_agent.data.snapshots import clones, store
-def copy_half(source, target, on_part):
-    target.write_bytes(b"half")
-    os.kill(os.getpid(), signal.SIGKILL)
-async def is_cloned(*_):
-    return True
-clones.copy_disk, store.SnapshotStore._should_clone = copy_half, is_cloned
+from prism_agent.data.snapshots.saving import DiskAccess
+def die(access):
+    with access.frozen():
+        os.kill(os.getpid(), signal.SIGKILL)
+DiskAccess.open = die
 from prism_agent.main import main
 main()
 """
 
 
 @needs_root
-async def test_next_agent_lets_the_sandbox_write_again_after_half_a_clone(
+async def test_next_agent_lets_the_sandbox_write_again_after_half_a_snapshot(
     control_plane: FakeControlPlane, tmp_path: Path
 ) -> None:
     agent = AgentProcess(tmp_path / "data", control_plane.address, "--runtime=namespaces")
@@ -292,10 +290,9 @@ async def test_next_agent_lets_the_sandbox_write_again_after_half_a_clone(
         with pytest.raises(grpc.aio.AioRpcError):
             await agent.snapshots.CreateSnapshot(fork)
         await agent.wait()
-        assert len(os.listdir(tmp_path / "data/snapshots")) == 1
         agent.program = MAIN
         await agent.start()
         result = await agent.run("sb-1", ["sh", "-c", "echo x > /file && sync && cat /file"])
         assert result.stdout == b"x\n"
-        assert os.listdir(tmp_path / "data/snapshots") == []
+        assert not (await agent.snapshots.ListSnapshots(pb.ListSnapshotsRequest())).snapshots
         await agent.snapshots.CreateSnapshot(pb.CreateSnapshotRequest(sandbox="sb-1", name="x"))

@@ -306,7 +306,7 @@ async def test_only_the_target_of_a_move_may_read_its_data(move_id: str, node_id
 async def test_only_the_node_that_made_a_snapshot_says_what_its_data_is(leader: Leader) -> None:
     leader.run(register("n3", address="n3"))
     details = snapshot_pb2.Snapshot(id="snap-2", image="true").SerializeToString()
-    row = leader.save("snapshot://new", node_id="n3", details=details)
+    row = leader.save("snapshot://new", node_id="n3", details=details, content_digest="a" * 64)
     leader.create_in_state(SandboxState.SCHEDULED, image="snapshot://new")
     digests = {"n2": "b" * 64}
 
@@ -316,8 +316,6 @@ async def test_only_the_node_that_made_a_snapshot_says_what_its_data_is(leader: 
         return snapshot_pb2.Snapshot(id="snap-2", image="false", content_digest=digests[node])
 
     leader.agents["GetSnapshot"] = get_snapshot
-    with pytest.raises(NotFoundError):
-        await find(leader, row.reference)
     digests["n3"] = "a" * 64
     assert (await find(leader, row.reference)).content_digest == "a" * 64
     del digests["n3"]

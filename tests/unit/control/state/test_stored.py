@@ -8,7 +8,6 @@ from prism_control.state import stored
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.objects import (
     SavedRow,
-    SetContentDigest,
 )
 from prism_control.state.results import Refused
 from prism_control.state.stored import (
@@ -100,16 +99,6 @@ def test_only_the_latest_upload_of_the_current_row_counts():
     assert not state.finish(image, "of-the-old-image")
     assert not state.begin(image, "late")
     assert state.garbage() == {"of-the-old-leader", "of-the-old-image"}
-
-
-def test_a_snapshot_gets_its_digest_once_and_keeps_its_copy():
-    state = State()
-    one = state.save("snapshot://one")
-    state.store(one, "a")
-    for digest in ("first", "second"):
-        state.run(SetContentDigest(one.reference, digest))
-    assert state.machine.catalogue.rows[one.reference].content_digest == "first"
-    assert (state.machine.catalogue.store_of(one), state.garbage()) == ("bucket", set())
 
 
 def test_no_upload_begins_while_too_much_garbage_waits(monkeypatch: pytest.MonkeyPatch):

@@ -23,7 +23,7 @@ def snapshot(name: str = "ready", number: int = 1, **fields: Any) -> Snapshot:
 def open_store(directory: Path) -> SnapshotStore:
     """Return the store that a new agent process has."""
     layers = SnapshotLayers(directory.with_name("layers"), directory.parent, directory.parent)
-    store = SnapshotStore(directory, layers, directory.with_name("frozen"))
+    store = SnapshotStore(directory, layers)
     store.recover()
     return store
 

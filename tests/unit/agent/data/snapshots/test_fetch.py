@@ -5,14 +5,13 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from msgspec.structs import replace
 from prism.image.v1 import image_pb2
 
 from prism_agent.data.chunks.disks import index_disk
 from prism_agent.data.images.source import HostImage
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
 from prism_agent.data.snapshots.messages import to_proto
-from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError, SnapshotError
+from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_contract.limits import MIB
 from tests.unit.agent.data.chunks.test_disks import NEVER, Sender
@@ -25,7 +24,7 @@ async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(
     (tmp_path / "disk").write_bytes(b"".join(b"%d".ljust(MIB // 4) % it for it in range(4 * 90)))
     sender = Sender(index_disk(tmp_path / "disk", NEVER))
     layers = ((sender.blob.id, 0),)
-    claimed = to_proto(snapshot(has_disk=False, is_machine=True, layers=layers))
+    claimed = to_proto(snapshot(is_machine=True, layers=layers))
     found = image_pb2.FindImageResponse(
         config=claimed.SerializeToString(), content_digest=claimed.content_digest
     )
@@ -41,22 +40,10 @@ async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(
         await store.layers.close(is_needed=False)
 
 
-async def test_the_clone_of_a_disk_may_not_come_as_blocks(tmp_path: Path) -> None:
-    (tmp_path / "disk").write_bytes(b"ext4".ljust(MIB, b"\0"))
-    sender = Sender(index_disk(tmp_path / "disk", NEVER))
-    claimed = to_proto(replace(snapshot(), disk_bytes=MIB)).SerializeToString()
-    found = image_pb2.FindImageResponse(config=claimed, content_digest=sender.blob.id)
-    store = open_store(tmp_path / "snapshots")
-    fetcher = SnapshotFetcher(store, AsyncMock(return_value=(found, [sender])), Mock())
-    with pytest.raises(SnapshotError, match="described it wrongly"):
-        await fetcher.fetch("ready", lambda _: None)
-    assert store.all() == os.listdir(tmp_path / "snapshots") == []
-
-
 def test_a_snapshot_that_needs_a_disk_is_found_only_with_all_its_data(tmp_path: Path) -> None:
     store, host = open_store(tmp_path / "snapshots"), HostImage()
     images = ImagesAndSnapshots(host, store, AsyncMock(), Mock())
     for number, is_partial in enumerate((True, False)):
-        fields = {"has_disk": False, "needs_disk": True, "is_partial": is_partial}
+        fields = {"needs_disk": True, "is_partial": is_partial}
         store.put(snapshot(f"s{number}", number, **fields))
         assert (images.find(f"snapshot://s{number}") is None) == is_partial

@@ -32,9 +32,9 @@ async def test_a_snapshot_is_sparse_and_found_by_the_next_agent(
     # The snapshot for a fork is not synced, so it is removed after a reboot.
     fork = await store.save(snapshot("fork", 3, kind=SNAPSHOT_KIND_FORK, boot_id="earlier"), disk)
     damaged = await store.save(snapshot("damaged", 4), disk)
-    store.disk(damaged).with_name("snapshot").write_text("{")
+    (tmp_path / "snapshots" / damaged.id / "snapshot").write_text("{")
     assert open_store(tmp_path / "snapshots").all() == [saved]
-    assert not store.disk(fork).parent.exists()
+    assert not (tmp_path / "snapshots" / fork.id).exists()
 
 
 async def test_stop_of_the_sandbox_and_a_full_disk_are_clear_errors_and_leave_nothing(

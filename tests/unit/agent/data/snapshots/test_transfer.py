@@ -53,10 +53,10 @@ def volume_with(disk: Path, script: str, **attributes: bytes) -> FilesBlob:
     return index_files(disk, None, NEVER, "")
 
 
-def receive(sender: Sender, disk: Path) -> FilesBlob:
+def receive(sender: Sender, disk: Path) -> None:
     fetcher = Fetcher(ChunkStore(disk.with_name("chunks")), lambda _: ())
     index = fetcher.read_index(sender.blob.id, [sender])
-    return receive_files(fetcher, index, [sender], NEVER, disk, SIZE_BYTES, None, "")
+    receive_files(fetcher, index, [sender], NEVER, disk, SIZE_BYTES, None, "")
 
 
 def describe(disk: Path) -> dict[Path, object]:
@@ -80,14 +80,10 @@ def test_a_volume_arrives_exactly_and_neither_node_stores_its_data_twice(tmp_pat
     attributes = {"user.overlay.opaque": b"y", "user.other": b""}
     sender = Sender(volume_with(tmp_path / "old", _ODD_FILES, **attributes))
     assert os.listdir(tmp_path) == ["old"]
-    blob = receive(sender, tmp_path / "new")
+    receive(sender, tmp_path / "new")
     assert not [each for each in (tmp_path / "chunks").rglob("*") if each.is_file()]
-    assert sorted(sender.sent) == [*range(blob.index.count)]
-    # The receiver is a source too, also after a restart of its agent.
-    again = FilesBlob.decode(tmp_path / "new", blob.encode())
-    assert again
-    receive(Sender(again), tmp_path / "third")
-    assert describe(tmp_path / "old") == describe(tmp_path / "new") == describe(tmp_path / "third")
+    assert sorted(sender.sent) == [*range(sender.blob.index.count)]
+    assert describe(tmp_path / "old") == describe(tmp_path / "new")
 
 
 @pytest.mark.parametrize(
