@@ -113,15 +113,13 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
         replaced = without_owner(versions[-1].name) if versions else ""
         stub: downloads_pb2_grpc.RecorderServiceAsyncStub
         stub = downloads_pb2_grpc.RecorderServiceStub(self._api.channel_to(node))
-        async with (
-            self._quota.image(machine, project, replaced) as room,
-            records.leased(self._api) as lease,
-        ):
+        bytes_max = await self._quota.room_for_image(project, replaced)
+        async with records.leased(self._api) as lease:
             request = pb.ExtendRecordingRequest(
                 reference=object_reference(downloads.owner, lease),
                 recording=downloads.recording,
                 bases=_versions(bases),
-                size_bytes_max=room.bytes_max,
+                size_bytes_max=bytes_max,
             )
             call = stub.ExtendRecording(request, **call_options(_EXTEND_TIMEOUT_S))
             with known_as(name):

@@ -1,22 +1,20 @@
-"""Images that new sandboxes need, and that no node has yet.
+"""Images that nodes will pull soon. They count for the quota until a node reports them.
 
-Nodes pull them soon, so they count towards the quota of their project.
+A pull has no commit at which it could be refused, so it must count from its beginning.
 """
 
+import contextlib
 import time
 from collections import deque
+from collections.abc import Iterator
 from typing import Final, TypeAlias
 
-from prism_contract.image_names import short_name
+from prism_contract.image_names import split_owner
 from prism_control.state.machine import Machine
-from prism_control.state.model import SandboxState
-from prism_control.state.nodes import IMAGE_LABEL
-from prism_control.state.specs import Pairs
+from prism_control.state.model import is_pending_or_starting
 
 #: How long the image of a create counts towards the quota while its sandbox does not exist yet.
 _CREATE_GRACE_S: Final = 60.0
-#: States of sandboxes that may still need their image or snapshot.
-WAITING: Final = frozenset({SandboxState.PENDING, SandboxState.SCHEDULED, SandboxState.STARTING})
 
 #: The creates that need an image: the ids of their sandboxes, each with the monotonic time until
 #: which the create counts even if its sandbox does not exist yet.
@@ -24,65 +22,54 @@ _Creates: TypeAlias = deque[tuple[str, float]]
 
 
 class ExpectedImages:
-    """The expected images of all projects."""
+    """The expected images of all projects. Each image is a short name with its owner."""
 
     def __init__(self) -> None:
         #: The creates that need each image, by project and image.
         self._creates: dict[str, dict[str, _Creates]] = {}
-        #: By node id: the labels in its row, and the same ones as a set. A search in the row itself
-        #: takes so long that a batch with hundreds of images would stop the leader for seconds.
-        self._labels: dict[str, tuple[Pairs, frozenset[tuple[str, str]]]] = {}
-
-    def add(self, project: str, image: str) -> None:
-        """Count an image from now on.
-
-        The caller must call `record_create` immediately afterwards.
-        """
-        self._creates.setdefault(project, {})[image] = deque()
+        #: The project and the image of each PullImage call in progress.
+        self._pulls: list[tuple[str, str]] = []
 
     def record_create(self, project: str, image: str, sandbox_id: str) -> None:
-        """Record that a new sandbox needs an image, if the image counts."""
-        creates = self._creates.get(project, {}).get(image)
-        if creates is not None:
-            creates.append((sandbox_id, time.monotonic() + _CREATE_GRACE_S))
+        """Expect an image until a new sandbox has started or failed."""
+        creates = self._creates.setdefault(project, {}).setdefault(image, deque())
+        creates.append((sandbox_id, time.monotonic() + _CREATE_GRACE_S))
+
+    @contextlib.contextmanager
+    def pulling(self, project: str, image: str) -> Iterator[None]:
+        """Expect an image during the block."""
+        self._pulls.append((project, image))
+        try:
+            yield
+        finally:
+            self._pulls.remove((project, image))
 
     def has(self, machine: Machine, project: str, image: str) -> bool:
-        """Return whether an image counts, because a sandbox may still pull it."""
+        """Return whether a sandbox may still pull an image. This is faster than `of_project`."""
         creates = self._creates.get(project, {}).get(image)
         return creates is not None and _may_pull(machine, creates)
 
-    def is_on_node(self, machine: Machine, image: str) -> bool:
-        """Return whether a node has an image for a project, or one that all projects share."""
-        name = short_name(image)
-        if machine.catalogue.reference_of(name):
-            return True
-        for node in machine.nodes():
-            cached = self._labels.get(node.id)
-            if cached is None or cached[0] is not node.labels:
-                cached = self._labels[node.id] = node.labels, frozenset(node.labels)
-            if (IMAGE_LABEL + name, "") in cached[1]:
-                return True
-        return False
-
-    def discard(self, project: str, image: str) -> None:
-        """Do not count an image any more."""
-        self._creates.get(project, {}).pop(image, None)
-
-    def update(self, machine: Machine, project: str) -> None:
-        """Forget the images that a node has now, or that no sandbox may pull any more."""
-        for removed in self._labels.keys() - {node.id for node in machine.nodes()}:
-            del self._labels[removed]
-        still_expected = {
+    def of_project(self, machine: Machine, project: str) -> set[str]:
+        """Return the images that are still expected, and forget the others."""
+        needed = {
             image: creates
             for image, creates in self._creates.pop(project, {}).items()
-            if _may_pull(machine, creates) and not self.is_on_node(machine, image)
+            if _may_pull(machine, creates) and not is_stored(machine, image)
         }
-        if still_expected:
-            self._creates[project] = still_expected
+        if needed:
+            self._creates[project] = needed
+        pulled = (image for each, image in self._pulls if each == project)
+        return {*needed, *(image for image in pulled if not is_stored(machine, image))}
 
-    def count(self, project: str) -> int:
-        """Return the number of expected images since the last `update`."""
-        return len(self._creates.get(project, ()))
+
+def is_stored(machine: Machine, image: str) -> bool:
+    """Return whether the counters of its owner include an image, or all projects share it."""
+    amounts = machine.catalogue.amounts
+    return (
+        bool(machine.catalogue.reference_of(image))
+        or amounts.size_of_image(image) is not None
+        or amounts.has_image(*split_owner(image))
+    )
 
 
 def _may_pull(machine: Machine, creates: _Creates) -> bool:
@@ -91,7 +78,7 @@ def _may_pull(machine: Machine, creates: _Creates) -> bool:
     while creates:
         sandbox_id, end_s = creates[0]
         row = machine.sandbox_by_id(sandbox_id)
-        if end_s > now_s if row is None else row.state in WAITING:
+        if end_s > now_s if row is None else is_pending_or_starting(row):
             # Rotate. Otherwise the finished creates behind this one would stay as long as it waits.
             creates.rotate(-1)
             return True

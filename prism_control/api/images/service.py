@@ -3,11 +3,8 @@
 The leader serves all calls that store or remove an image, because it commits these changes.
 """
 
-import asyncio
-import contextlib
 import hashlib
 from collections.abc import AsyncIterator, Sequence
-from functools import partial
 from typing import Any, Final
 
 from prism.image.v1 import image_pb2, image_pb2_grpc
@@ -18,13 +15,8 @@ from prism_contract.errors import (
     PermissionDeniedError,
     WrongStateError,
 )
-from prism_contract.image_names import (
-    SHARED,
-    add_owner,
-    parse_image,
-    snapshot_name,
-)
-from prism_contract.names import HOST_IMAGE, shorten
+from prism_contract.image_names import SHARED, add_owner, parse_image, snapshot_name
+from prism_contract.names import HOST_IMAGE
 from prism_control.calls import validation
 from prism_control.calls.agent_calls import (
     AGENT_TIMEOUT_S,
@@ -34,26 +26,23 @@ from prism_control.calls.agent_calls import (
     call_leader,
     call_options,
     chain,
-    find_node,
     only,
     open_call,
     pass_on,
     read_first,
-    ready_nodes,
 )
 from prism_control.calls.context import (
     ApiContext,
     check_project,
     current_project,
-    find_exact_sandbox,
     image_owner,
     latest_machine,
 )
 from prism_control.calls.forward import Context, time_left_s
-from prism_control.calls.waiter import SandboxWaiter
 from prism_control.data import records
 from prism_control.data.copies.sources import find_object, unreachable
 from prism_control.data.copies.table import CopyTable
+from prism_control.data.images.commits import commit_sandbox
 from prism_control.data.images.imports import ImportHandler
 from prism_control.data.images.lookup import (
     check_image,
@@ -62,30 +51,23 @@ from prism_control.data.images.lookup import (
     is_recording,
     list_position,
     merge_images,
-    rows_named,
     rows_on_node,
+    selected_node_id,
+    selected_nodes,
     with_snapshot_hint,
 )
 from prism_control.data.images.pulls import PullHandler
-from prism_control.data.images.references import (
-    agent_of,
-    as_saved,
-    confirm,
-    from_rows,
-    parse_new_name,
-    show,
-)
-from prism_control.data.quota import RemainingQuota, StoredQuota
+from prism_control.data.images.references import agent_of, confirm, from_rows, parse_new_name, show
+from prism_control.data.images.removal import RemovalHandler
+from prism_control.data.quota import StoredQuota
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow
-from prism_control.state.objects import FinishSave, SavedRow
+from prism_control.state.objects import SavedRow
 from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.call import ServerCall
-from prism_daemon_base.objects import known_as, object_reference
+from prism_daemon_base.objects import known_as
 
 _SERVICE: Final = "/prism.image.v1.ImageService/"
-#: Timeout for the removal of an image. An image can have many files.
-_REMOVE_TIMEOUT_S: Final = 120.0
 
 
 class ImageServicer(image_pb2_grpc.ImageServiceServicer):
@@ -96,8 +78,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         self._quota = quota
         self._pulls = PullHandler(api, quota, copies)
         self._imports = ImportHandler(api, quota, self._pulls)
-        #: Without this lock, two concurrent calls could each remove one of the last two replicas.
-        self._removing_replica = asyncio.Lock()
+        self._removals = RemovalHandler(api)
 
     async def PullImage(  # type: ignore[override]  # uses context.write and yields nothing
         self, request: image_pb2.PullImageRequest, context: Context
@@ -130,9 +111,9 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             return [image for image in images if show(confirm(machine, image), owner)]
 
         machine, owner = await self._read(context)
-        answers, failures = await ask_some(_nodes(machine, request.node), ask)
+        answers, failures = await ask_some(selected_nodes(machine, request.node), ask)
         rows = [*machine.catalogue.of_owner(owner), *machine.catalogue.of_owner(SHARED)]
-        node_id = _node_id(machine, request.node)
+        node_id = selected_node_id(machine, request.node)
         saved = from_rows(
             machine, rows_on_node(machine, (it for it in rows if it.is_named), node_id), owner
         )
@@ -197,7 +178,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             raise image_not_found(request.image, failures)
         # The nodes may have pulled the reference at different times: return the most common image.
         merged = merge_images(
-            [*found, *from_rows(machine, rows, owner)], _node_id(machine, request.node)
+            [*found, *from_rows(machine, rows, owner)], selected_node_id(machine, request.node)
         )
         return max(merged, key=lambda image: len(image.copies))
 
@@ -213,78 +194,8 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     async def _remove(
         self, request: image_pb2.DeleteImageRequest, context: Context
     ) -> image_pb2.DeleteImageResponse:
-        timeout_s = min(time_left_s(context), _REMOVE_TIMEOUT_S)
-        machine, owner = await self._read(context, shared=request.shared)
-        name = add_owner(owner, request.image)
-        holder_names = await self._remove_saved(owner, request)
-        if holder_names is not None and not request.image.startswith("sha256:"):
-            return image_pb2.DeleteImageResponse(node_names=holder_names)
-        # The remaining cases are tags of registries, and objects that the catalogue does not know.
-        unknown = machine.catalogue.unknown(name)
-        agent_request = image_pb2.DeleteImageRequest(image=unknown or name)
-
-        async def remove(node: NodeRow) -> str:
-            call = agent_of(self._api, node).DeleteImage(agent_request, **call_options(timeout_s))
-            await call_agent(call, node.name)
-            return node.name
-
-        is_shared = any(row.is_named for row in rows_named(machine, SHARED, request.image))
-        if holder_names is not None or (is_shared and owner != SHARED):
-            removed, _ = await ask_some(_nodes(machine, request.node), remove)
-            if holder_names is None and not removed:
-                raise WrongStateError(
-                    f"image {request.image}: all projects share it, so only an operator can remove "
-                    "it, with `prismctl image rm --shared`",
-                    reason="IMAGE_SHARED",
-                )
-            return image_pb2.DeleteImageResponse(
-                node_names=sorted({*removed, *(holder_names or ())})
-            )
-        removed, failures = await ask_nodes(machine, request.node, remove)
-        other_failures = [each for each in failures if each.reason != "IMAGE_NOT_FOUND"]
-        if not removed and any(
-            not row.is_named for row in rows_named(machine, owner, request.image)
-        ):
-            raise WrongStateError(
-                f"image {request.image}: it has no name any more, and is deleted after the last "
-                "sandbox or snapshot that uses it",
-                reason="IMAGE_IN_USE",
-            )
-        if not removed and not other_failures:
-            raise image_not_found(request.image, failures)
-        return image_pb2.DeleteImageResponse(node_names=removed, failures=other_failures)
-
-    async def _remove_saved(
-        self, owner: str, request: image_pb2.DeleteImageRequest
-    ) -> list[str] | None:
-        """Remove names or replicas. Return the nodes that had them; None if nothing is saved."""
-        api = self._api
-        while rows := [it for it in rows_named(api.machine(), owner, request.image) if it.is_named]:
-            if request.node:
-                return await self._remove_replicas(rows, find_node(api.machine(), request.node))
-            holder_names = {
-                node.name for row in rows for node in records.holders(api.machine(), row)
-            }
-            # Remove pulled images with this name too. Otherwise the name would refer to them again.
-            await records.drop_tags(api, rows)
-            # If the name refers to another image by now, the loop tries again.
-            with contextlib.suppress(NotFoundError):
-                await records.remove_names(api, rows)
-                return sorted(holder_names)
-        return None
-
-    async def _remove_replicas(self, rows: list[SavedRow], node: NodeRow) -> list[str] | None:
-        """Remove images from one node. For a last replica, remove the image's name instead."""
-        async with self._removing_replica:
-            catalogue = self._api.machine().catalogue
-            rows = [row for row in rows if node.id in catalogue.reporters(row.reference)]
-            for row in rows:
-                if catalogue.holders(row) == [node.id] and not catalogue.store_of(row):
-                    await records.remove_names(self._api, [row])
-                else:
-                    await records.drop_copy(self._api, node, row.reference)
-                    await records.wait_for_report(self._api, partial(_has_no_replica, node, row))
-        return [node.name] if rows else None
+        _, owner = await self._read(context, shared=request.shared)
+        return await self._removals.serve(request, owner, context)
 
     async def ImportImage(  # type: ignore[override]  # leaves messages encoded
         self, request_iterator: AsyncIterator[Any], context: ServerCall
@@ -299,10 +210,12 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 call_leader(leader, _SERVICE + "ImportImage", requests, context)
             )
             return answer
-        machine, owner = await self._read(context, shared=first.shared)
-        async with self._reserve_quota(machine, first.image, shared=first.shared) as room:
-            first.image, first.size_bytes_max = add_owner(owner, first.image), room.bytes_max
-            images, failures = await self._imports.serve(first, requests, context)
+        _, owner = await self._read(context, shared=first.shared)
+        first.size_bytes_max = (
+            0 if first.shared else await self._quota.room_for_image(current_project(), first.image)
+        )
+        first.image = add_owner(owner, first.image)
+        images, failures = await self._imports.serve(first, requests, context)
         return image_pb2.ImportImageResponse(images=merge_images(images), failures=failures)
 
     async def PrepareImport(  # type: ignore[override]  # leaves messages encoded
@@ -333,33 +246,10 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         )
 
     async def _commit(
-        self, client_request: image_pb2.CommitSandboxRequest, context: Context
+        self, request: image_pb2.CommitSandboxRequest, context: Context
     ) -> image_pb2.Image:
-        machine, owner = await self._read(context)
-        row = find_exact_sandbox(machine, client_request.sandbox)
-        row = await SandboxWaiter(self._api).wait_if_starting(row, time_left_s(context))
-        node = machine.node(row.node_id)
-        if node is None:
-            text = f"sandbox {shorten(row.name)} is {row.state.public.name} and on no node"
-            raise WrongStateError(f"{text}, so it has no disk")
-        request = image_pb2.CommitSandboxRequest()
-        request.CopyFrom(client_request)
-        name = add_owner(owner, client_request.image)
-        async with (
-            self._reserve_quota(machine, client_request.image) as room,
-            records.leased(self._api, row.id) as lease,
-        ):
-            request.sandbox, request.image = row.id, object_reference(owner, lease)
-            request.size_bytes_max, request.is_cache = room.bytes_max, records.is_build_cache(name)
-            call = agent_of(self._api, node).CommitSandbox(
-                request, **call_options(context.time_remaining())
-            )
-            with known_as(name):
-                image: image_pb2.Image = await call_agent(call, node.name)
-            saved = records.image_row(self._api, lease, name, image, node)
-            saved = await self._pulls.reuse_identical_image(saved, node, context)
-            await self._quota.record(FinishSave(lease, (saved,)))
-        return as_saved(image, saved)
+        await self._read(context)
+        return await commit_sandbox(self._api, self._quota, self._pulls, request, context)
 
     async def ExportImage(  # type: ignore[override]  # encoded already
         self, request: image_pb2.ExportImageRequest, context: Context
@@ -394,14 +284,6 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             agent_request, **call_options(context.time_remaining())
         )
         return await call_agent(call, node.name)
-
-    def _reserve_quota(
-        self, machine: Machine, image: str, *, shared: bool = False
-    ) -> contextlib.AbstractAsyncContextManager[RemainingQuota]:
-        """Reserve quota for a new image of the current project; see `StoredQuota.image`."""
-        if shared:
-            return contextlib.nullcontext(RemainingQuota())
-        return self._quota.image(machine, current_project(), image)
 
     async def _find_copy(self, image: str, node: str, context: Context) -> tuple[NodeRow, str, str]:
         """Return a node that has an image, the digest with the owner, and a complete name.
@@ -451,20 +333,6 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
         return machine, SHARED if shared else image_owner(machine)
-
-
-def _has_no_replica(node: NodeRow, row: SavedRow, machine: Machine) -> bool:
-    return row.reference not in machine.catalogue.reported(node.id)
-
-
-def _nodes(machine: Machine, node: str) -> list[NodeRow]:
-    """Return the nodes that are READY; if a request names a node, only that node."""
-    node_id = _node_id(machine, node)
-    return [row for row in ready_nodes(machine) if node_id in ("", row.id)]
-
-
-def _node_id(machine: Machine, node: str) -> str:
-    return find_node(machine, node).id if node else ""
 
 
 def _has_expected_digest(image: image_pb2.Image, rows: Sequence[SavedRow]) -> bool:

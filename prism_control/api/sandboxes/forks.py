@@ -16,12 +16,7 @@ from prism_control.api.sandboxes.name_holders import free_names
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command, with_memory_of
 from prism_control.api.sandboxes.specs import with_parent
 from prism_control.calls import validation
-from prism_control.calls.context import (
-    ApiContext,
-    commit,
-    current_project,
-    latest_machine,
-)
+from prism_control.calls.context import ApiContext, commit, current_project, latest_machine
 from prism_control.calls.forward import Context, time_left_s
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.data import records
@@ -31,7 +26,7 @@ from prism_control.encoding.rows import sandbox_proto, spec_proto
 from prism_control.state.commands import CreateGang, CreateSandbox, Member
 from prism_control.state.model import SandboxRow
 from prism_control.state.nodes import NodeRow
-from prism_control.state.results import GangOk, Ok
+from prism_control.state.results import GangOk, Ok, Result
 
 #: The response repeats the spec for each fork, and must fit into a message of 4 MiB.
 _SPECS_BYTES_MAX: Final = 3 * limits.MIB
@@ -77,7 +72,7 @@ class ForkHandler:
             # The state machine compares the requests, and creates nothing.
             members = [Member(*each, "", "") for each in _identities(request)]
             command = CreateGang(tuple(members), earlier_answer.sandbox.spec, current_project())
-            rows = await self._commit(command, COMMAND_BYTES * len(members))
+            rows = _forks_of(await commit(self._api, command, COMMAND_BYTES * len(members)))
         else:
             original, node = await find_source_sandbox(
                 self._api, machine, request.sandbox, time_left_s(context)
@@ -90,7 +85,7 @@ class ForkHandler:
     async def _create(
         self, request: pb.ForkSandboxRequest, original: SandboxRow, node: NodeRow, context: Context
     ) -> Sequence[SandboxRow]:
-        api, machine = self._api, self._api.machine()
+        api = self._api
         # Each attempt has its own snapshot. The forks show its name as their image, so users can
         # see where they come from.
         snapshot_name = fork_name(original.name)
@@ -111,11 +106,8 @@ class ForkHandler:
             without_memory=request.without_memory or request.only_disk or spec.without_memory,
             require_memory=request.require_memory,
         )
-        async with (
-            self._quota.snapshot(machine, current_project()) as room,
-            records.leased(api, original.id) as lease,
-        ):
-            snapshot_request.data_bytes_max = room.bytes_max
+        snapshot_request.data_bytes_max = await self._quota.room_for_snapshot(current_project())
+        async with records.leased(api, original.id) as lease:
             saved, save = await save_disk(
                 api, lease, original, snapshot_request, time_left_s(context)
             )
@@ -138,8 +130,7 @@ class ForkHandler:
             if shared_spec.reschedules:
                 save = replace(save, rows=(replace(save.rows[0], copies=api.copies_wanted),))
             command = CreateGang(tuple(members), shared_spec, creates[0].project, save)
-            async with self._quota.admitting(save):
-                return await self._commit(command, size + records.size_of(save))
+            return _forks_of(await self._quota.admit(save, command, size + records.size_of(save)))
 
     def _commands(
         self, request: pb.ForkSandboxRequest, spec: pb.SandboxSpec
@@ -168,9 +159,9 @@ class ForkHandler:
         if refused := machine.quota_refusal(last.project, last.spec, (it.spec for it in others)):
             raise refused.error()
 
-    async def _commit(self, command: CreateGang, size: int) -> Sequence[SandboxRow]:
-        result = await commit(self._api, command, size)
-        return result.sandboxes if isinstance(result, GangOk) else ()
+
+def _forks_of(result: Result) -> Sequence[SandboxRow]:
+    return result.sandboxes if isinstance(result, GangOk) else ()
 
 
 def _request_id(request: pb.ForkSandboxRequest, number: int) -> str:

@@ -1,28 +1,16 @@
 """SnapshotService: the snapshots in the catalogue, whose disks the agents store."""
 
-import contextlib
-import hashlib
 from collections.abc import Sequence
 from typing import Final
 
 from prism.snapshot.v1 import snapshot_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2_grpc
 
-from prism_contract.errors import (
-    AlreadyExistsError,
-    InvalidArgumentError,
-    NotFoundError,
-)
+from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import SNAPSHOT, add_owner, parse_step_name
 from prism_contract.names import validate_labels, validate_name
 from prism_control.calls import validation
-from prism_control.calls.agent_calls import (
-    AGENT_TIMEOUT_S,
-    ask_some,
-    call_agent,
-    call_options,
-    ready_nodes,
-)
+from prism_control.calls.agent_calls import AGENT_TIMEOUT_S, ask_some, call_agent, call_options
 from prism_control.calls.context import (
     ApiContext,
     check_project,
@@ -36,14 +24,8 @@ from prism_control.data.copies.regions import OtherRegions
 from prism_control.data.copies.sources import not_found
 from prism_control.data.histories.steps import describe_step, find_step
 from prism_control.data.quota import StoredQuota
-from prism_control.data.snapshots.messages import (
-    from_row,
-    position,
-    snapshots_of,
-    without_owners,
-)
-from prism_control.data.snapshots.saving import find_source_sandbox, save_disk
-from prism_control.state.catalogue_handlers import snapshot_exists
+from prism_control.data.snapshots.messages import from_row, position, snapshots_of, without_owners
+from prism_control.data.snapshots.named import create_snapshot, delete_snapshot, reporting_nodes
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NODE_LABEL, NodeRow
 from prism_daemon_base.objects import unknown_name
@@ -77,52 +59,10 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             raise InvalidArgumentError("kind: can only be TEMPLATE, with a ttl", field="kind")
         request.request_id = validation.ensure_request_id(request.request_id)
         return await self._api.forwarder.call(
-            request, context, lambda request, _timeout_s: self._create(request, context)
+            request,
+            context,
+            lambda request, _timeout_s: create_snapshot(self._api, self._quota, request, context),
         )
-
-    async def _create(self, given: pb.CreateSnapshotRequest, context: Context) -> pb.Snapshot:
-        machine = await latest_machine(self._api, context)
-        request = pb.CreateSnapshotRequest()
-        request.CopyFrom(given)
-        # A repeated request gets the same name, and so finds the first snapshot.
-        key = f"{image_owner(machine)} {given.sandbox} {given.request_id}"
-        snapshot_id = "" if given.name else f"snap-{hashlib.sha256(key.encode()).hexdigest()[:20]}"
-        request.name = given.name or snapshot_id
-        if (first := self._earlier_result(request)) is not None:
-            return first
-        try:
-            async with self._quota.snapshot(machine, current_project()) as room:
-                sandbox, _ = await find_source_sandbox(
-                    self._api, machine, request.sandbox, time_left_s(context)
-                )
-                request.data_bytes_max = room.bytes_max
-                async with records.leased(self._api, sandbox.id) as lease:
-                    saved, save = await save_disk(
-                        self._api, lease, sandbox, request, context.time_remaining(), snapshot_id
-                    )
-                    await self._quota.record(save)
-        except AlreadyExistsError:
-            if (first := self._earlier_result(request)) is None:
-                raise
-            return first
-        saved.redundancy.wanted, saved.redundancy.reachable = save.rows[0].copies, 1
-        return without_owners(saved)
-
-    def _earlier_result(self, request: pb.CreateSnapshotRequest) -> pb.Snapshot | None:
-        """Return the snapshot of an earlier attempt of this request; None if the name is free.
-
-        Raises:
-            AlreadyExistsError: Another snapshot has the name.
-        """
-        machine = self._api.machine()
-        row = machine.catalogue.named(add_owner(image_owner(machine), SNAPSHOT + request.name))
-        if row is None:
-            return None
-        first = from_row(machine, row)
-        is_same = request.sandbox in (first.sandbox_id, first.sandbox_name)
-        if request.request_id != row.request_id or not is_same:
-            raise snapshot_exists(request.name).error()
-        return without_owners(first)
 
     async def ListSnapshots(
         self, request: pb.ListSnapshotsRequest, context: Context
@@ -147,7 +87,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             if (each := without_owners(from_row(machine, row)))
         }
         unknown = records.unknown_snapshots(machine, owner)
-        answers, failures = await ask_some(_reporting_nodes(machine, unknown), ask)
+        answers, failures = await ask_some(reporting_nodes(machine, unknown), ask)
         for each in (snapshot for answer in answers for snapshot in answer):
             by_name.setdefault(each.name, each)
         for each in by_name.values():
@@ -167,7 +107,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         if (step := await find_step(self._api, name, must_exist=True)) is not None:
             return without_owners(describe_step(machine, step))
         unknown = machine.catalogue.unknown(name)
-        for node in _reporting_nodes(machine, {unknown})[:1]:
+        for node in reporting_nodes(machine, {unknown})[:1]:
             wanted = pb.GetSnapshotRequest(name=unknown.removeprefix(SNAPSHOT))
             call = snapshots_of(self._api, node).GetSnapshot(
                 wanted, **call_options(AGENT_TIMEOUT_S)
@@ -202,21 +142,8 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
     async def _delete(
         self, request: pb.DeleteSnapshotRequest, context: Context
     ) -> pb.DeleteSnapshotResponse:
-        machine, owner = await self._read(context)
-        name = add_owner(owner, SNAPSHOT + request.name)
-        if (row := machine.catalogue.named(name)) is not None:
-            holder_names = [node.name for node in records.holders(machine, row)]
-            # A concurrent call may have removed the name already.
-            with contextlib.suppress(NotFoundError):
-                await records.remove_names(self._api, [row])
-                return pb.DeleteSnapshotResponse(node_names=holder_names)
-        unknown = machine.catalogue.unknown(name)
-        if not (nodes := _reporting_nodes(machine, {unknown})):
-            raise not_found(name)
-        for node in nodes:
-            await records.drop_copy(self._api, node, unknown)
-        await records.wait_for_report(self._api, lambda it: not _reporting_nodes(it, {unknown}))
-        return pb.DeleteSnapshotResponse(node_names=[node.name for node in nodes])
+        _, owner = await self._read(context)
+        return await delete_snapshot(self._api, add_owner(owner, SNAPSHOT + request.name))
 
     async def _read(self, context: Context) -> tuple[Machine, str]:
         """Return the latest state, and the owner of the snapshots of the current project.
@@ -227,12 +154,6 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
         return machine, image_owner(machine)
-
-
-def _reporting_nodes(machine: Machine, references: set[str]) -> list[NodeRow]:
-    """Return the READY nodes that report at least one of these objects."""
-    reporter_ids = {each for it in references for each in machine.catalogue.reporters(it)}
-    return [node for node in ready_nodes(machine) if node.id in reporter_ids]
 
 
 def _as_unknown(snapshot: pb.Snapshot) -> pb.Snapshot:

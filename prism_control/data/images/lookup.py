@@ -5,22 +5,13 @@ from collections.abc import Iterable, Sequence
 from prism.image.v1 import image_pb2
 
 from prism_contract.downloads import parse_version
-from prism_contract.errors import (
-    NotFoundError,
-    PrismError,
-    WrongStateError,
-)
-from prism_contract.image_names import (
-    SNAPSHOT,
-    add_owner,
-    check_digest,
-    parse_image,
-)
+from prism_contract.errors import NotFoundError, PrismError, WrongStateError
+from prism_contract.image_names import SNAPSHOT, add_owner, check_digest, parse_image
 from prism_contract.names import HOST_IMAGE
-from prism_control.calls.context import (
-    image_owner,
-)
+from prism_control.calls.agent_calls import find_node, ready_nodes
+from prism_control.calls.context import image_owner
 from prism_control.state.machine import Machine
+from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import SavedRow
 
 
@@ -120,3 +111,14 @@ def image_not_found(image: str, failures: Sequence[image_pb2.NodeFailure]) -> Pr
             reason="IMAGE_UNKNOWN",
         )
     return NotFoundError(f"image {image} is on no node", field="image", reason="IMAGE_NOT_FOUND")
+
+
+def selected_nodes(machine: Machine, node: str) -> list[NodeRow]:
+    """Return the nodes that are READY; if a request names a node, only that node."""
+    node_id = selected_node_id(machine, node)
+    return [row for row in ready_nodes(machine) if node_id in ("", row.id)]
+
+
+def selected_node_id(machine: Machine, node: str) -> str:
+    """Return the id of the node that a request names; empty if it names none."""
+    return find_node(machine, node).id if node else ""

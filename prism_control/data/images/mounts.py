@@ -110,6 +110,7 @@ class MountPins:
             async with records.leased(api) as lease:
                 row = records.image_row(api, lease, name, image, reader)
                 save = FinishSave(lease, (replace(row, kind=Kind.IMAGE, is_named=False),))
-                async with self._copies.quota.admitting(save):
-                    await commit(api, replace(command, save=save), size_bytes + row.row_bytes)
+                await self._copies.quota.admit(
+                    save, replace(command, save=save), size_bytes + row.row_bytes
+                )
             api.memory.mark_for_replication([row.reference])

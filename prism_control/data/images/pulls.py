@@ -136,9 +136,7 @@ class PullHandler:
         self, request: pb.PullImageRequest, name: str, nodes: list[NodeRow], context: Context
     ) -> None:
         """Let nodes get an image from its registry, for their caches."""
-        async with self._quota.image(
-            self._api.machine(), current_project(), request.image
-        ) as remaining_quota:
+        async with self._quota.pulling(current_project(), name) as remaining_quota:
             wanted = pb.PullImageRequest(
                 image=name,
                 accept_cached=request.accept_cached,

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import time
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -11,14 +13,13 @@ from prism.image.v1 import image_pb2
 from prism_contract.errors import QuotaExceededError
 from prism_contract.image_names import add_owner, split_owner
 from prism_control.data.expected_images import ExpectedImages
-from prism_control.data.quota import stored_amounts
-from prism_control.state.commands import DeleteSandbox, SetNodeImages
+from prism_control.data.quota import StoredQuota, stored_amounts
+from prism_control.state.commands import Command, DeleteSandbox, SetNodeImages
 from prism_control.state.model import SandboxState
 from prism_control.state.nodes import IMAGE_LABEL, Inventory, ReportedObject
-from prism_control.state.objects import (
-    Kind,
-)
+from prism_control.state.objects import Kind
 from prism_control.state.projects import CreateProject, Quota
+from prism_control.state.results import Result
 from prism_control.state.saved_copies import PutCopy
 from tests.unit.control.leader import Leader
 from tests.unit.control.state.builders import create, register
@@ -54,18 +55,22 @@ class Node(Leader):
 
 
 @pytest.mark.parametrize("prefix", ["p.1//app:", "snapshot://p.1/"])
-async def test_uploads_at_the_same_time_do_not_exceed_the_size_limit_together(prefix: str) -> None:
-    node, all_began = Node(Quota(image_bytes=10, snapshot_bytes=10)), asyncio.Barrier(3)
+@pytest.mark.parametrize(
+    "limits", [Quota(images=2, snapshots=2), Quota(image_bytes=10, snapshot_bytes=10)]
+)
+async def test_uploads_at_the_same_time_do_not_exceed_a_limit_together(
+    limits: Quota, prefix: str
+) -> None:
+    node, all_began = Node(limits), asyncio.Barrier(3)
     machine, quota, old = node.machine, node.quota, node.save(f"{prefix}old", size_bytes=1)
 
     async def upload(plain: str) -> None:
-        room = quota.snapshot(machine, "p") if old.is_snapshot else quota.image(machine, "p", "")
-        async with room as left:
-            assert left.bytes_max == 9
-            await all_began.wait()
-            save = node.begin_save(prefix + plain, size_bytes=5, node_id="n1")
-            node.hold("n1", save.rows[0].reference)
-            await quota.record(save)
+        room = quota.room_for_snapshot("p") if old.is_snapshot else quota.room_for_image("p", "")
+        assert await room == (9 if limits.image_bytes else 0)
+        await all_began.wait()
+        save = node.begin_save(prefix + plain, size_bytes=5, node_id="n1")
+        node.hold("n1", save.rows[0].reference)
+        await quota.record(save)
 
     results = await asyncio.gather(*map(upload, "abc"), return_exceptions=True)
     assert [type(each) for each in results if each] == [QuotaExceededError] * 2
@@ -76,7 +81,7 @@ async def test_pulls_at_the_same_time_do_not_exceed_the_size_limit_together() ->
     node, all_began = Node(Quota(image_bytes=9)), asyncio.Barrier(3)
 
     async def pull(plain: str) -> None:
-        async with node.quota.image(node.machine, "p", "") as room:
+        async with node.quota.pulling("p", f"p.1//app:{plain}") as room:
             await all_began.wait()
             node.store(f"p.1//sha256:{plain}", 5)
             room.pulled[f"sha256:{plain}"] = 5
@@ -100,14 +105,12 @@ async def test_what_has_no_name_but_is_in_use_counts_only_for_the_size_limits() 
 async def test_removed_snapshots_that_machines_keep_count_for_the_size_limit() -> None:
     node = Node(Quota(snapshots=1, snapshot_bytes=10))
     node.store("snapshot://p.1/", 6)
-    async with node.quota.snapshot(node.machine, "p") as room:
-        assert room.bytes_max == 4
+    assert await node.quota.room_for_snapshot("p") == 4
     with pytest.raises(QuotaExceededError):
         await node.quota.record(node.begin_save("snapshot://p.1/a", size_bytes=5, origin="west"))
     node.store("snapshot://p.1/", 10)
     with pytest.raises(QuotaExceededError, match="kept by sandboxes"):
-        async with node.quota.snapshot(node.machine, "p"):
-            pass
+        await node.quota.room_for_snapshot("p")
 
 
 async def test_the_snapshots_of_other_projects_do_not_count_for_the_default_project() -> None:
@@ -121,12 +124,12 @@ async def test_a_call_waits_for_the_report_that_frees_space() -> None:
     node = Node(Quota(snapshot_bytes=10))
     node.store("snapshot://p.1/", 10)
     asyncio.get_running_loop().call_soon(node.store, "snapshot://p.1/", 3)
-    async with node.quota.snapshot(node.machine, "p") as room:
-        assert room.bytes_max == 7
+    assert await node.quota.room_for_snapshot("p") == 7
 
 
 async def test_a_check_takes_no_longer_with_many_objects() -> None:
     node = Node(Quota(snapshot_bytes=10**9))
+    quota = StoredQuota(dataclasses.replace(node.api, submit=AsyncMock()))
     save, times_s = node.begin_save("snapshot://p.1/new", layers=(("blob", 1),)), []
     for numbers in (range(10), range(10, 10_000)):
         for number in numbers:
@@ -134,8 +137,8 @@ async def test_a_check_takes_no_longer_with_many_objects() -> None:
             node.machine.catalogue.add(replace(save.rows[0], reference=name, name=name))
         start_s = time.process_time()
         for _ in range(200):
-            async with node.quota.snapshot(node.machine, "p"), node.quota.admitting(save):
-                pass
+            await quota.room_for_snapshot("p")
+            await quota.admit(save, save, 0)
         times_s.append(time.process_time() - start_s)
     assert times_s[1] < 5 * times_s[0]
 
@@ -144,7 +147,7 @@ async def test_a_client_cannot_keep_too_much_by_cancelling_its_call() -> None:
     node, removed = Node(Quota(image_bytes=10)), asyncio.Event()
     node.agents["DeleteImage"] = lambda *_: removed.set()
     with contextlib.suppress(asyncio.CancelledError):
-        async with node.quota.image(node.machine, "p", "") as room:
+        async with node.quota.pulling("p", "p.1//app:1") as room:
             room.pulled["sha256:large"] = 11  # its node has not reported it yet
             raise asyncio.CancelledError
     await removed.wait()
@@ -152,15 +155,14 @@ async def test_a_client_cannot_keep_too_much_by_cancelling_its_call() -> None:
 
 async def test_each_new_image_counts_once_and_only_until_a_node_has_it_or_it_has_failed() -> None:
     node = Node(Quota(images=2))
-    items = [(create(f"s{k}", image=f"new:{k // 2}", project="p"), 1) for k in range(5)]
-    checked = [node.quota.check_creates([each]) for each in items]
-    assert [type(each) for (each,) in checked] == [tuple] * 4 + [QuotaExceededError]
-    node.run(register("n2", labels=((f"{IMAGE_LABEL}new:0", ""),)))
+    items = [(create(f"s{k}", image=f"p.1//new:{k // 2}", project="p"), 1) for k in range(5)]
+    assert list(map(type, node.quota.check_creates(items))) == [tuple] * 4 + [QuotaExceededError]
+    node.store("p.1//new:0", 1)
+    assert node.quota.check_creates(items[:4]) == items[:4]
+    assert "2 of 2 images" in str(node.quota.check_creates(items[4:])[0])
+    for key in ("s2", "s3"):
+        node.create_in_state(SandboxState.FAILED, key, image="p.1//new:1", project="p")
     assert node.quota.check_creates(items[4:]) == items[4:]
-    another = [(create("s5", image="python:3", project="p"), 1)]
-    assert node.quota.check_creates(another) != another
-    node.create_in_state(SandboxState.FAILED, "s4", image="new:2", project="p")
-    assert node.quota.check_creates(another) == another
 
 
 async def test_hundreds_of_new_images_do_not_stop_the_leader() -> None:
@@ -175,7 +177,6 @@ async def test_hundreds_of_new_images_do_not_stop_the_leader() -> None:
 
 def test_ended_creates_take_no_memory_while_another_one_waits_for_the_image() -> None:
     node, expected = Node(Quota()), ExpectedImages()
-    expected.add("p", "new:1")
     for number in range(20):
         node.run(create(f"s{number}", image="new:1", project="p"))
         if number:
@@ -185,31 +186,57 @@ def test_ended_creates_take_no_memory_while_another_one_waits_for_the_image() ->
     assert items_in(expected) < 10
 
 
-def test_removed_nodes_and_projects_without_creates_take_no_memory() -> None:
+def test_projects_without_creates_take_no_memory() -> None:
     node, expected = Node(Quota()), ExpectedImages()
-    expected.add("p", "new:1")
-    assert not expected.is_on_node(node.machine, "new:1")
-    expected.update(Leader().machine, "p")
+    expected.record_create("p", "p.1//new:1", "s1")
+    node.store("p.1//new:1", 1)
+    assert not expected.of_project(node.machine, "p")
     assert items_in(expected) == 0
 
 
-@pytest.mark.parametrize("kind", ["images", "snapshots"])
-async def test_what_is_stored_and_what_is_in_progress_counts_once(kind: str) -> None:
-    node = Node(Quota(images=2, snapshots=2))
+async def test_what_is_stored_and_what_is_in_progress_counts_once() -> None:
+    node = Node(Quota(images=2, snapshots=1))
     node.run(register("n2"))  # it has the same
-    is_image = kind == "images"
     for node_id in ("n1", "n2"):
-        node.store("p.1//sha256:old" if is_image else f"snapshot://p.1/{UNKNOWN}", 1, node_id)
+        node.store("p.1//sha256:old", 1, node_id)
+        node.store(f"snapshot://p.1/{UNKNOWN}", 1, node_id)
+    with pytest.raises(QuotaExceededError, match="1 of 1 snapshots in use"):
+        await node.quota.room_for_snapshot("p")
+    for name in ("p.1//app:1", "p.1//app:2"):  # a pull that has stored nothing gives its room back
+        async with node.quota.pulling("p", name), node.quota.pulling("p", name):
+            with pytest.raises(QuotaExceededError, match="2 of 2 images in use"):
+                await node.quota.room_for_image("p", "other:1")
+            with pytest.raises(QuotaExceededError, match="2 of 2 images in use"):
+                await node.quota.record(node.begin_save("p.1//other:1"))
 
-    def add() -> contextlib.AbstractAsyncContextManager[object]:
-        machine, quota = node.machine, node.quota
-        return quota.image(machine, "p", "") if is_image else quota.snapshot(machine, "p")
 
-    for _ in range(2):  # a call that has stored nothing gives its room back
-        async with add():
-            with pytest.raises(QuotaExceededError, match=f"2 of 2 {kind} in use"):
-                async with add():
-                    pass
+async def test_an_image_makes_room_for_its_replacement_only_if_it_has_no_other_name() -> None:
+    node = Node(Quota(images=1))
+    for tag, digest in ("aa", "ba", "cc"):
+        node.save(f"p.1//app:{tag}", id=digest)
+    await node.quota.record(node.begin_save("p.1//app:c", id="d"))
+    with pytest.raises(QuotaExceededError):
+        await node.quota.record(node.begin_save("p.1//app:b", id="e"))
+
+
+async def test_a_save_counts_during_its_commit_even_if_its_client_cancels() -> None:
+    node, proposed, agreed = Node(Quota(images=1)), asyncio.Event(), asyncio.Event()
+
+    async def submit(command: Command, size: int) -> Result:
+        proposed.set()
+        await agreed.wait()
+        return await node.api.submit(command, size)
+
+    quota = StoredQuota(dataclasses.replace(node.api, submit=submit))
+    async with asyncio.TaskGroup() as group:
+        first = group.create_task(quota.record(node.begin_save("p.1//app:1")))
+        await proposed.wait()
+        first.cancel()
+    (checked,) = quota.check_creates([(create("s1", image="p.1//new:1", project="p"), 1)])
+    assert isinstance(checked, QuotaExceededError)
+    agreed.set()
+    with pytest.raises(QuotaExceededError):
+        await quota.record(node.begin_save("p.1//app:2"))
 
 
 async def test_images_of_others_do_not_count() -> None:

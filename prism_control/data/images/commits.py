@@ -1,0 +1,49 @@
+"""Lets a node make an image of a sandbox, and commits it."""
+
+from prism.image.v1 import image_pb2
+
+from prism_contract.errors import WrongStateError
+from prism_contract.image_names import add_owner
+from prism_contract.names import shorten
+from prism_control.calls.agent_calls import call_agent, call_options
+from prism_control.calls.context import ApiContext, find_exact_sandbox, image_owner
+from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.waiter import SandboxWaiter
+from prism_control.data import records
+from prism_control.data.images.pulls import PullHandler
+from prism_control.data.images.references import agent_of, as_saved
+from prism_control.data.quota import StoredQuota
+from prism_control.state.objects import FinishSave
+from prism_daemon_base.objects import known_as, object_reference
+
+
+async def commit_sandbox(
+    api: ApiContext,
+    quota: StoredQuota,
+    pulls: PullHandler,
+    client_request: image_pb2.CommitSandboxRequest,
+    context: Context,
+) -> image_pb2.Image:
+    """Serve CommitSandbox on the leader, for the current project."""
+    machine = api.machine()
+    owner = image_owner(machine)
+    row = find_exact_sandbox(machine, client_request.sandbox)
+    row = await SandboxWaiter(api).wait_if_starting(row, time_left_s(context))
+    node = machine.node(row.node_id)
+    if node is None:
+        text = f"sandbox {shorten(row.name)} is {row.state.public.name} and on no node"
+        raise WrongStateError(f"{text}, so it has no disk")
+    request = image_pb2.CommitSandboxRequest()
+    request.CopyFrom(client_request)
+    name = add_owner(owner, client_request.image)
+    bytes_max = await quota.room_for_image(row.project, client_request.image)
+    async with records.leased(api, row.id) as lease:
+        request.sandbox, request.image = row.id, object_reference(owner, lease)
+        request.size_bytes_max, request.is_cache = bytes_max, records.is_build_cache(name)
+        call = agent_of(api, node).CommitSandbox(request, **call_options(context.time_remaining()))
+        with known_as(name):
+            image: image_pb2.Image = await call_agent(call, node.name)
+        saved = records.image_row(api, lease, name, image, node)
+        saved = await pulls.reuse_identical_image(saved, node, context)
+        await quota.record(FinishSave(lease, (saved,)))
+    return as_saved(image, saved)
