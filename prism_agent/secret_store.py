@@ -78,9 +78,10 @@ class SecretStore:
                 retry_after_s=1.0,
             )
 
-    def _first_missing(self, spec: sandbox_pb2.SandboxSpec) -> str:
+    def _first_missing(self, spec: sandbox_pb2.SandboxSpec) -> str | None:
         return next(
-            (use.name for use in spec.secrets if not use.hosts and use.name not in self._values), ""
+            (use.name for use in spec.secrets if not use.hosts and use.name not in self._values),
+            None,
         )
 
     def _value_for_sandbox(self, use: sandbox_pb2.SecretUse) -> str:

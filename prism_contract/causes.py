@@ -20,6 +20,8 @@ DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
 CPU_TIME_EXCEEDED: Final = "CPU_TIME_EXCEEDED"
 #: The reason of a command that has reached its timeout because it had to wait for a CPU.
 NODE_OVERLOADED: Final = "NODE_OVERLOADED"
+#: The `wait_reason` of a sandbox that starts when other sandboxes have ended.
+CLUSTER_FULL: Final = "CLUSTER_FULL"
 #: The reasons of a command that was killed at its timeout.
 TIMEOUT_REASONS: Final = ("TIMEOUT", NODE_OVERLOADED)
 #: The reason for a failed sandbox or call if the node received files that do not match the image's

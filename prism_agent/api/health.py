@@ -32,11 +32,11 @@ class Health:
         node_id: The ID of this node.
         data_dir: The data directory; the check covers its file system.
         runtimes: The status of each runtime when the agent started.
-        cgroup: A description of the cgroups in use, and of any missing features (empty: none).
+        cgroup: A description of the cgroups in use, and of any missing features.
         cgroups: The cgroups of the sandboxes; None means that they have none.
         journal: The journal of the sandboxes.
         egress: Whether sandboxes can have a network.
-        isolated: Why this node cannot connect sandboxes to each other; empty means that it can.
+        isolated: Why this node cannot connect sandboxes to each other; None means that it can.
         session: The control session; None means that the agent has no control nodes.
     """
 
@@ -45,11 +45,11 @@ class Health:
         node_id: str,
         data_dir: Path,
         runtimes: list[node_pb2.RuntimeStatus],
-        cgroup: tuple[str, str],
+        cgroup: tuple[str, str | None],
         cgroups: Cgroups | None,
         journal: Journal,
         egress: node_pb2.EgressStatus,
-        isolated: str,
+        isolated: str | None,
         session: Session | None,
     ) -> None:
         self._node_id = node_id

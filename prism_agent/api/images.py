@@ -82,7 +82,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         """Pull an image, and stream the progress."""
         self._check_node(request.node)
         progress = sent = PullProgress(0, 0)
-        registry_problem = ""
+        registry_problem = None
 
         def record(latest: PullProgress) -> None:
             nonlocal progress
@@ -114,7 +114,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             raise error
         self._store.on_change()  # the leader may be waiting for this copy
         response = self._progress(progress)
-        response.registry_problem = registry_problem
+        response.registry_problem = registry_problem or ""
         if request.image.startswith(SNAPSHOT):
             response.image.references.append(request.image)
             response.image.copies.add(node_id=self._node_id, node_name=self._node_name)
@@ -127,13 +127,13 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
 
     async def _pull(
         self, request: image_pb2.PullImageRequest, on_progress: OnProgress
-    ) -> tuple[Image, str]:
+    ) -> tuple[Image, str | None]:
         """Return the image for a request, and the `registry_problem`."""
         image, bytes_max = request.image, request.size_bytes_max
         try:
             if is_object(image) and self._objects is not None:
-                return await self._objects.pull(image, on_progress), ""
-            return await self._store.pull(image, on_progress, size_bytes_max=bytes_max), ""
+                return await self._objects.pull(image, on_progress), None
+            return await self._store.pull(image, on_progress, size_bytes_max=bytes_max), None
         except RegistryError as error:
             accepts_cached = request.accept_cached and not image.startswith(SNAPSHOT)
             if not accepts_cached or (cached := self._store.find(image)) is None:
@@ -313,6 +313,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             raise NotFoundError(
                 f"image {shorten(without_owner(reference))} is not on node {self._node_name}",
                 reason="IMAGE_NOT_FOUND",
+                metadata={"resource": "image"},
             )
         return stored
 

@@ -87,7 +87,7 @@ class Resources:
         sandboxes = self._sandboxes.reconciler.sandboxes.values()
         is_starting = any(each.phase is Phase.STARTING for each in sandboxes)
         problem = shortage(self._data_dir, self._cgroups) or self._disk.problem(is_starting)
-        return self.used(), psutil.getloadavg()[0] / cores(), problem
+        return self.used(), psutil.getloadavg()[0] / cores(), problem or ""
 
     def measure(self) -> node_pb2.GetResourcesResponse:
         """Measure everything now."""

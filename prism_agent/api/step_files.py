@@ -86,7 +86,7 @@ class StepOpener:
             problem = await self._histories.wait_until_stored(wanted.stream)
             await in_thread(log, log.refresh, wanted.log.version, wanted.log.size_bytes_min)
             if not (needed := await in_thread(log, find)):
-                raise no_step(sandbox_id, number, problem)
+                raise no_step(sandbox_id, number, problem or "")
         return needed
 
     async def _get_base(

@@ -88,7 +88,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         if not request.segments:
             recorder.raise_if_recovered()
             await recorder.wait_until_stored()
-            response.last_step, response.gap = recorder.last_stored, recorder.gap
+            response.last_step, response.gap = recorder.last_stored, recorder.gap or ""
             response.segments = recorder.segments
         await self._logs.flush(recorder.stream.log, response.segments, _SYNC_WAIT_S)
         response.status.CopyFrom(self._logs.status(recorder.stream.log))
@@ -117,7 +117,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             sent = sent_segments if is_sending else None
             response = Seat(request.log.owner).call(summaries.summarize, log, request, sent)
             for stream, summary in zip(request.streams, response.streams, strict=True):
-                summary.problem, summary.gap = problems.get(stream.id, ""), gaps.get(stream.id, "")
+                summary.problem = problems.get(stream.id) or ""
+                summary.gap = gaps.get(stream.id) or ""
             return response
 
         with _explained():

@@ -100,19 +100,19 @@ def _raise_setting(name: str, wanted: int) -> int:
     return wanted
 
 
-def shortage(data_dir: Path, cgroups: Cgroups | None) -> str:
-    """Return why the node should take no new sandboxes now; empty means that it can take them."""
+def shortage(data_dir: Path, cgroups: Cgroups | None) -> str | None:
+    """Return why the node should take no new sandboxes now; None means that it can take them."""
     return disk_shortage(data_dir) or memory_shortage(cgroups)
 
 
-def disk_shortage(data_dir: Path) -> str:
-    """Return a message if there is too little disk space for new sandboxes; otherwise empty."""
+def disk_shortage(data_dir: Path) -> str | None:
+    """Return a message if there is too little disk space for new sandboxes; otherwise None."""
     disk = psutil.disk_usage(str(data_dir))
     return _shortage("disk space", disk.free, min(disk.total // 20, _DISK_RESERVE_BYTES))
 
 
-def memory_shortage(cgroups: Cgroups | None) -> str:
-    """Return a message if there is too little memory for new sandboxes; otherwise empty.
+def memory_shortage(cgroups: Cgroups | None) -> str | None:
+    """Return a message if there is too little memory for new sandboxes; otherwise None.
 
     Args:
         cgroups: The cgroups of the sandboxes. Their limit counts too: in a container, it is far
@@ -125,12 +125,12 @@ def memory_shortage(cgroups: Cgroups | None) -> str:
         return problem
     limit, needed = cgroups.shared_memory()
     reserve = limit - int(limit * _MEMORY_FULL_SHARE)
-    return _shortage("memory for sandboxes", limit - needed, reserve) if limit else ""
+    return _shortage("memory for sandboxes", limit - needed, reserve) if limit else None
 
 
-def _shortage(what: str, free: int, reserve: int) -> str:
+def _shortage(what: str, free: int, reserve: int) -> str | None:
     if free >= reserve:
-        return ""
+        return None
     return (
         f"has {free / GIB:.1f} GiB of {what} left, less than its reserve of {reserve / GIB:.1f} GiB"
     )

@@ -17,11 +17,11 @@ from prism_agent.linux.cgroups_v1 import CgroupsV1
 from prism_agent.linux.cgroups_v2 import CgroupsV2
 
 
-def find_on_this_machine(node_id: str) -> tuple[Cgroups | None, str]:
+def find_on_this_machine(node_id: str) -> tuple[Cgroups | None, str | None]:
     """Return the cgroups for an agent's sandboxes on this machine, and a description of problems.
 
     Returns:
-        None if no cgroups can be used. The description is empty if all limits work.
+        None if no cgroups can be used. The description is None if all limits work.
     """
     mountinfo = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace")
     own_cgroups = Path("/proc/self/cgroup").read_text(encoding="ascii")
@@ -32,7 +32,7 @@ def find_on_this_machine(node_id: str) -> tuple[Cgroups | None, str]:
     return find(mounts, node_id)
 
 
-def find(mounts: CgroupMounts, node_id: str) -> tuple[Cgroups | None, str]:
+def find(mounts: CgroupMounts, node_id: str) -> tuple[Cgroups | None, str | None]:
     """Return the cgroups for the given mount points; see `find_on_this_machine`."""
     has_v2 = False
     if mounts.v2 is not None:
@@ -62,9 +62,9 @@ def find(mounts: CgroupMounts, node_id: str) -> tuple[Cgroups | None, str]:
     return groups, _missing_controllers("v1", mounts.v1)
 
 
-def _missing_controllers(version: str, available: Iterable[str]) -> str:
+def _missing_controllers(version: str, available: Iterable[str]) -> str | None:
     missing = [each for each in CONTROLLERS if each not in available]
-    return f"cgroup {version} without {', '.join(missing)}" if missing else ""
+    return f"cgroup {version} without {', '.join(missing)}" if missing else None
 
 
 def _unlimited(reason: str) -> str:

@@ -44,13 +44,13 @@ def has_root() -> bool:
     return os.geteuid() == 0 and not is_inside()
 
 
-def problem() -> str:
-    """Return why such a namespace cannot be created, and how to fix that; empty if it can.
+def problem() -> str | None:
+    """Return why such a namespace cannot be created, and how to fix that; None if it can.
 
     This is for a process that does not run as root.
     """
     if os.geteuid() == 0:
-        return ""
+        return None
     if shutil.which("newuidmap") is None or shutil.which("newgidmap") is None:
         return "newuidmap is not installed: run 'apt install uidmap' (Debian)"
     try:
@@ -63,7 +63,7 @@ def problem() -> str:
         if _find_range(file, name) is None
     ]
     if not options:
-        return ""
+        return None
     return (
         f"the user {name} has no {IDS} subordinate ids: as root, run "
         f"'usermod {' '.join(options)} {name}', with ids that nobody else has"

@@ -143,7 +143,7 @@ class NetworkManager:
                 await self._create_test_network()
             except (OSError, StartError) as error:
                 problem = str(error.strerror if isinstance(error, OSError) else error)
-        self.status = node_pb2.EgressStatus(ready=not problem, message=problem)
+        self.status = node_pb2.EgressStatus(ready=not problem, message=problem or "")
         return self.status
 
     async def _create_test_network(self) -> None:
@@ -519,8 +519,8 @@ def _network_from_spec(spec: sandbox_pb2.SandboxSpec) -> _ActiveNetwork | None:
     return _ActiveNetwork(wanted, is_private) if wanted is not None or is_private else None
 
 
-def _unsupported_reason() -> str:
-    """Return why this machine cannot give sandboxes a network; empty if no reason is known."""
+def _unsupported_reason() -> str | None:
+    """Return why this machine cannot give sandboxes a network; None if no reason is known."""
     if os.geteuid() != 0:
         return "prism-agent must run as root"
     packages = tools.missing()

@@ -48,15 +48,15 @@ _SETTINGS: Final = {
 _PING_GROUPS: Final = "net/ipv4/ping_group_range"
 
 
-def missing_device() -> str:
-    """Return why this machine cannot create TUN devices; empty if it can."""
+def missing_device() -> str | None:
+    """Return why this machine cannot create TUN devices; None if it can."""
     try:
         os.close(os.open(_TUN, os.O_RDWR | os.O_CLOEXEC))
     except PermissionError:
         return f"prism-agent may not open {_TUN}: as root, run 'chmod 666 {_TUN}'"
     except OSError as error:
         return f"cannot open {_TUN} ({error.strerror}): run 'modprobe tun'"
-    return ""
+    return None
 
 
 def has_ipv6() -> bool:

@@ -72,7 +72,7 @@ class PrivateNetworks:
         #: Held while a sandbox joins. Two sandboxes that join at once would miss each other.
         self._lock = asyncio.Lock()
         #: Why sandboxes cannot have private networks; empty means that they can.
-        self.problem = "not checked: the fake runtime has no networks"
+        self.problem: str | None = "not checked: the fake runtime has no networks"
 
     async def probe(self) -> None:
         """Create a test network in a namespace that ends at once, and set `problem`."""
@@ -190,12 +190,12 @@ def listen_on_all_ports(namespace_path: Path) -> int:
         return thread.submit(listen).result()
 
 
-def _unsupported_reason() -> str:
-    """Return why this machine has no private networks; empty if no reason is known."""
+def _unsupported_reason() -> str | None:
+    """Return why this machine has no private networks; None if no reason is known."""
     if os.geteuid() != 0:
         return "prism-agent must run as root"
     packages = tools.missing()
-    return f"run 'apt install {' '.join(packages)}' (Debian)" if packages else ""
+    return f"run 'apt install {' '.join(packages)}' (Debian)" if packages else None
 
 
 def _create_test_network() -> None:

@@ -202,7 +202,7 @@ class AgentParts:
 
     # ── the parts that run sandboxes on this machine ──
 
-    def _open_cgroups(self) -> tuple[str, str]:
+    def _open_cgroups(self) -> tuple[str, str | None]:
         """Find the cgroups for sandboxes. Return their description and any missing features."""
         self._cgroups, problem = cgroup_discovery.find_on_this_machine(self._node_id)
         if self._cgroups is None:
@@ -425,14 +425,14 @@ class AgentParts:
 def _forward_failed_reads(
     store: ImageStore, layers: SnapshotLayers, sandboxes: SandboxManager
 ) -> None:
-    def find(record: Record, since_s: float | None) -> str:
+    def find(record: Record, since_s: float | None) -> str | None:
         for digest, blobs in ((record.image, record.layers), *record.mounted):
             image_reason = store.read_failure_reason(digest, record.mounted_s, since_s)
             if reason := image_reason or layers.read_failure_reason(
                 blobs, record.mounted_s, since_s
             ):
                 return reason
-        return ""
+        return None
 
     sandboxes.failed_reads.find = find
     loop = asyncio.get_running_loop()

@@ -369,8 +369,10 @@ class Reconciler(Transitions):
             return [self._report_stopped(sandbox)]
         return actions
 
-    def restore_prepared(self, sandbox_id: str, start_count: int, failure: str) -> list[Action]:
-        """Apply or reject a restore after its `PrepareRestore`. `failure` is empty on success.
+    def restore_prepared(
+        self, sandbox_id: str, start_count: int, failure: str | None
+    ) -> list[Action]:
+        """Apply or reject a restore after its `PrepareRestore`. `failure` is None on success.
 
         Call this while no other action is in progress. In both cases the start counts as done.
         """
@@ -381,8 +383,8 @@ class Reconciler(Transitions):
             return []
         if sandbox.phase not in (Phase.READY, Phase.PAUSED, Phase.STOPPED):
             failure = failure or f"it is {sandbox.phase.value}"
-        sandbox.start_count, sandbox.restore_failure = start_count, failure
-        if failure:
+        sandbox.start_count, sandbox.restore_failure = start_count, failure or ""
+        if failure is not None:
             return [Report(sandbox_id)]
         sandbox.wanted, sandbox.restored_start = sandbox.wanted.restored(), start_count
         sandbox.phase, sandbox.has_memory = Phase.RESTORING, False
@@ -454,18 +456,18 @@ class Reconciler(Transitions):
             return actions + self._converge_paused(sandbox)
         return actions + self._converge_running(sandbox)
 
-    def resized(self, sandbox_id: str, failure: str) -> list[Action]:
-        """Handle the outcome of a `Resize`; `failure` says why a limit is not set, or is empty."""
+    def resized(self, sandbox_id: str, failure: str | None) -> list[Action]:
+        """Handle the outcome of a `Resize`; `failure` says why a limit is not set, or is None."""
         sandbox = self.sandboxes.get(sandbox_id)
         if sandbox is None or sandbox.phase not in UP:
             return []
-        reason = LIMITS_NOT_HELD if failure else ""
+        reason, message = ("", "") if failure is None else (LIMITS_NOT_HELD, failure)
         if sandbox.reason not in ("", LIMITS_NOT_HELD) or (sandbox.reason, sandbox.message) == (
             reason,
-            failure,
+            message,
         ):
             return []
-        sandbox.reason, sandbox.message = reason, failure
+        sandbox.reason, sandbox.message = reason, message
         return [Report(sandbox_id)]
 
     def stopped(self, sandbox_id: str) -> list[Action]:

@@ -16,7 +16,7 @@ from prism_contract.causes import explain_unavailable_data
 from prism_contract.errors import PrismError
 
 #: Like `ImageStore.read_failure_reason`, but for all images and layers of a sandbox.
-FindFailure: TypeAlias = Callable[[Record, float | None], str]
+FindFailure: TypeAlias = Callable[[Record, float | None], str | None]
 
 
 class FailedReads:
@@ -28,12 +28,12 @@ class FailedReads:
 
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
-        self.find: FindFailure = lambda _record, _since_s: ""
+        self.find: FindFailure = lambda _record, _since_s: None
 
-    def since(self, handle: SandboxHandle, since_s: float) -> str:
-        """Return why a read has failed after a wall clock time; empty if none has."""
+    def since(self, handle: SandboxHandle, since_s: float) -> str | None:
+        """Return why a read has failed after a wall clock time; None if none has."""
         if not (handle.record.image or handle.record.mounted):
-            return ""
+            return None
         reason = self.find(handle.record, since_s)
         if reason:
             self.update(handle)
@@ -54,7 +54,7 @@ class FailedReads:
         """Report a sandbox when reads of its image begin to fail, or have recovered."""
         record = handle.record
         is_running = (record.image or record.mounted) and record.phase is Phase.READY
-        reason = self.find(record, None) if is_running else ""
+        reason = self.find(record, None) if is_running else None
         # Each report adds an entry to the control plane's log, so a changed reason is not reported.
         if bool(reason) != bool(handle.failed_read):
             handle.failed_read = reason and _message(reason)

@@ -112,7 +112,7 @@ class SandboxHandle:
     #: Why the agent is killing all processes, as a reason code and a message. Otherwise None.
     end_reason: tuple[str, str] | None = None
     #: The message for the leader about failed reads of the image; empty if none has failed.
-    failed_read: str = ""
+    failed_read: str | None = None
     #: The grace period of the stop in progress; None if there is none.
     grace: GracePeriod | None = None
     ready_wait: ReadyWait | None = None

@@ -41,7 +41,7 @@ class PauseHandler:
                 return
             handle.may_be_frozen = True
             failure = await _error_of(handle.running.guest.freeze())
-            if failure:
+            if failure is not None:
                 await self._connect(handle)
                 state.perform(state.reconciler.pause_failed(record.sandbox_id, failure))
             else:
@@ -60,7 +60,7 @@ class PauseHandler:
             self._leases.extend(handle)
             handle.execs.link.add_pause(paused_s)
             failure = await _error_of(handle.running.guest.thaw())
-            if failure:
+            if failure is not None:
                 state.perform(state.reconciler.resume_failed(record.sandbox_id, failure))
                 return
             await self._connect(handle)
@@ -100,10 +100,10 @@ def _paused_s(handle: SandboxHandle | None) -> float:
     return max(0.0, time.time() - handle.record.phase_time_s)
 
 
-async def _error_of(operation: Awaitable[None]) -> str:
-    """Await an operation; return the text of its OSError, or an empty string."""
+async def _error_of(operation: Awaitable[None]) -> str | None:
+    """Await an operation; return the text of its OSError, or None."""
     try:
         await operation
     except OSError as error:
         return error.strerror or str(error)
-    return ""
+    return None

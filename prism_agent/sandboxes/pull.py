@@ -62,7 +62,7 @@ class PullHandler:
                 await asyncio.sleep(_REPORT_INTERVAL_S)
                 state.perform(state.reconciler.pull_progressed(sandbox_id, _describe(latest)))
 
-        reason = message = ""
+        reason, message = None, ""
         handle = state.handles[sandbox_id]
         is_recovering = handle.record.wanted.is_recovering
         async with asyncio.TaskGroup() as tasks:

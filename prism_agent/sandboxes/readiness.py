@@ -12,6 +12,7 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.errors import StartError
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.linux.cpu_load import is_any_runnable, read_idle_time
 from prism_agent.sandboxes import start_command
@@ -96,7 +97,11 @@ class Readiness:
             return
         self._require_running(record.sandbox_id)
         if record.awaits_demand:
-            record.start_problem, record.awaits_demand = await start_command.run(handle), False
+            try:
+                await start_command.run(handle)
+            except StartError as error:
+                record.start_problem = str(error)
+            record.awaits_demand = False
         left_s = handle.spec.start_command.ready_timeout.ToNanoseconds() / 1e9 - wait.spent_s
         with _measuring(handle, wait):
             crash = record.start_problem or await _describe_crash(handle)
@@ -115,10 +120,10 @@ class Readiness:
             record.start_sessions += sessions
             self._state.batch.put(record)
 
-    async def _check(self, handle: SandboxHandle, timeout_s: float) -> str:
-        """Return why the server is not ready; empty if it is."""
+    async def _check(self, handle: SandboxHandle, timeout_s: float) -> str | None:
+        """Return why the server is not ready; None if it is."""
         if not (start := handle.spec.start_command).HasField("ready_check"):
-            return ""
+            return None
         try:
             async with asyncio.timeout(timeout_s):
                 if start.ready_command:
@@ -132,9 +137,9 @@ class Readiness:
             if error.origin == "cluster":
                 raise
             return error.message
-        return ""
+        return None
 
-    async def _run(self, handle: SandboxHandle, command: str) -> str:
+    async def _run(self, handle: SandboxHandle, command: str) -> str | None:
         argv, execs = ["/bin/sh", "-c", command], handle.execs
         start = sandbox_pb2.ExecStart(argv=argv, detach=True, helper=True)
         try:
@@ -151,7 +156,7 @@ class Readiness:
                 execs.discard(execs.get(exec_id))
 
     def _explain(
-        self, handle: SandboxHandle, wait: ReadyWait, crash: str, problem: str
+        self, handle: SandboxHandle, wait: ReadyWait, crash: str | None, problem: str
     ) -> PrismError:
         why = crash or f"after {wait.spent_s:.0f} s, {problem}"
         error = WrongStateError(
@@ -195,17 +200,17 @@ def _measuring(handle: SandboxHandle, wait: ReadyWait) -> Iterator[None]:
         wait.cpu_wait_s, wait.was_runnable = wait.cpu_wait_s + cpu.total_s, cpu.was_runnable
 
 
-async def _describe_crash(handle: SandboxHandle) -> str:
+async def _describe_crash(handle: SandboxHandle) -> str | None:
     try:
         return await _describe_failure(handle, handle.execs.get(MAIN_ID), "the start command")
     except NotFoundError:
-        return ""
+        return None
 
 
-async def _describe_failure(handle: SandboxHandle, exec_: Exec, name: str) -> str:
-    """Return how an exec has failed; empty if it runs or has succeeded."""
+async def _describe_failure(handle: SandboxHandle, exec_: Exec, name: str) -> str | None:
+    """Return how an exec has failed; None if it runs or has succeeded."""
     if (status := exec_.exit()) is None or not status.exit_code:
-        return ""
+        return None
     text = f"{name} has ended with {status.reason or f'status {status.exit_code}'}"
     if handle.spec.secrets:  # errors get into logs
         return text

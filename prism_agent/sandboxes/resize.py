@@ -39,7 +39,7 @@ class ResizeHandler:
                     # Either a newer resize follows, or the next start uses the spec.
                     handle.is_resizing &= record.wanted.spec != spec
                     return
-                failure, retry = "", False
+                failure, retry = None, False
                 try:
                     await state.runtimes[record.runtime].resize(record, handle.spec)
                 except OSError as error:

@@ -72,7 +72,7 @@ class RestoreHandler:
 
     async def _prepare(self, action: PrepareRestore) -> None:
         state, sandbox_id, pin = self._state, action.sandbox_id, action.restore.pin
-        failure = ""
+        failure = None
         try:
             name = parse_spec(action.restore.spec).image
             with tracing.sandbox_span("get snapshot", sandbox_id), known_as(name):

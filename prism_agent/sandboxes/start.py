@@ -231,7 +231,7 @@ class StartHandler:
         record.devices = self._choose_devices(handle)
         devices = self._dependencies.devices.edits(record.devices)
         disks = SandboxDisks(image, own, spec.volumes, files, spec.mounts, mounted, may_resume=True)
-        handle.failed_read = ""
+        handle.failed_read = None
         with tracing.span("launch"):
             async with (
                 self._while_filling_volumes(handle, runtime)
@@ -378,12 +378,12 @@ def _needs_of(encoded_spec: bytes, has_networks: bool) -> tuple[Capability, ...]
     return needs
 
 
-def _missing_capability(runtime: Runtime, encoded_spec: bytes) -> str:
-    """Describe a capability that a sandbox needs and a runtime lacks; empty if there is none."""
+def _missing_capability(runtime: Runtime, encoded_spec: bytes) -> str | None:
+    """Describe a capability that a sandbox needs and a runtime lacks; None if there is none."""
     for needed in _needs_of(encoded_spec, Capability.NETWORKS in runtime.capabilities):
         if needed not in runtime.capabilities:
             return explain_unsupported(runtime.name, needed, runtime.notes.get(needed, ""))
-    return ""
+    return None
 
 
 def _holds_devices(handle: SandboxHandle) -> bool:

@@ -32,6 +32,10 @@ logger = logging.getLogger(__name__)
 _LDCONFIG_S: Final = 10
 
 
+class CannotRunError(StartError):
+    """The sandbox cannot execute its start command."""
+
+
 async def start(handle: SandboxHandle, directory: Path) -> None:
     """Create the image's directories, and run the start command if the spec has one.
 
@@ -56,22 +60,25 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
     is_copy, record.start_sessions = spec.image.startswith(SNAPSHOT), ()
     is_new = record.start_count <= 1 and not is_copy
     record.awaits_demand = spec.start_command.on_demand and record.start_count <= 1
-    problem = "" if record.awaits_demand else await run(handle)
-    record.awaits_ready = spec.start_command.HasField("ready_check") or bool(problem and is_copy)
-    record.awaits_ready |= record.awaits_demand
-    record.start_problem = problem
-    handle.ready_wait = ReadyWait(is_new and not (spec.volumes or spec.mounts))
-    if problem and not is_new:
+    record.start_problem = None
+    try:
+        if not record.awaits_demand:
+            await run(handle)
+    except CannotRunError as error:
+        if is_new:
+            raise
+        record.start_problem = str(error)
         logger.warning(
             "a command of an image does not run",
-            extra={"sandbox": handle.record.sandbox_id, "error": problem},
+            extra={"sandbox": record.sandbox_id, "error": record.start_problem},
         )
-    elif problem:
-        raise StartError(problem)
+    record.awaits_ready = spec.start_command.HasField("ready_check") or record.awaits_demand
+    record.awaits_ready |= is_copy and record.start_problem is not None
+    handle.ready_wait = ReadyWait(is_new and not (spec.volumes or spec.mounts))
 
 
-async def run(handle: SandboxHandle) -> str:
-    """Run the start command. Return why it cannot run, or raise a SandboxGoneError."""
+async def run(handle: SandboxHandle) -> None:
+    """Run the start command. Raises the same errors as `start`."""
     record, main = handle.record, None
     if record.awaits_demand:  # a cancelled call or an earlier agent process may have started it
         with contextlib.suppress(NotFoundError):
@@ -79,25 +86,23 @@ async def run(handle: SandboxHandle) -> str:
     try:
         main = main or await handle.execs.start_main()
         header, record.start_sessions = main.header, (main.pid,)
-        problem = os.strerror(header.error) if header is not None and header.error else ""
-        if problem:
+        if header is not None and header.error:
             # Wait for the process to exit. If the sandbox ended first, the exit status would be
             # lost.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
                     await main.wait()
-            problem = (
+            raise CannotRunError(
                 f"image {without_owner(handle.spec.image)} cannot run "
-                f"{shorten(shlex.join(main.record.argv))}: {problem}; choose another "
-                "command with prismctl create … -- COMMAND"
+                f"{shorten(shlex.join(main.record.argv))}: {os.strerror(header.error)}; "
+                "choose another command with prismctl create … -- COMMAND"
             )
     except SandboxGoneError:
         raise
     except PrismError as error:
         if record.awaits_demand and error.origin == "cluster":
             raise
-        problem = error.message
-    return problem
+        raise CannotRunError(error.message) from None
 
 
 async def resume(handle: SandboxHandle, directory: Path) -> None:
@@ -151,7 +156,7 @@ async def _link_libraries(handle: SandboxHandle) -> None:
     running = handle.running
     if running is None or not (running.devices.links or running.devices.library_directories):
         return
-    problem = ""
+    problem = None
     with _open_files(handle, running) as files:
         for path, target in running.devices.links.items():
             try:

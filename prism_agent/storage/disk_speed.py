@@ -57,8 +57,8 @@ class DiskSpeed:
         now_s = time.monotonic()
         return max((self._last_s, *(now_s - began_s for began_s in self._running_s.copy())))
 
-    def problem(self, is_starting: bool = False) -> str:
-        """Return a message if the disk is slow, otherwise "". Call this every few seconds.
+    def problem(self, is_starting: bool = False) -> str | None:
+        """Return a message if the disk is slow, otherwise None. Call this every few seconds.
 
         Args:
             is_starting: Whether a sandbox is starting. Its start may wait for the disk, long before
@@ -82,7 +82,7 @@ class DiskSpeed:
             else:
                 logger.info("the disk is fast enough again: this node takes new sandboxes")
         if not is_slow:
-            return ""
+            return None
         return (
             f"has a slow disk, which needs {delay_s:.0f} s to store a file: see what else uses the "
             "disk, or move --data-dir to another one"

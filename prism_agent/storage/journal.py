@@ -83,7 +83,7 @@ class Journal:
         #: A sync has failed. Nothing counts as synced until the database has all transactions.
         self._is_untrusted = False
         #: Describes the damage that was found when the database was read; empty if there was none.
-        self.problem = ""
+        self.problem: str | None = None
         #: Guards all fields above. Never held during a sync.
         self._lock = threading.Lock()
         #: Held by the one thread that syncs.

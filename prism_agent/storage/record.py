@@ -43,7 +43,7 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     #: Whether the next command must wait for the readiness check, or learn of `start_problem`.
     awaits_ready: bool = False
     #: Why the start command could not be executed.
-    start_problem: str = ""
+    start_problem: str | None = None
     #: The sessions of the processes of the start command, inside the sandbox.
     start_sessions: tuple[int, ...] = ()
     #: Whether the start command waits for the first exec or connection.

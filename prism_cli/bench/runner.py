@@ -36,7 +36,7 @@ class Workload:
     run: Callable[[Target, Size], Round]
     bars: tuple[Bar, ...] = ()
     #: Returns why the workload cannot run on a cluster, or "" if it can run.
-    why_not: Callable[[Target], str] = Target.why_no_simulation
+    why_not: Callable[[Target], str | None] = Target.why_no_simulation
 
 
 class Part(NamedTuple):
@@ -78,8 +78,8 @@ def run_rounds(
                 save(list(outcomes.values()))
 
 
-def _run_one(target: Target, workload: Workload, size: Size, outcome: Outcome) -> str:
-    """Run one round of a workload. Return why it was skipped or failed, or "" on success."""
+def _run_one(target: Target, workload: Workload, size: Size, outcome: Outcome) -> str | None:
+    """Run one round of a workload. Return why it was skipped or failed, or None on success."""
     load_average = os.getloadavg()[0]
     try:
         outcome.skipped = workload.why_not(target)
@@ -94,7 +94,7 @@ def _run_one(target: Target, workload: Workload, size: Size, outcome: Outcome) -
         return f", failed: {outcome.error}"
     result.load_average = load_average
     outcome.rounds.append(result)
-    return ""
+    return None
 
 
 def describe_error(error: Exception) -> str:

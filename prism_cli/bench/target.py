@@ -66,16 +66,16 @@ class Target:
         )
         return {runtime.name for node in ready for runtime in node.runtimes if runtime.ready}
 
-    def why_no_simulation(self) -> str:
-        """Return why no node simulates sandboxes; "" if one does."""
+    def why_no_simulation(self) -> str | None:
+        """Return why no node simulates sandboxes; None if one does."""
         if "fake" in self.runtimes():
-            return ""
+            return None
         return "no node simulates sandboxes; start a prism-agent --runtime=fake"
 
-    def why_no_code(self) -> str:
-        """Return why no node can run code; "" if one can."""
+    def why_no_code(self) -> str | None:
+        """Return why no node can run code; None if one can."""
         if self.runtimes() - {"fake"}:
-            return ""
+            return None
         return "no node has a runtime that can run code; start a prism-agent"
 
     def options(self, runtime: str) -> SandboxOptions:

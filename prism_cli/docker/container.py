@@ -1,6 +1,7 @@
 """The lifecycle of a container, from `create` to `rm`, as Docker's clients see it."""
 
 import asyncio
+import errno
 import io
 import socket
 import time
@@ -129,9 +130,9 @@ class Container:
         return self.status in ("running", "paused", "restarting")
 
     @property
-    def start_error(self) -> str:
-        """The error of the last start, or "" if that start did not fail."""
-        return self.error if self.exit_code == _EXIT_NOT_STARTED else ""
+    def start_error(self) -> str | None:
+        """The error of the last start, or None if that start did not fail."""
+        return self.error if self.exit_code == _EXIT_NOT_STARTED else None
 
     def emit_event(self, action: str, **attributes: str) -> None:
         """Record an event."""
@@ -534,7 +535,7 @@ def _listen(port: PublishedPort) -> socket.socket:
         return socket.create_server((port.host, port.host_port), family=family)
     except OSError as error:
         place = f"{port.host}:{port.host_port}"
-        why = "port is already allocated" if "in use" in str(error) else error.strerror
+        why = "port is already allocated" if error.errno == errno.EADDRINUSE else error.strerror
         raise DockerError(500, f"Bind for {place} failed: {why}") from None
 
 

@@ -12,7 +12,7 @@ from prism_contract.errors import PrismError
 REASONS: Final = {"NOT_FOUND": "no such file or directory", "NOT_EXECUTABLE": "permission denied"}
 EXEC_FAILED: Final = "OCI runtime exec failed: exec failed: unable to start container process"
 _REPORT: Final = re.compile(rb"prism: (working directory )?(.+): ([A-Z][\w /]+)\r?\n")
-_NO_USER: Final = re.compile(r"the sandbox has no (user|group) ['\"]?(.*?)['\"]? in /etc/(\w+);")
+_FILE_OF_RESOURCE: Final = {"user": "passwd", "group": "group"}
 
 
 def is_report(start: pb.ExecStart, output: bytes) -> bool:
@@ -34,6 +34,7 @@ def explain_exit(start: pb.ExecStart, reason: str, report: bytes) -> str:
 
 def explain_error(error: PrismError | OSError) -> str:
     """Return why the cluster has not started a command."""
-    if match := _NO_USER.search(str(error)):
-        return f"unable to find {match[1]} {match[2]}: no matching entries in {match[3]} file"
+    about = error.metadata if isinstance(error, PrismError) else {}
+    if file := _FILE_OF_RESOURCE.get(kind := about.get("resource", "")):
+        return f"unable to find {kind} {about['name']}: no matching entries in {file} file"
     return str(error)

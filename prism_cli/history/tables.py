@@ -85,7 +85,7 @@ STEPS: Final = {
     "duration_s": _if_set("end_time", "DOUBLE", _duration_s),
     "exit_code": _if_set("exit", "BIGINT", lambda it: it.exit.exit_code),
     "signal": _if_set("exit", "BIGINT", lambda it: it.exit.signal),
-    "reason": Column("VARCHAR", lambda it: it.exit.reason),
+    "reason": Column("VARCHAR", lambda it: it.exit.reason or it.reason),
     "cpu_s": _usage("DOUBLE", lambda it: it.cpu_time.ToNanoseconds() / 1e9),
     "peak_memory_bytes": _usage("BIGINT", lambda it: it.peak_memory_bytes),
     "written_bytes": _usage("BIGINT", lambda it: it.written_bytes),

@@ -123,7 +123,7 @@ def _status(step: pb.Step) -> str:
     if step.HasField("exit"):
         ended = step.exit
         return ended.reason or (signal_name(ended.signal) if ended.signal else str(ended.exit_code))
-    if step.kind == pb.STEP_KIND_FILE_CALL and step.message:
+    if step.kind == pb.STEP_KIND_FILE_CALL and step.reason:
         return "failed"
     if step.kind == pb.STEP_KIND_MARK:
         return "claimed"

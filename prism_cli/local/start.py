@@ -302,9 +302,11 @@ def check_vm(ports: Ports, vm: str) -> None:
 def create_node_group(ports: Ports) -> None:
     """Let the cluster start more agents on this machine when it needs them."""
     options = ("--option=slots=20", "--idle=30s", "--max=6")
-    done = run("prismctl", f"--api={api_addresses(ports)}", "node-group", "create", "local",
-               "--provider=local", *options, timeout_s=COMMAND_TIMEOUT_S)  # fmt: skip
-    if done.returncode and "already" not in done.stderr:
+    groups = ("prismctl", f"--api={api_addresses(ports)}", "node-group")
+    done = run(
+        *groups, "create", "local", "--provider=local", *options, timeout_s=COMMAND_TIMEOUT_S
+    )
+    if done.returncode and run(*groups, "info", "local", timeout_s=COMMAND_TIMEOUT_S).returncode:
         raise ClusterError(f"cannot create a node group: {done.stderr.strip()}")
 
 

@@ -154,8 +154,8 @@ def url(
 
 async def _find_problem(
     connection: Connection, sandbox: pb.Sandbox, port: int, timeout_s: float | None
-) -> str:
-    """Return why a port's URL does not work yet, with advice, or "" if no problem is known.
+) -> str | None:
+    """Return why a port's URL does not work yet, with advice, or None if no problem is known.
 
     The check is only advisory, so without `timeout_s` it does not wait long for a busy node.
     """
@@ -168,13 +168,13 @@ async def _find_problem(
     try:
         async with asyncio.timeout(timeout_s or _CHECK_TIMEOUT_S):
             if await PortForwarder(connection, sandbox).is_open(port):
-                return ""
+                return None
     except WrongStateError as error:
         if wakes(sandbox.spec.labels):
-            return ""
+            return None
         return f"the URL does not work yet: {format_error(error)}"
     except (PrismError, TimeoutError):
-        return ""
+        return None
     return (
         f"the URL does not work yet: nothing listens on port {port} of {sandbox.name}; start a "
         f"server, such as: prismctl exec -d {sandbox.name} python3 -m http.server {port}"

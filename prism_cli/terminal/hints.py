@@ -121,7 +121,7 @@ _COMMAND_OF_STATE: Final = {
 #: The command that lists each kind of object, for the hint after a NOT_FOUND error.
 _LIST_COMMANDS: Final = {
     "sandbox": "prismctl ls",
-    "node group": "prismctl node-group ls",
+    "node_group": "prismctl node-group ls",
     "node": "prismctl node ls",
     "exec": "prismctl sandbox execs",
     "control_node": "prismctl control-node ls",
@@ -133,10 +133,6 @@ _LIST_COMMANDS: Final = {
     "token": "prismctl token ls",
     "region": "prismctl region ls",
 }
-#: Names the kind of object in a message: "no node x", "name: there is already a token x".
-_NOUN: Final = re.compile(r"(?:there is (?:no|an?|already an?) |^no |^)(node group|[a-z_]+)")
-#: The name in a message such as "there is already a project 'evals'".
-_QUOTED_NAME: Final = re.compile(r"'([\w.-]+)'")
 #: Characters in the name of a program that mean something to a shell.
 _SHELL_SYNTAX: Final = re.compile(r"[\s|&;<>()$`'\"*?=]")
 #: The builtins of every shell, followed by the builtins that only Bash has.
@@ -197,30 +193,25 @@ def find_hint(error: PrismError, code: str) -> str:
         return f"see the steps: prismctl history {error.metadata['sandbox']}"
     if error.reason == "WAIT_TIMEOUT":
         return f"see its progress: prismctl sandbox info {error.metadata['sandbox']}"
-    if error.message.endswith("this build has no network"):
+    if error.metadata.get("missing") == "network":
         return "if the command needs one, add --allow-dns HOST:443"
-    if "neither manifest.json nor index.json" in error.message:
-        return "for a tar file with a root file system, add --rootfs"
     state = error.metadata.get("state", "")
     # If the sandbox could not start, another start would not help.
     if state in _COMMAND_OF_STATE and error.metadata.get("during") != "start":
         return hint_of_state(state, error.metadata["sandbox"])
     if error.cause:
         return ""  # the message says what helps
-    if code == "NOT_FOUND":
-        if "registry" in error.message or "`prismctl " in error.message:
-            return ""  # it is not about what exists in the cluster, or has a hint
-        return f"see what exists: {_list_command(_noun(error.message))}"
-    if code == "ALREADY_EXISTS":
-        if "prismctl " in error.message:
-            return ""  # it has a hint
-        if _noun(error.message) == "secret":
-            return "choose another name, or give it a new value with --replace"
-        if not (match := _QUOTED_NAME.search(error.message)):
+    noun = "snapshot" if error.reason == "SNAPSHOT_NOT_FOUND" else error.metadata.get("resource")
+    if code == "NOT_FOUND" and noun in _LIST_COMMANDS:
+        return f"see what exists: {_list_command(noun)}"
+    if code == "ALREADY_EXISTS" and noun == "secret":
+        return "choose another name, or give it a new value with --replace"
+    if code == "ALREADY_EXISTS" and noun in _LIST_COMMANDS:
+        if not (name := error.metadata.get("name")):
             return "choose another name"
-        command = f"{_LIST_COMMANDS[_noun(error.message)].removesuffix('ls')}rm {match[1]}"
+        command = f"{_LIST_COMMANDS[noun].removesuffix('ls')}rm {shlex.quote(name)}"
         return f"choose another name, or remove the old one: {command}"
-    if code == "UNIMPLEMENTED" and "not supported" not in error.message:
+    if error.reason == "UNIMPLEMENTED":
         return "this server does not support it: is it the API port, and as new as prismctl?"
     if code == "OUT_OF_RANGE":
         return "repeat the command"
@@ -248,12 +239,6 @@ def with_shell(argv: Sequence[str]) -> str:
     if len(script) > _SCRIPT_MAX or not script.isprintable():
         script = "…"
     return f"{'bash' if is_bash_builtin else 'sh'} -c {shlex.quote(script)}"
-
-
-def _noun(message: str) -> str:
-    """Return the kind of object that a message is about; "sandbox" if it does not say so."""
-    nouns = [noun for noun in _NOUN.findall(message) if noun in _LIST_COMMANDS]
-    return nouns[-1] if nouns else "sandbox"
 
 
 def _list_command(noun: str) -> str:

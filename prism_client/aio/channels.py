@@ -52,8 +52,8 @@ class _SpuriousErrorFilter(logging.Filter):
 logging.getLogger("asyncio").addFilter(_SpuriousErrorFilter())
 
 
-async def why_unreachable(address: str, timeout_s: float) -> str:
-    """Return why an address accepts no connection; empty if it does.
+async def why_unreachable(address: str, timeout_s: float) -> str | None:
+    """Return why an address accepts no connection; None if it does.
 
     This uses a plain TCP connection, which fails faster than a gRPC channel and gives a reason.
     """
@@ -73,7 +73,7 @@ async def why_unreachable(address: str, timeout_s: float) -> str:
         reason = os.strerror(number) if number > 0 else error.strerror or str(error)
         return reason.lower() or "failed"
     writer.close()
-    return ""
+    return None
 
 
 async def first_reachable(
@@ -90,7 +90,7 @@ async def first_reachable(
         problems: Gets the reason for each address that has failed.
     """
     loop, waiting = asyncio.get_running_loop(), list(addresses)
-    attempts: dict[asyncio.Task[str], str] = {}
+    attempts: dict[asyncio.Task[str | None], str] = {}
     try:
         while waiting or attempts:
             if waiting:

@@ -35,6 +35,8 @@ def kind_of(step: pb.Step) -> StepKind:
 def command_of(step: pb.Step) -> str:
     """Return the command of a step as a string, or "". For `sh -c`, return only the script."""
     argv = step.argv
+    if step.kind == pb.STEP_KIND_MARK:  # a claim is a text, and no shell reads it
+        return " ".join(argv)
     is_script = tuple(argv[1:-1]) in _SCRIPT_OPTIONS and argv[0].endswith("sh")
     return argv[-1] if is_script else shlex.join(argv)
 
@@ -132,8 +134,8 @@ class AsyncStep:
 
     @property
     def reason(self) -> str:
-        """Why the command has failed, as in `Result`."""
-        return self._step.exit.reason
+        """Why a command or file call has failed; SANDBOX_RESTORED for the start of a recovery."""
+        return self._step.exit.reason or self._step.reason
 
     @property
     def output(self) -> str:

@@ -13,7 +13,7 @@ from prism_client.aio.connection import Connection, Reconnection
 from prism_client.enums import state_name
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import Deadline
-from prism_contract.causes import Condition
+from prism_contract.causes import CLUSTER_FULL, Condition
 from prism_contract.errors import DeadlineError, PrismError, SandboxGoneError
 from prism_contract.rpc.status import RemoteError, to_status
 
@@ -51,12 +51,6 @@ PULLING_IMAGE: Final = "PULLING_IMAGE"
 #: The sandbox starts when the sandboxes that it preempts have stopped.
 _PREEMPTING: Final = "PREEMPTING"
 _NUMBER: Final = re.compile(r"[0-9.]+")
-#: Beginning of a message that only counts the nodes.
-_NODE_COUNT_PREFIX: Final = "waiting for a node"
-#: Part of the message of a sandbox that waits for other sandboxes to end.
-_NO_CAPACITY_TEXT: Final = "without enough free capacity"
-#: Part of the message of a sandbox that waits until it has moved to another node.
-_DRAINED_TEXT: Final = "which is drained"
 #: Timeout for the call that asks why a wait took too long.
 _EXPLAIN_TIMEOUT_S: Final = 2.0
 #: A server can reach a deadline this much earlier than its client.
@@ -352,10 +346,11 @@ def _check_state(
 
 def _unsuitable(sandbox: pb.Sandbox) -> ClientError:
     """Return the error for a sandbox that waits for a node that does not exist yet."""
-    refusals = _refusals(sandbox)
-    why = f": {refusals}" if refusals else sandbox.message.removeprefix("no node can run it")
+    message = f"sandbox {sandbox.name}: {sandbox.message}"
+    if refusals := _refusals(sandbox):
+        message = f"no node can run sandbox {sandbox.name}: {refusals}"
     return ClientError(
-        f"no node can run sandbox {sandbox.name}{why}",
+        message,
         reason=NO_SUITABLE_NODE,
         metadata={"sandbox": sandbox.name, "state": state_name(sandbox.state)},
     )
@@ -397,19 +392,16 @@ def report_refusals(
     reported: set[str] = set()
 
     def on_change(sandbox: pb.Sandbox) -> None:
-        is_drained = sandbox.state == pb.SANDBOX_STATE_QUEUED and _DRAINED_TEXT in sandbox.message
-        if is_drained and sandbox.id not in reported:
+        if sandbox.wait_reason == "NODE_DRAINED" and sandbox.id not in reported:
             reported.add(sandbox.id)
             report(
                 f"sandbox {sandbox.name} {sandbox.message}: `prismctl node info "
                 f"{sandbox.node_name}` says if it cannot move"
             )
         # A full cluster is nothing unusual: the sandbox starts when others have ended.
-        if sandbox.state != pb.SANDBOX_STATE_PENDING or _NO_CAPACITY_TEXT in sandbox.message:
+        if sandbox.state != pb.SANDBOX_STATE_PENDING or sandbox.wait_reason == CLUSTER_FULL:
             return
-        reason = _refusals(sandbox)
-        if not reason and not sandbox.message.startswith(_NODE_COUNT_PREFIX):
-            reason = sandbox.message
+        reason = _refusals(sandbox) or sandbox.message
         # Numbers, such as the free memory of a node, change all the time.
         if reason and (key := _NUMBER.sub("", reason)) not in reported:
             reported.add(key)

@@ -60,7 +60,7 @@ class Step:
 
     @property
     def reason(self) -> str:
-        """Why the command has failed, as in `Result`."""
+        """Why a command or file call has failed; SANDBOX_RESTORED for the start of a recovery."""
         return self._async.reason
 
     @property

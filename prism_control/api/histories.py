@@ -144,7 +144,9 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         call = readers.steps_of(self._api, node).ReadSteps(request, **options)
         answer = await call_agent(call, node.name)
         outdated = readers.why_outdated(self._api.machine(), log, node)
-        answer.warning = answer.warning[:500] or outdated * (stream.last_step is None)
+        answer.warning = answer.warning[:500]
+        if outdated and stream.last_step is None and not answer.warning:
+            answer.warning = outdated
         return answer
 
     async def SyncHistory(self, request: pb.SyncHistoryRequest, context: Context) -> pb.History:

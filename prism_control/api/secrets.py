@@ -145,7 +145,11 @@ def _find(machine: Machine, name: str) -> pb.Secret:
     row = machine.secret(name)
     if row is None:
         check_project(machine, current_project())
-        raise NotFoundError(f"name: there is no secret {plain_name(name)}", field="name")
+        raise NotFoundError(
+            f"name: there is no secret {plain_name(name)}",
+            field="name",
+            metadata={"resource": "secret"},
+        )
     return _proto(row)
 
 

@@ -152,7 +152,11 @@ def _find(machine: Machine, name: str) -> pb.Volume:
     row = machine.volume(full_name(name))
     if row is None:
         check_project(machine, current_project())
-        raise NotFoundError(f"name: there is no volume {shorten(name)}", field="name")
+        raise NotFoundError(
+            f"name: there is no volume {shorten(name)}",
+            field="name",
+            metadata={"resource": "volume"},
+        )
     return _proto(machine, row)
 
 

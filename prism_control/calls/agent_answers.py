@@ -48,7 +48,7 @@ async def check_answer(answer: Message | None, node_name: str) -> None:
         raise WrongAnswerError(f"node {node_name} has sent an invalid response: {problem}")
 
 
-async def _find_problem(answer: Message) -> str:
+async def _find_problem(answer: Message) -> str | None:
     unchecked: list[Any] = [answer]
     count = yields = 0
     while unchecked:
@@ -71,7 +71,7 @@ async def _find_problem(answer: Message) -> str:
             if count // _YIELD_AFTER_VALUES > yields:
                 yields = count // _YIELD_AFTER_VALUES
                 await asyncio.sleep(0)
-    return ""
+    return None
 
 
 def _is_valid(field: FieldDescriptor, value: Any) -> bool:

@@ -185,7 +185,11 @@ def find_exact_sandbox(machine: Machine, reference: str) -> SandboxRow:
     row = machine.sandbox(reference, project)
     if row is None:
         check_project(machine, project)
-        error = NotFoundError(f"sandbox: there is no sandbox {reference!r}", field="sandbox")
+        error = NotFoundError(
+            f"sandbox: there is no sandbox {reference!r}",
+            field="sandbox",
+            metadata={"resource": "sandbox"},
+        )
         raise with_cause(error, last_with_name(machine, reference, project))
     return row
 

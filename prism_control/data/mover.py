@@ -90,7 +90,7 @@ class Mover:
                 task.cancel()
 
     async def _move(self, move: MoveRow) -> None:
-        api, problem = self._api, ""
+        api, problem = self._api, None
         try:
             await commit(api, BeginMove(move), 64 * (1 + len(move.sandbox_ids + move.volumes)))
             await self._copy(move)

@@ -215,7 +215,7 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
     if row.wait_reason == NO_SUITABLE_NODE:
         proto.reason = NO_SUITABLE_NODE
     if row.message:
-        proto.message = row.message
+        proto.message, proto.wait_reason = row.message, row.wait_reason
     if row.preemption:
         proto.preemption = row.preemption
     if row.memory_format:

@@ -142,10 +142,10 @@ class SecretCipher:
         self.unreadable = len(values)
         self._missing_keys = tuple(sorted({value[1 : _ID_LENGTH + 1] for value in values}))
 
-    def explain_unreadable(self) -> str:
-        """Return which key is missing, and for how many values; empty if all can be decrypted."""
+    def explain_unreadable(self) -> str | None:
+        """Return which key is missing, and for how many values; None if all can be decrypted."""
         if not self.unreadable:
-            return ""
+            return None
         return (
             f"the --secrets-key of the leader lacks the key {', '.join(self._missing_keys)}, so "
             f"nobody can use {self.unreadable} secrets and passwords of the cluster: add this key "
@@ -176,22 +176,22 @@ class SecretCipher:
                 return key_id
         if not self._ciphers and not any(known):
             return ""
-        raise _error(self.describe_key_mismatch())
+        raise _error(self.describe_key_mismatch() or "the control nodes have no common key")
 
     def common_key(self) -> str:
         """Return the first key that all members are known to have; empty if there is none."""
         reported = [self._reported.get(member.id, frozenset()) for member in self.members()]
         return next((key for key in self._ciphers if all(key in keys for keys in reported)), "")
 
-    def describe_key_mismatch(self) -> str:
-        """Return a message that names the members with different keys, or an empty string."""
+    def describe_key_mismatch(self) -> str | None:
+        """Return a message that names the members with different keys, or None."""
         others = [
             member.name
             for member in self.members()
             if self._reported.get(member.id, frozenset(self._ciphers)) != self._ciphers.keys()
         ]
         if not others:
-            return ""
+            return None
         return (
             f"{', '.join(sorted(others))} and this control node have different keys for secrets: "
             "use the same --secrets-key and the same release on all control nodes"

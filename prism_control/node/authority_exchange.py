@@ -83,7 +83,7 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
         self._has_cluster = has_cluster
         self._machine = machine
         self._confirm = confirm
-        self.problem = ""
+        self.problem: str | None = None
         self._probe_lock = asyncio.Lock()
         #: The certificates at the expected addresses, and the monotonic time at which they were
         #: fetched.
@@ -118,9 +118,9 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
                 logger.warning("no certificate of the cluster yet: %s", problem)
             self.problem = problem
             await asyncio.sleep(_RETRY_S)
-        self.problem = ""
+        self.problem = None
 
-    async def _ask(self, address: str) -> str:
+    async def _ask(self, address: str) -> str | None:
         """Adopt another control node's authority if it takes precedence.
 
         Return the problem, if any.
@@ -129,12 +129,12 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 authority = (await trust.fetch_certificates(address)).authority
         except OSError:
-            return ""
+            return None
         except trust.UntrustedError as error:
             return f"{error.message}: use --insecure on all control nodes, or on none"
         theirs, mine = trust.fingerprint_of(authority), tls.fingerprint()
         if theirs == mine:
-            return ""
+            return None
         if split_token(self._settings.join_token)[1] not in ("", theirs):
             return f"{address} does not belong to the cluster of --join-token"
         try:
@@ -158,7 +158,7 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
             except (OSError, ValueError, TypeError) as error:
                 return f"the authority of {address} cannot be used: {error}"
             logger.info("took the certificate authority %s from %s", theirs, address)
-        return ""
+        return None
 
     def _request(self, theirs: str, mine: str) -> pb.GetAuthorityRequest:
         request = pb.GetAuthorityRequest(fingerprint=mine)
@@ -171,7 +171,7 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
             request.signature = key.sign(_message("request", theirs, mine), _SIGNATURE)
         return request
 
-    def _explain(self, address: str, error: PrismError) -> str:
+    def _explain(self, address: str, error: PrismError) -> str | None:
         if error.reason == UnauthenticatedError.reason and self._settings.join_token:
             raise StartupError(f"--join-token: {error.message}")
         if error.reason == "UNIMPLEMENTED":
@@ -179,7 +179,7 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
                 f"{address} is not a Raft port, which is usually 4200; or it has its certificate "
                 "from --tls-cert, and then this control node needs that flag too"
             )
-        return "" if error.reason == "UNAVAILABLE" else f"{address}: {error.message}"
+        return None if error.reason == "UNAVAILABLE" else f"{address}: {error.message}"
 
     def _mac(self, kind: str, server: str, caller: str) -> bytes:
         secret = self._settings.join_secret.encode()

@@ -97,7 +97,7 @@ class ClusterFormation:
         )
         if not reason:
             self._accept(request.cluster_id, configuration)
-        return raft_pb2.FormResponse(accepted=not reason, reason=reason)
+        return raft_pb2.FormResponse(accepted=not reason, reason=reason or "")
 
     async def form_cluster(self, strict: bool) -> None:
         """Form a cluster with the expected number of members; return once it is formed.

@@ -218,7 +218,8 @@ class Membership:
                 return member
         names = ", ".join(sorted(m.name for m in self._driver.configuration.members))
         raise NotFoundError(
-            f"control_node: no control node {shorten(reference)}; the control nodes are: {names}"
+            f"control_node: no control node {shorten(reference)}; the control nodes are: {names}",
+            metadata={"resource": "control_node"},
         )
 
     async def _run_change(self, change: Callable[[], Awaitable[T]]) -> T:

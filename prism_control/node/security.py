@@ -83,9 +83,9 @@ class Security:
             )
 
     @property
-    def problem(self) -> str:
-        """Why this node has no certificate of its cluster yet; empty if nothing is wrong."""
-        return "" if self._exchange is None else self._exchange.problem
+    def problem(self) -> str | None:
+        """Why this node has no certificate of its cluster yet; None if nothing is wrong."""
+        return None if self._exchange is None else self._exchange.problem
 
     def add_services(self, server: RpcServer, raft: RaftServicer) -> None:
         """Add the services of the Raft port to its server, after it is bound."""

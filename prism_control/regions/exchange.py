@@ -77,7 +77,7 @@ class RegionContact:
 
     seen_ms: int = 0
     round_trip_s: float = 0.0
-    problem: str = ""
+    problem: str | None = None
     summary: Summary = field(default_factory=Summary)
     encoded_summary: bytes = b""
     request: pb.ExchangeRegionRequest = field(default_factory=pb.ExchangeRegionRequest)
@@ -154,7 +154,7 @@ class RegionExchange:
             contact.request.wait_ms = int(1000 * interval_s) if is_current else 0
             try:
                 pause_s = await self._ask(row, contact, row.api[turn % len(row.api)])
-                contact.problem = ""
+                contact.problem = None
             except Exception as error:  # no answer, however damaged, may end the leader
                 turn += 1  # another control node may answer
                 if not contact.problem:

@@ -160,10 +160,10 @@ class NodeGroups:
                     pause_s = (end_s - begin_s) * len(self._machine().node_groups())
                     list_s = end_s + min(max(_LIST_S, pause_s), _LIST_S_MAX)
                 except (PrismError, OSError) as error:
-                    problem = str(error)
+                    problem = str(error) or type(error).__name__
                     self._failing.add(name)
-                if problem != group.problem:
-                    await self._change(ChangeInstances(problems=((name, problem),)))
+                if problem != (group.problem or None):
+                    await self._change(ChangeInstances(problems=((name, problem or ""),)))
                 if problem:
                     logger.warning("a node group has a problem: %s: %s", name, problem)
                     await asyncio.sleep(backoff_s)
@@ -211,7 +211,7 @@ class NodeGroups:
                         "node %s is taken away with %s", node.name, only_copy_of(only_copies)
                     )
 
-    async def _reconcile(self, group: NodeGroupRow) -> str:
+    async def _reconcile(self, group: NodeGroupRow) -> str | None:
         """Start and stop machines once, and return why one cannot start."""
         existing = await self._providers.existing(group)
         machine = self._machine()
@@ -270,4 +270,4 @@ class NodeGroups:
         if extra:
             logger.info("stopping nodes", extra={"group": group.name, "nodes": len(extra)})
             await self._providers.stop(group, extra)
-        return existing.problem
+        return existing.problem or None

@@ -285,12 +285,12 @@ class Fleet:
         duration = f", which takes about {group.boot_ms / 1000:.0f} s" if group.boot_ms else ""
         return f"waiting for a new node of the group {group.name}{duration}"
 
-    def _describe_limit(self, shape: Shape) -> str:
-        """Return why no more machines start for a shape; empty if no group has such machines."""
+    def _describe_limit(self, shape: Shape) -> str | None:
+        """Return why no more machines start for a shape; None if no group has such machines."""
         for group in sorted(self._suitable(shape), key=lambda each: each.name in self._unavailable):
             why = self._limit(group) or self.limits.get(group.name, "its provider fails")
             return f"the node group {group.name} cannot grow: {why}"
-        return ""
+        return None
 
     def _place(self, shape: Shape, count: int, awaited: list[str]) -> int:
         """Allocate sandboxes, and return the number of those that found no room.
@@ -337,7 +337,7 @@ class Fleet:
                 if not group.is_known:
                     return 0
                 count -= _fill(self._starting[name], shape, count)
-            if count:
+            if count and limit:
                 limits[group.name] = limit
         if count:
             self.limits.update(limits)
@@ -404,14 +404,14 @@ class Fleet:
                 ranked.append((bool(group.problem), group.price / room, group.name, group))
         return [group for *_, group in sorted(ranked, key=lambda item: item[:3])]
 
-    def _limit(self, group: NodeGroupRow) -> str:
-        """Return why a group cannot have another machine; empty means that it can."""
+    def _limit(self, group: NodeGroupRow) -> str | None:
+        """Return why a group cannot have another machine; None means that it can."""
         if self._running[group.name] >= group.nodes_max:
             most = group.nodes_max
             return f"it has all its {most} nodes" if most else "it must not have nodes"
         if group.price and self._cost_max and self._cost + group.price > self._cost_max:
             return self._cost_limit
-        return ""
+        return None
 
     def _start(self, group: NodeGroupRow, reason: str) -> str:
         """Add a machine, and return its name."""

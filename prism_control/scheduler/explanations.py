@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
+from prism_contract.causes import CLUSTER_FULL
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.holds import CAPACITY_HELD_MESSAGE
 from prism_control.scheduler.pending import (
@@ -157,14 +158,15 @@ class Explainer:
         )
         counts = ", ".join(f"{len(views)} {what}" for views, what in parts if views)
         refusals = tuple(
-            PlacementRefusal(view.row.id, view.row.name, view.refusal(shape))
+            PlacementRefusal(view.row.id, view.row.name, view.refusal(shape) or "")
             for view in (full + unavailable + unsuitable)[:REFUSALS_MAX]
         )
         counts = counts or "their room is kept for older sandboxes"
         text = f": {len(self._nodes)} checked, {counts}"
         if not capable:
             return no_suitable_node(text, refusals)
-        return _with_forecast(Diagnosis(f"waiting for a node{text}", refusals), scaling)
+        reason = CLUSTER_FULL if full or not refusals else ""
+        return _with_forecast(Diagnosis(f"waiting for a node{text}", refusals, reason), scaling)
 
     def _explain_tie(self, queue: ShapeQueue) -> Diagnosis | None:
         """Explain a shape that its volumes or private network tie to a node; otherwise None."""

@@ -143,13 +143,13 @@ class LogPlanner:
         """Return whether stale replicas are not the last hope, because the holders can be read."""
         return bool(log.store) or self.roles.sources.issuperset(log.holders)
 
-    def obstacle(self, log: LogRow) -> str:
-        """Return why a log gets no second replica until an operator acts; or an empty text."""
+    def obstacle(self, log: LogRow) -> str | None:
+        """Return why a log gets no second replica until an operator acts; or None."""
         nodes = {it: self._machine.node(it) for it in log.holders if it != log.writer}
         if log.store or log.joining or self.next_place(log):
-            return ""
+            return None
         if any(node and node.state is not NodeState.LOST for node in nodes.values()):
-            return ""
+            return None
         others = [it for it in self._machine.nodes() if it.id != log.writer]
         if not others:
             return "there is no other node, and no object store"

@@ -107,7 +107,7 @@ class _Cluster:
 
     def targets(
         self, bundle: Bundle, source: NodeRow, *, will_run_on_target: bool = False
-    ) -> tuple[list[NodeView], str]:
+    ) -> tuple[list[NodeView], str | None]:
         """Return the nodes that can take a bundle, the best first; or why there is none.
 
         With `will_run_on_target`, the target may belong to a node group, even if the source node is
@@ -139,7 +139,7 @@ class _Cluster:
         ]
         if waiting := [shape_of_stopped(row) for row in stopped if _is_saved_and_queued(row)]:
             views.sort(key=lambda view: not all(map(view.fits, waiting)))
-        return views, "" if views else "no suitable node has room for it"
+        return views, None if views else "no suitable node has room for it"
 
     def reserve_capacity(self, move: MoveRow) -> None:
         """Keep room on the target of a move for the sandboxes that will start there."""
@@ -181,7 +181,7 @@ class _Cluster:
         which = "node outside the node groups" if is_idle else "other node"
         for view in self._candidates(is_idle):
             reasons = (view.refusal(shape) for shape in shapes if not view.could_run(shape))
-            reason = min(reasons, default="does not run prism-agent as root")
+            reason = min(filter(None, reasons), default="does not run prism-agent as root")
             return f"no {which} is suitable: {view.row.name} {reason}"
         return f"no {which} takes sandboxes now"
 
@@ -299,8 +299,8 @@ class MovePlanner:
     def _failure(self, bundle: Bundle, target: NodeView) -> _Failure:
         return self._failures.get((bundle.names, target.row.id), _Failure())
 
-    def finish(self, move: MoveRow, now_ms: int, problem: str) -> None:
-        """Record that a move has ended. `problem` says why it failed, and is empty otherwise."""
+    def finish(self, move: MoveRow, now_ms: int, problem: str | None) -> None:
+        """Record that a move has ended. `problem` says why it failed, and is None otherwise."""
         key = (move.sandbox_ids, move.volumes), move.target_id
         count = self._failures.pop(key, _Failure()).attempts
         if problem:
@@ -324,7 +324,7 @@ class MovePlanner:
             by_node[node.id] = MoveProgress(moving, _shorten(staying))
         return by_node
 
-    def _reason_to_stay(self, cluster: _Cluster, bundle: Bundle, node: NodeRow) -> str:
+    def _reason_to_stay(self, cluster: _Cluster, bundle: Bundle, node: NodeRow) -> str | None:
         if node.state is NodeState.LOST:
             return "its node is lost"
         views, reason = cluster.targets(bundle, node)
@@ -334,16 +334,16 @@ class MovePlanner:
         if not node.drain_ms and (name := _blocking_sandbox(bundle, node)):
             return f"sandbox {name} must be stopped or deleted first"
         best = min((self._failure(bundle, view) for view in views), key=lambda each: each.attempts)
-        return f"{best.message}; it is tried again" if best.attempts >= _ATTEMPTS else ""
+        return f"{best.message}; it is tried again" if best.attempts >= _ATTEMPTS else None
 
 
 def _is_saved_and_queued(row: SandboxRow) -> bool:
     return row.state is SandboxState.QUEUED and row.saved is not None
 
 
-def _blocking_sandbox(bundle: Bundle, node: NodeRow) -> str:
-    """Return the name of a sandbox that keeps a bundle from moving now; empty if there is none."""
-    return next((row.name for row in bundle.sandboxes if not is_at_rest(row, node)), "")
+def _blocking_sandbox(bundle: Bundle, node: NodeRow) -> str | None:
+    """Return the name of a sandbox that keeps a bundle from moving now; None if there is none."""
+    return next((row.name for row in bundle.sandboxes if not is_at_rest(row, node)), None)
 
 
 def _describe(bundle: Bundle) -> list[str]:

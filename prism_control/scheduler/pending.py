@@ -48,7 +48,7 @@ def no_suitable_node(details: str, refusals: tuple[PlacementRefusal, ...] = ()) 
     return Diagnosis(f"no node can run it{details}", refusals, NO_SUITABLE_NODE)
 
 
-def diagnose_only_node(node: str, view: NodeView, shape: Shape, refusal: str) -> Diagnosis:
+def diagnose_only_node(node: str, view: NodeView, shape: Shape, refusal: str | None) -> Diagnosis:
     """Return the diagnosis for sandboxes that can only use one node, which `node` describes."""
     refusals = (PlacementRefusal(view.row.id, view.row.name, refusal),) if refusal else ()
     if view.could_run(shape):

@@ -236,15 +236,15 @@ class NodeView:
             return False
         return all(labels.get(key) == value for key, value in shape.node_selector)
 
-    def _runtime_mismatch(self, shape: Shape) -> str:
-        """Return why no runtime of the node can run a shape; empty if one can."""
+    def _runtime_mismatch(self, shape: Shape) -> str | None:
+        """Return why no runtime of the node can run a shape; None if one can."""
         reasons = []
         for runtime in (self.runtimes[shape.runtime],) if shape.runtime else self.runtimes.values():
             missing = [each for each in shape.capabilities if each not in runtime.capabilities]
             if missing:
                 reasons.append(explain_unsupported(runtime.name, missing[0], runtime.message[:120]))
             elif not shape.memory_format or can_resume(runtime.memory_format, shape.memory_format):
-                return ""
+                return None
             else:
                 reasons.append(
                     f"its programs were saved on a machine of the kind {shape.memory_format!r}, "
@@ -376,8 +376,8 @@ class NodeView:
         #: Based on the current free capacity. It is stored so that comparing nodes is cheap.
         self.score = max(0.0, score - _LEADER_PENALTY) if self.is_leader else score
 
-    def refusal(self, shape: Shape) -> str:
-        """Return the reason why the node does not accept the shape; empty if it does.
+    def refusal(self, shape: Shape) -> str | None:
+        """Return the reason why the node does not accept the shape; None if it does.
 
         Permanent reasons are checked before the state of the node, which can change.
         """
@@ -412,7 +412,7 @@ class NodeView:
                 f"{needed} {kind}, "
                 + (f"has {node_total}" if node_total < needed else f"{free} of {node_total} free")
             )
-        return "needs " + "; ".join(missing) if missing else ""
+        return "needs " + "; ".join(missing) if missing else None
 
     def _mismatch_reason(self, shape: Shape) -> str:
         if not self.runtimes:

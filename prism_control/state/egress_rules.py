@@ -43,7 +43,7 @@ def check_egress(tables: Tables, row: SandboxRow, egress: Egress) -> Refused | N
     return None
 
 
-def _why_no_first_network(tables: Tables, row: SandboxRow) -> str:
+def _why_no_first_network(tables: Tables, row: SandboxRow) -> str | None:
     spec, node = row.spec, tables.nodes.get(row.node_id)
     mode = owned_downloads(spec.downloads).mode if spec.downloads else Mode.DIRECT
     if mode is Mode.REPLAY:
@@ -57,7 +57,7 @@ def _why_no_first_network(tables: Tables, row: SandboxRow) -> str:
     if status != EGRESS_READY:
         return f"its node {node.name!r} offers no network access: {status[:200]}"
     if is_stopped:
-        return ""
+        return None
     restart = (
         f"run `prismctl stop {row.name}`, which ends its processes, then add the rule and start it "
         "again; a sandbox that is created with `--network egress` needs no restart"
@@ -70,5 +70,5 @@ def _why_no_first_network(tables: Tables, row: SandboxRow) -> str:
         each.name == row.runtime and Capability.LIVE_NETWORK in each.capabilities
         for each in node.runtimes
     ):
-        return ""
+        return None
     return f"the runtime {row.runtime} needs a restart to add a network: {restart}"

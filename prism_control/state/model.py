@@ -244,8 +244,7 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
             is none.
         failed_restore: The last restore that has failed.
         recovery: Set if it has recovered from a step of its history.
-        wait_reason: NO_SUITABLE_NODE or NODE_GROUP_CANNOT_GROW if `message` describes one of these
-            cases; otherwise empty.
+        wait_reason: The code for `message`, if it has one; see `Sandbox.wait_reason` in the API.
         awaits_history: It must not start before the leader has read where its history ends.
         next_step: The number of the first step of this generation.
     """

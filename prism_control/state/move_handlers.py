@@ -120,8 +120,8 @@ def cancel(tables: Tables, command: CancelMove) -> Applied:
     return Applied()
 
 
-def _check(tables: Tables, move: MoveRow, kept: KeptRoom | None) -> str:
-    """Return why a move is not possible now; empty if it is."""
+def _check(tables: Tables, move: MoveRow, kept: KeptRoom | None) -> str | None:
+    """Return why a move is not possible now; None if it is."""
     source, target = tables.nodes.get(move.source_id), tables.nodes.get(move.target_id)
     if source is None or target is None or source is target:
         return "a move needs two nodes"
@@ -149,7 +149,7 @@ def _check(tables: Tables, move: MoveRow, kept: KeptRoom | None) -> str:
         anti_affinity_gangs(tables.placed_on(target.id))
     ):
         return "the target node has another sandbox of the same gang"
-    return ""
+    return None
 
 
 def anti_affinity_gangs(rows: Iterable[SandboxRow]) -> set[str]:

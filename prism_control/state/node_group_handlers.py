@@ -45,7 +45,9 @@ def put(tables: Tables, command: PutNodeGroup) -> Applied | Refused:
     known = tables.node_groups.get(group.name)
     if command.is_new and known is not None:
         text = f"there is already a node group {group.name!r}"
-        return Refused(RefusalKind.ALREADY_EXISTS, text, "name")
+        return Refused(
+            RefusalKind.ALREADY_EXISTS, text, "name", resource="node_group", name=group.name
+        )
     if not command.is_new and known is None:
         return _not_found(group.name)
     location_changed = known is not None and _location(group) != _location(known)
@@ -126,7 +128,7 @@ def _count_machines(tables: Tables, group: NodeGroupRow) -> int:
 
 
 def _not_found(name: str) -> Refused:
-    return Refused(RefusalKind.NOT_FOUND, f"no node group {name!r}", "name")
+    return Refused(RefusalKind.NOT_FOUND, f"no node group {name!r}", "name", resource="node_group")
 
 
 def change(tables: Tables, command: ChangeInstances) -> Applied:

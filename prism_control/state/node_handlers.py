@@ -203,7 +203,7 @@ def cordon(tables: Tables, command: CordonNode) -> NodeOk | Refused:
     """Cordon or uncordon a node. Uncordoning also ends a drain."""
     node = tables.node(command.node)
     if node is None:
-        return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node")
+        return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node", resource="node")
     drain_ms = node.drain_ms if command.cordoned else 0
     if node.cordoned == command.cordoned and node.drain_ms == drain_ms:
         return NodeOk(node)
@@ -214,7 +214,7 @@ def forget(tables: Tables, command: RemoveNode) -> Applied | Refused:
     """Forget a node, and refuse its certificates from now on. Its sandboxes are LOST."""
     node = tables.node(command.node)
     if node is None:
-        return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node")
+        return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node", resource="node")
     if not command.force and (refused := _check_removal(tables, node)) is not None:
         return refused
     give_up(tables, node)
@@ -259,7 +259,7 @@ def drain(tables: Tables, command: DrainNode) -> NodeOk | Refused:
     """Cordon a node and set the deadline until which its sandboxes may stay."""
     node = tables.node(command.node)
     if node is None:
-        return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node")
+        return Refused(RefusalKind.NOT_FOUND, f"no node {command.node!r}", "node", resource="node")
     drain_ms = max(tables.now_ms + command.deadline_ms, 1)
     return NodeOk(tables.put_node(replace(node, cordoned=True, drain_ms=drain_ms)))
 

@@ -80,13 +80,13 @@ class OnlyCopies:
             {*log.holders} - {node.id}
         )
 
-    def _describe_loss(self, node_id: str, item: ReportedObject) -> str:
-        """Describe a reported object if it would be lost with the node; otherwise return ""."""
+    def _describe_loss(self, node_id: str, item: ReportedObject) -> str | None:
+        """Describe a reported object if it would be lost with the node; otherwise return None."""
         if item.reference.startswith(OTHER_DATA):
             return item.reference.removeprefix(OTHER_DATA)
         catalogue, status = self._catalogue, self._catalogue.status(item.reference)
         if item.is_partial or status is Status.TOMBSTONE:
-            return ""
+            return None
         if status is Status.LEASED:
             return "data that is being saved"
         if status is Status.UNKNOWN:
@@ -101,7 +101,7 @@ class OnlyCopies:
         is_stored = catalogue.store_of(row) in self._stores
         is_spare = (row.is_cache or is_covered) and not catalogue.is_kept_for_history(row)
         if is_stored or is_spare or not self._staying.isdisjoint(others):
-            return ""
+            return None
         text = _describe(row.name) + ("" if row.is_named else " (still in use)")
         return text + (_why_not_counted(self._nodes[others[0]]) if others else "")
 

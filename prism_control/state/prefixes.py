@@ -53,7 +53,7 @@ def single_match(noun: str, reference: str, found: set[str]) -> str:
         AmbiguousError: `found` has several ids.
     """
     if not found or not reference:
-        raise NotFoundError(f"no {noun} {reference!r}", field=noun)
+        raise NotFoundError(f"no {noun} {reference!r}", field=noun, metadata={"resource": noun})
     if len(found) > 1:
         count = (
             f"{len(found)} match" if len(found) < MATCHES_MAX else f"{MATCHES_MAX} or more match"

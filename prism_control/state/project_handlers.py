@@ -40,7 +40,11 @@ def create_project(tables: Tables, command: CreateProject) -> ProjectOk | Refuse
         return ProjectOk(known)
     if known is not None:
         return Refused(
-            RefusalKind.ALREADY_EXISTS, f"there is already a project {command.name!r}", "name"
+            RefusalKind.ALREADY_EXISTS,
+            f"there is already a project {command.name!r}",
+            "name",
+            resource="project",
+            name=command.name,
         )
     if len(tables.projects) >= PROJECTS_MAX:
         return Refused(
@@ -180,7 +184,7 @@ def _wrong_region(tables: Tables, row: ProjectRow) -> Refused:
 
 def no_project(name: str) -> Refused:
     """Return the refusal of a command for a project that does not exist."""
-    return Refused(RefusalKind.NOT_FOUND, f"no project {name!r}", "project")
+    return Refused(RefusalKind.NOT_FOUND, f"no project {name!r}", "project", resource="project")
 
 
 def check_quota(

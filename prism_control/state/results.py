@@ -53,11 +53,15 @@ class Refused(Struct, frozen=True, array_like=True, gc=False, tag=2):
 
     Attributes:
         field: The invalid field of the request, if any.
+        resource: The kind of object that is missing or exists already, such as "volume".
+        name: The name that is taken.
     """
 
     kind: RefusalKind
     message: str
     field: str = ""
+    resource: str = ""
+    name: str = ""
 
     @property
     def reason(self) -> str:
@@ -66,7 +70,9 @@ class Refused(Struct, frozen=True, array_like=True, gc=False, tag=2):
 
     def error(self) -> errors.PrismError:
         """Return the exception for the caller."""
-        return _ERROR_OF[self.kind](self.message, field=self.field)
+        about = {"resource": self.resource, "name": self.name}
+        metadata = {key: value for key, value in about.items() if value}
+        return _ERROR_OF[self.kind](self.message, field=self.field, metadata=metadata)
 
 
 class GangOk(Struct, frozen=True, gc=False):

@@ -24,6 +24,7 @@ from prism_control.state.commands import (
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
     HOLDS_ALL_RESOURCES,
+    NODE_DRAINED,
     PAUSE_FAILURES,
     RESTARTING_STATES,
     SAVING_STATES,
@@ -80,6 +81,8 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
             RefusalKind.ALREADY_EXISTS,
             f"the name {command.name!r} is taken by sandbox {index.names[command.name]}",
             "name",
+            resource="sandbox",
+            name=command.name,
         )
     if command.sandbox_id in tables.sandboxes:
         return Refused(
@@ -236,7 +239,8 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
             text = f"waits until it has left its node {row.node_name!r}, which is drained"
         elif row.saved is not None:
             text = "waits until a node has room"
-        return Ok(tables.update_sandbox(row, state=SandboxState.QUEUED, reason="", message=text))
+        why = {"reason": "", "message": text, "wait_reason": NODE_DRAINED if is_drained else ""}
+        return Ok(tables.update_sandbox(row, state=SandboxState.QUEUED, **why))
     return Ok(
         tables.update_sandbox(
             row,
@@ -476,7 +480,9 @@ def _require_next_state(row: SandboxRow, cause: Cause) -> SandboxState:
 
 def not_found(reference: str) -> Refused:
     """Return the refusal for a sandbox that does not exist."""
-    return Refused(RefusalKind.NOT_FOUND, f"no sandbox {reference!r}", "sandbox")
+    return Refused(
+        RefusalKind.NOT_FOUND, f"no sandbox {reference!r}", "sandbox", resource="sandbox"
+    )
 
 
 def wrong_state(row: SandboxRow, what: str) -> Refused:

@@ -40,6 +40,7 @@ def put(tables: Tables, command: PutSecret) -> Applied | Refused:
             RefusalKind.ALREADY_EXISTS,
             f"name: there is already a secret {plain_name(secret.name)!r}, with {difference}",
             "name",
+            resource="secret",
         )
     if known is not None and known.hosts != secret.hosts:
         user_name = _first_user(tables, secret.name)
@@ -129,6 +130,7 @@ def check(tables: Tables, spec: Spec) -> Refused | None:
                 RefusalKind.NOT_FOUND,
                 f"spec.secrets: there is no secret {plain_name(use.name)!r} in this project",
                 "spec.secrets",
+                resource="secret",
             )
         if use.hosts != tables.secrets[use.name].hosts:
             # The hosts may have changed since the API checked the request.

@@ -216,7 +216,10 @@ class TokenTable:
             )
         if any(each.name == token.name for each in self.rows.values()):
             return Refused(
-                RefusalKind.ALREADY_EXISTS, f"name: there is already a token {token.name}", "name"
+                RefusalKind.ALREADY_EXISTS,
+                f"name: there is already a token {token.name}",
+                "name",
+                resource="token",
             )
         if len(self.rows) >= TOKENS_MAX:
             return Refused(

@@ -47,6 +47,8 @@ def create(tables: Tables, command: CreateVolume) -> Applied | Refused:
                     f"name: there is already a volume {plain_name(command.name)!r}, which is "
                     f"{'not ' if not known.directory else ''}on network storage",
                     "name",
+                    resource="volume",
+                    name=plain_name(command.name),
                 )
             return Applied()
         return Refused(
@@ -54,6 +56,8 @@ def create(tables: Tables, command: CreateVolume) -> Applied | Refused:
             f"name: there is already a volume {plain_name(command.name)!r} of "
             f"{known.size_bytes} bytes",
             "name",
+            resource="volume",
+            name=plain_name(command.name),
         )
     project = command.name.rpartition("/")[0]
     if project not in tables.project_indexes:

@@ -82,7 +82,7 @@ class PeerLink:
         self.connected = False
         self._reconnect = asyncio.Event()
         #: The error message if the peer refuses this member, for status output; else empty.
-        self.refusal = ""
+        self.refusal: str | None = None
 
     def send(self, message: Message) -> None:
         """Queue a message. A heartbeat replaces an older one that is still queued."""
@@ -145,7 +145,7 @@ class PeerLink:
             async with asyncio.timeout(limits.CONNECT_TIMEOUT_S):
                 if await stream.read() is None:
                     return
-            self._stream, self.connected, self.refusal = stream, True, ""
+            self._stream, self.connected, self.refusal = stream, True, None
             logger.info("connected to peer %016x at %s", self._hello.receiver, self.address)
             async with asyncio.TaskGroup() as tasks:
                 writer = tasks.create_task(self._write(stream))

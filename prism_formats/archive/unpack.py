@@ -50,15 +50,15 @@ class Owners:
     are_kept: bool = False
     id_of: Callable[[int], int] = lambda number: number
 
-    def write_attributes(self, file: int | str, attributes: Mapping[bytes, bytes]) -> str:
-        """Set the extended attributes of a file. Return an error message, or empty on success."""
+    def write_attributes(self, file: int | str, attributes: Mapping[bytes, bytes]) -> str | None:
+        """Set the extended attributes of a file. Return an error message, or None on success."""
         try:
             write_attributes(file, attributes, self.id_of, keep_privileges=self.are_kept)
         except OSError as error:
             return f"its extended attributes could not be set: {reason(error)}"
         except (PrismError, ValueError) as error:
             return str(error)
-        return ""
+        return None
 
 
 @dataclass(slots=True)

@@ -40,6 +40,10 @@ class DockerfileError(InvalidArgumentError):
     reason = "DOCKERFILE_INVALID"
 
 
+def _error_at(line: int, message: str) -> DockerfileError:
+    return DockerfileError(f"line {line}: {message}", metadata={"line": str(line)})
+
+
 @dataclass(frozen=True, slots=True)
 class Heredoc:
     """A file whose content is in the Dockerfile.
@@ -104,7 +108,7 @@ class Instruction:
 
     def error(self, why: str) -> DockerfileError:
         """Return an error that names the line."""
-        return DockerfileError(f"line {self.line}: {self.name}: {why}")
+        return _error_at(self.line, f"{self.name}: {why}")
 
 
 def parse(text: str) -> list[Instruction]:
@@ -152,7 +156,7 @@ def _parse(lines: list[str]) -> Iterator[Instruction]:
         name, _, rest = [*re.split(r"(\s+)", text, maxsplit=1), "", ""][:3]
         name = name.upper()
         if name not in _NAMES:
-            raise DockerfileError(f"line {first}: {shorten(name)} is not an instruction")
+            raise _error_at(first, f"{shorten(name)} is not an instruction")
         flags, rest = _split_flags(name, rest)
         heredocs, begin = [], number
         if _may_have_heredocs(name, rest, first):
@@ -161,7 +165,7 @@ def _parse(lines: list[str]) -> Iterator[Instruction]:
                     heredoc, number = _read_heredoc(found, lines, number)
                     if number > len(lines):
                         why = f"no line {shorten(heredoc.name)} ends the heredoc"
-                        raise DockerfileError(f"line {first}: {name}: {why}")
+                        raise _error_at(first, f"{name}: {why}")
                     heredocs.append(heredoc)
         if name == "ONBUILD":  # the image keeps the whole text, for the next build
             rest = "".join([rest, *(f"\n{each}" for each in lines[begin:number])])

@@ -69,7 +69,10 @@ def _check_value(value: Any, field: Any, path: str) -> None:
     elif isinstance(value, dict):
         check_shape(value, field.message_type, f"{path}.")
         return
-    raise _mismatch(path, _describe(field), value)
+    takes_text = field.type in (field.TYPE_STRING, field.TYPE_BYTES, field.TYPE_ENUM) or (
+        field.message_type is not None and field.message_type.full_name in TEXT_MESSAGES
+    )
+    raise _mismatch(path, _describe(field), value, takes_text=takes_text)
 
 
 def _can_parse(value: Any, field: Any) -> bool:
@@ -93,11 +96,13 @@ def _describe(field: Any) -> str:
     return f"an object (fields: {names or 'none'})"
 
 
-def _mismatch(path: str, expected: str, value: Any) -> InvalidArgumentError:
+def _mismatch(
+    path: str, expected: str, value: Any, *, takes_text: bool = False
+) -> InvalidArgumentError:
     # The value itself stays out of the error, and thus out of logs: it can be a secret.
     kinds = {dict: "an object", list: "an array", str: "a string", int: "a number"}
     given = kinds.get(int if isinstance(value, float) else type(value)) or json.dumps(value)
-    if isinstance(value, str) and expected.startswith(("a string", "a time", "one of")):
+    if isinstance(value, str) and takes_text:
         given = "another string"
     return InvalidArgumentError(f"{path}: expected {expected}, but got {given}", field=path)
 

@@ -32,9 +32,15 @@ def line_of(result: subprocess.CompletedProcess[bytes], status: int = 1) -> str:
 @pytest.mark.parametrize(
     ("failure", "end"),
     [
-        (errors.AlreadyExistsError("the name 'web' is taken"), "the old one: prismctl rm web"),
-        (errors.NotFoundError("name: there is no volume data"), "exists: prismctl volume ls"),
-        (errors.NotFoundError("no exec ex-1"), "exists: prismctl sandbox execs web"),
+        (
+            errors.AlreadyExistsError("x", metadata={"resource": "sandbox", "name": "web"}),
+            "the old one: prismctl rm web",
+        ),
+        (errors.NotFoundError("x", metadata={"resource": "volume"}), "exists: prismctl volume ls"),
+        (
+            errors.NotFoundError("x", metadata={"resource": "exec"}),
+            "exists: prismctl sandbox execs web",
+        ),
         (errors.QueueFullError("full", retry_after_s=1.5), "full; try again in 1.5 s"),
         (errors.QuotaExceededError("2 of 2 in use"), "or ask an operator for more"),
         (

@@ -54,8 +54,8 @@ def prism(fake: FakePrism) -> Iterator[Prism]:
 
 
 async def test_create_waits_for_a_node_that_joins_only_if_asked(fake: FakePrism) -> None:
-    fake.at_create["reason"] = "NO_SUITABLE_NODE"
-    with pytest.raises(ClientError, match="no node can run sandbox mine") as error:
+    fake.at_create.update(reason="NO_SUITABLE_NODE", message="no node can run it")
+    with pytest.raises(ClientError, match="sandbox mine: no node can run it") as error:
         await AsyncSandbox.create(name="mine")
     assert error.value.reason == "NO_SUITABLE_NODE"
     async with AsyncSandbox.create(name="mine", wait_for_node=True) as sandbox:

@@ -355,6 +355,7 @@ async def test_what_was_synced_survives_the_node_and_the_next_call_says_so(
         assert (await sandbox.exec("cat a")).stdout == "1\n"
         steps = await sandbox.history()
         assert [each.kind for each in steps] == ["start", "command", "start", "command"]
+        assert steps[2].reason == "SANDBOX_RESTORED"
         assert steps[2].message.startswith("went back to step 1, because its node")
 
         # The old copy has more in its file. It has ended by itself, and its node adds no step.

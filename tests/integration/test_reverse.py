@@ -135,7 +135,7 @@ async def test_marks_are_claims_with_their_own_files_and_have_limits(tmp_path: P
             ("mark", ["/workspace/a"], False), ("mark", ["/workspace/b"], False),
             ("mark", [], False), ("command", ["/workspace/c"], True),
         ]  # fmt: skip
-        assert [it.argv for it in steps[:2]] == [["made a with ***"], ["Write", "path=b", "n=1"]]
+        assert [it.command for it in steps[:2]] == ["made a with ***", "Write path=b n=1"]
         assert cluster.run(f"history {sandbox.id}").count("claimed") == 3
 
         fill = f"head -c 33M /dev/urandom > a; {_MARK} -d a -o /dev/null -w '%{{http_code}} ';"

@@ -211,8 +211,8 @@ def _warn_once(message: str, device: str, why: str) -> None:
     logger.warning(message, extra={"device": device, "why": why})
 
 
-def _problem(edits: Edits) -> str:
-    """Return why sandboxes cannot have a device; empty means that they can."""
+def _problem(edits: Edits) -> str | None:
+    """Return why sandboxes cannot have a device; None means that they can."""
     for node in edits.device_nodes:
         if not posixpath.normpath(node.path).startswith(_DEV):
             return f"{node.path} is not in /dev"
@@ -229,4 +229,4 @@ def _problem(edits: Edits) -> str:
             return f"{mount.host_path} would be writable for all sandboxes that get the device"
         if not os.path.exists(mount.host_path):  # the driver was updated, but not the CDI file
             return f"{mount.host_path} does not exist"
-    return "network devices are not supported" if edits.net_devices else ""
+    return "network devices are not supported" if edits.net_devices else None

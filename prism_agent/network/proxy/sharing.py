@@ -62,8 +62,8 @@ class FittedResponse(NamedTuple):
     end: int
 
 
-def why_private(method: bytes, target: bytes, headers: Headers, *, records: bool) -> str:
-    """Return why a request cannot share a response; empty if it can.
+def why_private(method: bytes, target: bytes, headers: Headers, *, records: bool) -> str | None:
+    """Return why a request cannot share a response; None if it can.
 
     Args:
         method: The request's method.
@@ -74,12 +74,12 @@ def why_private(method: bytes, target: bytes, headers: Headers, *, records: bool
     if unknown := sorted({name for name, _ in headers} - _KEY_HEADERS - _DROPPED):
         return f"its header {unknown[0].decode()[:40]} may be a credential"
     if method == b"POST" and records and _READ_ONLY_POST.fullmatch(target):
-        return ""
+        return None
     if method not in (b"GET", b"HEAD"):
         return f"the method {method.decode()[:20]} may change something"
     values = dict(headers)
     has_body = b"transfer-encoding" in values or values.get(b"content-length", b"0") != b"0"
-    return "it has a body" if has_body else ""
+    return "it has a body" if has_body else None
 
 
 def make_lookup(

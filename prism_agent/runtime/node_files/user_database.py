@@ -110,6 +110,7 @@ def _not_found(root: int, kind: str, name: str, file: str, field: str) -> Invali
         f"{field}: the sandbox has no {kind} {shorten(name)} in {file}; use a name from that "
         "file, or a number",
         field=field,
+        metadata={"resource": kind, "name": name[:100]},
     )
 
 

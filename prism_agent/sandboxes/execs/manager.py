@@ -58,7 +58,7 @@ class ExecManager(ExecControl):
         metrics: The agent's metrics.
         secrets: The secrets of all sandboxes; None means that this one uses none.
         failed_read: Returns why a read of the image has failed after the given wall clock time, or
-            an empty string if no read has failed.
+            None if no read has failed.
         disconnect_grace_s: See `ExecControl`.
     """
 
@@ -69,7 +69,7 @@ class ExecManager(ExecControl):
         lease_left_s: Callable[[], float | None],
         metrics: AgentMetrics,
         secrets: SecretStore | None = None,
-        failed_read: Callable[[float], str] = lambda _: "",
+        failed_read: Callable[[float], str | None] = lambda _: None,
         disconnect_grace_s: float = DISCONNECT_GRACE_S,
     ) -> None:
         super().__init__(disconnect_grace_s)

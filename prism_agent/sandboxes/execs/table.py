@@ -144,7 +144,9 @@ class ExecTable:
         """
         exec_ = self._by_id.get(exec_id) or self._by_request.get(exec_id)
         if exec_ is None:
-            raise NotFoundError(f"no exec {exec_id} in this sandbox", field="exec_id")
+            raise NotFoundError(
+                f"no exec {exec_id} in this sandbox", field="exec_id", metadata={"resource": "exec"}
+            )
         return exec_
 
     def find_request(self, start: sandbox_pb2.ExecStart) -> Exec | None:

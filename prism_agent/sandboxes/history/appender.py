@@ -23,7 +23,6 @@ from prism_contract.limits import HISTORY_OUTPUT_BYTES_DEFAULT
 
 #: At most this many steps wait in memory while the node's disk is full. The oldest are dropped.
 _UNSTORED_STEPS_MAX: Final = 1000
-QUOTA_IS_FULL: Final = "the quota of the project for snapshots is full"
 _CUT: Final = "it lacks the changes in directories that are nested too deeply or too large"
 
 
@@ -69,9 +68,11 @@ class StepAppender:
         stream: str,
         steps: Sequence[PendingStep],
         changes: Changes,
-        gap: str = "",
+        gap: str | None = None,
         paths: ChangedPaths | None = None,
-    ) -> str:
+        *,
+        is_over_quota: bool = False,
+    ) -> str | None:
         """Append steps that share their files. Return why they have none, if so. Blocking."""
         done = 0
         try:
@@ -92,6 +93,9 @@ class StepAppender:
                     last = log.last_entry(stream)
                     flags = segment.LACKS_PATHS * _lacks_paths(steps, last, record, has_all=has_all)
                 has_texts = self._add_output(each) & self._finish_texts(step, gap)
+                if is_over_quota:
+                    texts.shorten(step)
+                    has_texts = False
                 _append(log, stream, step, record, flags | segment.LACKS_TEXT * (not has_texts))
                 self.files_number, done = self.files_number if gap else step.number, done + 1
         except OSError as error:
@@ -116,15 +120,12 @@ class StepAppender:
         step.output, is_whole = texts.last_output(exec_, self.redactor, self._output_bytes)
         return is_whole
 
-    def _finish_texts(self, step: pb.Step, gap: str) -> bool:
+    def _finish_texts(self, step: pb.Step, gap: str | None) -> bool:
         """Redact and truncate the texts of a step. Return whether they are still whole."""
-        step.gap = gap
+        step.gap = gap or ""
         if not self.can_redact:
             del step.argv[:]
         self.redactor.step(step)
-        if gap == QUOTA_IS_FULL:
-            texts.shorten(step)
-            return False
         return self.can_redact and not (step.argv and step.argv[-1].endswith("…"))
 
     def _name_files(self, step: pb.Step) -> None:

@@ -108,11 +108,11 @@ class Histories:
         else:
             self._group.create_task(work())
 
-    async def wait_until_stored(self, stream: str) -> str:
+    async def wait_until_stored(self, stream: str) -> str | None:
         """Wait for the steps of a stream that have ended. Return why some are not in the log."""
         recorder = self.find(stream.partition(".")[0])
         if recorder is None or recorder.stream.id != stream:
-            return ""
+            return None
         try:
             async with asyncio.timeout(_STORE_WAIT_S):
                 await recorder.wait_until_stored()

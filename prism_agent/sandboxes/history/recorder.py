@@ -27,7 +27,7 @@ from prism_agent.sandboxes.execs.exec import Exec, set_time
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.activity import RunningCalls
-from prism_agent.sandboxes.history.appender import QUOTA_IS_FULL, PendingStep, StepAppender
+from prism_agent.sandboxes.history.appender import PendingStep, StepAppender
 from prism_agent.sandboxes.history.disk import RecordedDisk
 from prism_agent.sandboxes.history.head import (
     Head,
@@ -41,7 +41,13 @@ from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.secret_store import SecretStore
 from prism_contract.causes import restored
-from prism_contract.errors import NotFoundError, PrismError, SandboxGoneError
+from prism_contract.errors import (
+    NotFoundError,
+    OutcomeUnknownError,
+    PrismError,
+    SandboxGoneError,
+    SandboxRestoredError,
+)
 from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_daemon_base import caller
 from prism_daemon_base.cancellation import join_thread
@@ -83,8 +89,8 @@ class Recorder:
         self._directory = node.state.journal.directory(handle.record.sandbox_id)
         #: None until the sandbox starts on this node.
         self._head = read_head(self._directory)
-        #: Why the last step has no files to restore, or was not stored. Empty if all is well.
-        self.gap = ""
+        #: Why the last step has no files to restore, or was not stored. None if all is well.
+        self.gap: str | None = None
         #: With a gap: the monotonic time of the first step without files.
         self.gap_since_s = time.monotonic()
         self.tracker: Tracking | None = None
@@ -117,7 +123,7 @@ class Recorder:
             return
         for entry in entries:
             self.next_number, self._has_ended = entry.number + 1, bool(entry.flags & segment.END)
-            self.gap = "" if entry.flags & segment.HAS_FILES else "its files were not recorded"
+            self.gap = None if entry.flags & segment.HAS_FILES else "its files were not recorded"
             if not self.gap:
                 self._appender.files_number = entry.number
 
@@ -149,9 +155,9 @@ class Recorder:
         return entry.segment + 1 if entry else 0
 
     @property
-    def problem(self) -> str:
-        """Why steps are missing from the log; empty if none are."""
-        return self.gap if self._appender.unstored else ""
+    def problem(self) -> str | None:
+        """Why steps are missing from the log; None if none are."""
+        return self.gap if self._appender.unstored else None
 
     @property
     def is_restorable(self) -> bool:
@@ -251,6 +257,7 @@ class Recorder:
         if (number := last_file_call(self._directory)) >= self.next_number:
             self._mark_unread_as_overlapping()
             step, self.next_number = _new_step(pb.STEP_KIND_FILE_CALL), number
+            step.reason = OutcomeUnknownError.reason
             step.message = "prism-agent has restarted before the call was recorded"
             step.end_time.CopyFrom(step.start_time)
             self._add(step)
@@ -285,8 +292,11 @@ class Recorder:
             # Nothing was written. The SDK creates the directory and repeats the call.
             is_step = False
             raise
-        except BaseException as error:
-            step.message = error.message if isinstance(error, PrismError) else "it was cancelled"
+        except PrismError as error:
+            step.reason, step.message = error.reason, error.message
+            raise
+        except BaseException:
+            step.reason, step.message = "CANCELLED", "it was cancelled"
             raise
         finally:
             self._running.end(key, step)
@@ -320,6 +330,7 @@ class Recorder:
         if self.stream.quota_bytes:
             self._node.quota_left.setdefault(record.wanted.project, self.stream.quota_bytes)
         if recovery is not None and is_recovery:
+            step.reason = SandboxRestoredError.reason
             step.message = f"went back to step {recovery.step}, because {recovery.message}"
         elif has_new_disk:
             kind = "snapshot" if image.startswith(SNAPSHOT) else "image"
@@ -413,7 +424,10 @@ class Recorder:
             if log is None:
                 appender.keep(ended, self.gap)
                 return ended
-            append = partial(appender.append, log, self.stream.id, ended, Changes(), self.gap)
+            append = partial(
+                appender.append, log, self.stream.id, ended, Changes(), self.gap,
+                is_over_quota=isinstance(error, SnapshotQuotaError),
+            )  # fmt: skip
             self.gap = await join_thread(asyncio.get_running_loop().run_in_executor(None, append))
         if appender.unstored:  # the next changes would build on a step that the log lacks
             self.tracker = None
@@ -432,14 +446,14 @@ class Recorder:
 
     async def _store_with_files(
         self, log: LogWriter, ended: list[PendingStep], source: SourceDisk
-    ) -> str:
+    ) -> str | None:
         node, project, stream = self._node, self.handle.record.wanted.project, self.stream.id
         tracker = self.tracker = self.tracker or Tracking(node.layers, log, stream, project)
         below = self._disk.below(source, self.stream.base_layers)
         is_new, spec = ended[0].layers is not None, self.handle.spec
 
         # One function does both, because handing work to a thread costs as much as a small step.
-        def store() -> str:
+        def store() -> str | None:
             changes, paths = tracker.read(source, below, spec, self._check_quota, is_new=is_new)
             return self._appender.append(log, stream, ended, changes, paths=paths)
 
@@ -460,7 +474,7 @@ class Recorder:
     def _check_quota(self, size_bytes: int) -> None:
         room_bytes = self._node.quota_left.get(self.handle.record.wanted.project, size_bytes)
         if size_bytes > room_bytes and not self.stream.is_leaving:
-            raise SnapshotQuotaError(QUOTA_IS_FULL)
+            raise SnapshotQuotaError("the quota of the project for snapshots is full")
 
 
 def _describe_gap(error: PrismError | OSError) -> str:

@@ -191,7 +191,9 @@ class _Build:
         except BuildError:
             raise
         except ClientError as error:
-            raise BuildError(f"line {start.line}: FROM: {error.message}") from error
+            raise BuildError(
+                f"line {start.line}: FROM: {error.message}", metadata={"line": str(start.line)}
+            ) from error
         self._check_platform(stage, builder.image)
         self._built[id(stage)] = builder
         known = {**_platform(builder.image), **stage.arguments}

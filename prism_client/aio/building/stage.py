@@ -161,7 +161,9 @@ class StageBuilder:
             raise step.error(str(error)) from None
         except (PrismError, OSError) as error:
             text = error.message if isinstance(error, PrismError) else str(error)
-            raise BuildError(f"line {step.line}: {step.name}: {text}") from error
+            raise BuildError(
+                f"line {step.line}: {step.name}: {text}", metadata={"line": str(step.line)}
+            ) from error
 
     async def _perform(
         self, step: Instruction, known: Mapping[str, str], given: Mapping[str, str]
@@ -218,9 +220,11 @@ class StageBuilder:
                 why = f"the command took longer than {self._timeout_s:g} s"
             has_network = self._network.allow or self._network.allow_dns
             may_use_network = step.flag("network") != "none"
+            metadata = {"line": str(step.line)}
             if not has_network and may_use_network and misses_network(_script(step), output):
                 why += "; this build has no network"
-            error = BuildError(f"line {step.line}: RUN: {why}")
+                metadata["missing"] = "network"
+            error = BuildError(f"line {step.line}: RUN: {why}", metadata=metadata)
             error.output, error.command, error.exit_code = output, command, result.exit_code
             raise error
 

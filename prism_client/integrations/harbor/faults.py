@@ -92,8 +92,8 @@ class Faults:
             if fault:
                 raise self.record(f"service {service}: {fault}")
 
-    async def _find(self, initial: pb.Sandbox) -> str:
-        """Return the fault that has affected a sandbox; empty if there is none."""
+    async def _find(self, initial: pb.Sandbox) -> str | None:
+        """Return the fault that has affected a sandbox; None if there is none."""
         try:
             now = await self._get(initial.id)
             if now.state != READY:
@@ -115,7 +115,7 @@ class Faults:
                 return "prism-agent was restarted on its node, and DNS did not work meanwhile"
         except PrismError as error:
             return error.message
-        return ""
+        return None
 
     async def _get(self, sandbox_id: str) -> pb.Sandbox:
         """Return a sandbox. If it runs, wait until its node reports its usage too."""

@@ -266,7 +266,11 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             row for row in self._api.machine().tokens.rows.values() if row.project == project
         ]
         if any(plain_name(row.name) == name for row in project_tokens):
-            raise AlreadyExistsError(f"name: there is already a token {name}", field="name")
+            raise AlreadyExistsError(
+                f"name: there is already a token {name}",
+                field="name",
+                metadata={"resource": "token"},
+            )
         if (
             caller.identity.get().role < Role.OPERATOR
             and len(project_tokens) >= _PROJECT_TOKENS_MAX
@@ -304,7 +308,11 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         if prefers_own:
             matches = [each for each in matches if each[1] == self._api.region()] or matches
         if not matches:
-            raise NotFoundError(f"token: there is no token {reference!r}", field="token")
+            raise NotFoundError(
+                f"token: there is no token {reference!r}",
+                field="token",
+                metadata={"resource": "token"},
+            )
         if len(matches) > 1:
             ids = ", ".join(
                 f"{row.id} (project {row.project or DEFAULT_PROJECT}{region and ' in '}{region})"

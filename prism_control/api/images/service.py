@@ -157,7 +157,9 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 image, rows
             ):
                 raise NotFoundError(
-                    f"image {request.image} is not on node {node.name}", reason="IMAGE_NOT_FOUND"
+                    f"image {request.image} is not on node {node.name}",
+                    reason="IMAGE_NOT_FOUND",
+                    metadata={"resource": "image"},
                 )
             return image
 

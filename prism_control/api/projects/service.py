@@ -157,7 +157,9 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
         machine = await latest_machine(self._api, context)
         if not _is_operator() and name != current_project():
             # The same error as for a project that does not exist.
-            raise NotFoundError(f"no project {request.name!r}", field="project")
+            raise NotFoundError(
+                f"no project {request.name!r}", field="project", metadata={"resource": "project"}
+            )
         check_project(machine, name)
         stored = stored_amounts(self._api, name)
         project = _proto(machine, machine.project(name) or _DEFAULT)

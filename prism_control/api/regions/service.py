@@ -136,7 +136,7 @@ class RegionServicer(
                 bool(each.name and not each.region) for each in machine.projects()
             )
         elif contact is not None:
-            region.problem, summary = contact.problem, contact.summary
+            region.problem, summary = contact.problem or "", contact.summary
             if contact.seen_ms:
                 region.last_contact_time.FromMilliseconds(contact.seen_ms)
             if contact.round_trip_s:
@@ -271,7 +271,11 @@ class RegionServicer(
             machine = self._api.machine()
             row = machine.region(request.name)
             if row is None:
-                raise NotFoundError(f"there is no region {shorten(request.name)}", field="name")
+                raise NotFoundError(
+                    f"there is no region {shorten(request.name)}",
+                    field="name",
+                    metadata={"resource": "region"},
+                )
             gone = replace(row, is_gone=True, change_ms=max(machine.now_ms, row.change_ms + 1))
             if row.cluster_id != self._cluster_id():
                 await commit(self._api, PutRegions((gone,)), 500)

@@ -189,7 +189,9 @@ def _with_node(spec: Spec, near: str, project: str, machine: Machine) -> Spec:
             node_id = node.id
         # Accept the id of a removed node: the scheduler explains what was on that node.
         elif not node_id.startswith("nd-"):
-            raise NotFoundError(f"no node is called {node_id!r}", field="node")
+            raise NotFoundError(
+                f"no node is called {node_id!r}", field="node", metadata={"resource": "node"}
+            )
     if near:
         other = _find_neighbour(near, project, machine)
         if node_id not in (None, other.node_id):
@@ -214,7 +216,11 @@ def _with_node(spec: Spec, near: str, project: str, machine: Machine) -> Spec:
 def _find_neighbour(reference: str, project: str, machine: Machine) -> SandboxRow:
     other = machine.sandbox(reference, project)
     if other is None:
-        raise NotFoundError(f"near: no sandbox is called {reference!r}", field="near")
+        raise NotFoundError(
+            f"near: no sandbox is called {reference!r}",
+            field="near",
+            metadata={"resource": "sandbox"},
+        )
     if not is_placed(other):
         raise WrongStateError(
             f"near: sandbox {other.name} is {other.state.public.name}, and has no node",
@@ -346,7 +352,7 @@ def row_of(result: Result, command: Command, machine: Machine) -> SandboxRow:
             # The replicated message does not contain the state. Add it, because users often forget
             # a sandbox that has FAILED.
             holder = machine.sandbox(command.name, command.project)
-            if holder is not None and holder.id in error.message:
+            if holder is not None and error.field == "name":
                 error.message += f", which is {holder.state.public.name}"
         if isinstance(error, WrongStateError) and isinstance(command, _CHANGES_OF_STATE):
             row = machine.sandbox(command.sandbox, command.project)

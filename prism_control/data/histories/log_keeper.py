@@ -205,7 +205,7 @@ class LogKeeper:
         if others and all(it in status.targets and status.targets[it].segments for it in others):
             log = replace(log, size_bytes=max(1, log.size_bytes))
         failed = {key: it.problem for key, it in sorted(status.targets.items()) if it.problem}
-        problem = ""
+        problem = None
         if status.lag_ms > _LAG_MS_MAX:
             end_s = asyncio.get_running_loop().time() + _AVOIDED_S
             self._avoided.update(((log.id, it), end_s) for it in log.places if it in failed)
@@ -217,7 +217,9 @@ class LogKeeper:
         if log.writer in planner.roles.sources and not log.is_complete:
             lag_ms = max(status.lag_ms, status.gap_ms)
             since_ms = (log.lag_since_ms or max(1, now_ms - lag_ms)) * bool(problem)
-            log = replace(log, problem=sanitize_agent_text(problem, 300), lag_since_ms=since_ms)
+            log = replace(
+                log, problem=sanitize_agent_text(problem or "", 300), lag_since_ms=since_ms
+            )
         is_complete = status.is_complete and news.is_final and news.log.streams == log.streams
         caught_up = [key for key, it in status.targets.items() if it.has_caught_up]
         return log, Progress(caught_up, status.size_bytes if is_complete else None)

@@ -116,7 +116,7 @@ class _Sync:
         )
         if any(it.unsent_steps for it in (await summarize(api, [*earlier])).values()):
             return "its last node still sends earlier steps"
-        return _describe_single_copy(machine, history) or None
+        return _describe_single_copy(machine, history)
 
     async def _wait_for_sandbox(self) -> SandboxRow:
         row = self._api.machine().sandbox_by_id(self._sandbox.id)
@@ -146,8 +146,8 @@ def _count_alive(machine: Machine, places: Iterable[str]) -> int:
     )
 
 
-def _describe_single_copy(machine: Machine, history: HistoryRow) -> str:
-    """Describe an object that steps need, and that has no second replica; or return ""."""
+def _describe_single_copy(machine: Machine, history: HistoryRow) -> str | None:
+    """Describe an object that steps need, and that has no second replica; or return None."""
     catalogue, pins = machine.catalogue, [history.base, *history.pins]
     for stream in history.streams:
         for image in (it for it in log_of(machine, stream).images if it.digest == stream.pulled):
@@ -157,13 +157,13 @@ def _describe_single_copy(machine: Machine, history: HistoryRow) -> str:
     for row in filter(None, map(catalogue.rows.get, pins)):
         if not catalogue.store_of(row) and _count_alive(machine, catalogue.holders(row)) < 2:
             return f"{row.plain_name}, which it needs, has no second replica yet"
-    return ""
+    return None
 
 
-def _describe_silent_holder(machine: Machine, log: LogRow) -> str:
+def _describe_silent_holder(machine: Machine, log: LogRow) -> str | None:
     nodes = filter(None, map(machine.node, log.holders))
     silent = (it for it in nodes if it.state is not NodeState.READY)
-    return next((f"node {it.name} does not answer" for it in silent), "")
+    return next((f"node {it.name} does not answer" for it in silent), None)
 
 
 def lag_of_history(

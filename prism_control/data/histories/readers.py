@@ -93,10 +93,10 @@ async def ask_readers(
     raise failure or unreachable(machine, log)
 
 
-def why_outdated(machine: Machine, log: LogRow, reader: NodeRow) -> str:
-    """Return why a reader may lack the latest steps of a log; empty if it has all."""
+def why_outdated(machine: Machine, log: LogRow, reader: NodeRow) -> str | None:
+    """Return why a reader may lack the latest steps of a log; None if it has all."""
     if log.is_complete or reader.id == log.writer or (writer := machine.node(log.writer)) is None:
-        return ""
+        return None
     state = "does not answer" if writer.state is NodeState.READY else f"is {writer.state.name}"
     return f"node {writer.name} {state}"
 
@@ -118,7 +118,9 @@ async def summarize_on(
         raise WrongAnswerError(f"node {node.name} has summarized other streams")
     outdated = why_outdated(api.machine(), log, node)
     for stream, summary in zip(streams, answer.streams, strict=True):
-        summary.problem = summary.problem[:500] or outdated * (stream.last_step is None)
+        summary.problem = summary.problem[:500]
+        if outdated and stream.last_step is None and not summary.problem:
+            summary.problem = outdated
         numbers = _numbers_of(summary)
         if (
             min(numbers) < 0

@@ -110,7 +110,12 @@ def image_not_found(image: str, failures: Sequence[image_pb2.NodeFailure]) -> Pr
             f"{other_failures[0].message}",
             reason="IMAGE_UNKNOWN",
         )
-    return NotFoundError(f"image {image} is on no node", field="image", reason="IMAGE_NOT_FOUND")
+    return NotFoundError(
+        f"image {image} is on no node",
+        field="image",
+        reason="IMAGE_NOT_FOUND",
+        metadata={"resource": "image"},
+    )
 
 
 def selected_nodes(machine: Machine, node: str) -> list[NodeRow]:

@@ -128,8 +128,8 @@ def refusal_reason(
     configuration: Configuration,
     proposer: MemberId,
     accepted: Configuration = _NOTHING,
-) -> str:
-    """Return why a member that has not started must refuse a proposal; empty if it may accept.
+) -> str | None:
+    """Return why a member that has not started must refuse a proposal; None if it may accept.
 
     Args:
         me: This member.
@@ -154,7 +154,7 @@ def refusal_reason(
         return f"{proposer:016x} is not the member with the smallest id"
     if {m.id for m in configuration.members} != set(configuration.voters):
         return "the configuration lists different members and voters"
-    return ""
+    return None
 
 
 def _already_agreed_message(accepted: Configuration) -> str:

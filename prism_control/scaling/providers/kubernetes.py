@@ -60,8 +60,8 @@ class _Namespace:
         problems = filter(None, map(self._problem, pods))
         print(*(pod.metadata.name for pod in pods), *(f"! {each}" for each in problems), sep="\n")
 
-    def _problem(self, pod: Any) -> str:
-        """Return why a pod cannot start; empty means that it runs, or needs more time."""
+    def _problem(self, pod: Any) -> str | None:
+        """Return why a pod cannot start; None means that it runs, or needs more time."""
         name = pod.metadata.name
         for each in pod.status.conditions or ():
             waits = each.type == "PodScheduled" and each.reason == "Unschedulable"
@@ -75,7 +75,7 @@ class _Namespace:
             if waiting and waiting.reason not in _STARTING:
                 command = self._kubectl("describe pod", name)
                 return f"cannot start the image {each.image} ({waiting.reason}): see `{command}`"
-        return ""
+        return None
 
     def _kubectl(self, command: str, name: str) -> str:
         return f"kubectl -n {self._name} {command} {name}"

@@ -40,7 +40,6 @@ LINES_MAX: Final = 10_000
 _OOM_SCORE: Final = "1000"
 #: The gateway's requests get CPU time before builds.
 _NICENESS: Final = 10
-_LINE: Final = re.compile(r"line (\d{1,9}): ")
 #: Matches the builder's output about Dockerfile instructions, which clients do not know.
 _INSTRUCTION: Final = re.compile(r"\[\d+/\d+\] (cached: )?.*  \(line (\d{1,9})\)")
 _DURATION: Final = re.compile(r"\[\d+/\d+\] (took|failed after|keeping the files) .*")
@@ -89,11 +88,11 @@ class Output:
 
     def fail(self, error: PrismError) -> None:
         """Send why the build has failed, and at which step."""
-        found = _LINE.match(error.message)
-        reason = error.message.removeprefix(found[0] if found else "")
+        line = error.metadata.get("line")
+        reason = error.message.removeprefix(f"line {line}: ")
         if output := getattr(error, "output", "").strip():
             reason = f"{reason}: {output}"
-        step = self._recipe.step_of(int(found[1])) if found else 0
+        step = self._recipe.step_of(int(line)) if line else 0
         self.send(Message(failure=reason[:_LINE_LENGTH_MAX], step=step))
 
 

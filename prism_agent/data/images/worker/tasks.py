@@ -134,7 +134,9 @@ def list_images(file: IO[bytes]) -> Any:
             return msgspec.to_builtins(_list_layout(archive))
     except _PARSE_ERRORS as error:
         raise UnreadableError(str(error)) from None
-    raise UnreadableError("it has neither manifest.json nor index.json")
+    raise UnreadableError(
+        "it has neither manifest.json nor index.json; for a root file system, add --rootfs"
+    )
 
 
 def _list_docker(archive: _Archive) -> list[ArchivedImage]:

@@ -34,6 +34,7 @@ export interface Step {
   kind?: string;
   argv?: string[];
   message?: string;
+  reason?: string;
   startTime?: string;
   endTime?: string;
   exit?: ExecInfo["exit"] & { step?: number; usage?: Usage };

@@ -34,7 +34,7 @@ function record(history: History, step: Step): object {
     duration_s: step.endTime ? secondsOf(step) : null,
     exit_code: exit ? exit.exitCode ?? 0 : null,
     signal: exit ? exit.signal ?? 0 : null,
-    reason: exit?.reason ?? "",
+    reason: exit?.reason || (step.reason ?? ""),
     cpu_s: usage ? parseFloat(usage.cpuTime ?? "0") : null,
     peak_memory_bytes: usage ? usage.peakMemoryBytes ?? 0 : null,
     written_bytes: usage ? usage.writtenBytes ?? 0 : null,

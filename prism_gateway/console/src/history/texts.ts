@@ -7,7 +7,8 @@ const quote = (text: string): string => (/^[\w@%+=:,./-]+$/.test(text) ? text : 
 const SCRIPT_OPTIONS = ["-c", "-lc", "-l -c", "--login -c"];
 
 /** Returns the command of a step as one string. For `sh -c`, returns only the script. */
-export function rawCommandOf({ argv = [] }: Step): string {
+export function rawCommandOf({ argv = [], kind }: Step): string {
+  if (kind === "STEP_KIND_MARK") return argv.join(" ");
   const isScript = SCRIPT_OPTIONS.includes(argv.slice(1, -1).join(" ")) && argv[0].endsWith("sh");
   return isScript ? argv[argv.length - 1] : argv.map(quote).join(" ");
 }
@@ -36,10 +37,10 @@ export function scoreText(value: number | undefined): string {
 }
 
 /** Returns the label and the colour for the result of a step. */
-export function resultOf({ kind, exit, message = "" }: Step): [text: string, colour: string] {
-  if (kind === "STEP_KIND_START") return message.startsWith("went back") ? ["Recovery", "warn"] : ["Start", "still"];
+export function resultOf({ kind, exit, reason }: Step): [text: string, colour: string] {
+  if (kind === "STEP_KIND_START") return reason === "SANDBOX_RESTORED" ? ["Recovery", "warn"] : ["Start", "still"];
   if (kind === "STEP_KIND_END") return ["End", "still"];
   if (kind === "STEP_KIND_MARK") return ["Claimed", "still"];
-  if (kind === "STEP_KIND_FILE_CALL") return message ? ["Failed", "bad"] : ["Done", "good"];
+  if (kind === "STEP_KIND_FILE_CALL") return reason ? ["Failed", "bad"] : ["Done", "good"];
   return exit ? [`Exit ${exit.exitCode ?? 0}`, exit.exitCode ? "bad" : "good"] : ["No status", "bad"];
 }

@@ -283,6 +283,7 @@ class Step(_message.Message):
     CHANGED_COUNT_FIELD_NUMBER: _builtins.int
     ADDED_BYTES_FIELD_NUMBER: _builtins.int
     PROGRAMS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Steps are numbered in the order in which they end. A missing number is a step that was lost."""
     kind: Global___StepKind.ValueType
@@ -315,6 +316,10 @@ class Step(_message.Message):
     """Total number of these paths."""
     added_bytes: _builtins.int
     """Size of the data that this step added, in compressed bytes."""
+    reason: _builtins.str
+    """Stable code for `message`: the reason of the error of a file operation, or SANDBOX_RESTORED for
+    the start after the loss of a node. A command has its reason in `exit`.
+    """
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The command, or the file operation with its paths, such as ["write", "/repo/main.py"]. Up to
@@ -365,10 +370,11 @@ class Step(_message.Message):
         changed_count: _builtins.int = ...,
         added_bytes: _builtins.int = ...,
         programs: _abc.Iterable[_builtins.str] | None = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "exit", b"exit", "start_time", b"start_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "argv", b"argv", "changed_count", b"changed_count", "changed_paths", b"changed_paths", "end_time", b"end_time", "exec_id", b"exec_id", "exit", b"exit", "gap", b"gap", "kind", b"kind", "message", b"message", "number", b"number", "output", b"output", "output_bytes", b"output_bytes", "overlaps", b"overlaps", "previous_snapshot", b"previous_snapshot", "programs", b"programs", "snapshot", b"snapshot", "start_time", b"start_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "argv", b"argv", "changed_count", b"changed_count", "changed_paths", b"changed_paths", "end_time", b"end_time", "exec_id", b"exec_id", "exit", b"exit", "gap", b"gap", "kind", b"kind", "message", b"message", "number", b"number", "output", b"output", "output_bytes", b"output_bytes", "overlaps", b"overlaps", "previous_snapshot", b"previous_snapshot", "programs", b"programs", "reason", b"reason", "snapshot", b"snapshot", "start_time", b"start_time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1352,6 +1352,7 @@ class Sandbox(_message.Message):
     RESTORED_STEP_FIELD_NUMBER: _builtins.int
     RECOVERIES_FIELD_NUMBER: _builtins.int
     LOST_PROGRAMS_FIELD_NUMBER: _builtins.int
+    WAIT_REASON_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "sb-0f3a…". The system chooses it and never uses it again. It works in all regions."""
     name: _builtins.str
@@ -1406,6 +1407,10 @@ class Sandbox(_message.Message):
     value that it knows as the metadata or HTTP header `prism-known-recoveries`. If the current value
     is higher, a call that uses the sandbox's files fails with the reason SANDBOX_RESTORED, even if
     another client has already received that error. The error's metadata "recoveries" has the new value.
+    """
+    wait_reason: _builtins.str
+    """Stable code for the `message` of a PENDING or QUEUED sandbox, if there is one: CLUSTER_FULL,
+    NO_SUITABLE_NODE, NODE_GROUP_CANNOT_GROW or NODE_DRAINED.
     """
     @_builtins.property
     def spec(self) -> Global___SandboxSpec:
@@ -1490,10 +1495,11 @@ class Sandbox(_message.Message):
         restored_step: _builtins.int | None = ...,
         recoveries: _builtins.int = ...,
         lost_programs: _abc.Iterable[_builtins.str] | None = ...,
+        wait_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "last_seen_time", b"last_seen_time", "ready_time", b"ready_time", "restored_step", b"restored_step", "schedule_time", b"schedule_time", "spec", b"spec", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "can_save_memory", b"can_save_memory", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "explanation", b"explanation", "generation", b"generation", "has_saved_memory", b"has_saved_memory", "id", b"id", "image_digest", b"image_digest", "last_seen_time", b"last_seen_time", "lost_programs", b"lost_programs", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "recoveries", b"recoveries", "region", b"region", "restored_step", b"restored_step", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step", "can_save_memory", b"can_save_memory", "create_time", b"create_time", "end_time", b"end_time", "expire_time", b"expire_time", "explanation", b"explanation", "generation", b"generation", "has_saved_memory", b"has_saved_memory", "id", b"id", "image_digest", b"image_digest", "last_seen_time", b"last_seen_time", "lost_programs", b"lost_programs", "message", b"message", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "placement", b"placement", "preemption", b"preemption", "project", b"project", "ready_time", b"ready_time", "reason", b"reason", "recoveries", b"recoveries", "region", b"region", "restored_step", b"restored_step", "revision", b"revision", "runtime", b"runtime", "schedule_time", b"schedule_time", "spec", b"spec", "state", b"state", "usage", b"usage", "wait_reason", b"wait_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__restored_step: _TypeAlias = _typing.Literal["restored_step"]  # noqa: Y015
     _WhichOneofArgType__restored_step: _TypeAlias = _typing.Literal["_restored_step", b"_restored_step"]  # noqa: Y015

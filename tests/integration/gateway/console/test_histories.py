@@ -131,6 +131,7 @@ class LargeRun:
         self.steps[2]["gap"], self.steps[3]["overlaps"] = "the quota is full", True
         back = "went back to step 4, because its node was lost"
         self.steps[8] = {"number": 8, "kind": "STEP_KIND_START", "message": back}
+        self.steps[8]["reason"] = "SANDBOX_RESTORED"
         #: The number of histories and steps that the page has got.
         self.sent = 0
         self.warning = ""

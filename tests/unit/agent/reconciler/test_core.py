@@ -212,7 +212,7 @@ class Convergence(RuleBasedStateMachine):
         sandbox = self.reconciler.sandboxes.get(name)
         if sandbox is not None and sandbox.phase in UP:
             self.limits_set[name] = sandbox.wanted.spec
-        self.perform(self.reconciler.resized(name, ""))
+        self.perform(self.reconciler.resized(name, None))
 
     @precondition(lambda self: self.in_progress)
     @rule(data=st.data(), good=st.booleans(), has_image=st.booleans())

@@ -29,7 +29,7 @@ def preparing(*, reschedules: bool = False) -> Reconciler:
 def test_an_assignment_that_is_sent_again_does_not_restore_again() -> None:
     reconciler = preparing()
     assert reconciler.assign(1, [RESTORE], False) == []
-    assert reconciler.restore_prepared("a", 2, "") == [Discard("a")]
+    assert reconciler.restore_prepared("a", 2, None) == [Discard("a")]
     assert reconciler.assign(1, [RESTORE], False) == []
     assert reconciler.discarded("a") == [Report("a"), Start("a")]
     reconciler.started("a", "r")
@@ -57,9 +57,9 @@ def test_a_stop_before_the_decision_keeps_the_files() -> None:
         Stop("a", 5.0)
     ]
     reconciler.stopped("a")
-    assert reconciler.restore_prepared("a", 2, "") == []
+    assert reconciler.restore_prepared("a", 2, None) == []
     reconciler.assign(1, [replace(RESTORE, start_count=3)], False)
-    assert reconciler.restore_prepared("a", 2, "") == []
+    assert reconciler.restore_prepared("a", 2, None) == []
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_a_stop_before_the_decision_keeps_the_files() -> None:
 )
 def test_a_stop_or_delete_after_the_decision_waits(desired: Desired, action: object) -> None:
     reconciler = preparing()
-    reconciler.restore_prepared("a", 2, "")
+    reconciler.restore_prepared("a", 2, None)
     assert reconciler.assign(1, [assignment("a", desired, start=2)], False) == []
     assert reconciler.discarded("a") == [action]
     assert reconciler.sandboxes["a"].wanted.pin == STEP.pin
@@ -77,10 +77,10 @@ def test_a_stop_or_delete_after_the_decision_waits(desired: Desired, action: obj
 def test_no_restore_starts_a_sandbox_that_may_run_elsewhere(*, is_decided: bool) -> None:
     reconciler = preparing(reschedules=True)
     if is_decided:
-        reconciler.restore_prepared("a", 2, "")
+        reconciler.restore_prepared("a", 2, None)
     reconciler.lease_expired()
     assert (reconciler.discarded if is_decided else reconciler.stopped)("a") == [Report("a")]
-    assert reconciler.restore_prepared("a", 2, "") == []
+    assert reconciler.restore_prepared("a", 2, None) == []
     sandbox = reconciler.sandboxes["a"]
     assert (sandbox.phase, sandbox.reason, sandbox.start_count) == (
         Phase.FAILED,
@@ -99,7 +99,7 @@ def test_a_restarted_agent_finishes_a_restore(*, is_fenced: bool) -> None:
 
 def test_a_sandbox_whose_copy_fails_can_be_started_again() -> None:
     reconciler = preparing()
-    reconciler.restore_prepared("a", 2, "")
+    reconciler.restore_prepared("a", 2, None)
     reconciler.discarded("a")
     reconciler.image_missing("a")
     reconciler.pull_failed("a", "IMAGE_FAILED", "no space")

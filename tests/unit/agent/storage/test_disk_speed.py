@@ -32,14 +32,14 @@ def sync(disk: DiskSpeed, clock: Clock, duration_s: float) -> None:
 
 def test_a_disk_is_slow_during_and_after_a_slow_sync(tmp_path: Path, clock: Clock) -> None:
     disk = DiskSpeed(tmp_path / "file")
-    assert disk.problem() == ""
+    assert disk.problem() is None
     with disk.measure():
         clock.now_s += 1
-        assert disk.problem() == ""
+        assert disk.problem() is None
         clock.now_s += 9
         assert disk.problem().startswith("has a slow disk, which needs 10 s to store a file")
         sync(disk, clock, 0.01)  # of another thread
         assert "10 s" in disk.problem()
     assert "10 s" in disk.problem()
     sync(disk, clock, 0.01)
-    assert disk.problem() == ""
+    assert disk.problem() is None

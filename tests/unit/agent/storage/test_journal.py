@@ -79,7 +79,7 @@ def test_a_damaged_record_costs_only_its_sandbox(path: Path, old: bytes, new: by
         journal.remove("sb-001")
     with contextlib.closing(Journal(path)) as journal:
         assert journal.load() == (records, [])
-        assert journal.problem == ""
+        assert journal.problem is None
 
 
 @pytest.mark.parametrize("page", [1, 2, 5])
@@ -98,7 +98,7 @@ def test_a_damaged_page_costs_only_the_sandboxes_on_it(path: Path, page: int) ->
         journal.save(make_record("sb-new"))
     with contextlib.closing(Journal(path)) as journal:
         assert journal.load()[0].keys() == {*records, "sb-new"}
-        assert journal.problem == ""
+        assert journal.problem is None
 
 
 @pytest.mark.parametrize("content", [b"x" * 10_000, b"SQLite format 3\0" + b"x" * 5000])

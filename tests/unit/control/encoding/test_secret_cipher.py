@@ -73,7 +73,7 @@ def test_no_secret_is_stored_that_another_member_could_not_read(own: tuple[bytes
 def test_secrets_can_be_stored_while_a_member_is_down() -> None:
     cipher = cluster((OLD,), (OLD,), None)
     assert cipher.decrypt("KEY", cipher.encrypt("KEY", "hunter2")) == "hunter2"
-    assert cipher.describe_key_mismatch() == ""
+    assert cipher.describe_key_mismatch() is None
     assert cipher.common_key() == ""  # so stored secrets are not encrypted again
 
 

@@ -196,6 +196,7 @@ def test_missing_capacity_is_explained_until_capacity_is_freed():
     assert len(decision.placements) == 1
     row = leader.driver.sandbox("s2")
     assert row.message == "waiting for a node: 1 checked, 1 without enough free capacity"
+    assert sandbox_proto(row).wait_reason == "CLUSTER_FULL"
     assert row.placement[0].reason == (
         "needs 500m of CPU, 100m free; 256 MiB of memory, 44 MiB free; "
         "256 MiB of disk, 44 MiB free; a slot, all 1 are in use"
@@ -246,7 +247,9 @@ def test_all_sandboxes_of_a_shape_learn_at_once_that_a_suitable_node_has_joined(
     leader.run(register("gpu", labels=(("gpu", "a100"),)), create("late", **needs))
     assert len(leader.step(600).placements) == 8
     rows = [leader.driver.sandbox(f"s{number}") for number in range(150)]
-    assert not any(row.wait_reason for row in [*rows, leader.driver.sandbox("late")])
+    assert "NO_SUITABLE_NODE" not in {
+        it.wait_reason for it in [*rows, leader.driver.sandbox("late")]
+    }
 
 
 def test_each_sandbox_is_explained_once_and_not_all_in_one_pass():
