@@ -1,7 +1,7 @@
-"""Keeps the latest results of each workload in bench/results.json, and writes their tables.
+"""Keeps the latest results of each workload in bench/results.json, and writes their page.
 
-The tables of docs/benchmarks.md stand between two comments. The rest of the page is written by
-hand. `make docs` writes the tables again, for example after a target has changed.
+bench/page.toml chooses and names the figures of docs/benchmarks.md. Its tables stand between two
+comments, and the rest is written by hand. `make docs` writes the tables and the charts again.
 """
 
 import json
@@ -11,15 +11,15 @@ import subprocess
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
+from html import escape
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from bench.workloads import TABLES
+from bench.workloads import PARTS
 from prism_cli.bench.figures import Bar, Outcome, Round
-from prism_cli.bench.report import format_target, rows
-from prism_cli.bench.runner import Workload
+from prism_cli.bench.report import format_figure, format_target
 
 ROOT: Final = Path(__file__).parents[1]
 RESULTS: Final = ROOT / "bench" / "results.json"
@@ -42,6 +42,35 @@ class Run(msgspec.Struct, frozen=True):
     commit: str
     machine: dict[str, str]
     workloads: dict[str, list[Round]]
+
+
+class Table(msgspec.Struct, forbid_unknown_fields=True):
+    """The names of figures, and of the workloads that stand side by side."""
+
+    rows: dict[str, str]
+    columns: dict[str, str] = msgspec.field(default_factory=lambda: {"": "measured"})
+
+    def cells(self, row: str) -> list[tuple[str, str]]:
+        """Return the workload and the figure of each cell in a row."""
+        workload, _, figure = row.rpartition(" ")
+        return [(column or workload, figure) for column in self.columns]
+
+
+class Chart(msgspec.Struct, forbid_unknown_fields=True):
+    """A bar chart. Its figures have the same unit, or are all times."""
+
+    title: str
+    bars: dict[str, str]
+
+
+class Layout(msgspec.Struct, forbid_unknown_fields=True):
+    """The content of bench/page.toml."""
+
+    tables: dict[str, Table]
+    charts: dict[str, Chart]
+
+
+LAYOUT: Final = msgspec.toml.decode((ROOT / "bench" / "page.toml").read_bytes(), type=Layout)
 
 
 def read_runs() -> list[Run]:
@@ -89,8 +118,11 @@ def record(run: Run) -> None:
 
 
 def write_page() -> None:
-    """Write the tables of the page from the recorded results."""
-    PAGE.write_text(fill(PAGE.read_text(encoding="utf-8"), read_runs()), encoding="utf-8")
+    """Write the tables and the charts of the page from the recorded results."""
+    runs = read_runs()
+    PAGE.write_text(fill(PAGE.read_text(encoding="utf-8"), runs), encoding="utf-8")
+    for path, chart in draw_charts(runs).items():
+        path.write_text(chart, encoding="utf-8")
 
 
 def fill(page: str, runs: Sequence[Run]) -> str:
@@ -99,11 +131,14 @@ def fill(page: str, runs: Sequence[Run]) -> str:
     Raises:
         ValueError: The page has no place for one of the tables.
     """
-    verdicts: Counter[str] = Counter()
-    parts = {name: _table(workloads, runs, verdicts) for name, workloads in TABLES.items()}
+    outcomes = _outcomes(runs)
+    verdicts = Counter(
+        _judge(bar, each) for each in outcomes.values() if each.rounds for bar in each.bars
+    )
+    parts = {name: _table(table, outcomes) for name, table in LAYOUT.tables.items()}
     parts["runs"] = _table_of_runs(runs)
     parts["summary"] = (
-        f"The workloads below have {verdicts.total()} targets: {verdicts[_MET]} met, "
+        f"The tables below have {verdicts.total()} targets: {verdicts[_MET]} met, "
         f"{verdicts[_MISSED]} missed."
     )
     if missing := parts.keys() - {found[2] for found in _GENERATED.finditer(page)}:
@@ -111,22 +146,38 @@ def fill(page: str, runs: Sequence[Run]) -> str:
     return _GENERATED.sub(lambda found: f"{found[1]}\n{parts[found[2]]}\n\n{found[3]}", page)
 
 
-def _table(workloads: Sequence[Workload], runs: Sequence[Run], verdicts: Counter[str]) -> str:
-    lines = ["| workload | measured | target | run |", "|---|---|---|---|"]
-    for workload in workloads:
-        outcome, origin = Outcome(workload.name, workload.summary), ""
-        for number, run in enumerate(runs, 1):
-            if workload.name in run.workloads:
-                outcome.rounds, origin = run.workloads[workload.name], f"[{number}](#the-runs)"
-        if not origin:
-            continue
-        judged = [(format_target(bar), _judge(bar, outcome)) for bar in workload.bars]
-        verdicts.update(verdict for _, verdict in judged)
-        measured = "; ".join(f"{row.figure} {row.value}" for row in rows(outcome))
-        targets = "; ".join(f"{bar}: {verdict}" for bar, verdict in judged)
-        cells = (f"`{workload.name}`: {workload.summary}", measured, targets)
-        lines.append(f"| {' | '.join((*cells, origin))} |")
-    return "\n".join(lines)
+def _outcomes(runs: Sequence[Run]) -> dict[str, Outcome]:
+    rounds = {name: each for run in runs for name, each in run.workloads.items()}
+    return {
+        each.name: Outcome(each.name, each.summary, each.bars, rounds.get(each.name, []))
+        for part in PARTS
+        for each in part.workloads
+    }
+
+
+def _table(table: Table, outcomes: Mapping[str, Outcome]) -> str:
+    headings = ["what", *table.columns.values()]
+    lines = [f"| {' | '.join(headings)} |", "|---" * len(headings) + "|"]
+    for row, label in table.rows.items():
+        cells = [_cell(outcomes[workload], figure) for workload, figure in table.cells(row)]
+        if any(cells):
+            lines.append(f"| {label} | {' | '.join(cells)} |")
+    names = dict.fromkeys(f"`{name}`" for row in table.rows for name, _ in table.cells(row))
+    return "\n".join([*lines, "", f"From [the runs](#the-runs) of {', '.join(names)}."])
+
+
+def _cell(outcome: Outcome, figure: str) -> str:
+    """Return a figure with its target, and with all that makes it doubtful."""
+    if not outcome.rounds:
+        return ""
+    values = outcome.values_of(figure)
+    value = format_figure(figure, values)[1] if values else ""
+    bars = [bar for bar in outcome.bars if bar.figure == figure]
+    notes = [f"target {format_target(bar)}: {_judge(bar, outcome)}" for bar in bars]
+    notes += [f"errors: {count} {reason}" for reason, count in outcome.errors.items()]
+    if not outcome.is_valid:
+        notes.append("the benchmark itself used too much CPU")
+    return f"{value} ({'; '.join(notes)})" if notes else value
 
 
 def _judge(bar: Bar, outcome: Outcome) -> str:
@@ -138,13 +189,58 @@ def _judge(bar: Bar, outcome: Outcome) -> str:
 
 
 def _table_of_runs(runs: Sequence[Run]) -> str:
-    lines = ["| run | date | commit | rounds | machine |", "|---|---|---|---|---|"]
-    for number, run in enumerate(runs, 1):
+    """Return a row for each run. Facts that all runs share stand above the table."""
+    keys = dict.fromkeys(key for run in runs for key in run.machine)
+    varying = [key for key in keys if len({run.machine.get(key) for run in runs}) > 1]
+    lines = [f"- {key}: {runs[0].machine[key]}" for key in keys if key not in varying]
+    headings = ["workloads", "date", "commit", "rounds", *varying]
+    lines += ["", f"| {' | '.join(headings)} |", "|---" * len(headings) + "|"]
+    for run in runs:
         counts = sorted({len(rounds) for rounds in run.workloads.values()})
-        rounds = " or ".join(map(str, counts))
-        machine = "; ".join(f"{key}: {value}" for key, value in run.machine.items())
-        lines.append(f"| {number} | {run.date} | {run.commit} | {rounds} | {machine} |")
+        names = ", ".join(f"`{name}`" for name in run.workloads)
+        cells = [names, run.date, run.commit, " or ".join(map(str, counts))]
+        cells += [run.machine.get(key, "") for key in varying]
+        lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
+
+
+def draw_charts(runs: Sequence[Run]) -> dict[Path, str]:
+    """Return each chart as SVG, by its file."""
+    return {
+        PAGE.parent / "images" / f"bench-{name}.svg": _draw(chart, _outcomes(runs))
+        for name, chart in LAYOUT.charts.items()
+    }
+
+
+def _measure_bar(key: str, outcomes: Mapping[str, Outcome]) -> tuple[float, str]:
+    """Return the median of a figure, in seconds if it is a time, and its text."""
+    workload, figure = key.split()
+    outcome = outcomes[workload]
+    if not (values := outcome.values_of(figure)) or outcome.errors or not outcome.is_valid:
+        return 0, "no valid result"
+    median = statistics.median(values)
+    return median / (1000 if figure.endswith("_ms") else 1), format_figure(figure, [median])[1]
+
+
+def _draw(chart: Chart, outcomes: Mapping[str, Outcome]) -> str:
+    bars = {label: _measure_bar(key, outcomes) for key, label in chart.bars.items()}
+    longest, height = max(size for size, _ in bars.values()) or 1, 56 + 30 * len(bars)
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="660" height="{height}" role="img"',
+        f' viewBox="0 0 660 {height}" font-family="sans-serif" font-size="14" fill="#1f2328">',
+        f"<title>{escape(chart.title)}</title>",
+        f'<rect width="660" height="{height}" rx="8" fill="#f6f7fb"/>',
+        f'<text x="16" y="28" font-weight="bold">{escape(chart.title)}</text>',
+    ]
+    for number, (label, (size, text)) in enumerate(bars.items()):
+        top, width = 46 + 30 * number, 300 * size / longest
+        color = "#4450c8" if label.startswith("Prism") else "#9aa1ad"
+        lines += [
+            f'<text x="246" y="{top + 16}" text-anchor="end">{escape(label)}</text>',
+            f'<rect x="256" y="{top}" width="{width:.1f}" height="22" fill="{color}"/>',
+            f'<text x="{264 + width:.1f}" y="{top + 16}">{text}</text>',
+        ]
+    return "\n".join([*lines, "</svg>\n"])
 
 
 if __name__ == "__main__":

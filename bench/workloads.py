@@ -1,4 +1,4 @@
-"""All workloads of `make bench`, with their clusters, by the tables of docs/benchmarks.md."""
+"""All workloads of `make bench`, with their clusters."""
 
 from functools import partial
 from typing import Final
@@ -26,12 +26,3 @@ PARTS: Final = (
     MACHINES,
     *LIMITS,
 )
-TABLES: Final = {
-    "sandboxes": (*SANDBOXES, *GROWTH),
-    "images": tuple(IMAGES.workloads),
-    "machines": tuple(MACHINES.workloads),
-    "control plane": (*CONTROL_PLANE, FULL_CLUSTER, *MANY_NODES),
-    "etcd": ETCD,
-    "faults": FAULTS,
-    "limits": tuple(workload for part in LIMITS for workload in part.workloads),
-}

@@ -1,8 +1,7 @@
 #!/bin/sh
 # Installs the static runsc program of gVisor from Debian 13 (trixie). The version in Debian 12, from
 # 2022, has no statx, so coreutils fail inside sandboxes.
-# The script uses the Debian mirror of this machine and checks Debian's signatures. It does not change
-# the sources, package lists or installed packages of apt. `make up` does not need gVisor.
+# `make up` does not need gVisor.
 set -eu
 
 usage() {
@@ -35,7 +34,6 @@ esac
 
 # The oldest release that works. `runsc --version` prints it as release-YYYYMMDD.N.
 oldest=20240729
-keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 
 release_of() { # Prints the release date of a runsc program, or nothing if it is unknown.
   timeout 10 "$1" --version 2>/dev/null |
@@ -59,42 +57,11 @@ if [ -x "$target/runsc" ] && is_new_enough "$target/runsc"; then
   exit 0
 fi
 
-for program in apt-get dpkg-deb timeout; do
-  command -v "$program" >/dev/null 2>&1 || fail "$program not found: this script needs Debian or Ubuntu"
-done
-[ -r "$keyring" ] || fail "$keyring not found; run: apt-get install debian-archive-keyring"
-
-# Find the mirror of Debian's main archive. Other archives, such as security, have other labels.
-mirror=$(apt-get indextargets --format '$(ORIGIN)|$(LABEL)|$(COMPONENT)|$(REPO_URI)' \
-  'Created-By: Packages' 2>/dev/null | sed -n 's/^Debian|Debian|main|//p' | head -n 1)
-[ -n "$mirror" ] || fail "apt has no Debian mirror; run apt-get update, or install runsc manually"
-
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 trap 'exit 143' TERM
 trap 'exit 130' INT
-mkdir -p "$scratch/lists/partial" "$scratch/cache/archives/partial" "$scratch/parts"
-echo "deb [signed-by=$keyring] $mirror trixie main" >"$scratch/sources.list"
-
-# Runs apt-get with temporary sources and lists.
-isolated_apt() {
-  timeout 300 apt-get -q \
-    -o Dir::Etc::SourceList="$scratch/sources.list" -o Dir::Etc::SourceParts="$scratch/parts" \
-    -o Dir::State::Lists="$scratch/lists" -o Dir::Cache="$scratch/cache" \
-    -o Acquire::Languages=none -o APT::Get::AllowUnauthenticated=false \
-    -o APT::Update::Post-Invoke= -o APT::Update::Post-Invoke-Success= \
-    -o APT::Sandbox::User="$(id -un)" "$@" >"$scratch/log" 2>&1 || {
-    sed 's/^/  /' "$scratch/log" >&2
-    fail "apt-get $1 failed, see above"
-  }
-}
-
-isolated_apt update
-cd "$scratch"
-isolated_apt download runsc
-set -- "$scratch"/runsc_*.deb
-[ -e "$1" ] || fail "apt did not download runsc"
-dpkg-deb -x "$1" "$scratch/root"
+"$(dirname "$0")/unpack_debian.sh" trixie "$scratch/root" runsc
 is_new_enough "$scratch/root/usr/bin/runsc" ||
   fail "the runsc of Debian 13 is older than $oldest, or does not run on this machine"
 

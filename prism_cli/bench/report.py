@@ -66,15 +66,11 @@ def format_figure(name: str, values: Sequence[float]) -> tuple[str, str]:
 
 def _describe(bar: Bar, value: float) -> str:
     """Return a target as text, and whether it was missed."""
-    return f"{_limit(bar)}{'' if bar.holds(value) else ', missed'}"
+    return f"{format_target(bar)}{'' if bar.holds(value) else ', missed'}"
 
 
 def format_target(bar: Bar) -> str:
-    """Return a target with the name of its figure, such as `p50 ≤ 4 ms`."""
-    return f"{_label_and_unit(bar.figure)[0]} {_limit(bar)}"
-
-
-def _limit(bar: Bar) -> str:
+    """Return a target as text, such as `≤ 4 ms`."""
     sign = "≥" if bar.kind == "at least" else "≤"
     return f"{sign} {format_number(bar.limit)}{_label_and_unit(bar.figure)[1]}"
 

@@ -1,6 +1,6 @@
 """Three regions on this machine, 50 and 150 ms apart: `make regions`.
 
-It measures what the distance costs. Then it runs the example of the README, cuts one region off
+It measures what the distance costs. Then it runs docs/examples/regions.py, cuts one region off
 meanwhile, and lets it return. Needs root, iproute2, nftables and a C compiler. The exit status is 1
 if a step fails. A missed goal is only reported.
 """

@@ -83,6 +83,10 @@ def test_a_front_page_begins_with_an_example_that_tests_run(name: str) -> None:
     assert (ROOT / "docs/examples/steps.py").read_text(encoding="utf-8").endswith(program)
 
 
+def test_the_readme_is_short() -> None:
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= 150
+
+
 def test_the_menu_of_the_site_has_every_page() -> None:
     pages = site.collect(ROOT)
     in_menu = {"index.md"} | {
