@@ -18,11 +18,17 @@ from prism_control.calls.context import (
 )
 from prism_control.calls.forward import Context
 from prism_control.data import records
-from prism_control.data.recordings import find_recording, settle, usable_heads, users_of
+from prism_control.data.recordings import (
+    by_recording,
+    find_recording,
+    heads,
+    settle,
+    usable_heads,
+    users_of,
+)
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.objects import SavedRow
-from prism_control.state.recordings import by_recording, heads, not_recorded
 
 
 class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
@@ -85,6 +91,7 @@ def _describe(machine: Machine, name: str, versions: list[SavedRow]) -> pb.Recor
     elif len(usable) > 1:
         problem = f"it has several parts: a sandbox with --downloads record:{name} joins them"
     row = (usable or versions)[-1]
+    details = (pb.Recording.FromString(it.details) for it in usable or [row])
     return pb.Recording(
         name=name,
         size_bytes=row.size_bytes,
@@ -92,5 +99,5 @@ def _describe(machine: Machine, name: str, versions: list[SavedRow]) -> pb.Recor
         redundancy=records.redundancy(machine, row),
         image=without_owner(row.name),
         problem=problem,
-        not_recorded=dict.fromkeys(text for it in usable or [row] for text in not_recorded(it)),
+        not_recorded=dict.fromkeys(text for it in details for text in it.not_recorded),
     )

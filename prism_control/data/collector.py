@@ -28,6 +28,7 @@ from prism_control.calls.agent_calls import (
 )
 from prism_control.calls.context import ApiContext, commit
 from prism_control.data.images.references import agent_of
+from prism_control.data.recordings import by_recording
 from prism_control.data.records import drop_copy
 from prism_control.data.snapshots.messages import snapshots_of
 from prism_control.scheduler.replicas import replaced_versions
@@ -36,7 +37,6 @@ from prism_control.state.catalogue import Status
 from prism_control.state.commands import Command
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 from prism_control.state.objects import EndLeases, Kind, RemoveNames, SavedRow
-from prism_control.state.recordings import by_recording
 from prism_control.state.stored import Folder, ForgetFolders
 
 logger = logging.getLogger(__name__)

@@ -1,24 +1,34 @@
-"""Finds the versions of recordings, and the sandboxes that use them."""
+"""Finds and saves the versions of recordings. Each version is an image (docs/adr/0155)."""
 
 import asyncio
 import contextlib
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from prism_contract.downloads import Downloads, Mode
+from msgspec.structs import replace
+from prism.agent.v1 import downloads_pb2 as pb
+from prism.agent.v1 import downloads_pb2_grpc
+
+from prism_contract.downloads import Downloads, Mode, parse_version, version_name
 from prism_contract.errors import NotFoundError
-from prism_contract.image_names import add_owner
+from prism_contract.image_names import add_owner, without_owner
+from prism_control.calls.agent_calls import call_agent, call_options
 from prism_control.calls.context import (
     ApiContext,
 )
+from prism_control.data import records
+from prism_control.data.quota import StoredQuota
 from prism_control.state.machine import Machine
 from prism_control.state.model import STOPPING_STATES, SandboxRow, SandboxState
-from prism_control.state.nodes import NodeState
-from prism_control.state.objects import SavedRow
-from prism_control.state.recordings import by_recording, heads
+from prism_control.state.nodes import NodeRow, NodeState
+from prism_control.state.objects import FinishSave, Kind, SavedRow
+from prism_daemon_base.objects import known_as, object_reference
 
 _ENDING: Final = STOPPING_STATES | {SandboxState.DELETING}
 #: Timeout for sandboxes that are ending. Their nodes may be unreachable.
 _SETTLE_TIMEOUT_S: Final = 20.0
+#: Time for a node to store a version. It may have to get the earlier one first.
+_EXTEND_TIMEOUT_S: Final = 600.0
 
 
 def users_of(machine: Machine, downloads: Downloads) -> list[SandboxRow]:
@@ -43,6 +53,17 @@ async def settle(api: ApiContext, downloads: Downloads) -> Machine:
     return api.machine()
 
 
+def by_recording(rows: Iterable[SavedRow]) -> dict[tuple[str, str], list[SavedRow]]:
+    """Return the versions among some rows, the oldest first, by the owner and the recording."""
+    grouped: dict[tuple[str, str], list[SavedRow]] = {}
+    for row in rows:
+        if row.kind is Kind.RECORDING and row.is_named:
+            grouped.setdefault((row.owner, parse_version(row.name)[0]), []).append(row)
+    for versions in grouped.values():
+        versions.sort(key=lambda row: (parse_version(row.name)[1], row.name))
+    return grouped
+
+
 def versions_of(machine: Machine, owner: str, name: str) -> list[SavedRow]:
     """Return all versions of a recording, the oldest first."""
     return by_recording(machine.catalogue.of_owner(owner)).get((owner, name), [])
@@ -59,6 +80,12 @@ def find_recording(machine: Machine, owner: str, name: str, field: str) -> list[
     )
 
 
+def heads(versions: Sequence[SavedRow]) -> list[SavedRow]:
+    """Return the versions that none of the others replaces. Together they are the recording."""
+    replaced = {reference for row in versions for reference in row.replaces}
+    return [row for row in versions if row.reference not in replaced]
+
+
 def usable_heads(machine: Machine, versions: list[SavedRow]) -> list[SavedRow]:
     """Return the heads among the versions that were not lost with their nodes."""
 
@@ -69,3 +96,42 @@ def usable_heads(machine: Machine, versions: list[SavedRow]) -> list[SavedRow]:
         return is_on_node or bool(machine.catalogue.store_of(row))
 
     return heads([row for row in versions if is_available(row)])
+
+
+def to_protos(rows: Iterable[SavedRow]) -> list[pb.RecordingVersion]:
+    """Describe versions for agents."""
+    return [
+        pb.RecordingVersion(reference=it.reference, digest=it.id, content_digest=it.content_digest)
+        for it in rows
+    ]
+
+
+async def save_version(
+    api: ApiContext, quota: StoredQuota, node: NodeRow, downloads: Downloads, project: str
+) -> None:
+    """Let a node add its responses to the usable heads, and commit the result if it is new."""
+    machine = api.machine()
+    versions = versions_of(machine, downloads.owner, downloads.recording)
+    bases = usable_heads(machine, versions)
+    contained = {reference for it in bases for reference in (it.reference, *it.replaces)}
+    replaces = tuple(it.reference for it in versions if it.reference in contained)
+    number = parse_version(versions[-1].name)[1] + 1 if versions else 1
+    name = add_owner(downloads.owner, version_name(downloads.recording, number))
+    replaced = without_owner(versions[-1].name) if versions else ""
+    stub: downloads_pb2_grpc.RecorderServiceAsyncStub
+    stub = downloads_pb2_grpc.RecorderServiceStub(api.channel_to(node))
+    bytes_max = await quota.room_for_image(project, replaced)
+    async with records.leased(api) as lease:
+        request = pb.ExtendRecordingRequest(
+            reference=object_reference(downloads.owner, lease),
+            recording=downloads.recording,
+            bases=to_protos(bases),
+            size_bytes_max=bytes_max,
+        )
+        call = stub.ExtendRecording(request, **call_options(_EXTEND_TIMEOUT_S))
+        with known_as(name):
+            stored = await call_agent(call, node.name)
+        if stored.HasField("image"):
+            row = records.image_row(api, lease, name, stored.image, node)
+            row = replace(row, replaces=replaces)
+            await quota.record(FinishSave(lease, (row,)))

@@ -10,6 +10,7 @@ from typing import Final, cast
 
 from msgspec.structs import replace
 from prism.image.v1 import image_pb2, image_pb2_grpc
+from prism.recording.v1 import recording_pb2
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
 from prism_contract.downloads import parse_version
@@ -90,7 +91,7 @@ def image_row(
     return SavedRow(
         object_reference(split_owner(name)[0], lease, part), short_name(name), kind, image.digest,
         image.content_digest, image.size_bytes, time.time_ns() // 1_000_000, node.id, copies,
-        details="".join(f"\n{each}" for each in gaps).encode(),
+        details=recording_pb2.Recording(not_recorded=gaps).SerializeToString(),
     )  # fmt: skip
 
 

@@ -21,7 +21,6 @@ from prism_control.state.nodes import (
     object_store_of,
 )
 from prism_control.state.objects import Kind, SavedRow
-from prism_control.state.recordings import superseded
 
 #: Maximum concurrent copies to nodes, and uploads. They share the disks with sandboxes. One owner
 #: may use half of each limit, so that its large snapshots do not delay other owners.
@@ -330,9 +329,17 @@ def replaced_versions(machine: Machine, recordings: Collection[list[SavedRow]]) 
     def copies(row: SavedRow) -> int:
         return len(ready.intersection(catalogue.holders(row))) + is_stored(row)
 
+    def is_as_durable(new: SavedRow, old: SavedRow) -> bool:
+        has_copies = copies(new) >= max(1, min(copies(old), new.copies))
+        return has_copies and is_stored(new) >= is_stored(old)
+
     replaced: list[SavedRow] = []
     for versions in recordings:
-        if old := superseded(versions, copies, is_stored):
+        if old := [
+            row
+            for row in versions
+            if any(row.reference in it.replaces and is_as_durable(it, row) for it in versions)
+        ]:
             loading = _loading(machine, versions)
             replaced += (row for row in old if row.reference not in loading)
     return replaced

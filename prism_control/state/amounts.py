@@ -20,7 +20,6 @@ from typing import NamedTuple, Protocol, TypeVar
 from prism_contract.image_names import SNAPSHOT, short_name, split_owner, without_owner
 from prism_control.state.nodes import ReportedObject
 from prism_control.state.objects import Kind, SavedRow
-from prism_control.state.recordings import contained_names
 from prism_daemon_base.objects import is_object
 
 _Key = TypeVar("_Key")
@@ -113,8 +112,8 @@ class AmountCounters:
         self._sizes: dict[str, dict[str, tuple[int, str]]] = {}
         #: By a short name without its owner: the pulled images that an object with it may hide.
         self._tags: dict[str, set[str]] = {}
-        #: By the name of a recording's version: how many other versions contain it.
-        self._contained = Counter[str]()
+        #: By reference: how many named objects have it in `SavedRow.replaces`.
+        self._replaced = Counter[str]()
         #: By owner and the digest of a layer or of a snapshot's content: the snapshots that have
         #: this data, and those that were added to it. Both are sorted by `save_ms`.
         self._sharers: dict[tuple[str, str], list[tuple[int, str]]] = {}
@@ -142,7 +141,7 @@ class AmountCounters:
         for row in new:
             added += self._charges_of_row(row)
             if row.is_named and not row.is_snapshot:
-                replaced.update(*map(self._references_of, (row.name, *contained_names(row))))
+                replaced.update(self._references_of(row.name), row.replaces)
         changes = [(it, -1) for each in replaced for it in self._charges.get(each, ())]
         sums = self._accounts.get(owner, _Account()).after(changes + [(it, 1) for it in added])
         sizes = sums.snapshot_bytes
@@ -170,9 +169,7 @@ class AmountCounters:
     def _charges_of_row(self, row: SavedRow) -> Iterator[_Charge]:
         use = _Use.NAMED if row.is_named else _Use.UNNAMED
         if not row.is_snapshot:
-            # A contained version is removed soon. All others count, because users can give any
-            # image the name of a version.
-            if not (row.is_named and row.kind is Kind.RECORDING and row.name in self._contained):
+            if not (row.is_named and row.reference in self._replaced):  # that is removed soon
                 yield _Charge(use, max(0, row.size_bytes), row.id or row.reference)
         elif row.kind is Kind.STEP:
             if not row.is_named:  # until then, the log of its history has the same data
@@ -238,9 +235,9 @@ class AmountCounters:
 
     def count_name(self, row: SavedRow, sign: int) -> None:
         """Follow an object that has got its name (1), or has lost it (-1)."""
-        for name in contained_names(row):
-            _count(self._contained, name, sign)
-            self.recount(self._references_of(name))
+        for reference in row.replaces:
+            _count(self._replaced, reference, sign)
+        self.recount(row.replaces)
         self.recount([row.reference, *self._tags.get(without_owner(row.name), ())])
 
     def count_row(self, row: SavedRow, sign: int) -> None:

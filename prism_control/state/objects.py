@@ -13,7 +13,7 @@ from msgspec import Struct
 from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
 from prism_control.state.nodes import Inventory
 
-_ROW_BYTES, _LAYER_BYTES = 1024, 256
+_ROW_BYTES, _ITEM_BYTES = 1024, 256
 
 
 class Kind(enum.IntEnum):
@@ -60,6 +60,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
             object is only a cached copy here.
         expire_ms: When its name is removed; 0 means never.
         details: For a snapshot: its prism.snapshot.v1.Snapshot, encoded, without the replicas.
+            For a recording: a prism.recording.v1.Recording with only `not_recorded`.
         request_id: For a snapshot: the request id of the call that has created it.
         sandbox_id: The sandbox of a snapshot.
         previous: For a snapshot: the reference of a snapshot that probably shares most chunks with
@@ -69,9 +70,11 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
         stream: For a step: the id of its stream.
         mounted: For a snapshot: the references of the objects that its sandbox had mounted.
         log_id: For a step of a finished history: the log that its stream names.
-        layers: For a snapshot that has only layers: the id and the size of each.
+        layers: For a snapshot: the id and the size of each layer.
         save_ms: For a snapshot: when its node has saved it.
         added_to: As in prism.snapshot.v1.Snapshot, and so are `added_bytes` and `programs`.
+        replaces: The references of older objects whose data it contains. They stop counting for
+            the quota, and lose their names when this object has as many replicas.
     """
 
     reference: str
@@ -99,6 +102,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     added_to: str = ""
     added_bytes: int = 0
     programs: tuple[str, ...] = ()
+    replaces: tuple[str, ...] = ()
 
     @property
     def owner(self) -> str:
@@ -138,7 +142,9 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     @property
     def row_bytes(self) -> int:
         """About how much memory the row takes."""
-        return _ROW_BYTES + len(self.details) + _LAYER_BYTES * len(self.layers)
+        return (
+            _ROW_BYTES + len(self.details) + _ITEM_BYTES * (len(self.layers) + len(self.replaces))
+        )
 
 
 class Lease(Struct, frozen=True, array_like=True, gc=False):

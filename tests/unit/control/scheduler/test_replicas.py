@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from prism_contract.downloads import version_name
+from prism_control.data.recordings import by_recording, heads
 from prism_control.scheduler.replicas import (
     ReplicaPlanner,
     ReplicaTask,
@@ -23,7 +24,6 @@ from prism_control.state.objects import (
     SavedRow,
 )
 from prism_control.state.projects import NO_QUOTA, CreateProject
-from prism_control.state.recordings import details_for
 from tests.unit.control.scaling.test_policy import ENDING, WANTED, Fleet, group
 from tests.unit.control.state.builders import register
 
@@ -236,10 +236,35 @@ def test_bases_are_the_latest_related_copies_of_the_same_owner():
     assert bases == ["new:1", "image:1"]
 
 
+def version(cluster: Cluster, number: int, nodes: str, *replaced: SavedRow) -> SavedRow:
+    name, replaces = version_name("suite", number), tuple(it.reference for it in replaced)
+    return cluster.driver.save(name, *nodes, kind=Kind.RECORDING, copies=2, replaces=replaces)
+
+
 def two_versions(cluster: Cluster, first_on: str, second_on: str) -> list[SavedRow]:
-    save = partial(cluster.driver.save, kind=Kind.RECORDING)
-    first = save(version_name("suite", 1), first_on)
-    return [first, save(version_name("suite", 2), second_on, details=details_for([first], [first]))]
+    return [first := version(cluster, 1, first_on), version(cluster, 2, second_on, first)]
+
+
+def test_a_version_stays_until_a_later_one_has_as_many_copies():
+    cluster = cluster_with(a="", b="", c="")
+    first, second = two_versions(cluster, "abc", "a")
+    third, image = version(cluster, 10, "", first, second), cluster.driver.save("app:1")
+    versions = by_recording([third, first, second, image])["", "suite"]
+    assert (versions, heads(versions)) == ([first, second, third], [third])
+    assert replaced_versions(cluster.machine, [versions]) == []
+    for node, gone in (("a", [second]), ("b", [first, second])):
+        cluster.driver.hold(node, third.reference)
+        assert replaced_versions(cluster.machine, [versions]) == gone
+
+
+def test_a_version_that_was_away_with_its_node_is_not_replaced():
+    cluster = cluster_with(a="")
+    first, away = two_versions(cluster, "a", "a")
+    versions = [first, away, meanwhile := version(cluster, 3, "a", first)]
+    assert heads(versions) == [away, meanwhile]
+    assert replaced_versions(cluster.machine, [versions]) == [first]
+    joined = version(cluster, 4, "a", *versions)
+    assert replaced_versions(cluster.machine, [[*versions, joined]]) == versions
 
 
 @pytest.mark.parametrize(("recording", "stays"), [("suite", True), ("other", False)])

@@ -9,7 +9,6 @@ from prism_control.state import commands as c
 from prism_control.state.amounts import Amounts
 from prism_control.state.nodes import Inventory, ReportedObject
 from prism_control.state.objects import Kind, SavedRow
-from prism_control.state.recordings import details_for
 from tests.unit.control.state.builders import Driver, register, restored
 
 
@@ -90,8 +89,8 @@ def test_a_pulled_image_counts_unless_it_is_hidden_or_its_nodes_are_lost(state: 
 
 def test_the_name_of_a_version_does_not_hide_an_image_from_the_quota(state: Driver) -> None:
     def version(number: int, *bases: SavedRow) -> SavedRow:
-        name, details = f"{RECORDINGS}r:{number}-0123abcd", details_for(bases, bases)
-        return state.save(name, kind=Kind.RECORDING, size_bytes=number, details=details)
+        name, replaces = f"{RECORDINGS}r:{number}-0123abcd", tuple(it.reference for it in bases)
+        return state.save(name, kind=Kind.RECORDING, size_bytes=number, replaces=replaces)
 
     first, _imported = version(1), version(2)
     latest = version(4, first)
