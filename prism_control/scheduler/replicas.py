@@ -326,11 +326,12 @@ def replaced_versions(machine: Machine, recordings: Collection[list[SavedRow]]) 
     def is_stored(row: SavedRow) -> bool:
         return bool(catalogue.store_of(row))
 
-    def copies(row: SavedRow) -> int:
-        return len(ready.intersection(catalogue.holders(row))) + is_stored(row)
+    def copies(row: SavedRow, node_ids: set[str]) -> int:
+        return len(node_ids.intersection(catalogue.holders(row))) + is_stored(row)
 
     def is_as_durable(new: SavedRow, old: SavedRow) -> bool:
-        has_copies = copies(new) >= max(1, min(copies(old), new.copies))
+        # A node that is silent for a moment still has its replica of the old version.
+        has_copies = copies(new, ready) >= max(1, min(copies(old, nodes.staying), new.copies))
         return has_copies and is_stored(new) >= is_stored(old)
 
     replaced: list[SavedRow] = []

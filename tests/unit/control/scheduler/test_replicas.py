@@ -257,6 +257,14 @@ def test_a_version_stays_until_a_later_one_has_as_many_copies():
         assert replaced_versions(cluster.machine, [versions]) == gone
 
 
+def test_a_version_stays_while_the_node_of_its_second_copy_is_silent():
+    cluster = cluster_with(a="", b="")
+    versions = two_versions(cluster, "ab", "a")
+    cluster.run(c.SuspectNode("b", "i1", 0))
+    assert cluster.machine.find_node("b").state.name == "SUSPECT"
+    assert replaced_versions(cluster.machine, [versions]) == []
+
+
 def test_a_version_that_was_away_with_its_node_is_not_replaced():
     cluster = cluster_with(a="")
     first, away = two_versions(cluster, "a", "a")
