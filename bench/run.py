@@ -24,7 +24,7 @@ from bench.compare import compare
 from bench.images.run import GROUPS
 from bench.scale.cluster import draw_samples
 from bench.workloads import PARTS
-from prism_cli.bench.command import Count, Markdown, Names, Rounds, Seconds, measure
+from prism_cli.bench.command import Count, Names, Rounds, Seconds, measure
 from prism_cli.bench.runner import Size
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import exit_on_error
@@ -38,7 +38,6 @@ def main(
     json_file: Annotated[Path, typer.Option("--json", help="Gets all figures.")] = Path(
         "bench-results.json"
     ),
-    markdown: Markdown = False,
     against: Annotated[str, typer.Option(help="A commit that is measured by turns.")] = "",
     record: Annotated[bool, typer.Option(help="Write the results to docs/benchmarks.md.")] = False,
 ) -> None:
@@ -56,7 +55,7 @@ def main(
                 flags = [f"--seconds={size.seconds:g}", *([f"--count={count}"] if count else [])]
                 compare(against, [*flags, *workloads], rounds, json_file)
             else:
-                measure(settings, PARTS, workloads, rounds, size, json_file, markdown)
+                measure(settings, PARTS, workloads, rounds, size, json_file)
         finally:
             if record and workloads != ["list"] and json_file.exists():
                 run = page.make_run(json.loads(json_file.read_text()), commit)

@@ -130,11 +130,6 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     metavar="FLAGS",
     help="Flags for the `prism-agent` that --agent starts, such as '--egress --memory=8Gi'.",
 )
-@click.option(
-    "--strict-join",
-    is_flag=True,
-    help="Exit with an error if this control node is not in a cluster after one minute.",
-)
 @settings.boolean_option(
     "--insecure",
     False,

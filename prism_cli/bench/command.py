@@ -51,7 +51,6 @@ JsonFile = Annotated[
     Path | None,
     typer.Option("--json", metavar="FILE", help="Write the results as JSON after each workload."),
 ]
-Markdown = Annotated[bool, typer.Option("--markdown", help="Print the table as Markdown.")]
 
 
 @command(
@@ -70,7 +69,6 @@ def bench(
     seconds: Seconds = None,
     count: Count = None,
     json_file: JsonFile = None,
-    markdown: Markdown = False,
 ) -> None:
     """Run workloads that each measure one operation. You can leave out the word `run`.
 
@@ -89,7 +87,7 @@ def bench(
     config = client_config(settings)
     part = Part(lambda _: connect(config), (*SANDBOXES, *CONTROL_PLANE, FULL_CLUSTER))
     size = Size(_DURATION_DEFAULT_S if seconds is None else seconds, count)
-    measure(settings, [part], workloads or [], rounds, size, json_file, markdown)
+    measure(settings, [part], workloads or [], rounds, size, json_file)
 
 
 def client_config(settings: Settings) -> "ClientConfig":
@@ -100,7 +98,7 @@ def client_config(settings: Settings) -> "ClientConfig":
 
 def measure(
     settings: Settings, parts: "Sequence[Part]", names: Sequence[str], rounds: int, size: "Size",
-    json_file: Path | None, markdown: bool,
+    json_file: Path | None,
 ) -> None:  # fmt: skip
     """Run workloads and print the results, even if the run is interrupted.
 
@@ -111,7 +109,6 @@ def measure(
         rounds: Number of rounds.
         size: Size of the workloads.
         json_file: Where to write the results as JSON.
-        markdown: Whether to print the table as Markdown.
 
     Raises:
         typer.Exit: A workload failed.
@@ -138,7 +135,7 @@ def measure(
         run_rounds(chosen, rounds, size, save)
     finally:
         if any(outcome.rounds or outcome.error or outcome.skipped for outcome in outcomes):
-            write_results(settings, machine, outcomes, markdown)
+            write_results(settings, machine, outcomes)
     if any(outcome.has_failed for outcome in outcomes):
         raise typer.Exit(1)
 
@@ -177,16 +174,13 @@ def write_results(
     settings: Settings,
     machine: dict[str, str],
     outcomes: "Sequence[Outcome]",
-    markdown: bool,
     **details: Any,
 ) -> None:
     """Print the results in the chosen format. JSON and YAML also get the fields `details`."""
     from prism_cli.bench import report
     from prism_cli.terminal.output import write_data
 
-    if markdown:
-        typer.echo(report.markdown(machine, outcomes))
-    elif settings.format in (Format.JSON, Format.YAML):
+    if settings.format in (Format.JSON, Format.YAML):
         write_data(settings.format, report.as_data(machine, outcomes) | details)
     else:
         report.write_table(machine, outcomes)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
-from prism_cli.bench.command import Markdown, client_config, write_results
+from prism_cli.bench.command import client_config, write_results
 from prism_cli.command import command
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Settings
@@ -71,7 +71,6 @@ def episodes(
         Path | None,
         typer.Option("--json", metavar="FILE", help="Write the results as JSON after each window."),
     ] = None,
-    markdown: Markdown = False,
 ) -> None:
     """Run graded episodes as a training run does, and check their files and rewards.
 
@@ -128,7 +127,7 @@ def episodes(
             work = load.run(scripts, concurrency, seconds or math.inf)
             run(windows.watch(work, window or _WINDOW_DEFAULT_S, show))
         finally:
-            write_results(settings, machine, [windows.outcome()], markdown, **windows.details())
+            write_results(settings, machine, [windows.outcome()], **windows.details())
             target.remove_run()
             target.prism.snapshots.delete(task)
             if not windows.total.wrong:

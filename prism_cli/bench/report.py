@@ -1,4 +1,4 @@
-"""Writes the results as a table, as Markdown and as JSON, and describes the machine."""
+"""Writes the results as a table and as JSON, and describes the machine."""
 
 import json
 import os
@@ -104,18 +104,6 @@ def write_table(machine: Mapping[str, str], outcomes: Sequence[Outcome]) -> None
         for number, row in enumerate(rows(outcome)):
             table.add_row("" if number else outcome.name, row.figure, row.value, row.target)
     out.print(table)
-
-
-def markdown(machine: Mapping[str, str], outcomes: Sequence[Outcome]) -> str:
-    """Return the results as Markdown, with one line for each workload."""
-    lines = ["; ".join(f"{key}: {value}" for key, value in machine.items()), ""]
-    lines += ["| workload | median [min–max] | target |", "|---|---|---|"]
-    for outcome in outcomes:
-        outcome_rows = rows(outcome)
-        measured = "; ".join(f"{row.figure} {row.value}" for row in outcome_rows)
-        targets = "; ".join(f"{row.figure} {row.target}" for row in outcome_rows if row.target)
-        lines.append(f"| {outcome.summary} | {measured.replace('|', '/')} | {targets} |")
-    return "\n".join(lines)
 
 
 def as_data(machine: Mapping[str, str], outcomes: Sequence[Outcome]) -> dict[str, Any]:

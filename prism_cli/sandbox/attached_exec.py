@@ -63,7 +63,6 @@ class AttachedExec:
         sandbox: Id or exact name.
         start: The command to start, or None to attach to `exec_id`.
         exec_id: The exec to attach to.
-        after_sequence: Skip this number of bytes of output.
         stdin: Whether to send standard input.
         forward_signals: Whether signals go to the command. If not, they end this process only.
         terminal: The local terminal, if the command has a terminal. With `stdin`, it is in raw mode
@@ -79,7 +78,6 @@ class AttachedExec:
         start: pb.ExecStart | None,
         *,
         exec_id: str = "",
-        after_sequence: int = 0,
         stdin: bool = False,
         forward_signals: bool = True,
         terminal: LocalTerminal | None = None,
@@ -106,7 +104,6 @@ class AttachedExec:
             sandbox,
             start,
             exec_id=exec_id,
-            after_sequence=after_sequence,
             may_lose_input=os.isatty(0),
             on_notice=self._print_notice,
         )

@@ -210,7 +210,6 @@ def shell(settings: Settings, name: Name, cwd: Cwd = "", user: User = "") -> Non
     examples=[
         "prismctl sandbox attach web ex-0123456789",
         "prismctl sandbox attach -it web",
-        "prismctl sandbox attach web ex-0123456789 --after 4096",
     ],
 )
 def attach(
@@ -232,16 +231,6 @@ def attach(
         bool,
         typer.Option("--tty", "-t", help="Use this terminal, if the command was started with -t."),
     ] = False,
-    after: Annotated[
-        int,
-        typer.Option(
-            "--after",
-            metavar="N",
-            min=0,
-            max=2**63 - 1,
-            help="Skip the first N bytes of output.",
-        ),
-    ] = 0,
 ) -> None:
     """Show the output of a command from the beginning, and exit with its exit status.
 
@@ -261,7 +250,6 @@ def attach(
             name,
             None,
             exec_id=exec_id,
-            after_sequence=after,
             stdin=interactive,
             forward_signals=interactive,
             terminal=terminal,

@@ -81,7 +81,6 @@ _FLAG_OF_FIELD: Final = {
     "cpu_time": "--cpu-time",
     "terminal": "-t",
     "exec_id": "EXEC_ID",
-    "after_sequence": "--after",
     "on_disconnect": "--on-disconnect",
     "since": "--since",
     "tail_lines": "--tail",

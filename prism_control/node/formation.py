@@ -32,8 +32,6 @@ _RETRY_INTERVAL_S: Final = 0.2
 _CALL_TIMEOUT_S: Final = 1.0
 #: Longer than the other calls: the leader answers Join when the change of members is committed.
 _JOIN_TIMEOUT_S: Final = 12.0
-#: With --strict-join, the node exits if it has no cluster after this time.
-_STRICT_TIMEOUT_S: Final = 60.0
 
 
 def new_cluster_id() -> str:
@@ -99,39 +97,23 @@ class ClusterFormation:
             self._accept(request.cluster_id, configuration)
         return raft_pb2.FormResponse(accepted=not reason, reason=reason or "")
 
-    async def form_cluster(self, strict: bool) -> None:
-        """Form a cluster with the expected number of members; return once it is formed.
+    async def form_cluster(self) -> None:
+        """Form a cluster with the expected number of members; return once it is formed."""
+        await self._repeat(self._try_to_form)
 
-        Args:
-            strict: Fail if there is no cluster after a minute.
-
-        Raises:
-            StartupError: The time is over.
-        """
-        await self._repeat(self._try_to_form, strict, "no cluster yet")
-
-    async def join_cluster(self, strict: bool) -> None:
+    async def join_cluster(self) -> None:
         """Join a running cluster; return once it has added this member, at first as a learner.
 
-        Args:
-            strict: Fail if no cluster has added this member after a minute.
-
         Raises:
-            StartupError: The time is over, or the cluster has a member with the same name or
-                address.
+            StartupError: The cluster has a member with the same name or address.
         """
-        await self._repeat(self._try_to_join, strict, "not joined yet")
+        await self._repeat(self._try_to_join)
 
-    async def _repeat(
-        self, attempt: Callable[[channels.ChannelPool], Awaitable[bool]], strict: bool, problem: str
-    ) -> None:
+    async def _repeat(self, attempt: Callable[[channels.ChannelPool], Awaitable[bool]]) -> None:
         pool = channels.ChannelPool()
         try:
-            async with asyncio.timeout(_STRICT_TIMEOUT_S if strict else None):
-                while not await attempt(pool):  # noqa: ASYNC110 - it polls the peers
-                    await asyncio.sleep(_RETRY_INTERVAL_S)
-        except TimeoutError:
-            raise StartupError(f"--strict-join: {problem}: {self.waiting_for}") from None
+            while not await attempt(pool):  # noqa: ASYNC110 - it polls the peers
+                await asyncio.sleep(_RETRY_INTERVAL_S)
         finally:
             await pool.close()
 

@@ -349,9 +349,9 @@ class ControlNode:
                 "formed cluster %s with %s as its only control node", cluster_id, self._me.name
             )
         elif settings.bootstrap_expect:
-            await formation.form_cluster(settings.strict_join)
+            await formation.form_cluster()
         elif settings.join:
-            await formation.join_cluster(settings.strict_join)
+            await formation.join_cluster()
         else:
             raise StartupError(
                 f"--data-dir {settings.data_dir} is new: use --bootstrap to start a single node, "

@@ -41,7 +41,6 @@ class NodeSettings:
         bootstrap: Whether to start a new cluster with this node as its only member.
         bootstrap_expect: Number of members that form a new cluster together; 0 to form none.
         join: Raft addresses of the other members.
-        strict_join: Whether to exit if there is no cluster after a minute.
         batching: How requests are batched into log entries.
         snapshots: When to take snapshots.
         audit: Records the calls of the API; None means that they are not recorded.
@@ -71,7 +70,6 @@ class NodeSettings:
     bootstrap: bool
     bootstrap_expect: int
     join: tuple[str, ...]
-    strict_join: bool
     batching: BatchingSettings
     snapshots: SnapshotPolicy
     audit: AuditLog | None
@@ -120,7 +118,6 @@ def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSetti
         bootstrap=flags["bootstrap"] or expect == 1,
         bootstrap_expect=expect or 0,
         join=join,
-        strict_join=flags["strict_join"],
         batching=BatchingSettings(
             enabled=flags["batching_enabled"],
             create_queue_size=flags["create_queue_size"],

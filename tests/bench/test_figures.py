@@ -3,7 +3,7 @@
 from collections import Counter
 
 from prism_cli.bench.figures import Bar, Outcome, Round, percentile
-from prism_cli.bench.report import as_data, markdown, rows
+from prism_cli.bench.report import as_data, rows
 
 BARS = (Bar("created_per_s", "at least", 1800),)
 
@@ -22,11 +22,11 @@ def test_percentile_uses_the_nearest_rank() -> None:
 
 def test_table_has_the_median_the_range_and_the_target() -> None:
     found = outcome(*(Round({"created_per_s": value, "p99_ms": 7}) for value in (1500, 9000, 1700)))
-    text = markdown({"processor": "p"}, [found])
-    assert "processor: p" in text
-    line = "| a load | created 1,700/s [1,500–9,000]; p99 7 ms | created ≥ 1,800/s, missed |"
-    assert line in text
-    assert "missed" not in markdown({}, [outcome(Round({"created_per_s": 1800}))])
+    assert [row[:3] for row in rows(found)] == [
+        ("created", "1,700/s [1,500–9,000]", "≥ 1,800/s, missed"),
+        ("p99", "7 ms", ""),
+    ]
+    assert rows(outcome(Round({"created_per_s": 1800})))[0].target == "≥ 1,800/s"
 
 
 def test_one_lost_sandbox_in_one_round_fails_the_run() -> None:

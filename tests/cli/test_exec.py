@@ -108,7 +108,6 @@ def test_detach_prints_the_exec_id(cli: Run, fake: FakePrism) -> None:
     assert json.loads(result.stdout) == {"exec_id": "ex-2"}
     assert cli("sandbox", "attach", "web", "ex-2").returncode == 5
     assert cli("sandbox", "attach", "web", "ex-1").stdout == b"x\n"
-    assert cli("sandbox", "attach", "web", "ex-1", "--after", "1").stdout == b"\n"
     assert b"ex-2  exited 5" in cli("sandbox", "execs", "web").stdout
 
 

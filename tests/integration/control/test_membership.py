@@ -40,7 +40,7 @@ def remove(node: ControlNode, name: str) -> None:
 
 
 def test_node_killed_while_the_cluster_forms_rejoins_it(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3, "--strict-join", start=False) as made:
+    with cluster(tmp_path, 3, start=False) as made:
         first, second, third = made.nodes
         first.start().wait_readyz(503, "no cluster yet: found 1 of 3 members")
         assert first.stop() == 0

@@ -9,8 +9,6 @@ import grpc.aio
 import pytest
 from prism.raft.v1 import raft_pb2, raft_pb2_grpc
 
-from prism_contract.errors import StartupError
-from prism_control.node import formation as formation_module
 from prism_control.node.formation import ClusterFormation
 from prism_control.raft.membership.configuration import bootstrap
 from prism_control.raft.types import Configuration, Member
@@ -19,6 +17,7 @@ from prism_control.storage.records import Identity
 from prism_control.transport import wire
 from prism_control.transport.service import RaftServicer
 from tests.ports import free_port
+from tests.unit.control.waiting import until
 
 
 class Node:
@@ -80,7 +79,7 @@ async def test_an_accepted_proposal_survives_a_restart_and_is_continued(nodes: l
         assert not node.refusal("cl-1", first, *others)
         node.restart()
     assert "n1" in nodes[1].refusal("cl-2", replace(first, id=0), *others)
-    await asyncio.gather(*(node.formation.form_cluster(strict=False) for node in nodes))
+    await asyncio.gather(*(node.formation.form_cluster() for node in nodes))
     assert_one_cluster(nodes, "cl-1")
     assert "already" in nodes[1].refusal("cl-3", first, *others)
 
@@ -93,14 +92,13 @@ async def test_late_member_starts_with_the_configuration_it_accepted(nodes: list
     for node in nodes[:2]:
         node.store.bootstrap("cl-1", *bootstrap(configuration(*members)))
         node.formation.cluster_started("cl-1", lambda: grown)
-    await nodes[2].formation.form_cluster(strict=False)
+    await nodes[2].formation.form_cluster()
     assert_one_cluster(nodes, "cl-1")
 
 
-async def test_strict_join_fails_with_the_reason_for_waiting(
-    nodes: list[Node], monkeypatch: pytest.MonkeyPatch, slack: int
-) -> None:
-    monkeypatch.setattr(formation_module, "_STRICT_TIMEOUT_S", 0.5 * slack)
+async def test_a_node_says_why_it_waits(nodes: list[Node]) -> None:
     nodes[1].restart(expected=5)
-    with pytest.raises(StartupError, match=r"--strict-join: .*it is 3 here, but not on n2"):
-        await nodes[0].formation.form_cluster(strict=True)
+    async with asyncio.TaskGroup() as group:
+        forming = group.create_task(nodes[0].formation.form_cluster())
+        await until(lambda: "it is 3 here, but not on n2" in nodes[0].formation.waiting_for)
+        forming.cancel()
