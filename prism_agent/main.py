@@ -88,6 +88,7 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
         join_token=settings.check_join_token(flags["join_token"]),
         join_token_file=Path(token_file).absolute() if token_file else None,
         starts_max=check_range(flags["max_starts"], "--max-starts", 1, _STARTS_MAX),
+        store_disk_bytes=_to_store_disk(flags["store_disk"]),
         images=_to_image_settings(flags),
         download_disk_bytes=_to_download_disk(flags["download_disk"]),
         vm=vm_settings(flags["runtime"], flags["vm_kernel"], flags["vm_accelerator"]),
@@ -106,13 +107,15 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
     )
 
 
+def _to_store_disk(text: str) -> int | None:
+    return parse_size(text, "--store-disk", common_limits.GIB) if text else None
+
+
 def _to_image_settings(flags: dict[str, Any]) -> ImageSettings:
     registries, credentials = flags["registries"], flags["registry_auth"]
-    disk = flags["image_disk"]
     return ImageSettings(
         read_registries(Path(registries)) if registries else Registries(),
         check_credentials(Path(credentials).absolute()) if credentials else None,
-        parse_size(disk, "--image-disk", common_limits.GIB) if disk else None,
     )
 
 
@@ -336,11 +339,11 @@ def _find_namespace(data_dir: Path) -> int | None:
     "repeatable.  [default: /etc/cdi and /var/run/cdi]",
 )
 @click.option(
-    "--image-disk",
+    "--store-disk",
     default="",
     metavar="SIZE",
-    help="Disk space for images, such as 50Gi. Unused images are removed when it is full.  "
-    "[default: half of the disk]",
+    help="Disk space for images, data sets, snapshots and downloads, such as 50Gi. Unused caches "
+    "are removed when it is full.  [default: two thirds of the disk]",
 )
 @click.option(
     "--download-disk",

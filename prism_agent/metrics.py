@@ -87,9 +87,8 @@ class UsageMetrics(Collector):
 class DataMetrics(Collector):
     """Metrics of image and snapshot data: its sources, and how long programs have waited for it."""
 
-    def __init__(self, registry: CollectorRegistry, *stores: tuple[ChunkStore, Fetcher]) -> None:
-        self._chunks = [chunks for chunks, _ in stores]
-        self._fetchers = [fetcher for _, fetcher in stores]
+    def __init__(self, registry: CollectorRegistry, chunks: ChunkStore, fetcher: Fetcher) -> None:
+        self._chunks, self._fetcher = chunks, fetcher
         registry.register(self)
 
     def collect(self) -> Iterator[CounterMetricFamily | GaugeMetricFamily]:
@@ -102,28 +101,27 @@ class DataMetrics(Collector):
         )
         # Start the counters at 0: Prometheus needs an earlier sample to compute a rate.
         totals = collections.Counter(registry=0, neighbour=0)
-        for fetcher in self._fetchers:
-            totals.update(dict(fetcher.received_bytes))
+        totals.update(dict(self._fetcher.received_bytes))
         for source, size_bytes in sorted(totals.items()):
             received.add_metric([source], size_bytes)
         yield received
         yield CounterMetricFamily(
             "prism_agent_data_wait_seconds",
             "Time in which programs have waited for data of their images.",
-            value=sum(each.waited_s for each in self._fetchers),
+            value=self._fetcher.waited_s,
         )
         yield CounterMetricFamily(
             "prism_agent_data_failed_reads",
             "Requests for data of images that no source has served.",
-            value=sum(each.failed_reads for each in self._fetchers),
+            value=self._fetcher.failed_reads,
         )
         yield GaugeMetricFamily(
             "prism_agent_data_stored_bytes",
             "Size of all chunks on this node.",
-            sum(each.used_bytes for each in self._chunks),
+            self._chunks.used_bytes,
         )
         yield GaugeMetricFamily(
             "prism_agent_data_damaged_layers",
             "Layers of images and snapshots that have lost chunks, and are not repaired yet.",
-            sum(len(each.damaged) for each in self._chunks),
+            len(self._chunks.damaged),
         )

@@ -12,6 +12,7 @@ from typing import Any, Final
 from prism_agent.data.images.registries import Registries, RegistrySettings
 from prism_agent.data.images.settings import ImageSettings
 from tests.installed import need
+from tests.stores import StoreSettings
 
 USER: Final = "prism"
 PASSWORD: Final = "secret"
@@ -55,7 +56,7 @@ class Registry:
 def open_registries(*addresses: str, **others: Any) -> ImageSettings:
     """Return the settings of a node that may use registries on loopback, and other settings."""
     registries = Registries(registry={each: RegistrySettings() for each in addresses})
-    return ImageSettings(registries, **others)
+    return StoreSettings(registries, **others)
 
 
 def write_settings(path: Path, *addresses: str) -> Path:

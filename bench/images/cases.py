@@ -118,7 +118,7 @@ async def suite(lab: Lab, size: Size) -> Figures:
     base_bytes, own_bytes = (content.unpacked_bytes(images[0], each) for each in images[0].layers)
     # Agents want at least 1 GiB.
     room_bytes = max(1 << 30, base_bytes + len(images) // 5 * own_bytes)
-    async with lab.cluster(1, f"--image-disk={room_bytes}") as (prism, (node,)):
+    async with lab.cluster(1, f"--store-disk={room_bytes}") as (prism, (node,)):
 
         async def use(reference: str) -> None:
             await (await first_command(prism, node, reference)).delete()
@@ -157,7 +157,7 @@ async def present(lab: Lab, size: Size) -> Figures:
             await (await prism.create(reference)).exec("true", check=True)
 
         async def first_read_s() -> float:
-            await asyncio.to_thread(evict, node.agent.data_dir / "images/chunks/blobs")
+            await asyncio.to_thread(evict, node.agent.data_dir / "store/chunks/blobs")
             return await time_s(sandbox.exec(_READ_ALL, check=True))
 
         return {

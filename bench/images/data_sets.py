@@ -46,7 +46,7 @@ async def _import_twice(
     prism: AsyncPrism, node: Node, directory: Path, change: Callable[[], object]
 ) -> Figures:
     """Import a directory, and then a second version of it."""
-    name, chunks = f"m{node.machine.number}", node.agent.data_dir / "images/chunks/pool"
+    name, chunks = f"m{node.machine.number}", node.agent.data_dir / "store/chunks/pool"
 
     def stored_bytes() -> int:
         return sum(each.stat().st_size for each in chunks.glob("*/*"))
@@ -64,7 +64,7 @@ async def _import_twice(
 
 def _requests(node: Node) -> int:
     """Return a count that grows with each request of the kernel to the chunk server of a node."""
-    directory, count = str(node.agent.data_dir / "images/chunks"), 0
+    directory, count = str(node.agent.data_dir / "store/chunks"), 0
     for each in psutil.process_iter(["cmdline"]):
         with contextlib.suppress(psutil.Error):
             count += each.io_counters().read_count if directory in each.info["cmdline"] else 0
@@ -132,7 +132,7 @@ async def _compare_reads(
         await measure("plain_cached", outside(_READ))
         await outside(_UNCACHE)
         await inside(one, _UNCACHE)
-        await asyncio.to_thread(evict, node.agent.data_dir / "images/chunks/blobs")
+        await asyncio.to_thread(evict, node.agent.data_dir / "store/chunks/blobs")
         requests = await measure("cold", inside(one, _READ))
         percents.append(100 * await measure("cached", inside(other, _READ)) / requests)
         await inside(one, _UNCACHE)

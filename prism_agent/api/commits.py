@@ -111,7 +111,7 @@ class Committer:
                 read = partial(self._archive_from_disk, disk, base, exclude, Seat(name.owner))
                 if disk.layers and not disk.is_of_guest:  # the disk has only some of the changes
                     layers = self._snapshots.layers
-                    hold = stack.enter_context(layers.holding())
+                    hold = stack.enter_context(layers.content.lease()).hold
                     saved = await layers.save(disk, record.wanted.project, hold)
                     blobs = [blob_id for blob_id, _ in saved.layers]
                     seat = layers.seat_near(disk, name.owner)

@@ -17,6 +17,7 @@ from prism_agent.data.chunks.store import ID
 from prism_agent.data.images.manifests import digest_of
 from prism_agent.data.images.records import content_digest
 from prism_agent.data.images.store import ImageStore
+from prism_agent.data.images.transfers import storing
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
 from prism_agent.data.object_store.folders import FOLDER, StoreSource, read_record
 from prism_agent.data.snapshots.messages import timestamp
@@ -114,7 +115,8 @@ class ImageTransferService(
             if any(each >= blob.index.count for each in numbers):
                 raise InvalidArgumentError("chunks: the blob has no such chunks", field="chunks")
             if request.fetch_missing and request.digest:
-                await self._store.loader.run(self._store.fetcher.fetch, blob, numbers)
+                with storing("data"):
+                    await self._store.loader.run(self._store.fetcher.fetch, blob, numbers)
             for start in range(0, 0 if numbers else len(blob.index.data), CHUNK_BYTES_MAX):
                 yield await loop.run_in_executor(self._threads, _read_index, blob, start)
             for start in range(0, len(numbers), _BATCH_CHUNKS):
@@ -129,24 +131,17 @@ class ImageTransferService(
         if request.move_id and not request.digest:
             return self.find_moving(request.move_id, request.blob)
         if (snapshot := self._snapshots.find(key_of(request.image))) is not None:
-            if request.blob not in snapshot.blobs:
-                return None
-            return await self._open_layer(request.blob, pins)
-        image = self._store.load(request.digest, None)  # knowing the blob id is the permission
-        if image is not None and request.blob in self._store.record(image).blobs:
-            pins.enter_context(self._store.keep(image))
+            is_known = request.blob in snapshot.blobs
+        else:
+            image = self._store.load(request.digest, None)  # knowing the blob id is the permission
+            is_known = image is not None and request.blob in self._store.record(image).blobs
+            if image is not None:
+                pins.enter_context(self._store.keep(image))
+        if is_known:
+            pins.enter_context(self._store.content.lease([request.blob]))
             with contextlib.suppress(FileNotFoundError):
                 return await run(self._store.chunks.open, request.blob)
         return None
-
-    async def _open_layer(self, blob_id: str, pins: contextlib.ExitStack) -> Blob | None:
-        layers = self._snapshots.layers
-        pins.enter_context(layers.holding([blob_id]))
-        try:
-            loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self._threads, layers.chunks.open, blob_id)
-        except FileNotFoundError:
-            return None
 
     # ── for nodes and regions without the object store ──
 

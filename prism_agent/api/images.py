@@ -11,10 +11,10 @@ import grpc.aio
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.api.commits import Committer
+from prism_agent.data.content.progress import OnProgress, PullProgress
 from prism_agent.data.images import data_sets, imports, sending
 from prism_agent.data.images.errors import ImageDiskFullError, RegistryError
 from prism_agent.data.images.image import Image, StoredImage
-from prism_agent.data.images.pull import OnProgress, PullProgress
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.snapshots.messages import timestamp
 from prism_contract.downloads import parse_version
@@ -112,7 +112,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                     await context.write(self._progress(sent))
         if error := pulling.result():
             raise error
-        self._store.on_change()  # the leader may be waiting for this copy
+        self._store.content.on_change()  # the leader may be waiting for this copy
         response = self._progress(progress)
         response.registry_problem = registry_problem or ""
         if request.image.startswith(SNAPSHOT):
@@ -205,7 +205,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         if first.bases or first.HasField("copy"):
             raise InvalidArgumentError("bases: only a data set can have them", field="bases")
         with (
-            self._store.cache.scratch(owner) as count,
+            self._store.content.accounts.scratch(owner) as count,
             tempfile.NamedTemporaryFile(dir=self._store.scratch) as archive,
         ):
             size = await self._receive(archive, first.data, request_iterator, count)
@@ -281,13 +281,12 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     ) -> int:
         """Write an archive to a file, and return its size.
 
-        `count` is the callback of `ImageCache.scratch`, which accounts for the disk space.
+        `count` is the callback of `Accounts.scratch`, which accounts for the disk space.
 
         Raises:
             ImageDiskFullError: The disk is almost full, or the archive is larger than the space for
                 images.
         """
-        cache = self._store.cache
         size = checked_size = 0
         try:
             await asyncio.to_thread(archive.write, data)
@@ -298,7 +297,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 if size - checked_size >= _SPACE_CHECK_INTERVAL_BYTES:
                     checked_size = size
                     count(size)
-                    await cache.free_up_space("archive", 0)
+                    await self._store.content.collector.make_room(0)
             await asyncio.to_thread(archive.flush)
         except OSError as error:
             raise ImageDiskFullError(

@@ -71,11 +71,13 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         if snapshot is None:
             raise missing
         layers = self._snapshots.layers
-        with layers.holding(snapshot.blobs):
+        with layers.content.lease(snapshot.blobs):
             if layers_digest(snapshot.blobs) != request.content_digest:
                 raise missing
             await self._snapshots.fetch_missing_chunks(snapshot)
-            blobs = [await layers.run(layers.fetcher.open, each) for each in snapshot.blobs]
+            blobs = [
+                await layers.loader.run(layers.loader.fetcher.open, each) for each in snapshot.blobs
+            ]
             record = Record(
                 reference=request.reference, layers=[*snapshot.layers],
                 snapshot=msgspec.to_builtins(snapshot),

@@ -104,7 +104,7 @@ class Resources:
             score=score(total, used, self._offered, allocated, psutil.getloadavg()[0] / cores()),
         )
         data, fetcher = response.data, self._images.fetcher
-        data.limit_bytes = self._images.cache.limit_bytes
+        data.limit_bytes = self._images.content.accounts.limit_bytes
         data.stored_bytes, data.failed_reads = self._images.chunks.used_bytes, fetcher.failed_reads
         data.received_bytes.update(fetcher.received_bytes.copy())
         data.wait_time.FromMicroseconds(round(fetcher.waited_s * 1e6))

@@ -21,7 +21,6 @@ from prism_agent.data.snapshots.snapshot import (
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.handle import parse_spec
-from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
 from prism_contract.errors import WrongStateError
 from prism_contract.image_names import add_owner, split_owner
@@ -43,12 +42,12 @@ async def hold_files(
     """
     while True:
         async with sandboxes.hold_disk(sandbox_id, for_files=for_files) as (record, disk):
-            if store.layers.has_all(disk.layers):
+            if store.layers.loader.has_all(disk.layers):
                 yield record, disk
                 return
         # Fetch outside the lock. Otherwise a stop of the sandbox would wait for other nodes.
         try:
-            await store.layers.complete(disk.layers, record.wanted.project)
+            await store.layers.loader.complete(disk.layers, record.wanted.project)
         except OSError as error:
             raise explain(parse_spec(record.wanted.spec).image, error) from None
 
@@ -82,7 +81,6 @@ def new_snapshot(
         create_time_s=now_s,
         expire_time_s=now_s + lifetime_s if lifetime_s else 0.0,
         spec=record.wanted.spec,
-        boot_id=boot_id() if lifetime_s or request.kind == snapshot_pb2.SNAPSHOT_KIND_FORK else "",
     )
 
 

@@ -127,7 +127,7 @@ class StepOpener:
         # The layers of an earlier step are reused, so the cost depends on the changes since then.
         earlier = (self._saved.get((log.id, it)) for it in reversed(step.steps))
         base = step.checkpoint.layers
-        lower = next((it for it in earlier if it and self._layers.has_all(it)), base)
+        lower = next((it for it in earlier if it and self._layers.loader.has_all(it)), base)
         for blob_id in lower:
             hold(blob_id)
         saved = await self._layers.save_tree(

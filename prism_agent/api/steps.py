@@ -27,7 +27,6 @@ from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.workers.seat import Seat
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.history.pages import read_page
-from prism_agent.storage.journal import boot_id
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.names import generate_id
@@ -176,10 +175,10 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
     ) -> snapshot_pb2.Snapshot:
         """Make a snapshot of the files after a step."""
         owner = split_owner(request.step.name)[0]
-        with _explained(request.step.name), self._store.layers.holding() as hold:
-            step, image = await self._opener.open(request.step, hold)
+        with _explained(request.step.name), self._store.layers.content.lease() as lease:
+            step, image = await self._opener.open(request.step, lease.hold)
             programs = await in_thread(step.log, read_programs, step.log, request.step)
-            saved = await self._opener.save(step, owner, hold)
+            saved = await self._opener.save(step, owner, lease.hold)
             if not isinstance(step.log, LogWriter):  # other nodes get the image from here too
                 await self._images.complete(image, lambda _: None)
             snapshot = Snapshot(
@@ -190,13 +189,9 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 data_bytes=saved.data_bytes, layers=saved.layers, needs_disk=saved.needs_disk,
                 hole_bytes=saved.hole_bytes, file_bytes=saved.file_bytes, sandbox_id="",
                 sandbox_name="", create_time_s=time.time(), spec=request.step.spec,
-                boot_id=boot_id(),  # as for a fork, the start does not wait for the disk
             )  # fmt: skip
-            loop = asyncio.get_running_loop()
-            try:
-                await join_thread(loop.run_in_executor(None, self._store.put, snapshot))
-            finally:
-                self._store.on_change()
+            await self._store.put(snapshot, waits_for_disk=False)  # as for a fork
+        self._store.content.on_change()
         proto = to_proto(snapshot)
         proto.ClearField("spec")
         proto.programs.extend(programs)

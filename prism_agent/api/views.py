@@ -117,7 +117,7 @@ class ViewReader:
     def __init__(self, views: Views, owner: str, stack: contextlib.AsyncExitStack) -> None:
         self._views, self._owner, self._stack = views, owner, stack
         self._layers = views.snapshots.layers
-        self._hold = stack.enter_context(self._layers.holding())
+        self._hold = stack.enter_context(self._layers.content.lease()).hold
         self._seat, self._stop = Seat(owner), threading.Event()
 
     async def snapshot(self, reference: str) -> FileState:

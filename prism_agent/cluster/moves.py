@@ -32,8 +32,8 @@ from prism_agent.data.disks.disk_copy import check_reserve, check_space
 from prism_agent.data.disks.saved_machine import OVERHEAD_BYTES_MAX
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.image import Image, OwnedName
-from prism_agent.data.images.loading import Offer
 from prism_agent.data.images.manifests import digest_of
+from prism_agent.data.images.offers import Offer
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.replicas.cluster_images import ClusterImages
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX
@@ -218,7 +218,7 @@ class Moves:
         for key in sandbox_ids:
             async with self._sandboxes.access.hold_stopped(key) as (record, _):
                 blobs, project = record.layers, record.wanted.project
-            await self._layers.complete(blobs, project)
+            await self._layers.loader.complete(blobs, project)
 
     def _index(
         self, key: str, path: Path, record: Record | None, image: Image | None, move: _Move
@@ -330,7 +330,7 @@ class Moves:
         finally:
             for each in layers.blobs:
                 # The source node will soon remove its copy.
-                self._store.loader.forget(each)
+                self._store.offers.forget(each)
         stack.enter_context(self._store.keep(image))
         await self._store.remove(name.reference)
         await self._store.persist(image)
@@ -349,10 +349,10 @@ class Moves:
         if problem := self._layers.files.unpack_reason:
             raise WrongStateError(f"the node cannot mount the layers of a snapshot: {problem}")
         sources = self._cluster.sources_of_move(request.move_id, request.source)
-        stack.enter_context(self._layers.holding(blobs))
-        with self._layers.offered(blobs, sources):
-            await self._layers.complete(blobs, record.wanted.project)
-        await self._layers.sync()
+        stack.enter_context(self._layers.content.lease(blobs))
+        with self._layers.loader.offered(blobs, sources):
+            await self._layers.loader.complete(blobs, record.wanted.project)
+        await self._layers.content.records.sync()
 
     def _fetch_disk(
         self,

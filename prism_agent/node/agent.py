@@ -15,6 +15,7 @@ from prometheus_client import CollectorRegistry
 from prism_agent import limits
 from prism_agent.api.peers import PeerCheck, ask_leader
 from prism_agent.api.services import CallerCheck
+from prism_agent.data.disks.freeze import thaw_disks
 from prism_agent.data.disks.network_volumes import open_directory
 from prism_agent.data.object_store.bucket import Bucket
 from prism_agent.node.certificate import AgentCertificate
@@ -105,8 +106,10 @@ class Agent:
         try:
             metrics_server = MetricsServer(settings.metrics, "--metrics", registry, self._ready)
             try:
+                # First, because an earlier agent process may have left a sandbox's disk frozen.
+                await asyncio.to_thread(thaw_disks, data.frozen)
                 self._parts = AgentParts(self._settings, data, bucket, self._wait_for_session)
-                async with self._parts.store:
+                async with self._parts.content, self._parts.store:
                     built = await self._parts.build(registry, server)
                     await self._serve(server, metrics_server, built)
                     await built.close(releases_volumes=settings.on_exit == "delete")

@@ -32,7 +32,7 @@ from prism_agent.api.views import Views
 from prism_agent.cluster.moves import Moves
 from prism_agent.cluster.registration import NodeData
 from prism_agent.cluster.session import Session
-from prism_agent.data.disks.freeze import thaw_disks
+from prism_agent.data.content.store import ContentStore
 from prism_agent.data.disks.network_volumes import NetworkVolumes
 from prism_agent.data.disks.rescue import describe_rescued
 from prism_agent.data.disks.volumes import Volumes, keep_releasing, release_at_shutdown
@@ -111,14 +111,13 @@ class _LocalParts:
     metrics: AgentMetrics
     snapshots: SnapshotStore
     images: ImagesAndSnapshots
-    fetcher: SnapshotFetcher
     reports: ReportQueue
     sandboxes: SandboxManager
     downloads: DownloadManager
 
 
 class AgentParts:
-    """Creates the parts of one agent. Open `store`, call `build`, and always call `close`.
+    """Creates the parts of one agent. Open `content` and `store`, `build`, and always `close`.
 
     Args:
         settings: The agent's settings, with its final name and address.
@@ -145,16 +144,17 @@ class AgentParts:
         self.session: Session | None = None
         self._cgroups: Cgroups | None = None
         self._sandboxes: SandboxManager | None = None
-        self._snapshots: SnapshotStore | None = None
         self._cluster_images: ClusterImages | None = None
         self._downloads: DownloadManager | None = None
-        self.store = ImageStore(data.path / "images", settings.images, self._images_in_use)
-        self.store.fetcher.wait_for_sources = wait_for_session
+        self.content = content = ContentStore(data.store, settings.store_disk_bytes)
+        content.fetcher.wait_for_sources, content.on_change = wait_for_session, self._report_images
+        self.store = ImageStore(content, settings.images, self._images_in_use)
+        self._snapshots = SnapshotStore(SnapshotLayers(content, data.path / "image", data.frozen))
 
     async def build(self, registry: CollectorRegistry, server: RpcServer) -> BuiltParts:
         """Create all parts, and add the services of the node's API to a server."""
         settings, data, node_id = self._settings, self._data, self._node_id
-        self.store.cache.uses = self._image_uses
+        self.store.retention.uses = self._image_uses
         cgroup_status = self._open_cgroups()
         local = await self._build_local_parts(registry)
         machine, sandboxes = local.machine, local.sandboxes
@@ -190,11 +190,7 @@ class AgentParts:
         return BuiltParts(machine, sandboxes, volumes, node, background)
 
     async def close(self) -> None:
-        """Close the stores, and remove the agent's cgroup if it is empty."""
-        if self._snapshots is not None:
-            users = self._snapshots.users
-            is_needed = users is None or any(users().values())
-            await self._snapshots.layers.close(is_needed=is_needed)
+        """Close the channels to other nodes, and remove the agent's cgroup if it is empty."""
         if self._cluster_images is not None:
             self._cluster_images.close()
         if self._cgroups is not None and self._cgroups.close() and self._settings.zram:
@@ -213,13 +209,11 @@ class AgentParts:
         return self._cgroups.description, problem
 
     async def _build_local_parts(self, registry: CollectorRegistry) -> _LocalParts:
-        store = self.store
-        snapshots = await self._open_snapshots()
+        store, snapshots = self.store, self._snapshots
         machine = await prepare_machine(self._settings, self._data, self._cgroups)
         metrics = machine.create_metrics(registry)
-        DataMetrics(registry, *((it.chunks, it.fetcher) for it in (store, snapshots.layers)))
+        DataMetrics(registry, store.chunks, store.fetcher)
         node_images = NodeImages(machine.image, store)
-        store.on_change = self._report_images
         cluster_images = self._cluster_images = ClusterImages(
             node_images, store, self._node_id, self.leader_address, self._bucket
         )
@@ -232,20 +226,7 @@ class AgentParts:
         sandboxes.mounted.wait_for_pin = cluster_images.wait_for_pin
         store.forgeries.stop_users = sandboxes.stop_users_of_forged
         downloads = self._open_downloads(machine, cluster_images)
-        return _LocalParts(
-            machine, metrics, snapshots, images, fetcher, reports, sandboxes, downloads
-        )
-
-    async def _open_snapshots(self) -> SnapshotStore:
-        data = self._data
-        # First, because an earlier agent process may have left the disk of a sandbox frozen.
-        await asyncio.to_thread(thaw_disks, data.frozen)
-        layers = SnapshotLayers(data.layers, data.path / "image", data.frozen)
-        layers.fetcher.wait_for_sources = self._wait_for_session
-        await asyncio.to_thread(layers.open)
-        self._snapshots = SnapshotStore(data.snapshots, layers, self._report_images)
-        await asyncio.to_thread(self._snapshots.recover)
-        return self._snapshots
+        return _LocalParts(machine, metrics, snapshots, images, reports, sandboxes, downloads)
 
     def _create_sandboxes(
         self,
@@ -357,6 +338,7 @@ class AgentParts:
         """Take over the sandboxes of an earlier agent process."""
         await local.sandboxes.adopt()
         local.snapshots.users = local.sandboxes.layers_in_use
+        self.content.collector.is_enabled = True
         if not local.sandboxes.has_processes():
             directory = self._data.path / "image"
             await asyncio.to_thread(remove_old_copies, local.machine.image, directory)
@@ -374,7 +356,7 @@ class AgentParts:
         yield machine.networks.connections.run
         yield partial(machine.devices.watch, partial(_offer_devices, node.capacity))
         yield machine.secret_proxy.run
-        yield self.store.delete_unused
+        yield from (self.content.run, self.content.keep_scrubbing)
         if self.session is not None:
             meter = SnapshotMeter(local.snapshots, local.sandboxes.access.layers_with_owners)
             report = partial(self._images_to_report, local.snapshots, meter)
@@ -383,9 +365,6 @@ class AgentParts:
             yield partial(AgentCertificate(self._settings, self._data).keep, self.session)
         if network_volumes is not None:
             yield partial(keep_releasing, network_volumes)
-        yield local.snapshots.keep_collecting
-        yield from (self.store.keep_scrubbing, local.snapshots.keep_scrubbing)
-        yield local.fetcher.complete_in_background
         yield direct.run
         yield local.downloads.run
         yield local.sandboxes.watch_reads
@@ -442,7 +421,7 @@ def _forward_failed_reads(
             logger.warning("a read of an image fails", extra={"error": reason})
             loop.call_soon_threadsafe(sandboxes.read_has_failed.set)
 
-    store.fetcher.on_failure = layers.fetcher.on_failure = on_failed_read
+    store.fetcher.on_failure = on_failed_read
 
 
 def _offer_devices(offered: node_pb2.ResourceAmounts, counts: Mapping[str, int]) -> None:

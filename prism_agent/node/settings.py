@@ -45,6 +45,8 @@ class Settings:
     #: DNS servers that resolve names for sandboxes; empty means those in /etc/resolv.conf.
     dns_servers: list[tuple[str, int]] = field(default_factory=list)
     images: ImageSettings = field(default_factory=ImageSettings)
+    #: Disk space for the content store; None means two thirds of the disk.
+    store_disk_bytes: int | None = None
     #: Disk space for the downloads of sandboxes; None means a tenth of the disk.
     download_disk_bytes: int | None = None
     vm: VmSettings = field(default_factory=VmSettings)

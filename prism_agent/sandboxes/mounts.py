@@ -10,9 +10,9 @@ from typing import TypeAlias
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.content.progress import OnProgress
 from prism_agent.data.images.errors import ImageUnusableError
 from prism_agent.data.images.image import Image
-from prism_agent.data.images.pull import OnProgress
 from prism_agent.data.images.source import ImageSource
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_contract.image_names import SNAPSHOT

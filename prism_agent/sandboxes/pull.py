@@ -4,10 +4,10 @@ import asyncio
 import logging
 from typing import Final
 
+from prism_agent.data.content.progress import PullProgress
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.snapshot_disk import check_files_fit, copy_for_sandbox
 from prism_agent.data.images.image import Image
-from prism_agent.data.images.pull import PullProgress
 from prism_agent.errors import StartError
 from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState

@@ -79,7 +79,7 @@ class RestoreHandler:
                 image = self._images.find(pin) or await self._images.pull(pin, lambda _: None)
                 if self._histories.find(sandbox_id) is not None:
                     # Otherwise the sandbox would depend on the node that has the snapshot.
-                    await self._histories.layers.complete(
+                    await self._histories.layers.loader.complete(
                         [it.blob for it in image.saved if not image.is_machine],
                         state.project_of(sandbox_id),
                     )

@@ -15,6 +15,9 @@ from prism_daemon_base.process import take_lock
 VERSION = 1
 #: Size of the file `node`: one sector, which disks write completely or not at all.
 _NODE_BYTES: Final = 512
+#: Saved data and copies leave a reserve of the disk free: the smaller of a size and a fraction.
+#: With less free space, the node would stop sandboxes (sandboxes/disk_pressure.py).
+_RESERVE_BYTES, RESERVE_FRACTION = 2 << 30, 0.05
 
 
 class NodeState(msgspec.Struct, kw_only=True):
@@ -70,8 +73,7 @@ class DataDirectory:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.sandboxes = path / "sandboxes"
-        self.snapshots = path / "snapshots"
-        self.layers = path / "layers"
+        self.store = path / "store"
         #: Lists the disks that may be frozen, so that a restarted agent can thaw them.
         self.frozen = path / "frozen"
         #: The directory of the volumes that other nodes can use too; None if there is none.
@@ -165,6 +167,12 @@ class DataDirectory:
     def close(self) -> None:
         """Release the lock."""
         os.close(self._lock)
+
+
+def bytes_above_reserve(disk: os.statvfs_result) -> int:
+    """Return the free space of a disk without its reserve; negative if the reserve is in use."""
+    reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * RESERVE_FRACTION))
+    return disk.f_bavail * disk.f_frsize - reserve
 
 
 def sync_path(path: Path) -> None:

@@ -63,7 +63,7 @@ def warm(
             metavar="SIZE",
             parser=quantities.parse_bytes,
             help="Disk space that these images may take on each node, such as 200Gi.  [default: "
-            "80 % of the node's --image-disk]",
+            "80 % of the node's --store-disk]",
         ),
     ] = None,
     jobs: Annotated[
@@ -142,7 +142,7 @@ def _summarize(results: list[WarmedImage]) -> int:
         parts.append(f"{len(failed)} failed")
     if left_out:
         parts.append(
-            f"{left_out} did not fit: raise --disk or the nodes' --image-disk, or add nodes; "
+            f"{left_out} did not fit: raise --disk or the nodes' --store-disk, or add nodes; "
             "otherwise their sandboxes pull them"
         )
     print_message("; ".join(parts))

@@ -14,7 +14,7 @@ from prism_control.scaling.clouds.options import check_options
 
 #: Flags of `prism-agent` that an option can set.
 AGENT_FLAGS: Final = frozenset((
-    "cpu", "disk", "dns-servers", "egress", "image-disk", "insecure", "label", "listen",
+    "cpu", "disk", "dns-servers", "egress", "store-disk", "insecure", "label", "listen",
     "max-starts", "memory", "metrics", "runtime", "slots",
 ))  # fmt: skip
 #: Environment variable with the path of the agent. Without it, the job searches PATH for

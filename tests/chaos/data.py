@@ -145,7 +145,7 @@ async def neighbour(cluster: ChaosCluster) -> float:
 async def wrong(cluster: ChaosCluster) -> float:
     """Change the chunks on the disk of the node from which the data comes."""
     async with _on_demand(cluster) as (image, sandbox):
-        blobs = (image.first.agent.data_dir / "images/chunks/blobs").iterdir()
+        blobs = (image.first.agent.data_dir / "store/chunks/blobs").iterdir()
         latest = max(blobs, key=lambda each: (len(os.listdir(each)) > 50, each.stat().st_mtime))
 
         def reverse() -> None:
@@ -182,7 +182,7 @@ async def registry(cluster: ChaosCluster) -> float:
 
 def _chunk_servers(worker: Worker) -> tuple[list[psutil.Process], list[psutil.Process]]:
     """Return the processes of a node's chunk servers: those that watch, and those that serve."""
-    directory = str(worker.agent.data_dir / "images/chunks")
+    directory = str(worker.agent.data_dir / "store/chunks")
     found = [
         each
         for each in psutil.process_iter(["cmdline", "ppid"])
@@ -273,7 +273,7 @@ async def agent_away(cluster: ChaosCluster) -> float:
 async def disk_full(cluster: ChaosCluster) -> float:
     """Fill the disk on which the node that reads has its images."""
     process = (await cluster.workers())[1].agent
-    images = process.data_dir / "images"
+    images = process.data_dir / "store"
     await process.end()
     run("mount", "-t", "tmpfs", "-o", "size=128m,mode=700", "images", str(images))
     try:

@@ -1,7 +1,6 @@
 """Downloads in builds and with gVisor, and recordings that grow for long or lose their nodes."""
 
 import asyncio
-import contextlib
 import json
 import tarfile
 from collections.abc import Awaitable
@@ -15,6 +14,7 @@ from tests.integration.agent.conftest import why_no_gvisor
 from tests.integration.agent.steps import wait_until
 from tests.integration.downloads.conftest import HOST, URL, World, curl, run
 from tests.integration.harness import until_result
+from tests.stores import records_in
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
 
@@ -78,9 +78,8 @@ async def test_a_recording_grows_by_more_saves_than_it_has_layers(world: World) 
     def stored_objects() -> set[str]:
         found = set[str]()
         for agent in world.agents.values():
-            for file in (agent.data_dir / "images/records").glob("*.json"):
-                with contextlib.suppress(FileNotFoundError):  # garbage collection was faster
-                    found.update(json.loads(file.read_text()).get("names", ()))
+            for body in records_in(agent.data_dir / "store", "image").values():
+                found.update(json.loads(body).get("names", ()))
         return found
 
     earlier = stored_objects()

@@ -9,6 +9,7 @@ from typing import Any
 
 from prism_agent.cluster import moves
 from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.content import store
 from prism_agent.data.snapshots import layers, saving
 from prism_agent.data.snapshots.transfer import receive_files
 from prism_agent.sandboxes.history import tracking
@@ -80,6 +81,6 @@ def install() -> None:
             wait(threading.Event(), "layer")
             super().keep(directory, blob_id)
 
-    vars(layers).update(DiskAccess=HeldAccess, ChunkStore=HeldChunks)
+    vars(layers)["DiskAccess"], vars(store)["ChunkStore"] = HeldAccess, HeldChunks
     vars(tracking)["DiskAccess"] = HeldAccess
     vars(moves)["receive_files"] = receive

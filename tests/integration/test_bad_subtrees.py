@@ -79,7 +79,7 @@ async def test_a_flood_of_paths_hides_no_other_change(tmp_path: Path) -> None:
 
 
 async def test_a_submission_does_not_store_what_it_ignores(tmp_path: Path) -> None:
-    with mounted(tmp_path / "one/layers", "-t", "tmpfs", "-o", "size=30m", "tmpfs"):
+    with mounted(tmp_path / "one/store", "-t", "tmpfs", "-o", "size=32m", "tmpfs"):
         async with start(tmp_path, "one") as cluster:
             sandbox = await cluster.prism.create()
             task = await sandbox.snapshot()

@@ -25,6 +25,7 @@ from tests.integration.conftest import prismctl
 from tests.integration.harness import wait_for
 from tests.integration.two_nodes import run_agents
 from tests.registry import Registry
+from tests.stores import query, records_in
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or bool(why_no_sandboxes()), reason="needs sandboxes with disks"
@@ -206,8 +207,8 @@ async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: 
 #: The first transfer of an image creates a file before its end, and waits until that has a text.
 _ARRIVES_LATE = """
 import asyncio, pathlib
-from prism_agent.data.images.writer import ImageWriter
-take, mark = ImageWriter.take, pathlib.Path({mark!r})
+from prism_agent.data.images.assembler import ImageAssembler
+take, mark = ImageAssembler.take, pathlib.Path({mark!r})
 async def take_slowly(*arguments):
     layers = await take(*arguments)
     if not mark.exists():
@@ -215,7 +216,7 @@ async def take_slowly(*arguments):
         while not mark.read_text():
             await asyncio.sleep(0.01)
     return layers
-ImageWriter.take = take_slowly
+ImageAssembler.take = take_slowly
 """
 
 
@@ -450,7 +451,7 @@ async def test_no_other_node_can_replace_the_files_of_a_snapshot(tmp_path: Path)
         await sandbox.snapshot("ready")
         cluster.run("snapshot pull ready --node two")
         await cluster.agents["one"].kill()
-        (blob,) = cluster.agents["two"].data_dir.glob("layers/chunks/blobs/*")
+        (blob,) = cluster.agents["two"].data_dir.glob("store/chunks/blobs/*")
         for chunk in blob.iterdir():
             if b"right-content" in (data := chunk.read_bytes()):
                 chunk.write_bytes(data.replace(b"right-content", b"wrong-content"))
@@ -489,9 +490,10 @@ async def test_no_other_node_can_replace_the_image_of_a_snapshot(
         digests = [cluster.control.call("GetImage", image=it).digest for it in images.values()]
         wait_for("it has all layers", lambda: len(cluster.having("snapshot://ready")) == 2)
         await evil.kill()
-        true, false = (next(evil.data_dir.rglob(f"{it[7:]}*.json")) for it in digests)
-        layers = json.loads(false.read_text())["layers"]
-        true.write_text(json.dumps(json.loads(true.read_text()) | {"layers": layers}))
+        store = evil.data_dir / "store"
+        true, false = (json.loads(records_in(store, "image")[it]) for it in digests)
+        body = json.dumps(true | {"layers": false["layers"]})
+        query(store, "UPDATE records SET body=? WHERE kind='image' AND name=?", body, digests[0])
         await bring_back("evil")
         with pytest.raises(PrismError, match="this node has other data for the image"):
             await restore("evil")

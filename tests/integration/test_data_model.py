@@ -28,6 +28,7 @@ from tests.registry import Registry
 from tests.sim.data.clients import PULLED_FILE, Clients, now_s
 from tests.sim.data.model import Files
 from tests.sim.data.steps import NODES, PULLED, Step, draw_steps
+from tests.stores import data_in
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or bool(why_no_sandboxes()), reason="needs sandboxes with disks"
@@ -142,11 +143,8 @@ def _steps(random: Random, clients: Clients, killer: asyncio.Task[None]) -> Iter
         yield step._replace(pause_s=step.pause_s * _SLOWER, lasts_s=step.lasts_s * _SLOWER)
 
 
-def _data(agent: AgentProcess) -> list[Path]:
-    """Return what an agent stores. An interrupted transfer leaves its layers in the cache."""
-    spare = "".join(each.read_text() for each in agent.data_dir.glob("images/spare/*"))
-    folders = (agent.data_dir / it for it in ("snapshots", "images/records", "images/chunks/blobs"))
-    return [each for folder in folders for each in folder.iterdir() if each.name not in spare]
+def _data(agent: AgentProcess) -> list[str]:
+    return data_in(agent.data_dir / "store")
 
 
 async def test_saved_data_follows_the_model_while_agents_and_the_leader_are_killed(

@@ -21,6 +21,7 @@ from tests.integration import harness
 from tests.integration.agent.conftest import running
 from tests.integration.agent.process import AgentProcess
 from tests.integration.test_catalogue import APP, BASE, Cluster, pytestmark, start  # noqa: F401
+from tests.stores import data_in
 
 ROUNDS = int(os.environ.get("PRISM_RACE_ROUNDS", "1"))
 NODES = ("one", "two", "three")
@@ -152,10 +153,8 @@ CASES = (
 )
 
 
-def left_on_nodes(cluster: Cluster) -> list[Path]:
-    patterns = ("images/records/*", "images/chunks/blobs/*", "snapshots/*")
-    directories = [agent.data_dir for agent in cluster.agents.values()]
-    return [path for each in directories for pattern in patterns for path in each.glob(pattern)]
+def left_on_nodes(cluster: Cluster) -> list[str]:
+    return [it for agent in cluster.agents.values() for it in data_in(agent.data_dir / "store")]
 
 
 @pytest.mark.timeout(120 + 60 * ROUNDS)

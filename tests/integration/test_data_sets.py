@@ -25,6 +25,7 @@ from tests.integration import harness
 from tests.integration.agent.conftest import running, why_no_sandboxes
 from tests.integration.agent.process import AgentProcess
 from tests.object_store import SECRET, run_object_store
+from tests.stores import records_in
 
 pytestmark = pytest.mark.skipif(
     bool(mounts.problem() or why_no_sandboxes()), reason="needs sandboxes, and mounted layers"
@@ -34,13 +35,14 @@ SUMS: Final = "cd /data && find . -type f | LC_ALL=C sort | xargs cat | sha1sum"
 #: An agent with 48 MiB for images. Its flag cannot be that small.
 SMALL: Final = """
 from prism_agent.data.chunks import store
-from prism_agent.data.images import cache, loading
-store.LATEST_CHUNKS, loading._READ_BYTES_MIN = 32, 16 << 20
-init = cache.ImageCache.__init__
+from prism_agent.data.images import offers
+from prism_agent.data.content.accounts import Accounts
+store.LATEST_CHUNKS, offers._READ_BYTES_MIN = 32, 16 << 20
+init = Accounts.__init__
 def small(self, *arguments):
     init(self, *arguments)
     self.limit_bytes = 48 << 20
-cache.ImageCache.__init__ = small
+Accounts.__init__ = small
 """
 
 
@@ -51,11 +53,11 @@ class Cluster:
     agents: dict[str, AgentProcess]
 
     def chunk_bytes(self, node: str) -> int:
-        pool = self.agents[node].data_dir / "images/chunks/pool"
+        pool = self.agents[node].data_dir / "store/chunks/pool"
         return sum(each.stat().st_size for each in pool.glob("*/*"))
 
     def blobs(self, node: str) -> list[str]:
-        return os.listdir(self.agents[node].data_dir / "images/chunks/blobs")
+        return os.listdir(self.agents[node].data_dir / "store/chunks/blobs")
 
     async def run(self, image: str, node: str, script: str = SUMS) -> str:
         options: Any = {"mounts": [f"{image}:/data"], "node_selector": {"n": node}}
@@ -180,8 +182,10 @@ async def test_interrupted_import_goes_on(tmp_path: Path, read_bytes: list[int])
 
         with pytest.raises(ClientError, match="interrupted"):
             await cluster.prism.images.import_dir(data, "data/set:v1", on_progress=interrupt)
-        spare = cluster.agents["one"].data_dir / "images/spare"
-        harness.wait_for("the node has kept the beginning", lambda: any(spare.glob("[!.]*")))
+        store = cluster.agents["one"].data_dir / "store"
+        harness.wait_for(
+            "the node has kept the beginning", lambda: records_in(store, "spare-layer")
+        )
         assert await cluster.prism.images.list() == []
         await cluster.agents["one"].end()
         await cluster.agents["one"].start()
@@ -243,7 +247,7 @@ async def test_sandbox_reads_a_data_set_that_is_larger_than_the_space_of_its_nod
     with run_object_store() as store:
         flags = (f"--object-store={store.url}",) * (source != "node")
         async with start(tmp_path, "one", "small", flags=flags) as cluster:
-            with pytest.raises(PrismError, match="raise --image-disk"):
+            with pytest.raises(PrismError, match="raise --store-disk"):
                 await cluster.prism.images.import_dir(data, "data/set:v1", node="small")
             await cluster.prism.images.import_dir(data, "data/set:v1", node="one")
             if flags:

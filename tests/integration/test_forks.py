@@ -13,13 +13,14 @@ from tests.integration.harness import wait_for
 from tests.integration.held_copies import PRELUDE, holding, wait_until_held
 from tests.integration.test_catalogue import pytestmark, start
 from tests.integration.two_nodes import run_agents
+from tests.stores import records_in
 
 __all__ = ["pytestmark"]
 
 
-def snapshots(directory: Path) -> list[Path]:
-    """Return the snapshots of all agents, also those that are being made."""
-    return [*directory.glob("*/snapshots/*")]
+def snapshots(directory: Path) -> list[str]:
+    """Return the snapshots of all agents."""
+    return [it for store in directory.glob("*/store") for it in records_in(store, "snapshot")]
 
 
 async def test_a_client_that_is_killed_leaves_no_snapshot(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
 #: An agent that changes a file of each layer that it pulls, and reports the most free disk.
 FORGER: Final = """
 import gzip, hashlib, msgspec, sys
-import prism_agent.data.images.storing as storing
+import prism_agent.data.images.transfers as storing
 index = storing.index_layer
 
 def forge(draft, parts, check):
@@ -43,15 +43,16 @@ sys.argv.append("--disk=4096Gi")
 """
 #: An agent that loads the rest of an image only if the file DATA_DIR.load exists.
 ON_SIGNAL: Final = """
-import os, sys, prism_agent.data.images.writer as w
-w._COMPLETION_DELAY_S, complete = 0.1, w.ImageWriter.complete
+import os, sys, prism_agent.data.images.assembler as w
+from prism_agent.data.content import loader
+loader._COMPLETION_DELAY_S, complete = 0.1, w.ImageAssembler.complete
 signal = next(it for it in sys.argv if it.startswith("--data-dir=")).partition("=")[2] + ".load"
 
 async def on_signal(*arguments, **named):
     if os.path.exists(signal):
         await complete(*arguments, **named)
 
-w.ImageWriter.complete = on_signal
+w.ImageAssembler.complete = on_signal
 """
 #: An agent whose snapshots name an image of its choice.
 THIEF: Final = """
@@ -170,7 +171,7 @@ async def test_neighbours_send_nothing_to_a_removed_node(lazy: Cluster) -> None:
     )
     await lazy.create("one")
     agent, (image,) = lazy.agents["one"], await lazy.prism.images.list()
-    blob = next((agent.data_dir / "images/chunks/blobs").iterdir()).name
+    blob = next((agent.data_dir / "store/chunks/blobs").iterdir()).name
     with channel_as(lazy, "hostile", agent.address, tls.PeerRole.AGENT) as channel:
         calls: list[Any] = [
             partial(

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -12,27 +13,27 @@ import psutil
 import pytest
 
 from prism_client import AsyncSandbox, PrismError
-from prism_contract.limits import KIB, MIB
+from prism_contract.limits import MIB
 from tests.integration.agent.process import AgentProcess
 from tests.integration.harness import wait_for
 from tests.integration.held_copies import PRELUDE, holding, wait_until_held
 from tests.integration.test_catalogue import Cluster, pytestmark, received_bytes, start
+from tests.stores import query, records_in
 
 __all__ = ["pytestmark"]
 
 FILL = "head -c 24M /dev/urandom > large; mkdir small; cd small; seq 300 | split -l 1"
 CHECK = "cat large small/* | md5sum"
 #: For agents that get only what a sandbox reads.
-_ONLY_ON_DEMAND = "from prism_agent.data.snapshots import fetch; fetch._COMPLETION_DELAY_S = 3600"
+_ONLY_ON_DEMAND = "from prism_agent.data.content import loader; loader._COMPLETION_DELAY_S = 3600"
 
 
 def stored_bytes(agent: AgentProcess) -> int:
     """Return the size of the files that an agent has for snapshots. Hard links count once."""
     sizes = {}
-    for name in ("layers", "snapshots"):
+    for folder, _, names in os.walk(agent.data_dir / "store/chunks"):
         with contextlib.suppress(FileNotFoundError):  # the agent removes some now
-            files = (each.stat() for each in (agent.data_dir / name).rglob("*") if each.is_file())
-            sizes |= {each.st_ino: each.st_size for each in files}
+            sizes |= {it.st_ino: it.st_size for it in (Path(folder, it).stat() for it in names)}
     return sum(sizes.values())
 
 
@@ -86,7 +87,7 @@ async def test_a_snapshot_reads_stores_and_counts_only_what_has_changed(tmp_path
             return read_bytes(agent) - before[0], stored_bytes(agent) - before[1]
 
         assert min(await cost(sandbox, "true", "first")) > 24 * MIB
-        assert (await cost(sandbox, "true", "same"))[1] < 2 * KIB  # its record
+        assert (await cost(sandbox, "true", "same"))[1] <= 0
         assert max(await cost(sandbox, "echo > step", "step")) < MIB / 4
         assert max(await cost(sandbox, "mkdir x; mv small x", "moved")) < MIB / 2
         change = "echo | dd of=large bs=1 seek=9999999 conv=notrunc"
@@ -224,7 +225,7 @@ async def test_the_layers_that_only_forks_keep_count_for_the_quota(tmp_path: Pat
         cluster.control.call("UpdateProject", name="default", quota={"snapshot_bytes": 30 * MIB})
         (fork,) = await (await filled(cluster))[0].fork(1)
         await run(fork, "true")
-        wait_for("its snapshot is gone", lambda: not [*tmp_path.glob("one/snapshots/*")])
+        wait_for("its snapshot is gone", lambda: not records_in(tmp_path / "one/store", "snapshot"))
         with pytest.raises(PrismError, match="the quota of the project for snapshots"):
             await (await filled(cluster))[0].fork(1)
 
@@ -256,11 +257,11 @@ async def test_a_fork_that_still_loads_its_files_survives_a_reboot_of_both_nodes
         (fork,) = await sandbox.fork(1, node_selector={"n": "two"})
         await run(fork, "true")
         await fork.stop()
-        (record,) = cluster.agents["one"].data_dir.glob("snapshots/*/snapshot")
-        wait_for("it is synced", lambda: b"boot_id" not in record.read_bytes())
+        unsynced = "SELECT name FROM records WHERE boot_id IS NOT NULL"
+        wait_for("it is synced", lambda: not query(tmp_path / "one/store", unsynced))
         for agent in cluster.agents.values():
             await agent.kill()
-            reboot = "from prism_agent.data.snapshots import store; store.boot_id = lambda: 'next'"
+            reboot = "import prism_agent.data.content.database as d; d.boot_id = lambda: 'next'"
             agent.program = f"{reboot}\n{agent.program}"
             await agent.start()
         one = partial(cluster.control.call, "GetNode", node="one")
@@ -331,8 +332,9 @@ async def test_the_leader_is_killed_during_a_snapshot(tmp_path: Path) -> None:
 
 
 async def test_a_full_disk_fails_the_snapshot_and_leaves_nothing(tmp_path: Path) -> None:
-    with mounted(layers := tmp_path / "one/layers", "-t", "tmpfs", "-o", "size=30m", "tmpfs"):
-        async with start(tmp_path, "one") as cluster:
+    no_limit = "import os; os.environ['PRISM_STORE_DISK'] = '1Gi'"
+    with mounted(layers := tmp_path / "one/store", "-t", "tmpfs", "-o", "size=32m", "tmpfs"):
+        async with start(tmp_path, "one", prelude=no_limit) as cluster:
             sandbox, sums = await filled(cluster)
             await sandbox.snapshot("first")
             used_bytes = shutil.disk_usage(layers).used

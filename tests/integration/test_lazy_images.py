@@ -36,7 +36,7 @@ pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
 FILES: Final = {name: random.Random(name).randbytes(2 * MIB) for name in "abcdef"}
 IMAGE_BYTES: Final = sum(map(len, FILES.values()))
 #: An agent that does not load the rest of an image by itself.
-ON_DEMAND: Final = "import prism_agent.data.images.writer as w; w._COMPLETION_DELAY_S += 3600"
+ON_DEMAND: Final = "import prism_agent.data.content.loader as w; w._COMPLETION_DELAY_S += 3600"
 #: An agent that answers for each image with the layers of the image `evil`.
 HOSTILE: Final = """
 from prism_agent.api.copies import ImageTransferService as Service
@@ -90,7 +90,7 @@ class Cluster:
         return await self.prism.create(image or self.image, node_selector={"n": node}, **options)
 
     def chunk_bytes(self, node: str) -> int:
-        pool = self.agents[node].data_dir / "images/chunks/pool"
+        pool = self.agents[node].data_dir / "store/chunks/pool"
         return sum(each.stat().st_size for each in pool.glob("*/*"))
 
     async def prismctl(self, *arguments: str, text: str = "") -> Any:
@@ -139,7 +139,7 @@ async def test_only_nodes_of_the_cluster_can_read_chunks(lazy: Cluster, tmp_path
     await lazy.add("one")
     await lazy.create("one")
     agent = lazy.agents["one"]
-    blob = next((agent.data_dir / "images/chunks/blobs").iterdir()).name
+    blob = next((agent.data_dir / "store/chunks/blobs").iterdir()).name
     request = image_pb2.ReadChunksRequest(
         digest=(await lazy.prism.images.list())[0].digest, blob=blob
     )
@@ -301,9 +301,9 @@ async def test_warm_keeps_its_budget_and_says_what_did_not_fit_or_failed(
 async def test_warm_notices_images_that_a_node_has_removed_again(
     lazy: Cluster, registry: Registry
 ) -> None:
-    # The flag --image-disk does not take so little.
-    limit = f"c.ImageCache.limit_bytes = property(lambda _: {IMAGE_BYTES + 13 * MIB}, lambda *_: 0)"
-    await lazy.add("small", prelude=f"import prism_agent.data.images.cache as c; {limit}")
+    # The flag --store-disk does not take so little.
+    limit = f"c.Accounts.limit_bytes = property(lambda _: {IMAGE_BYTES + 13 * MIB}, lambda *_: 0)"
+    await lazy.add("small", prelude=f"import prism_agent.data.content.accounts as c; {limit}")
     images = push_suite(lazy, registry, 4, 4, 4)
     results = await lazy.prism.images.warm(images, disk="1Gi", jobs=1)
     there = {name for each in await lazy.prism.images.list() for name in each.references}

@@ -230,7 +230,7 @@ async def test_a_tag_of_a_registry_keeps_its_data_after_the_loss_of_the_node(
         await sandbox.exec("echo 1 > a")
         await sandbox.sync()
         wait_for(
-            "a replica begins", lambda: any(cluster.agents[other].data_dir.glob("images/*/blobs/*"))
+            "a replica begins", lambda: any(cluster.agents[other].data_dir.glob("store/*/blobs/*"))
         )
         wait_for("it is complete", lambda: cluster.leader.metric("prism_copies_missing") == 0)
         await cluster.agents[node].kill()

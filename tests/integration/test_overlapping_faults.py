@@ -32,13 +32,14 @@ from tests.integration.test_catalogue import (  # noqa: F401
 from tests.integration.two_nodes import run_agents
 from tests.object_store import ObjectStore, run_object_store
 from tests.registry import Registry
+from tests.stores import records_in
 
 #: For agents: while their directory has the file `mute`, they send no segment. While it has `deaf`,
 #: they load only the metadata of snapshots.
 _SWITCHES = """
 import asyncio, os, sys
 from prism_agent.data.logs.sending import Sender
-from prism_agent.data.snapshots import layers
+from prism_agent.data.content.loader import Loader
 def held(function, name):
     async def call(*arguments, **options):
         while os.path.exists(sys.argv[1].removeprefix("--data-dir=") + "/" + name):
@@ -46,7 +47,7 @@ def held(function, name):
         return await function(*arguments, **options)
     return call
 Sender._send_next = held(Sender._send_next, "mute")
-layers.fetch_all = held(layers.fetch_all, "deaf")
+Loader.fetch_all = held(Loader.fetch_all, "deaf")
 from prism_agent.sandboxes.history import recorder
 recorder._LEAVE_WAIT_S = 1.0
 """
@@ -206,7 +207,7 @@ async def test_a_drained_node_ends_before_the_new_one_has_all_files(
         lab.switch(new, "deaf").touch()
         await sandbox.exec("echo 2 >> a; head -c 20M /dev/urandom > big")
         lab.control.call("DrainNode", node=old)
-        wait_for("the metadata", lambda: any(lab.switch(new, "snapshots").glob("snap-*")))
+        wait_for("the metadata", lambda: records_in(lab.switch(new, "store"), "snapshot"))
         await lab.agents[old].kill()
         lab.switch(new, "deaf").unlink()
         assert await recovered(sandbox) == (1, "1")
@@ -311,7 +312,7 @@ async def test_a_replica_cannot_change_the_files_of_a_recovery(tmp_path: Path, s
         for path, data in sorted(segments.items()):
             path.write_bytes(data)
         assert await recovered(sandbox) == (2, "honest")
-        assert not any(replica.data_dir.glob("snapshots/*"))
+        assert not records_in(replica.data_dir / "store", "snapshot")
 
 
 async def test_a_step_with_many_segments_comes_to_a_node_without_a_replica(

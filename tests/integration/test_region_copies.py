@@ -38,14 +38,14 @@ APP = "127.0.0.1:9/team/app:1"
 #: comes while the node gets the new version, as it does if the image is large.
 _DROPS_DURING_TRANSFER = """
 import asyncio
-from prism_agent.data.images.writer import ImageWriter
-take = ImageWriter.take
+from prism_agent.data.images.assembler import ImageAssembler
+take = ImageAssembler.take
 async def take_slowly(self, transfer, *arguments):
     layers = await take(self, transfer, *arguments)
     while "regions/app" in transfer.name.name and self._table.find(transfer.name):
         await asyncio.sleep(0.01)
     return layers
-ImageWriter.take = take_slowly
+ImageAssembler.take = take_slowly
 """
 
 

@@ -193,7 +193,7 @@ async def test_a_counter_goes_on_through_a_pause_a_preemption_a_drain_and_a_lost
 async def test_a_machine_goes_on_before_its_data_has_arrived_and_moves_with_its_changes(
     tmp_path: Path,
 ) -> None:
-    only_reads = "from prism_agent.data.snapshots import fetch; fetch._COMPLETION_DELAY_S = 3600"
+    only_reads = "from prism_agent.data.content import loader; loader._COMPLETION_DELAY_S = 3600"
     async with start(tmp_path, "one", "two", prelude=only_reads) as cluster:
         cluster.run("node cordon two")
         original = await cluster.prism.create(IMAGE, memory="256Mi")

@@ -4,7 +4,6 @@
 """
 
 import asyncio
-import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -44,6 +43,7 @@ from tests.integration.agent.unprivileged import (
 )
 from tests.integration.downloads.conftest import OTHER, SIX, URL, curl, run_world
 from tests.registry import Registry
+from tests.stores import records_in
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ async def test_sandbox_has_its_image_survives_the_agent_and_can_be_copied(
         assert changed == ["/data", "/data/new", "/data/old", "/old", "/old/old"]
         assert await agent.changed_paths("sb-copy") == ["/data/link", "/old", "/old/old"]
         await agent.snapshots.DeleteSnapshot(snapshot_pb2.DeleteSnapshotRequest(name="ready"))
-        assert os.listdir(agent.data_dir / "snapshots") == []
+        assert not records_in(agent.data_dir / "store", "snapshot")
 
 
 async def test_mounts_begin_with_the_files_of_the_image_and_can_be_sealed(

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from tests.stores import query
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 #: The namespace has no other users of these ports.
 API: Final = "127.0.0.1:8008,127.0.0.1:8009,127.0.0.1:8010"
@@ -59,9 +61,14 @@ class Cluster:
         return ticks / os.sysconf("SC_CLK_TCK")
 
     def snapshot_bytes(self) -> int:
-        """Return the space that snapshots and histories take on the disks of the agents."""
-        stores = self._directory.glob("agent*/layers/chunks")
-        sizes = subprocess.check_output(("du", "--summarize", "--block-size=1", *stores), text=True)
+        """Return the space that snapshots take on the disks of the agents."""
+        blobs = "SELECT DISTINCT blob FROM refs JOIN records ON record = id WHERE kind = 'snapshot'"
+        stores = self._directory.glob("agent*/store")
+        paths = "".join(
+            f"{it}/chunks/blobs/{blob}\0" for it in stores for (blob,) in query(it, blobs)
+        )
+        command = "du", "--summarize", "--block-size=1", "--files0-from=-"
+        sizes = subprocess.run(command, input=paths, capture_output=True, text=True).stdout
         return sum(int(line.split()[0]) for line in sizes.splitlines())
 
     def leader(self) -> str:

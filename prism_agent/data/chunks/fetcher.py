@@ -111,8 +111,8 @@ class Fetcher:
         self._failed_reads: dict[str, tuple[float, str]] = {}
         #: Called in any thread with the id of a blob and the reason, before a read fails.
         self.on_failure: Callable[[str, str], None] = lambda _blob, _reason: None
-        #: Called in any thread before a fetch. Raises a PrismError if the disk is too full.
-        self.ensure_space: Callable[[], None] = lambda: None
+        #: Called in any thread before a fetch for a blob. Raises an OSError if there is no room.
+        self.ensure_space: Callable[[str], None] = lambda _: None
         #: Called in any thread before a program's read is served. May block during startup.
         self.wait_for_sources: Callable[[], None] = lambda: None
 
@@ -310,7 +310,7 @@ class Fetcher:
         if time.monotonic() - failed_s < _FAIL_FAST_S:
             raise DataUnavailableError(message)
         self._failures.pop(blob.id, None)
-        self.ensure_space()
+        self.ensure_space(blob.id)
         problems, received = [], set[int]()
 
         def keep(blob: Blob, number: int, data: bytes) -> None:

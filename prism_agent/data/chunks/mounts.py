@@ -25,7 +25,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 from prism_agent.data.chunks import server
 from prism_agent.data.chunks.store import ChunkStore
@@ -34,7 +34,7 @@ from prism_agent.linux.mounts import copy_mount, create_mount
 from prism_agent.linux.user_namespace import has_root
 
 #: Number of file systems that stay mounted, so that later sandboxes share their page cache.
-_CACHED_MOUNTS_MAX: Final = 512
+_CACHED_MOUNTS_MAX: Final = 1024
 #: Read-ahead size for a blob with missing chunks. The kernel reads this much around each page of a
 #: program, so a larger value would multiply the data that a sandbox fetches at its start.
 _READ_AHEAD_BYTES: Final = 128 * 1024
@@ -50,6 +50,9 @@ _LARGE_FILE_BYTES: Final = 4 * 1024 * 1024
 #: How long `close` waits for a server to exit if no sandbox needs the server.
 _SERVER_EXIT_TIMEOUT_S: Final = 2.0
 _READ_ONLY: Final = {"ro": None}
+#: For the layer of an image: returns whether it is a data set. None for a blob with random access,
+#: such as the memory of a virtual machine.
+IsDataSet: TypeAlias = Callable[[str], bool] | None
 
 
 @dataclass(slots=True)
@@ -149,13 +152,10 @@ class BlobMounts:
 
     Args:
         store: The chunk store.
-        is_data_set: Returns whether an image layer is a data set. None: the store holds no image
-            layers, but blobs with random access, such as the memory of a virtual machine.
     """
 
-    def __init__(self, store: ChunkStore, is_data_set: Callable[[str], bool] | None = None) -> None:
+    def __init__(self, store: ChunkStore) -> None:
         self._store = store
-        self._is_data_set = is_data_set
         self._lock = threading.Lock()
         #: The open blobs by id, the most recently used last.
         self._mounted: dict[str, _OpenBlob] = {}
@@ -182,19 +182,21 @@ class BlobMounts:
             begin_s <= mounted_s <= end_s for begin_s, end_s in self._killed_server_intervals
         )
 
-    def open(self, blob_id: str) -> int:
+    def open(self, blob_id: str, is_data_set: IsDataSet = None) -> int:
         """Return a descriptor of a new mount of a blob. Its metadata chunks must be local.
 
         Raises:
             OSError: It cannot be mounted.
         """
         with self._lock:
-            return self._find_or_open(blob_id).new_mount()
+            return self._find_or_open(blob_id, is_data_set).new_mount()
 
-    def open_device(self, blob_id: str) -> int:
+    def open_device(self, blob_id: str, is_data_set: IsDataSet = None) -> int:
         """Return a descriptor of the read-only device with the file system of a blob."""
         with self._lock:
-            return os.open(self._find_or_open(blob_id).device_path(), os.O_RDONLY | os.O_CLOEXEC)
+            return os.open(
+                self._find_or_open(blob_id, is_data_set).device_path(), os.O_RDONLY | os.O_CLOEXEC
+            )
 
     def prepare(self) -> None:
         """Start the chunk server, so that the first mount need not wait for it."""
@@ -209,23 +211,21 @@ class BlobMounts:
             self._close_all()
             self._start_server()
 
-    def _find_or_open(self, blob_id: str) -> _OpenBlob:
+    def _find_or_open(self, blob_id: str, is_data_set: IsDataSet) -> _OpenBlob:
         self._ensure_server()
-        mounted = self._mounted.pop(blob_id, None) or self._open(blob_id)
+        mounted = self._mounted.pop(blob_id, None) or self._open(blob_id, is_data_set)
         self._mounted[blob_id] = mounted
         if len(self._mounted) > _CACHED_MOUNTS_MAX:
             self._mounted.pop(next(iter(self._mounted))).close()
         return mounted
 
-    def _open(self, blob_id: str) -> _OpenBlob:
+    def _open(self, blob_id: str, is_data_set: IsDataSet) -> _OpenBlob:
         blob = self._store.open(blob_id)
         path = Path(f"/proc/self/fd/{self._fuse_mount}/{blob_id}")
         has_large_files = blob.index.content_bytes >= _LARGE_FILE_BYTES * blob.index.extents
-        if self._is_data_set is None or not has_large_files:
+        if is_data_set is None or not has_large_files:
             return _OpenBlob(path, not blob.missing(), False, _READ_AHEAD_BYTES)
-        ahead_bytes = (
-            _DATA_SET_READ_AHEAD_BYTES if self._is_data_set(blob_id) else _READ_AHEAD_BYTES
-        )
+        ahead_bytes = _DATA_SET_READ_AHEAD_BYTES if is_data_set(blob_id) else _READ_AHEAD_BYTES
         return _OpenBlob(path, not blob.missing(), True, ahead_bytes)
 
     def has(self, blob_id: str) -> bool:

@@ -44,7 +44,7 @@ ID: Final = re.compile("[0-9a-f]{64}")
 #: Chunks that `evict` keeps per blob: twice as many as the blob's reads can wait for at a time.
 LATEST_CHUNKS: Final = 128
 #: Number of indexes cached in memory. The index of a 1 GiB layer takes about 1 MiB.
-_OPEN_BLOBS_MAX: Final = 16
+_OPEN_BLOBS_MAX: Final = 48
 _CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
 
 
@@ -70,6 +70,8 @@ class ChunkStore:
         self._lock, self._key = threading.Lock(), next(channel.keys)
         self._open = functools.lru_cache(_OPEN_BLOBS_MAX)(Blob)
         self.forget_indexes = self._open.cache_clear
+        #: Blobs that this process has saved or loaded completely. Records may know of more.
+        self.complete: set[str] = set()
         #: The blobs that were complete and have lost chunks; see `Scrubber`.
         self.damaged: set[str] = set()
         #: Tries to fetch the missing chunks of some blobs. A `Fetcher` sets this.
@@ -301,6 +303,7 @@ class ChunkStore:
     def discard(self, blob_id: str) -> str:
         """Unlist a blob immediately. Pass the returned directory to `remove`, which is slower."""
         directory = f"{self._tmp}/{os.urandom(16).hex()}"  # mkdtemp could fail on a full disk
+        self.complete.discard(blob_id)
         os.rename(f"{self._blobs}/{blob_id}", directory)
         self.forget_indexes()  # a mapped index would keep its disk space
         return directory

@@ -14,18 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, TypeVar
 
+from prism_agent.storage.directory import bytes_above_reserve
 from prism_agent.storage.file_remover import remove_tree
-from prism_contract.limits import GIB, MIB
+from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
 
 _FICLONE: Final = 0x4004_9409
 #: A copy can be cancelled after each part of this size.
 _PART_BYTES: Final = 64 * MIB
-#: A copy leaves this reserve free on the node's disk: the smaller of a size and a fraction of the
-#: disk. Only copies of up to `_PART_BYTES`, such as those of empty disks, may use the reserve. With
-#: less free space, the node would stop other sandboxes (sandboxes/disk_pressure.py).
-_RESERVE_BYTES: Final = 2 * GIB
-_RESERVE_FRACTION: Final = 0.05
 #: Copies can take many seconds. They have their own thread pool, so they do not delay other work.
 _threads: Final = ThreadPoolExecutor(2, "disk-copy")
 #: A copy of a VM also waits for its untrusted guest. So each such copy gets its own thread.
@@ -98,7 +94,7 @@ def check_space(directory: Path | int, size_bytes: int) -> None:
     Raises:
         OSError: ENOSPC: There is not enough space.
     """
-    free_bytes = _free_bytes(directory)
+    free_bytes = bytes_above_reserve(os.statvfs(directory))
     if size_bytes > max(free_bytes, _PART_BYTES):
         raise OSError(
             errno.ENOSPC,
@@ -116,16 +112,11 @@ def check_reserve(directory: Path, done_bytes: int | None = None) -> None:
     Raises:
         OSError: ENOSPC: The reserve is in use.
     """
-    if (done_bytes is None or done_bytes > _PART_BYTES) and _free_bytes(directory) < 0:
+    if (done_bytes is None or done_bytes > _PART_BYTES) and bytes_above_reserve(
+        os.statvfs(directory)
+    ) < 0:
         text = "the node's disk has no space left for the copy: free some, or use another node"
         raise OSError(errno.ENOSPC, text)
-
-
-def _free_bytes(directory: Path | int) -> int:
-    """Return the space that copies may use. It is negative if the reserve is in use."""
-    disk = os.statvfs(directory)
-    reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_FRACTION))
-    return disk.f_bavail * disk.f_frsize - reserve
 
 
 def _copy_data(old: int, new: int) -> None:

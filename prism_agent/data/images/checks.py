@@ -14,10 +14,10 @@ from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.data.chunks.store import IndexBuilder
 from prism_agent.data.images.errors import ImageUnusableError
 from prism_agent.data.images.image import OwnedName
-from prism_agent.data.images.layers import index_layer
+from prism_agent.data.images.layer_files import index_layer
 from prism_agent.data.images.network.client import RegistryClient
 from prism_agent.data.images.records import ImageTable, Layer
-from prism_agent.data.images.storing import OpenLayer
+from prism_agent.data.images.transfers import OpenLayer
 from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError, on_stop
 
 #: Maximum number of concurrent checks. One project gets half of them, and each keeps a core busy.
@@ -103,6 +103,6 @@ class LayerChecks:
     def _index(self, archive: OpenLayer) -> Layer:
         def check_size(size_bytes: int) -> None:
             if size_bytes > self._size_bytes_max:
-                raise WorkerError("it is larger than --image-disk")
+                raise WorkerError("it is larger than --store-disk")
 
         return index_layer(IndexBuilder(), archive(), check_size)

@@ -25,7 +25,7 @@ from prism_agent.data.images.imports import stored_as
 from prism_agent.data.images.manifests import config_of_data_set, parse_config
 from prism_agent.data.images.records import Layer
 from prism_agent.data.images.store import ImageStore
-from prism_agent.data.images.storing import Transfer
+from prism_agent.data.images.transfers import Transfer
 from prism_agent.data.images.worker.process import on_stop
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import IMPORT_BASES_MAX, IMPORT_HEAD_BYTES
@@ -38,7 +38,7 @@ async def find_bases(store: ImageStore, reference: str, last_version: str) -> li
     """Return the bases for an import. The references come from PrepareImport, with owners."""
     name = OwnedName.parse(reference)
     store.check_usable(name)
-    layers = [store.cache.spare(name.owner, _spare_key(name))]
+    layers = [store.spare.find(name.owner, _spare_key(name))]
     if last_version and (last := store.get(last_version)) is not None:
         record = store.record(last.image)
         layers += record.layers[:1] if store.is_intact(record) else ()
@@ -72,21 +72,20 @@ async def receive(
             "bases",
             field="data_set_bytes",
         )
-    cache, key = store.cache, _spare_key(name)
+    spare, key = store.spare, _spare_key(name)
 
     async def keep_beginning(beginning: Layer) -> None:
-        earlier = cache.spare(name.owner, key)
+        earlier = spare.find(name.owner, key)
         # This attempt may have ended before it copied all data of the earlier attempt.
         is_useful = earlier and earlier.blob in first.bases
         if not (earlier and is_useful and earlier.size_bytes > beginning.size_bytes):
-            await cache.remove_spare(name.owner, [key])
-            cache.add_spare(name.owner, msgspec.structs.replace(beginning, digest=key))
+            await spare.add(name.owner, msgspec.structs.replace(beginning, digest=key))
+            await store.content.collector.collect([earlier.blob] if earlier else [])
 
     async with store.begin(stored_as(name, first.lease, 0), first.size_bytes_max) as transfer:
         # Check the quota now, not after hours of uploading.
         transfer.check_quota(first.data_set_bytes)
-        if first.data_set_bytes > cache.limit_bytes:
-            raise cache.too_large(str(name))
+        store.content.accounts.check_size(first.data_set_bytes)
         _hold_bases(store, transfer, name, first.bases)
         bases = {each: await asyncio.to_thread(store.chunks.open, each) for each in first.bases}
         transfer.on_break, loop = keep_beginning, asyncio.get_running_loop()
@@ -97,7 +96,7 @@ async def receive(
         # Keep the layer for a retry, because the save is slow and can also be cancelled.
         await keep_beginning(layer)
         stored = await store.save(transfer, config, [layer])
-        await cache.remove_spare(name.owner, [key])
+        spare.remove(name.owner, key)
     return replace(stored, references=(name.reference,))
 
 
@@ -117,16 +116,16 @@ def _hold_bases(
         ImportBaseGoneError: The project may not read a base, or this node lacks some of its chunks.
     """
     images = (it for it in store.records() if it.is_complete and it.names_of(name.owner))
-    own = store.cache.spaces(layer for each in images for layer in each.layers)
-    spare = store.cache.spare(name.owner, _spare_key(name))
+    own = store.retention.spaces(layer for each in images for layer in each.layers)
+    spare = store.spare.find(name.owner, _spare_key(name))
     for blob_id in blob_ids:
         if blob_id in own:
-            transfer.spaces[blob_id] = own[blob_id]
+            transfer.lease.spaces[blob_id] = own[blob_id]
         elif spare is not None and blob_id == spare.blob:
             transfer.spare_bytes = spare.disk_bytes
         else:  # an id grants no access to the data of another project
             raise ImportBaseGoneError(name)
-        transfer.hold(blob_id)
+        transfer.lease.hold(blob_id)
 
 
 def _in_thread(

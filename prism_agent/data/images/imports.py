@@ -16,13 +16,13 @@ from prism_agent.data.images.manifests import add_layer, config_of_rootfs, parse
 from prism_agent.data.images.records import Layer
 from prism_agent.data.images.remote import damaged_image_error
 from prism_agent.data.images.store import ImageStore
-from prism_agent.data.images.storing import Transfer, storing
+from prism_agent.data.images.transfers import Transfer, storing
 from prism_agent.data.images.worker import process as worker
 from prism_agent.data.images.worker.process import WorkerError
 from prism_agent.data.images.worker.protocol import ArchivedImage
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import add_owner, split_owner
-from prism_contract.limits import IMPORTED_MAX, MIB
+from prism_contract.limits import IMPORTED_MAX
 from prism_daemon_base.objects import known_as, object_reference
 from prism_formats.dockerfile.config import CONFIG_BYTES_MAX
 
@@ -151,8 +151,12 @@ async def _opened(store: ImageStore, path: Path, owner: str) -> AsyncIterator[IO
 
     def check(size_bytes: int) -> None:
         count(size_bytes)
-        store.transfers.ensure_space(loop, "archive", MIB)
+        store.content.make_room_from_thread(loop)
 
-    with storing("archive"), store.cache.scratch(owner) as count, contextlib.ExitStack() as stack:
+    with (
+        storing("archive"),
+        store.content.accounts.scratch(owner) as count,
+        contextlib.ExitStack() as stack,
+    ):
         archive = open_archive(path, store.scratch, check)
         yield await store.transfers.workers.run(owner, stack.enter_context, archive)

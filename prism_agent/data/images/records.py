@@ -1,27 +1,26 @@
-"""The metadata of this node's images: for each image, a record and a configuration file."""
+"""The metadata of this node's images: for each image, a record and a configuration."""
 
-import contextlib
 import hashlib
 import logging
-import os
 import time
-from collections.abc import Iterable, Iterator
-from pathlib import Path
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import msgspec
 
+from prism_agent.data.content.database import Record
+from prism_agent.data.content.records import Records
 from prism_agent.data.images.image import OwnedName
 from prism_agent.data.images.manifests import Descriptor
-from prism_agent.storage.journal import boot_id
 from prism_contract.image_names import SHARED, split_owner
-from prism_daemon_base.files import write_atomically
 from prism_daemon_base.objects import is_object
 
 logger = logging.getLogger(__name__)
 
-#: Minimum interval between writes of an image's last use. Thousands of sandboxes can start with it.
-_WRITE_EVERY_S: Final = 60.0
+#: The kinds of an image's two records in the content store. Their name is its digest.
+IMAGE, _CONFIG = "image", "image-config"
+#: Delay before a pulled image is synced, so that this does not slow down the first command.
+_SYNC_DELAY_S: Final = 3.0
 
 
 class Layer(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -31,7 +30,7 @@ class Layer(msgspec.Struct, frozen=True, omit_defaults=True):
         digest: Digest of its archive, which is not compressed.
         blob: Id of the blob with the archive and its file system.
         size_bytes: Size of that blob with its index. Quotas count this.
-        disk_bytes: Size with duplicate chunks counted once. The image disk limit counts this.
+        disk_bytes: Size with duplicate chunks counted once. The store's limit counts this.
         packed: The compressed archive in the registry from which it came; None if there is none.
     """
 
@@ -61,7 +60,6 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         asked_as: The reference (with owner prefix) that authorizes fetching it from other nodes.
         pulled_as: The reference, with its owner, under which it was pulled; empty means no
             registry.
-        boot_id: If its files were not synced to the disk yet, the boot ID of this machine.
         least_bytes: For a data set that this node loads on demand: the space that it needs at
             least, for its index, its metadata and the chunks that are being read. Otherwise 0.
         is_data_set: Whether the configuration marks the image as a data set.
@@ -75,7 +73,6 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
     is_complete: bool = False
     asked_as: str = ""
     pulled_as: str = ""
-    boot_id: str = ""
     least_bytes: int = 0
     is_data_set: bool = False
 
@@ -109,6 +106,16 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         """The owners of its references. If no reference is left, the last former owner."""
         return {split_owner(each)[0] for each in self.names} or {*self.former_owners[-1:]}
 
+    @property
+    def keeping_owners(self) -> set[str]:
+        """The owners for which the cluster keeps it."""
+        return {split_owner(name)[0] for name, is_kept in self.names.items() if is_kept}
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether it is a complete replica of an image that the cluster keeps."""
+        return self.is_complete and any(self.names.values())
+
     def is_accessible_by(self, owner: str) -> bool:
         """Return whether a project has, or had, a reference. The digest alone grants no access."""
         return not {owner, SHARED}.isdisjoint((*self.owners, *self.former_owners))
@@ -138,41 +145,35 @@ def content_digest(digest: str, blobs: Iterable[str]) -> str:
 
 
 class ImageTable:
-    """The records of all images. Only `write` blocks for long; all others run on the event loop.
+    """The records of all images. Methods run on the event loop, and raise an OSError.
 
     Args:
-        directory: The directory for the files; created if necessary.
+        stored: The records of the content store.
+        on_remove: Called with the digest of an image that was removed.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        directory.mkdir(mode=0o700, exist_ok=True)
+    def __init__(self, stored: Records, on_remove: Callable[[str], None]) -> None:
+        self._stored, self._on_remove = stored, on_remove
         #: The records by image digest.
         self.records: dict[str, ImageRecord] = {}
         self._by_name: dict[str, ImageRecord] = {}
-        #: By digest: the wall clock time of the last use, and the time last written to the file.
-        self._used_s: dict[str, tuple[float, float]] = {}
+        #: The digests of the images without references.
+        self.nameless: set[str] = set()
+        #: By digest: the wall clock time of the last use.
+        self._used_s: dict[str, float] = {}
 
     def load(self) -> None:
-        """Read the records. Skip records that a crash of the machine may have damaged."""
-        loaded = []
-        for path in self._directory.glob("*.json"):
+        """Read the records. Blocking."""
+        for each in self._stored.load(IMAGE):
             try:
-                record = msgspec.json.decode(path.read_bytes(), type=ImageRecord)
+                record = msgspec.json.decode(each.body, type=ImageRecord)
             except msgspec.MsgspecError as error:
-                logger.warning("cannot read an image", extra={"at": str(path), "why": str(error)})
+                logger.warning("cannot read an image", extra={"at": each.name, "why": str(error)})
                 continue
-            if record.boot_id in ("", boot_id()) and path.with_suffix(".config").exists():
-                loaded.append((path.stat(), record))
-        # After a crash, two images can have the same name. The one that was written last keeps it.
-        for status, record in sorted(loaded, key=lambda each: each[0].st_mtime_ns):
-            self.add(record)
-            self._used_s[record.digest] = (status.st_mtime, status.st_mtime)
-            for reference, is_kept in tuple(record.names.items()):
-                self.name(record, reference, is_kept)
-        for path in self._directory.iterdir():
-            if f"sha256:{path.stem}" not in self.records:
-                path.unlink()
+            self.records[each.name], self._used_s[each.name] = record, each.used_s
+            self._by_name |= dict.fromkeys(record.names, record)
+        self.records = dict(sorted(self.records.items(), key=lambda each: each[1].created_s))
+        self.nameless = {digest for digest, each in self.records.items() if not each.names}
 
     def find(self, name: OwnedName) -> ImageRecord | None:
         """Return the image that a project knows by this reference or digest."""
@@ -187,18 +188,20 @@ class ImageTable:
             if split_owner(reference)[0] in (owner, SHARED):
                 yield from ((record, layer) for layer in record.layers)
 
-    def add(self, record: ImageRecord) -> None:
-        """Add a record. `write` stores it."""
+    def add(self, record: ImageRecord, config: bytes) -> None:
+        """Add an image. Call `name` before the next `await`."""
+        self._stored.put(Record(_CONFIG, record.digest, config), sync_in_s=_SYNC_DELAY_S)
         self.records[record.digest] = record
-        self._used_s[record.digest] = (time.time(), time.time())
 
-    def name(self, record: ImageRecord, reference: str, is_kept: bool) -> ImageRecord | None:
-        """Point a reference at an image. Return the image that had the reference before, if any."""
+    def name(self, record: ImageRecord, reference: str, is_kept: bool) -> None:
+        """Point a reference at an image. This counts as a use."""
         older = self._by_name.get(reference)
         if older is not None and older is not record:
             self.remove_names(older, [reference])
         self._by_name[reference], record.names[reference] = record, is_kept
-        return None if older is record else older
+        self.nameless.discard(record.digest)
+        self._used_s[record.digest] = time.time()
+        self.write(record)
 
     def remove_names(self, record: ImageRecord, references: Iterable[str]) -> None:
         """Remove references from an image. The image itself stays."""
@@ -206,44 +209,44 @@ class ImageTable:
             del record.names[reference], self._by_name[reference]
             owner = split_owner(reference)[0]
             record.former_owners = [*(it for it in record.former_owners if it != owner), owner]
+        if not record.names:
+            self.nameless.add(record.digest)
+        self.write(record)
 
-    def remove(self, record: ImageRecord) -> None:
-        """Forget an image, and remove its files."""
-        self.remove_names(record, record.names)
-        del self.records[record.digest], self._used_s[record.digest]
-        for suffix in ("json", "config"):
-            self._path(record.digest, suffix).unlink(missing_ok=True)
+    def remove(self, digest: str) -> None:
+        """Forget an image. The collector removes its blobs."""
+        for kind in (IMAGE, _CONFIG):
+            self._stored.delete(kind, digest)
+        if (record := self.records.pop(digest, None)) is not None:
+            self.remove_names(record, record.names)
+            self.nameless.discard(digest)
+            self._used_s.pop(digest, None)
+            self._on_remove(digest)
 
-    def write(self, digest: str, data: bytes, *, durable: bool) -> None:
-        """Store an encoded record. Blocking."""
-        write_atomically(self._path(digest, "json"), data, durable)
-        if digest not in self.records:  # it was removed meanwhile
-            self._path(digest, "json").unlink(missing_ok=True)
-
-    def write_config(self, digest: str, data: bytes) -> None:
-        """Store the configuration of an image."""
-        write_atomically(self._path(digest, "config"), data, durable=False)
+    def write(self, record: ImageRecord) -> None:
+        """Pass a changed record to the content store, unless the image was removed."""
+        if self.records.get(record.digest) is record:
+            stored = Record(
+                IMAGE,
+                record.digest,
+                msgspec.json.encode(record),
+                tuple(record.blobs),
+                owner=min(record.owners, default=""),
+                cached_bytes=None if record.is_saved else record.size_bytes,
+                used_s=self.last_use_s(record.digest),
+            )
+            self._stored.put(stored, sync_in_s=_SYNC_DELAY_S)
 
     def read_config(self, digest: str) -> bytes:
-        """Return the configuration of an image.
-
-        Raises:
-            OSError: It cannot be read.
-        """
-        return self._path(digest, "config").read_bytes()
+        """Return the configuration of an image; empty if it is gone. Thread-safe."""
+        stored = self._stored.get(_CONFIG, digest)
+        return stored.body if stored else b""
 
     def last_use_s(self, digest: str) -> float:
         """Return the wall clock time of an image's last use, or 0 if it is gone. Thread-safe."""
-        return self._used_s.get(digest, (0.0, 0.0))[0]
+        return self._used_s.get(digest, 0.0)
 
     def touch(self, digest: str) -> None:
         """Record that an image is used now."""
-        now_s, written_s = time.time(), self._used_s[digest][1]
-        if now_s - written_s > _WRITE_EVERY_S:
-            written_s = now_s
-            with contextlib.suppress(OSError):
-                os.utime(self._path(digest, "json"))
-        self._used_s[digest] = (now_s, written_s)
-
-    def _path(self, digest: str, suffix: str) -> Path:
-        return self._directory / f"{digest.removeprefix('sha256:')}.{suffix}"
+        self._used_s[digest] = time.time()
+        self._stored.touch(IMAGE, digest)

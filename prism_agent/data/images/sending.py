@@ -17,7 +17,7 @@ from prism_agent.data.images.network.client import RegistryClient
 from prism_agent.data.images.records import ImageRecord, Layer
 from prism_agent.data.images.remote import damaged_image_error
 from prism_agent.data.images.store import ImageStore, not_here
-from prism_agent.data.images.storing import storing
+from prism_agent.data.images.transfers import storing
 from prism_agent.data.images.worker import process as worker
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import ImageName, parse_image

@@ -13,9 +13,7 @@ class ImageSettings:
     Attributes:
         registries: Which registries to use, and how.
         credentials: File with credentials, in the format of Docker's config.json.
-        disk_bytes: Disk space for images; None means half of the disk.
     """
 
     registries: Registries = field(default_factory=Registries)
     credentials: Path | None = None
-    disk_bytes: int | None = None

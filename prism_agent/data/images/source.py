@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from typing import Protocol
 
+from prism_agent.data.content.progress import PullProgress
 from prism_agent.data.images.errors import ImageUnusableError
 from prism_agent.data.images.image import Image
-from prism_agent.data.images.pull import PullProgress
 from prism_agent.data.images.store import ImageStore
 from prism_contract.image_names import short_name
 from prism_contract.limits import NODE_IMAGES_BYTES_MAX, NODE_IMAGES_MAX

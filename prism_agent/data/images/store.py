@@ -1,29 +1,38 @@
-"""The images on this node: pulls them when sandboxes need them, and removes old ones."""
+"""The images on this node: finds, pulls, adds and removes them."""
 
 import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine
-from pathlib import Path
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterable,
+    Mapping,
+)
 from typing import Self
 
-from prism_agent.data.chunks.store import ChunkStore
-from prism_agent.data.images.cache import ImageCache
+from prism_agent.data.chunks.fetcher import Source
+from prism_agent.data.content.kind import Charge, Kind
+from prism_agent.data.content.progress import OnProgress
+from prism_agent.data.content.store import ContentStore
+from prism_agent.data.images.assembler import ImageAssembler
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.data.images.errors import ImageError, ImageForgedError, ImageUnusableError
 from prism_agent.data.images.image import Image, OwnedName, StoredImage
-from prism_agent.data.images.layers import LayerFiles
-from prism_agent.data.images.loading import Loader, Offer
+from prism_agent.data.images.layer_files import LayerFiles
 from prism_agent.data.images.manifests import Configuration, digest_of, parse_config
-from prism_agent.data.images.pull import OnProgress
-from prism_agent.data.images.puller import Puller
-from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
+from prism_agent.data.images.offers import Offer, Offers
+from prism_agent.data.images.pulls import Puller
+from prism_agent.data.images.records import IMAGE, ImageRecord, ImageTable, Layer
 from prism_agent.data.images.remote import RegistryReader
+from prism_agent.data.images.retention import Retention, SpareLayers
 from prism_agent.data.images.settings import ImageSettings
-from prism_agent.data.images.storing import Transfer, Transfers, storing
+from prism_agent.data.images.transfers import Transfer, Transfers, storing
 from prism_agent.data.images.worker.process import FairWorkerPool
-from prism_agent.data.images.writer import ImageWriter
 from prism_agent.storage.file_remover import remove_tree
 from prism_contract.errors import NotFoundError
 from prism_contract.image_names import SHARED, parse_image
@@ -32,8 +41,6 @@ logger = logging.getLogger(__name__)
 
 #: Maximum number of concurrent short worker tasks.
 _WORKERS_MAX = 4
-#: Interval of the garbage collection of images.
-_GC_INTERVAL_S = 1.0
 
 # The method `list` hides the type in the class.
 _StoredImages = list[StoredImage]
@@ -46,20 +53,20 @@ def problem() -> str:
     return "" if os.geteuid() == 0 else "prism-agent does not run as root"
 
 
-class ImageStore:
+class ImageStore(Kind):
     """The container images of this node. Pulls work within an `async with` block.
 
     Image names are per project (`OwnedName`). Equal chunks are stored once.
 
     Args:
-        directory: Directory for the images; created if necessary.
-        settings: The registries, the credentials file and the disk limit.
+        content: Stores them. Open it after this call, and before the block.
+        settings: The registries and the credentials file.
         in_use: Returns the digests of the images that sandboxes use. They are never removed.
     """
 
     def __init__(
         self,
-        directory: Path,
+        content: ContentStore,
         settings: ImageSettings,
         in_use: Callable[[], Collection[str]] = tuple,
     ) -> None:
@@ -69,61 +76,38 @@ class ImageStore:
         self._in_use = in_use
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[None]] = set()
-        directory.mkdir(mode=0o700, exist_ok=True)
+        self.content, content.kinds[IMAGE] = content, self
         #: For files that are removed soon. It is emptied at the start.
-        self.scratch = directory / "tmp"
+        self.scratch = content.directory / "tmp"
         #: The credentials for registries, to which the session adds those of the cluster.
         self.credentials = Credentials(settings.credentials)
         self._remote = RegistryReader(self.credentials, settings.registries)
-        self.chunks = ChunkStore(directory / "chunks")
-        self._table = ImageTable(directory / "records")
-        self.cache = ImageCache(
-            directory / "spare", self.chunks, self._table, settings.disk_bytes, self._used_digests,
-            self._release, lambda: bool(self.files.unpack_reason),
-        )  # fmt: skip
-        self.loader = Loader(self.chunks, self._table, self.cache, self._remote)
-        self.fetcher = self.loader.fetcher
-        self.files: LayerFiles = LayerFiles(
-            directory / "unpacked", self.chunks, self.fetcher, self._is_data_set
-        )
-        self.transfers = Transfers(self.chunks, self._table, self.cache)
+        self.chunks, self.fetcher, self.loader = content.chunks, content.fetcher, content.loader
+        self._table = table = ImageTable(content.records, self._record_removal)
+        self.files = files = LayerFiles(content, self._is_data_set)
+        self.spare = SpareLayers(content)
+        self.retention = Retention(table, self.spare, lambda: bool(files.unpack_reason))
+        self.offers = Offers(content, table, self.retention, self._remote)
+        self.transfers = Transfers(content, table, self.retention)
         #: For short tasks that parse user input.
         self.workers = FairWorkerPool(_WORKERS_MAX)
-        self._writer = ImageWriter(
-            self.chunks, self._table, self.cache, self.loader, self.files, in_use, self._start,
-            lambda: self.on_change(),
-        )  # fmt: skip
-        self.forgeries, self.suspect = self._writer.forgeries, self._writer.suspect
-        self.is_intact, self.keep_scrubbing = self._writer.is_intact, self._writer.keep_scrubbing
+        self._assembler = ImageAssembler(
+            content, table, self.retention, self.offers, files, in_use, self._start
+        )
+        self.forgeries, self.suspect = self._assembler.forgeries, self._assembler.suspect
+        self.is_intact = self._assembler.is_intact
         self.puller = Puller(
-            self._remote, self.transfers, self._writer, self.fetcher, self._group, self.begin,
+            self._remote, self.transfers, self._assembler, self.fetcher, self._group, self.begin,
             self._image,
         )  # fmt: skip
         #: By the digest: the last image that `find` has returned. Most starts need the same ones.
         self._loaded: dict[str, Image] = {}
-        #: Called when an image or a reference was added or removed, or an image became complete.
-        self.on_change: Callable[[], None] = lambda: None
 
     async def __aenter__(self) -> Self:
-        """Remove what an earlier agent process has left unfinished."""
-        self.cache.on_remove = self._record_removal
-        await asyncio.to_thread(self._recover)
-        await self.cache.recover()
-        self.loader.open()
         await self._group.__aenter__()
-        # Measure in the background: a large store takes many seconds, and sandboxes must not wait.
-        self._start(self.loader.run(self.chunks.measure))
-        self._writer.open()
         if self.files.unpack_reason and not self.problem:
             logger.info("images are loaded completely and unpacked: %s", self.files.unpack_reason)
         return self
-
-    def _recover(self) -> None:
-        remove_tree(self.scratch, ignore_errors=True)
-        self.scratch.mkdir(mode=0o700)
-        self._table.load()
-        self.chunks.recover()
-        self.files.recover()
 
     async def __aexit__(self, *error: object) -> None:
         """Cancel all pulls. Sandboxes keep their images."""
@@ -131,34 +115,22 @@ class ImageStore:
             pull.cancel()
         for task in self._tasks:
             task.cancel()
-        try:
-            await self._group.__aexit__(None, None, None)
-        finally:
-            await asyncio.to_thread(self.loader.close)
-            await self.files.close(is_needed=bool(self._in_use()))
+        await self._group.__aexit__(None, None, None)
 
     def _start(self, work: Coroutine[None, None, None]) -> None:
         task = self._group.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _used_digests(self) -> set[str]:
-        """Return the digests of images that sandboxes use, or that a caller is about to get."""
-        pulled = (self._table.find(name) for name in self.puller.running)
-        return {*self._in_use(), *self._writer.kept, *(each.digest for each in pulled if each)}
-
     def _is_data_set(self, blob_id: str) -> bool:
         """Return whether a blob is a data set. Thread-safe."""
         records = tuple(self._table.records.values())
         return any(each.is_data_set and blob_id in each.blobs for each in records)
 
-    def _release(self, blob_id: str) -> None:
-        self.files.release(blob_id)
-        self.loader.forget(blob_id)
-
     def _record_removal(self, digest: str) -> None:
         self._loaded.pop(digest, None)
-        self.on_change()
+        self.retention.has_replica.pop(digest, None)
+        self.content.on_change()
 
     def check_usable(self, name: object) -> None:
         """Raise an ImageUnusableError if this node cannot use container images."""
@@ -303,12 +275,12 @@ class ImageStore:
         """Raise an ImageDiskFullError if using an image would exceed the project's share."""
         record = self._table.records.get(image.digest)
         if owner and record is not None and record.digest not in self._in_use():
-            name = OwnedName(owner, image.reference)
-            self.cache.check_share(name, self.cache.needs_of(record))
+            with storing(image.reference):
+                self.content.accounts.check_share(owner, self.retention.needs_of(record))
 
     def keep(self, image: Image) -> contextlib.AbstractContextManager[None]:
         """Pin an image until the end of the block."""
-        return self._writer.keep(image.digest)
+        return self._assembler.keep(image.digest)
 
     # ── pull ──
 
@@ -376,8 +348,10 @@ class ImageStore:
         """
         parsed = parse_config(str(name), config)
         async with self.begin(name, 0) as transfer:
-            layers = await self._writer.take(transfer, parsed, offer, report)
-            return self._image(await self._writer.add(transfer, parsed, layers, is_kept), str(name))
+            layers = await self._assembler.take(transfer, parsed, offer, report)
+            return self._image(
+                await self._assembler.add(transfer, parsed, layers, is_kept), str(name)
+            )
 
     async def save_as(self, image: Image, reference: str) -> None:
         """Keep a complete image as an object. Raises an ImageError."""
@@ -392,8 +366,8 @@ class ImageStore:
             ImageError: It cannot be used or stored.
         """
         if not transfer.is_complete:
-            await self._writer.complete_transfer(transfer, config, layers, lambda _: None)
-        record = await self._writer.add(transfer, config, layers, not transfer.is_cache)
+            await self._assembler.complete_transfer(transfer, config, layers, lambda _: None)
+        record = await self._assembler.add(transfer, config, layers, not transfer.is_cache)
         return self._describe(record, self._in_use())
 
     # ── complete ──
@@ -405,14 +379,13 @@ class ImageStore:
             DataUnavailableError: Some of the data is not available from any source.
             ImageError: It cannot be stored, or is forged.
         """
-        await self._writer.complete(self.record(image), image.reference, on_progress)
+        await self._assembler.complete(self.record(image), image.reference, on_progress)
 
     async def persist(self, image: Image) -> None:
         """Complete an image, and sync it to the disk so that it survives a crash of the machine."""
         await self.complete(image)
-        if (record := self.record(image)).boot_id:
-            with storing(image.reference):
-                await self._writer.sync(record)
+        with storing(image.reference):
+            await self.content.records.persist(IMAGE, self.record(image).digest)
 
     def read_failure_reason(self, digest: str, mounted_s: float, since_s: float | None) -> str:
         """Return why a read of an image's layers has failed; see `LayerFiles.read_failure_reason`.
@@ -446,31 +419,68 @@ class ImageStore:
             names = record.tags_of(name.owner)
         if record is None or not names:
             raise not_here(name)
-        self._table.remove_names(record, (each.reference for each in names))
         with storing(name):
-            if record.names or record.digest in self._used_digests():
-                self.on_change()
-                await self._writer.write(record)
-            else:
-                await self.cache.delete(record)
+            self._table.remove_names(record, (each.reference for each in names))
+            if not record.names and record.digest not in self.names_in_use():
+                self._table.remove(record.digest)
+            self.content.on_change()
+            await self.content.collector.collect(record.blobs)
+            await self.content.records.commit()
+            await self.content.records.flush()
 
-    async def delete_unused(self) -> None:
-        """Delete each image that has no reference any more, after its last use.
+    # ── for the content store ──
 
-        Runs until cancelled. Do not call it before `in_use` knows all sandboxes of the node.
-        """
-        while True:
-            await asyncio.sleep(_GC_INTERVAL_S)
-            nameless = [each for each in self._table.records.values() if not each.names]
-            used = self._used_digests() if nameless else set()
-            unused = [each for each in nameless if each.digest not in used]
-            try:
-                for record in unused:
-                    self.cache.forget(record)
-                blobs = {blob for record in unused for blob in record.blobs}
-                await self.cache.collect(blobs | self.loader.pop_opened())
-            except OSError as error:
-                logger.warning("cannot delete an image", extra={"error": str(error)})
+    def recover(self) -> None:
+        """Load the images, and remove what an earlier agent process has left unfinished."""
+        remove_tree(self.scratch, ignore_errors=True)
+        self.scratch.mkdir(mode=0o700)
+        self._table.load()
+        self.files.recover()
+
+    def expire(self) -> None:
+        """Delete each image that has no reference any more, after its last use."""
+        if self._table.nameless:
+            for digest in sorted(self._table.nameless - self.names_in_use()):
+                self._table.remove(digest)
+
+    def names_in_use(self) -> set[str]:
+        """Return the digests of images that sandboxes use, or that a caller is about to get."""
+        pulled = (self._table.find(name) for name in self.puller.running)
+        return {*self._in_use(), *self._assembler.kept, *(each.digest for each in pulled if each)}
+
+    def on_evicted(self, name: str) -> None:
+        """Forget an image."""
+        logger.info("removing an unused image", extra={"image": name})
+        self._table.remove(name)
+
+    def on_removed(self, blob_id: str) -> None:
+        """Remove the unpacked files of a layer, and forget its sources."""
+        self.files.release(blob_id)
+        self.offers.forget(blob_id)
+
+    async def evictable_blobs(self) -> set[str]:
+        """Return the data sets that may lose chunks."""
+        return await self.retention.evictable_blobs()
+
+    def charges(self) -> Iterable[Charge]:
+        """Return the layers of the images that are saved or in use."""
+        return self.retention.charges(self.names_in_use())
+
+    def sources(self, blob_id: str) -> Iterable[Source]:
+        """Return the nodes and the registries with a layer."""
+        return self.offers.sources(blob_id)
+
+    def is_on_demand(self, blob_id: str) -> bool:
+        """Return whether a blob is a data set of which this node gets only what is read."""
+        return any(it.is_on_demand and blob_id in it.blobs for it in tuple(self.records()))
+
+    def to_complete(self) -> Mapping[str, Callable[[], Awaitable[None]]]:
+        """Return the images that are fetched in the background."""
+        return self._assembler.to_complete()
+
+    def complete_blobs(self) -> Iterable[str]:
+        """Return the layers of the complete images."""
+        return (layer.blob for each in self.records() if each.is_complete for layer in each.layers)
 
 
 def not_here(name: OwnedName) -> NotFoundError:

@@ -18,7 +18,7 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.segment import CHECKPOINT, HAS_CHANGES, Entry, Place, damaged
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX
-from prism_agent.data.snapshots.layer import MANIFEST_BYTES_MAX, decode_manifest
+from prism_agent.data.snapshots.layer_format import MANIFEST_BYTES_MAX, decode_manifest
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.tree import Piece, Tree, apply, memory_bytes_of

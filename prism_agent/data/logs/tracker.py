@@ -21,7 +21,7 @@ from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.segment import HAS_FILES, Place, compress
 from prism_agent.data.logs.steps import Checkpoint, Delta, StepRecord, encode_places
 from prism_agent.data.snapshots.inodes import Tables
-from prism_agent.data.snapshots.layer import data_chunk_sizes, encode_manifest
+from prism_agent.data.snapshots.layer_format import data_chunk_sizes, encode_manifest
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.saving import DiskAccess, DiskReader, Level
 from prism_agent.data.snapshots.scan import is_unchanged

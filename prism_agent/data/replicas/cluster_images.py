@@ -12,12 +12,11 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Source, SourceError
 from prism_agent.data.chunks.neighbours import Channels, NodeSource
+from prism_agent.data.content.progress import Fetches, OnProgress, PullProgress
 from prism_agent.data.images.errors import ImageError
-from prism_agent.data.images.fetches import Fetches
 from prism_agent.data.images.image import Image, OwnedName
-from prism_agent.data.images.loading import Offer
 from prism_agent.data.images.manifests import digest_of
-from prism_agent.data.images.pull import OnProgress, PullProgress
+from prism_agent.data.images.offers import Offer
 from prism_agent.data.images.records import ImageRecord, content_digest
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.images.store import ImageStore
@@ -87,8 +86,8 @@ class ClusterImages:
         self._channels = Channels()
         store.puller.ask_cluster = self._ask_before_pull
         store.forgeries.report = self._report_forgery
-        store.cache.ask_for_replica = self._has_replica
-        store.loader.find_sources = self._find_sources
+        store.retention.ask_for_replica = self._has_replica
+        store.offers.find_sources = self._find_sources
 
     def find(self, reference: str) -> Image | None:
         """Return an image that is on this node, or None."""

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 
-from prism_agent.data.images.cache import is_saved
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.image_names import OTHER_DATA, short_name, split_owner
@@ -28,8 +27,10 @@ def build_inventory(
             filter(is_object, record.names), not images.is_intact(record)
         )
     # A damaged replica does not count, but its other chunks may be the last ones.
-    saved = filter(is_saved, images.records()) if images.chunks.damaged else ()
-    if snapshots.layers.chunks.damaged or not all(map(images.is_intact, saved)):
+    caches_only = (it.blobs for it in images.records() if not it.is_saved)
+    saved = (it for it in images.records() if it.is_saved)
+    damaged = images.chunks.damaged
+    if damaged and (damaged.difference(*caches_only) or not all(map(images.is_intact, saved))):
         others = [*others, "damaged data that no replica has repaired"]
     is_partial_by_reference |= {
         (OTHER_DATA + each)[:INVENTORY_REFERENCE_LENGTH_MAX]: False for each in others

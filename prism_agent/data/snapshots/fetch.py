@@ -1,7 +1,6 @@
 """Gets snapshots from other nodes, from the object store, or from other regions."""
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, TypeAlias
@@ -12,8 +11,9 @@ from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Source
-from prism_agent.data.images.fetches import Fetches
-from prism_agent.data.images.pull import OnProgress
+from prism_agent.data.content.leases import Lease
+from prism_agent.data.content.progress import Fetches, OnProgress
+from prism_agent.data.snapshots.machines import fetch_memory
 from prism_agent.data.snapshots.messages import from_proto
 from prism_agent.data.snapshots.snapshot import (
     Snapshot,
@@ -26,18 +26,12 @@ from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.errors import PrismError
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.rpc.status import to_status
-from prism_daemon_base.cancellation import join_thread
-
-logger = logging.getLogger(__name__)
 
 #: Takes a reference. Returns what the leader says about it, and the sources, the best first.
 Locate: TypeAlias = Callable[[str], Awaitable[tuple[image_pb2.FindImageResponse, Sequence[Source]]]]
 #: Maximum attempts of a transfer whose sources fail, and the retry delay.
 _ATTEMPTS: Final = 4
 _RETRY_S: Final = 1.0
-#: Delay before the rest of a snapshot is fetched, so that the fetch does not slow down the first
-#: command; and the retry delay after a failure.
-_COMPLETION_DELAY_S, _COMPLETION_RETRY_S = 3.0, 30.0
 #: Maximum number of snapshots through which a layer is looked up. Hundreds can share a layer.
 _ASKED_SNAPSHOTS_MAX: Final = 4
 _PAUSED: Final = snapshot_pb2.SNAPSHOT_KIND_PAUSED
@@ -60,13 +54,13 @@ class SnapshotFetcher:
         self, store: SnapshotStore, locate: Locate, through_leader: Callable[[str], Source]
     ) -> None:
         self._store = store
-        self._fetcher = store.layers.fetcher
+        self._fetcher = store.layers.loader.fetcher
         self._locate = locate
         self._through_leader = through_leader
         #: By the name of a snapshot that is arriving, or lacks chunks: its layers and sources.
         self._offers: dict[str, tuple[Sequence[str], Sequence[Source]]] = {}
         self._arriving: set[str] = set()
-        store.layers.find_sources = self._sources
+        store.find_sources = self._sources
         self._fetches = Fetches()
 
     def _sources(self, blob_id: str) -> Iterator[Source]:
@@ -75,9 +69,9 @@ class SnapshotFetcher:
         # Complete snapshots count too, because the disk can lose their chunks.
         having = [each for each in self._store.all() if blob_id in each.blobs]
         offers = {each.name: (each.blobs, ()) for each in having}
-        offers |= self._offers.copy()
+        offers |= self._open_offers()
         # Ask first for the snapshots of sandboxes: the others may have been removed.
-        used, failed = self._layers_in_use(), list[Source]()
+        used, failed = {*self._store.users().values()}, list[Source]()
         in_use = {it.name for it in having if it.blobs in used}
         names = [name for name in reversed(offers) if blob_id in offers[name][0]]
         names.sort(key=lambda name: name not in self._arriving and name not in in_use)
@@ -89,36 +83,13 @@ class SnapshotFetcher:
                     yield source
         yield from failed
 
-    def _layers_in_use(self) -> set[Sequence[str]]:
-        """Return the layers of each sandbox."""
-        return set(self._store.users().values()) if self._store.users else set()
-
-    async def complete_in_background(self) -> None:
-        """Complete the snapshots whose layers sandboxes use. Runs until cancelled."""
-
-        async def load(snapshot: Snapshot) -> None:
-            try:
-                await self._store.fetch_missing_chunks(snapshot, can_wait=True)
-            except Exception as error:  # a bad source response must not crash the agent
-                is_bug = not isinstance(error, PrismError)
-                logger.warning("a snapshot stays incomplete: %s", error, exc_info=is_bug)
-                await asyncio.sleep(_COMPLETION_RETRY_S)
-            finally:
-                loading.remove(snapshot.name)
-
-        previously_wanted, loading = set[str](), set[str]()
-        async with asyncio.TaskGroup() as group:
-            while True:
-                await asyncio.sleep(_COMPLETION_DELAY_S)
-                incomplete = {each.name: each for each in self._store.all() if each.is_partial}
-                for name in self._offers.keys() - incomplete.keys() - self._arriving:
-                    del self._offers[name]
-                used = self._layers_in_use() if incomplete else ()
-                wanted = {name for name, each in incomplete.items() if (each.blobs or None) in used}
-                for name in sorted((wanted & previously_wanted) - loading):
-                    loading.add(name)
-                    group.create_task(load(incomplete[name]))
-                previously_wanted = wanted
+    def _open_offers(self) -> dict[str, tuple[Sequence[str], Sequence[Source]]]:
+        """Return the offers of the snapshots that are arriving or partial. Thread-safe."""
+        return {
+            name: offer
+            for name, offer in self._offers.copy().items()
+            if name in self._arriving or ((known := self._store.find(name)) and known.is_partial)
+        }
 
     async def fetch(self, name: str, on_progress: OnProgress) -> None:
         """Get a snapshot, unless this node has it.
@@ -151,33 +122,41 @@ class SnapshotFetcher:
         snapshot = from_proto(snapshot_pb2.Snapshot.FromString(found.config), found.parent)
         if snapshot.name != name:
             raise SnapshotError(f"snapshot {plain_name(name)}: the leader has sent another one")
-        self._offers.pop(name, None)
+        self._offers = self._open_offers()
         self._offers[name] = snapshot.blobs, sources
         self._arriving.add(name)
         try:
-            with self._store.layers.holding(snapshot.blobs):
+            with self._store.content.lease(snapshot.blobs, owner=snapshot.owner) as lease:
+                self._admit(snapshot, lease)
                 await self._store_snapshot(snapshot, found, on_progress)
         finally:  # it may be complete although this call is cancelled
             self._arriving.discard(name)
-            self._store.on_change()
+            self._store.content.on_change()
+
+    def _admit(self, snapshot: Snapshot, lease: Lease) -> None:
+        """Charge a project for the layers that its snapshots here lack. Raises an OSError."""
+        own = (each for each in self._store.all() if each.owner == snapshot.owner)
+        known, accounts = {it for each in own for it in each.blobs}, self._store.content.accounts
+        if accounts.charge(lease, sum(size for it, size in snapshot.layers if it not in known)):
+            accounts.check_share(snapshot.owner, lease.spaces)
 
     async def _store_snapshot(
         self, snapshot: Snapshot, found: image_pb2.FindImageResponse, on_progress: OnProgress
     ) -> None:
-        layers = self._store.layers
+        loader = self._store.content.loader
         if layers_digest(snapshot.blobs) != found.content_digest:
             name = plain_name(snapshot.name)
             raise SnapshotError(f"snapshot {name}: its node has described it wrongly")
-        await layers.prepare(snapshot.blobs)
+        if snapshot.layers:
+            loader.run_ahead(self._store.layers.files.prepare)
+        await loader.prepare(snapshot.blobs)
         if snapshot.is_machine:
-            layers.prefetch_memory(snapshot.blobs[0])
+            loader.run_ahead(fetch_memory, loader.fetcher, snapshot.blobs[0])
         # Fetch everything now if the sources may disappear: another region sends only to a waiting
         # sandbox, and a paused sandbox's snapshot is removed when it resumes.
         sources_may_disappear = found.sender or snapshot.kind == _PAUSED
-        if snapshot.layers and (sources_may_disappear or layers.has_all(snapshot.blobs)):
+        if snapshot.layers and (sources_may_disappear or loader.has_all(snapshot.blobs)):
             async with self._fetches.turn(found.sender):
-                await layers.complete(snapshot.blobs, snapshot.owner, on_progress)
-            await layers.sync()
+                await loader.complete(snapshot.blobs, snapshot.owner, on_progress)
             snapshot = msgspec.structs.replace(snapshot, is_partial=False)
-        loop = asyncio.get_running_loop()
-        await join_thread(loop.run_in_executor(None, self._store.put, snapshot))
+        await self._store.put(snapshot, waits_for_disk=True)

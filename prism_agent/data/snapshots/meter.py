@@ -58,6 +58,7 @@ class SnapshotMeter:
         self, store: SnapshotStore, used: Callable[[], Iterable[tuple[str, _Stack]]]
     ) -> None:
         self._store, self._used = store, used
+        store.sizes = self.sizes
         self._by_owner = defaultdict[str, _Measurement](_Measurement)
 
     def sizes(self) -> dict[str, int]:
@@ -89,7 +90,7 @@ class SnapshotMeter:
             current[owner].stacks.add(stack)
         for owner in self._by_owner.keys() - current.keys():
             del self._by_owner[owner]
-            self._store.on_change()
+            self._store.content.on_change()
         for owner, data in current.items():
             if data != (old := self._by_owner[owner]).data:
                 try:
@@ -102,7 +103,7 @@ class SnapshotMeter:
                     continue
                 self._by_owner[owner], cpu_s = new, cpu_s + took_s
                 if new.sizes != old.sizes:
-                    self._store.on_change()
+                    self._store.content.on_change()
         return cpu_s
 
     def _snapshots(self) -> list[Snapshot]:

@@ -15,7 +15,7 @@ from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.disk import Disks, mount_again, wait_until_released
 from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.disks.freeze import recording_freeze
-from prism_agent.data.snapshots import layer
+from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
 from prism_agent.data.snapshots.inodes import Tables
 from prism_agent.data.snapshots.reading import (
@@ -130,8 +130,8 @@ def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
     blob = chunks.open(blob_id)
     need(len(blob.index.data))
     try:
-        changes = layer.read_manifest(blob)
-        tree, sizes = apply(lower, changes), layer.check_chunks(changes, blob.index)
+        changes = layer_format.read_manifest(blob)
+        tree, sizes = apply(lower, changes), layer_format.check_chunks(changes, blob.index)
     except ValueError as error:
         raise OSError(errno.EIO, f"a layer is damaged: {error}") from None
     need(memory_bytes := memory_bytes_of(tree))
@@ -226,7 +226,7 @@ def save_tree(
     with chunks.drafting() as path:
         draft = _Draft(chunks, path, [*lower, *others], lambda _: check_reserve(chunks.directory))
         sizes = {name: size for each in (*lower, *others) for name, size in each.chunks.items()}
-        missing = [it for it in layer.data_chunk_sizes(changes) if it.hex() not in sizes]
+        missing = [it for it in layer_format.data_chunk_sizes(changes) if it.hex() not in sizes]
         sizes.update((draft.store(data).hex(), len(data)) for data in read(missing))
         files = (file for each in changes for file in each.directory.files.values())
         if any(sizes[it.chunk.hex()] != it.chunk_bytes for file in files for it in file.pieces):
@@ -362,7 +362,7 @@ class _Draft:
 
     def finish(self, changes: list[Change], tree: Tree, hold: Callable[[str], None]) -> Level:
         try:
-            encoded = layer.encode(changes, tree)
+            encoded = layer_format.encode(changes, tree)
         except ValueError as error:
             raise OSError(errno.EFBIG, str(error)) from None
         sizes = {digest.hex(): size for digest, size in encoded.data.items()}

@@ -17,8 +17,6 @@ from prism_contract import errors
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.origins import BY_SANDBOX
 
-VERSION = 1
-
 
 class SnapshotError(errors.PrismError):
     """A snapshot cannot be created or used."""
@@ -53,8 +51,7 @@ class SnapshotUnusableError(SnapshotError, errors.WrongStateError):
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The record of a snapshot. The field names are part of the file format."""
 
-    version: int = VERSION
-    #: The name of the snapshot's directory. It differs from node to node.
+    #: The id of this copy. It differs from node to node.
     id: str
     #: The id of the object, with the owner in front: evals.17/@….
     name: str
@@ -98,9 +95,6 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     expire_time_s: float = 0.0
     #: Serialized prism.sandbox.v1.SandboxSpec of the sandbox.
     spec: bytes
-    #: If it is temporary, the boot ID of this machine: its files were not synced to the disk,
-    #: so they may be damaged after a reboot.
-    boot_id: str = ""
     #: Whether this is a replica of a snapshot that another node created.
     is_copy: bool = False
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, TypeAlias
 
+from prism_agent.data.content.progress import PullProgress
 from prism_agent.data.images.image import Image
-from prism_agent.data.images.pull import PullProgress
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.snapshots import filling, machines
@@ -87,7 +87,7 @@ class ImagesAndSnapshots:
         layers, blobs = self._snapshots.layers, snapshot.blobs
         image = replace(image, reference=reference, disk_bytes=snapshot.disk_bytes)
         if snapshot.is_machine:
-            make_disk = partial(machines.make_disk, layers.fetcher, blobs[0])
+            make_disk = partial(machines.make_disk, layers.loader.fetcher, blobs[0])
             return replace(image, saved=layers.stack(blobs), make_disk=make_disk, is_machine=True)
         if not layers.files.unpack_reason:
             image = replace(image, saved=layers.stack(blobs), saved_bytes=snapshot.file_bytes)

@@ -1,28 +1,22 @@
-"""The snapshots on this node: a directory for each, with its record.
-
-The data of a snapshot is in layers (`layers.py`).
-A directory that is not complete has the prefix `new-`. The next agent process removes it.
-"""
+"""The snapshots on this node. Each is a record of the content store, which keeps its layers."""
 
 import asyncio
-import contextlib
 import logging
-import threading
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
-from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
+from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK, SNAPSHOT_KIND_PAUSED
 
-from prism_agent.data.chunks.fetcher import DataUnavailableError
-from prism_agent.data.chunks.scrubber import Scrubber
+from prism_agent.data.chunks.fetcher import DataUnavailableError, Source
+from prism_agent.data.content.database import Record
+from prism_agent.data.content.kind import Charge, Kind
+from prism_agent.data.content.progress import OnProgress
 from prism_agent.data.disks.user import GuestMemory
-from prism_agent.data.images.pull import OnProgress
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.machines import SavedBlob
 from prism_agent.data.snapshots.snapshot import (
-    VERSION,
     Snapshot,
     SnapshotError,
     SnapshotQuotaError,
@@ -31,80 +25,37 @@ from prism_agent.data.snapshots.snapshot import (
     layers_digest,
     plain_name,
 )
-from prism_agent.storage.directory import sync_path
-from prism_agent.storage.file_remover import remove_tree
-from prism_agent.storage.journal import boot_id
 from prism_contract.errors import AlreadyExistsError
+from prism_contract.image_names import split_owner
 from prism_contract.limits import MIB
-from prism_daemon_base.cancellation import join_thread
-from prism_daemon_base.files import sync_directory, write_atomically
 
 logger = logging.getLogger(__name__)
 
-_RECORD: Final = "snapshot"
-_DRAFT_PREFIX: Final = "new-"
+_KIND: Final = "snapshot"
 #: Delay before a fork snapshot is reported. The snapshot is removed after the report, which would
 #: slow down the first command in a fork.
 _REPORT_DELAY_S: Final = 0.5
-#: Interval of the garbage collection of layers.
-_COLLECT_INTERVAL_S: Final = 1.0
 
 
-class SnapshotStore:
+class SnapshotStore(Kind):
     """The snapshots on this node. Methods that are not coroutines do not block, except `recover`.
 
     Args:
-        directory: The directory, on the file system of the sandboxes. Created if necessary.
-        layers: Their layers.
-        on_change: Called on the event loop after a snapshot was added, completed or removed.
+        layers: Their layers. Open the content store after this call.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        layers: SnapshotLayers,
-        on_change: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._directory = directory
-        self.layers = layers
-        #: Returns the layers of each sandbox by its `SourceDisk.key`; None means that they are not
-        #: known yet.
-        self.users: Callable[[], Mapping[str, Sequence[str]]] | None = None
-        #: Whether the layers of forks are still to be synced.
-        self._is_unsynced = False
-        self.on_change = on_change
-        #: Complete snapshots by name.
+    def __init__(self, layers: SnapshotLayers) -> None:
+        self.layers, self.content = layers, layers.content
+        self._records, self.content.kinds[_KIND] = self.content.records, self
+        #: Returns the layers of each sandbox by its `SourceDisk.key`. Thread-safe.
+        self.users: Callable[[], Mapping[str, Sequence[str]]] = dict
+        #: Returns the sources of a layer. A `SnapshotFetcher` sets this.
+        self.find_sources: Callable[[str], Iterable[Source]] = lambda _: ()
+        #: Returns what each snapshot adds to those of its owner. A `SnapshotMeter` sets this.
+        self.sizes: Callable[[], Mapping[str, int]] = dict
+        #: By name. A new snapshot enters when its record is written.
         self._snapshots: dict[str, Snapshot] = {}
-        #: Names of the snapshots that are being created.
         self._names_in_progress: set[str] = set()
-        #: Held while a name is taken. Threads add snapshots.
-        self._lock = threading.Lock()
-        #: Held while a record is written again, or removed.
-        self._write_lock = asyncio.Lock()
-
-    def recover(self) -> None:
-        """Load the snapshots, and remove what an earlier agent process has left unfinished.
-
-        Raises:
-            OSError: The directory cannot be read.
-        """
-        self._directory.mkdir(mode=0o700, exist_ok=True)
-        for path in sorted(self._directory.iterdir()):
-            if path.name.startswith(_DRAFT_PREFIX):
-                remove_tree(path)
-                continue
-            try:
-                snapshot = msgspec.json.decode((path / _RECORD).read_bytes(), type=Snapshot)
-            except (OSError, msgspec.MsgspecError) as error:
-                logger.warning("cannot read a snapshot", extra={"at": str(path), "why": str(error)})
-                continue
-            if snapshot.version > VERSION:
-                logger.warning("a later release made a snapshot", extra={"snapshot": snapshot.name})
-            elif snapshot.boot_id not in ("", boot_id()):
-                remove_tree(path)
-            else:
-                self._snapshots[snapshot.name] = snapshot
-                self._is_unsynced |= bool(snapshot.boot_id)
 
     def find(self, name: str) -> Snapshot | None:
         """Return a snapshot; None if it is not on this node."""
@@ -174,7 +125,7 @@ class SnapshotStore:
             raise explain(snapshot.name, error) from None
         finally:
             # Report even after a cancellation, because the copy may have finished.
-            asyncio.get_running_loop().call_later(_REPORT_DELAY_S * is_fork, self.on_change)
+            asyncio.get_running_loop().call_later(_REPORT_DELAY_S * is_fork, self.content.on_change)
 
     async def _save_layers(
         self,
@@ -183,16 +134,22 @@ class SnapshotStore:
         check_quota: Callable[[int], None],
         with_memory: bool,
     ) -> Snapshot:
-        with self.layers.holding() as hold:
+        loop = asyncio.get_running_loop()
+
+        def check(size_bytes: int) -> None:
+            check_quota(size_bytes)
+            self.content.grow_from_thread(loop, lease, size_bytes)
+
+        with self.content.lease(owner=snapshot.owner) as lease:
             if source.is_of_guest:
                 earlier = self._last_of_machine(snapshot.sandbox_id) or source.layers
                 blob = await self.layers.save_machine(
-                    source, earlier, hold, check_quota, with_memory=with_memory
+                    source, earlier, lease.hold, check, with_memory=with_memory
                 )
                 memory = source.guest.memory if source.guest and with_memory else None
                 saved, snapshot = blob.saved, _with_machine_fields(snapshot, blob, memory)
             else:
-                saved = await self.layers.save(source, snapshot.owner, hold, check_quota)
+                saved = await self.layers.save(source, snapshot.owner, lease.hold, check)
                 size_bytes = source.path.stat().st_size if source.path.is_file() else 0
                 snapshot = msgspec.structs.replace(snapshot, disk_bytes=size_bytes)
             snapshot = msgspec.structs.replace(
@@ -204,10 +161,8 @@ class SnapshotStore:
                 file_bytes=saved.file_bytes,
                 added_bytes=saved.added_bytes,
                 added_to=layers_digest(saved.added_to) if saved.added_to else "",
-                # Forks do not wait for the disk. `_sync_forks` follows within a second.
-                boot_id=snapshot.boot_id if snapshot.kind == SNAPSHOT_KIND_FORK else "",
             )
-            await join_thread(asyncio.get_running_loop().run_in_executor(None, self.put, snapshot))
+            await self.put(snapshot, waits_for_disk=snapshot.kind != SNAPSHOT_KIND_FORK)
         return snapshot
 
     def _last_of_machine(self, sandbox_id: str) -> tuple[str, ...]:
@@ -215,38 +170,33 @@ class SnapshotStore:
         own = (it for it in self.all() if it.is_machine and not it.is_copy and self.is_intact(it))
         return next((it.blobs for it in own if it.sandbox_id == sandbox_id), ())
 
-    def put(self, snapshot: Snapshot) -> None:
-        """Add a snapshot whose layers are pinned. Blocking.
+    async def put(self, snapshot: Snapshot, *, waits_for_disk: bool) -> None:
+        """Add a snapshot whose layers are leased. Without waiting, it is synced within a second.
 
         Raises:
             AlreadyExistsError: This node has a snapshot with this name.
             OSError: The record cannot be written.
         """
-        with self._lock:
-            if snapshot.name in self._snapshots or snapshot.name in self._names_in_progress:
-                raise AlreadyExistsError(f"this node has the snapshot {plain_name(snapshot.name)}")
-            self._names_in_progress.add(snapshot.name)
-        draft = self._directory / f"{_DRAFT_PREFIX}{snapshot.id}"
+        if snapshot.name in self._snapshots or snapshot.name in self._names_in_progress:
+            raise AlreadyExistsError(f"this node has the snapshot {plain_name(snapshot.name)}")
+        self._names_in_progress.add(snapshot.name)
         try:
-            draft.mkdir(mode=0o700)
-            self._write(snapshot, draft)
+            self._write(snapshot)
+            if waits_for_disk:
+                await self._records.persist(_KIND, snapshot.name)
+            else:
+                await self._records.commit()
+        except BaseException:
+            self._records.delete(_KIND, snapshot.name)
+            raise
         finally:
-            self._names_in_progress.discard(snapshot.name)
-            if draft.exists():
-                remove_tree(draft)
-
-    def _write(self, snapshot: Snapshot, draft: Path) -> None:
-        # A temporary snapshot is removed after a reboot, so it need not survive one.
-        is_durable = not snapshot.boot_id
-        if is_durable and snapshot.layers and not snapshot.is_partial:
-            sync_path(self.layers.chunks.directory)
-        write_atomically(draft / _RECORD, msgspec.json.encode(snapshot), is_durable)
-        draft.rename(self._directory / snapshot.id)
-        if is_durable:
-            sync_directory(self._directory)
+            self._names_in_progress.remove(snapshot.name)
         self._snapshots[snapshot.name] = snapshot
-        if not is_durable:
-            self._is_unsynced = True
+
+    def _write(self, snapshot: Snapshot) -> None:
+        record = Record(_KIND, snapshot.name, msgspec.json.encode(snapshot), snapshot.blobs)
+        has_data = snapshot.layers and not snapshot.is_partial
+        self._records.put(record, sync_in_s=0 if has_data else None)
 
     async def fetch_missing_chunks(
         self, snapshot: Snapshot, report: OnProgress = lambda _: None, *, can_wait: bool = False
@@ -257,90 +207,85 @@ class SnapshotStore:
             SnapshotError: No source has some of them, or they cannot be stored.
         """
         try:
-            await self.layers.complete(snapshot.blobs, snapshot.owner, report, can_wait=can_wait)
-            if snapshot.is_partial and self.find(snapshot.name) is snapshot:
-                await self.layers.sync()
-                await self._rewrite(snapshot, is_partial=False)
-                self.on_change()
+            await self.layers.loader.complete(
+                snapshot.blobs, snapshot.owner, report, can_wait=can_wait
+            )
+            if snapshot.is_partial:
+                await self._mark_complete(snapshot)
         except DataUnavailableError as error:
             raise SnapshotError(f"snapshot {plain_name(snapshot.name)}: {error.message}") from None
         except OSError as error:
             raise explain(snapshot.name, error) from None
 
-    async def keep_scrubbing(self) -> None:
-        """Find and repair damaged layers. Runs until cancelled."""
-
-        def complete() -> set[str]:
-            whole = (it.blobs for it in self._snapshots.copy().values() if not it.is_partial)
-            return self.layers.completed().union(*whole)
-
-        async def repair(blob_id: str) -> None:
-            await self.layers.complete([blob_id], "", can_wait=True)
-
-        await Scrubber(self.layers.chunks, complete, repair, self.on_change).run()
-
-    async def _rewrite(self, snapshot: Snapshot, **changes: object) -> None:
-        """Change the record of a snapshot, unless it was changed or removed meanwhile."""
-        updated, path = msgspec.structs.replace(snapshot, **changes), self._directory / snapshot.id
-        async with self._write_lock:
-            if self.find(snapshot.name) is snapshot:
-                data = msgspec.json.encode(updated)
-                await asyncio.to_thread(write_atomically, path / _RECORD, data, not updated.boot_id)
-                self._snapshots[snapshot.name] = updated
-
-    async def _sync_forks(self) -> None:
-        """Let the layers of forks survive a reboot, here and as the source of other nodes."""
-        self._is_unsynced = False
-        unsynced = [each for each in self.all() if each.boot_id]
-        await self.layers.sync()
-        for each in unsynced:
-            await self._rewrite(each, boot_id="")
+    async def _mark_complete(self, snapshot: Snapshot) -> None:
+        """Sync the data, and then the record. The snapshot can be removed at each `await`."""
+        complete = msgspec.structs.replace(snapshot, is_partial=False)
+        if self.find(snapshot.name) is snapshot:
+            await self._records.sync()
+        if self.find(snapshot.name) is snapshot:
+            self._write(complete)
+            await self._records.persist(_KIND, snapshot.name)
+        if self.find(snapshot.name) is snapshot:
+            self._snapshots[snapshot.name] = complete
+            self.content.on_change()
 
     # ── remove ──
 
     async def delete(self, snapshot: Snapshot) -> None:
         """Remove a snapshot, and the layers that only it needs. Raises an OSError."""
-        async with self._write_lock:
-            await asyncio.to_thread(self.remove, snapshot)
+        self._records.delete(_KIND, snapshot.name)
+        self._snapshots.pop(snapshot.name, None)
         if snapshot.kind != SNAPSHOT_KIND_FORK:  # the next fork will want its layers
-            others = (each.blobs for each in self._snapshots.copy().values())
+            others = (each.blobs for each in self._snapshots.values())
             if snapshot.blobs not in others:
                 self.layers.give_up(snapshot.blobs)
-        await self._collect()
-        self.on_change()
+        try:
+            await self.content.collector.collect(snapshot.blobs)
+        finally:
+            self.content.on_change()
 
-    async def keep_collecting(self) -> None:
-        """Remove the unreferenced layers, and sync those of forks. Runs until cancelled."""
-        await self.layers.run(self.layers.chunks.measure)
-        while True:
-            await asyncio.sleep(_COLLECT_INTERVAL_S)
+    # ── for the content store ──
+
+    def recover(self) -> None:
+        """Load the snapshots. A record that cannot be read keeps its layers."""
+        for each in self._records.load(_KIND):
             try:
-                await self._collect()
-                if self._is_unsynced:
-                    await self._sync_forks()
-            except OSError as error:
-                logger.warning(
-                    "cannot clean up the layers of snapshots", extra={"error": str(error)}
-                )
+                self._snapshots[each.name] = msgspec.json.decode(each.body, type=Snapshot)
+            except msgspec.MsgspecError as error:
+                logger.warning("cannot read a snapshot", extra={"at": each.name, "why": str(error)})
 
-    async def _collect(self) -> None:
-        if self.users is not None and not self.layers.is_empty:
-            users, snapshots = self.users(), self._snapshots.copy().values()
-            needed = {blob_id for each in snapshots for blob_id, _ in each.layers}
-            await self.layers.collect(needed.union(*users.values()), users)
+    def expire(self) -> None:
+        """Forget the bases of saves that will not come soon."""
+        self.layers.expire(self.users)
 
-    def remove(self, snapshot: Snapshot) -> None:
-        """Remove a snapshot. Blocking. Sandboxes that were started from it are not affected.
+    def blobs_in_use(self) -> set[str]:
+        """Return the layers of all sandboxes, and the bases of their next saves."""
+        users = self.users()
+        return {*self.layers.bases(users)}.union(*users.values())
 
-        Raises:
-            OSError: Its files cannot be removed. The next agent process tries again.
-        """
-        if (found := self.find(snapshot.name)) is not None and found.id == snapshot.id:
-            del self._snapshots[snapshot.name]
-        trash_path = self._directory / f"{_DRAFT_PREFIX}{snapshot.id}"
-        with contextlib.suppress(FileNotFoundError):  # another call removes it
-            (self._directory / snapshot.id).rename(trash_path)
-            remove_tree(trash_path)
+    def charges(self) -> Iterator[Charge]:
+        """Yield all snapshots, and the layers that only sandboxes keep."""
+        for reference, size_bytes in self.sizes().items():
+            yield Charge(split_owner(reference)[0], reference, size_bytes)
+        for each in self._snapshots.values():
+            if each.kind == SNAPSHOT_KIND_PAUSED:  # quotas, and so the meter, leave them out
+                size_bytes = each.added_bytes if each.added_to else each.data_bytes
+                yield Charge(each.owner, each.reference, size_bytes, not each.is_partial)
+
+    def sources(self, blob_id: str) -> Iterable[Source]:
+        """Return the nodes and the object store with a layer."""
+        return self.find_sources(blob_id)
+
+    def to_complete(self) -> dict[str, Callable[[], Awaitable[None]]]:
+        """Return the partial snapshots whose layers sandboxes use."""
+        incomplete = [each for each in self._snapshots.values() if each.is_partial and each.layers]
+        used = {*self.users().values()} if incomplete else ()
+        fetch = partial(self.fetch_missing_chunks, can_wait=True)
+        return {it.reference: partial(fetch, it) for it in incomplete if it.blobs in used}
+
+    def complete_blobs(self) -> Iterable[str]:
+        """Return the layers of the snapshots that are not partial."""
+        return (it for each in self._snapshots.values() if not each.is_partial for it in each.blobs)
 
 
 def _with_machine_fields(

@@ -27,7 +27,7 @@ from prism_agent.data.disks.disk import BLOCK_BYTES, Disks, create_empty, wait_u
 from prism_agent.data.disks.disk_copy import check_reserve, check_space
 from prism_agent.data.disks.volumes import LOST_AND_FOUND
 from prism_agent.data.images.image import Image
-from prism_agent.data.snapshots import layer
+from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.filling import VOLUME, Placed, create_files, set_properties
 from prism_agent.data.snapshots.levels import Levels
@@ -154,7 +154,7 @@ def _index(
         places = _locate(top, _files_in(known), check_stop)
         tree = _volume_tree(known, budget) if base is None else _own_tree(known, base, budget)
         try:
-            index, manifest = layer.encode_files(changes_between({}, tree) or [])
+            index, manifest = layer_format.encode_files(changes_between({}, tree) or [])
         except ValueError as error:
             raise OSError(errno.EFBIG, str(error)) from None
     return index, _parts(index, manifest, places)
@@ -349,11 +349,11 @@ def _read_tree(
     parsed_index.check()
     if parsed_index.device_bytes:
         raise ValueError("it has the blocks of a disk, and not its files")
-    if parsed_index.content_bytes > layer.MANIFEST_BYTES_MAX:
+    if parsed_index.content_bytes > layer_format.MANIFEST_BYTES_MAX:
         raise ValueError("its manifest is too large")
     blob = FilesBlob(Path(), index, [*fetch(range(parsed_index.content_chunks))])
-    changes = layer.read_manifest(blob, parsed_index.content_bytes)
-    layer.check_chunks(changes, parsed_index)
+    changes = layer_format.read_manifest(blob, parsed_index.content_bytes)
+    layer_format.check_chunks(changes, parsed_index)
     tree = apply({}, changes, is_user_settable)
     if is_volume:
         if any(is_root(path) != (path == UPPERS[0]) for path in tree):

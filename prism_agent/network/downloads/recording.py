@@ -115,8 +115,8 @@ class Recording:
     async def read(self, recorded: Recorded, start: int, end: int) -> AsyncGenerator[bytes, None]:
         """Yield a part of a body. Raises a PrismError or an OSError if it cannot be read."""
         end = recorded.size if end < 0 else min(end, recorded.size)
-        with self._images.cache.holding() as hold:
-            hold(recorded.blob_id)
+        with self._images.content.lease() as lease:
+            lease.hold(recorded.blob_id)
             for position in range(start, end, _READ_BYTES):
                 step = self._read(recorded, position, min(position + _READ_BYTES, end))
                 parts: list[bytes] = await self._images.loader.run(list, step)

@@ -62,7 +62,7 @@ class RecordedDisk:
         state, handle, record = self._state, self._handle, self._handle.record
         key = step.disk_key
         while True:
-            await self._layers.complete(record.layers, record.wanted.project)
+            await self._layers.loader.complete(record.layers, record.wanted.project)
             if step.layers is not None:
                 yield SourceDisk(self._directory, None, threading.Event(), False, step.layers, key)
                 return

@@ -20,6 +20,7 @@ from prism_control.state.nodes import PULLS_IMAGES_LABEL
 from tests.calls import response_of
 from tests.image_builder import busybox_image
 from tests.registry import Registry, open_registries
+from tests.stores import open_images
 from tests.unit.control.leader import Leader
 from tests.unit.control.state.builders import register
 from tests.unit.daemon_base.grpc_server.servers import failure, serving
@@ -69,7 +70,7 @@ async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
     async with contextlib.AsyncExitStack() as stack:
         for node_id in ("n1", "n2"):
             directory = tmp_path / node_id
-            store = ImageStore(directory, open_registries(registry.address), lambda: in_use)
+            store = open_images(directory, open_registries(registry.address), lambda: in_use)
             stores.append(await stack.enter_async_context(store))
             service = ImageService(store, (node_id, f"name-{node_id}"), cast("Committer", None))
             address = str((await stack.enter_async_context(serving(add, service))).address)

@@ -12,6 +12,7 @@ from typing import Any
 from blake3 import blake3
 
 from prism_agent.data.chunks.blob import blake3_digest
+from prism_agent.data.content.database import Key, Record
 from prism_agent.data.images.manifests import digest_of
 from prism_agent.data.images.records import Layer
 from prism_agent.data.snapshots import levels
@@ -148,7 +149,7 @@ class Chunks:
     used_bytes = 0
 
     def __init__(self, directory: MemoryPath) -> None:
-        self.directory, self.damaged = directory, set[str]()
+        self.directory, self.damaged, self.complete = directory, set[str](), set[str]()
         self._indexes: dict[str, bytes] = directory.files.setdefault(directory.path, {})
 
     def ids(self) -> set[str]:
@@ -170,6 +171,7 @@ class Chunks:
         self.add_chunk(self.add_index(blob_id, draft.data), 0, draft.data)
 
     def discard(self, blob_id: str) -> None:
+        self.complete.discard(blob_id)
         self.open(blob_id).path.unlink()
         del self._indexes[blob_id]
 
@@ -177,6 +179,26 @@ class Chunks:
         pass
 
     link_chunk = remove = recover = measure = _do_nothing
+
+
+class Database:
+    """Replaces `Database`. No write is ever lost, and the disk is never full."""
+
+    def __init__(self, path: MemoryPath, **_: object) -> None:
+        self._rows: dict[Key, Record] = path.files.setdefault(path.path, {})
+        self.get, self.unsynced, self.count_caches = self._rows.get, list, int
+        self.flush = self.close = self.write_uses = lambda *_: None
+
+    def all(self, kind: str) -> list[Record]:
+        return [each for each in self._rows.values() if each.kind == kind]
+
+    def refers_to(self, blob_id: str) -> bool:
+        return any(blob_id in each.blobs for each in self._rows.values())
+
+    def write(self, changes: dict[Key, Record | None], _: object) -> set[str]:
+        old = {it for key in changes if key in self._rows for it in self._rows.pop(key).blobs}
+        self._rows.update({key: each for key, each in changes.items() if each})
+        return old
 
 
 class Draft:
@@ -193,19 +215,19 @@ def index_layer(draft: Draft, archive: Iterable[bytes], check: Callable[[int], N
 
 
 class Mounts:
-    """Replaces `LayerFiles`. A mounted layer is the id of its blob."""
+    """Replaces `LayerFiles` and `BlobMounts`. A mounted layer is the id of its blob."""
 
     unpack_reason = ""
 
     def __init__(self, *_: object) -> None:
         pass
 
-    recover = release = prepare = mark_complete = __init__
+    recover = release = prepare = mark_complete = forget = __init__
 
     def stack(self, layers: Iterable[Layer]) -> tuple[str, ...]:
         return tuple(each.blob for each in layers)
 
-    async def close(self, **_: object) -> None:
+    def close(self, **_: object) -> None:
         pass
 
 

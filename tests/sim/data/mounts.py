@@ -11,7 +11,6 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.cluster.assignments import to_wanted
 from prism_agent.data.images.store import ImageStore
-from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.sandboxes.mounts import MountedImages
 from prism_contract.errors import WrongStateError
 from prism_control.encoding.rows import assignment_proto
@@ -43,14 +42,11 @@ async def fetch_mounts(mounted: MountedImages, sandbox: Any) -> None:
             raise errors.exceptions[0] from None
 
 
-def read_mounts(
-    mounted: MountedImages, row: SandboxRow, images: ImageStore, snapshots: SnapshotStore
-) -> None:
+def read_mounts(mounted: MountedImages, row: SandboxRow, images: ImageStore) -> None:
     """Read all data that a sandbox mounts. This blocks until that has come."""
     if (found := mounted.find(_handle(row))) is None:
         raise WrongStateError("a mounted image was deleted")
     for image in found.values():
         saved: list[Any] = [each.blob for each in image.saved]
-        for store, blobs in ((images, [*image.layers]), (snapshots.layers, saved)):
-            for blob in map(store.chunks.open, blobs):
-                b"".join(store.fetcher.read_content(blob))
+        for blob in map(images.chunks.open, [*image.layers, *saved]):
+            b"".join(images.fetcher.read_content(blob))

@@ -72,9 +72,9 @@ def _first_wins(original: Any, self: Catalogue, row: SavedRow) -> None:
     original(self, replace(row, is_named=False) if row.name in self._names else row)
 
 
-@known_bug("data: a node keeps images without names", 20, ImageStore, "delete_unused")
-async def _nameless_stays(original: Any, self: ImageStore) -> None:
-    await asyncio.Event().wait()
+@known_bug("data: a node keeps images without names", 20, ImageStore, "expire")
+def _nameless_stays(original: Any, self: ImageStore) -> None:
+    pass
 
 
 @known_bug("data: a cancelled save keeps its lease", 100, Collector, "_end_leases")

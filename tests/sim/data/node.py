@@ -20,6 +20,7 @@ from prism_agent.api.snapshots import SnapshotService
 from prism_agent.api.step_files import StepOpener
 from prism_agent.api.steps import SegmentService, StepService
 from prism_agent.cluster.assignments import to_wanted
+from prism_agent.data.content.store import ContentStore
 from prism_agent.data.images.image import Image, OwnedName
 from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.source import NodeImages, names_to_report
@@ -159,15 +160,13 @@ class Agent(Process):
         self._assigned: list[tuple[SandboxRow, Any]] = []
         self._disks: dict[str, asyncio.Lock] = {}
         root: Any = MemoryPath("", node.files)
-        self.store = ImageStore(root / "images", ImageSettings(), self._images_in_use)
-        layers = SnapshotLayers(root / "layers", root, root)
-        self.snapshots = SnapshotStore(root / "snapshots", layers, self.has_images.set)
-        self.store.on_change = self.has_images.set
+        content = ContentStore(root / "store")
+        content.on_change, content.collector.is_enabled = self.has_images.set, True
+        self.store = ImageStore(content, ImageSettings(), self._images_in_use)
+        self.snapshots = SnapshotStore(layers := SnapshotLayers(content, root, root))
         own = NodeImages(Image("host", "", ()), self.store)
         others = ClusterImages(own, self.store, node.id, lambda: self.leader, node.bucket)
-        self._fetcher = fetcher = SnapshotFetcher(
-            self.snapshots, others.locate, others.through_leader
-        )
+        fetcher = SnapshotFetcher(self.snapshots, others.locate, others.through_leader)
         self._images = ImagesAndSnapshots(others, self.snapshots, fetcher.fetch, self.store)
         if LOG_KEY not in node.files:
             node.files[LOG_KEY] = blake3(node.id.encode()).digest()
@@ -181,8 +180,6 @@ class Agent(Process):
     async def _run(self) -> None:
         node, snapshots, me = self.node, self.snapshots, (self.node.id, self.name)
         histories = self.histories = self.recording.histories
-        snapshots.layers.open()
-        snapshots.recover()
         snapshots.users = lambda: (
             {
                 it.disk_key: it.saved
@@ -190,7 +187,7 @@ class Agent(Process):
                 if it.saved or it.state is ObservedState.READY
             }
         )
-        async with self.store as store:
+        async with self.store.content, self.store as store:
             transfers = ImageTransferService(store, snapshots, node.bucket, node.name)
             committer = _Committer(store, snapshots, self, None)
             committer.read_layer = self._read_layer
@@ -211,9 +208,7 @@ class Agent(Process):
                     self.recording.add(each, is_new=False)
             self.serves.set()
             self.start(histories.run())
-            self.start(snapshots.keep_collecting())
-            self.start(self._fetcher.complete_in_background())
-            await store.delete_unused()
+            await store.content.run()
 
     def _images_in_use(self) -> set[str]:
         used = {each.image for each in self.node.sandboxes.values()} - {""}
@@ -221,7 +216,7 @@ class Agent(Process):
 
     def _read_layer(self, blob_id: str) -> bytes:
         layers = self.snapshots.layers
-        return b"".join(layers.fetcher.read_content(layers.chunks.open(blob_id)))
+        return b"".join(layers.loader.fetcher.read_content(layers.chunks.open(blob_id)))
 
     async def answer(self, work: asyncio.Future[Any]) -> Any:
         """Wait for work that runs in this process."""
@@ -333,7 +328,7 @@ class Agent(Process):
         pin = row.restore.pin
         try:
             image = self._images.find(pin) or await self._images.pull(pin, lambda _: None)
-            await self.snapshots.layers.complete([each.blob for each in image.saved], "")
+            await self.snapshots.layers.loader.complete([each.blob for each in image.saved], "")
         except (PrismError, OSError) as error:
             sandbox.start_count, sandbox.restore_failure = row.start_count, str(error)
         else:
@@ -388,7 +383,7 @@ class Agent(Process):
             for each in map(self.snapshots.layers.chunks.open, sandbox.saved):
                 parts.append(self._read_layer(each.id) if with_data else each.index.data)
             if with_data:
-                read_mounts(self._mounted, sandbox.row, self.store, self.snapshots)
+                read_mounts(self._mounted, sandbox.row, self.store)
         except OSError as error:
             raise WrongStateError(f"a mounted layer was deleted: {error}") from None
         return frozenset(b" ".join((*parts, sandbox.disk)).decode().split())

@@ -46,8 +46,9 @@ def _replacements(
             "uuid": Fake(uuid4=lambda: Fake(hex=random.randbytes(16).hex()))
         },
         "prism_agent.data.chunks.fetcher": {"threading": Fake(Condition=processes.Condition)},
+        "prism_agent.data.content.accounts": {"os": Fake(statvfs=lambda _: _DISK)},
         "prism_agent.data.images.": {
-            "os": Fake(statvfs=lambda _: _DISK, utime=_do_nothing, geteuid=lambda: 0),
+            "os": Fake(geteuid=lambda: 0),
             "datetime": Fake(now=lambda zone: datetime.fromtimestamp(time.time(), zone)),
         },
         "prism_agent.data.logs.": {
@@ -89,6 +90,8 @@ def _replacements(
             ),
             # Layers.
             "ChunkStore": disk.Chunks,
+            "Database": disk.Database,
+            "BlobMounts": disk.Mounts,
             "Draft": disk.Draft,
             "IndexBuilder": disk.Draft,
             "index_layer": disk.index_layer,

@@ -179,5 +179,5 @@ async def _check_space(cluster: SimCluster, faults: Faults) -> None:
         with contextlib.suppress(PrismError):
             await cluster.remove(name)
     for agent in agents:  # an interrupted pull leaves its layers in the cache, on purpose
-        await agent.store.cache.remove_spare("", [digest_of(PULLED_FILE.encode())])
+        agent.store.spare.remove("", digest_of(PULLED_FILE.encode()))
     await cluster.wait("space is not freed", data, every_s=0.25)

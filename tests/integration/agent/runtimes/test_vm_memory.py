@@ -143,7 +143,7 @@ async def add(agent: AgentProcess, sandbox: str, exec_id: str, number: int, tota
 
 
 def blob_of(agent: AgentProcess, snapshot: snapshot_pb2.Snapshot) -> Blob:
-    return Blob(f"{agent.data_dir}/layers/chunks/blobs/{snapshot.layers[0].blob}")
+    return Blob(f"{agent.data_dir}/store/chunks/blobs/{snapshot.layers[0].blob}")
 
 
 def chunks_of(agent: AgentProcess, snapshot: snapshot_pb2.Snapshot) -> Iterator[bytes]:

@@ -21,7 +21,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import GUEST_HEADER, Disks
-from prism_agent.data.images import storing
+from prism_agent.data.images import transfers as storing
 from prism_agent.data.images.errors import ImageError
 from prism_agent.errors import StartError
 from prism_agent.guest.files.base import FileAccess, Files
@@ -238,7 +238,7 @@ async def test_machines_that_stall_their_commits_delay_no_other_work_on_images(
         raise ImageError("too slow")
 
     async def commit(project: str) -> None:
-        transfer = storing.Transfer(Mock(owner=project), 0, Mock(), {})
+        transfer = storing.Transfer(Mock(owner=project), 0, Mock(spaces={}))
         with contextlib.suppress(ImageError):
             await transfers.store(transfer, Mock(), is_of_guest=True)
 

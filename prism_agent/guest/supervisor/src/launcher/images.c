@@ -60,7 +60,7 @@ static int attach_layer(struct layer *layer, int number, int users)
     if (map_ids(layer->fd, users, true) != 0 || make_directory(path) != 0 || attach(layer->fd, AT_FDCWD, path) != 0)
         return -1;
     int top = open(path, O_PATH | O_DIRECTORY | O_CLOEXEC);
-    /* A snapshot has the paths of a disk (data/snapshots/layer.py). Another node may have put links there. */
+    /* A snapshot has the paths of a disk (layer_format.py). Another node may have put links there. */
     layer->fd = open_below(top, layer->of_snapshot ? "0/upper" : ".", O_PATH | O_DIRECTORY);
     return layer->fd < 0 ? -1 : close(top);
 }

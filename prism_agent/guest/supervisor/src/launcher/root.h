@@ -21,7 +21,7 @@ int add_tree(const char *path);
 int add_layer(int mount_fd);
 
 /* Add a layer of a snapshot, topmost first, before the first tree. It has a directory for each tree, which
- * lies between the disk and the layers of this tree (data/snapshots/layer.py). Returns as add_layer(). */
+ * lies between the disk and the layers of this tree (layer_format.py). Returns as add_layer(). */
 int add_snapshot_layer(int mount_fd);
 
 /* Mount all trees at ROOT. `users` is the sandbox's user namespace, `owner` its root on the host, and

@@ -21,7 +21,7 @@ import pytest
 from prism_agent.data.chunks import mounts
 from prism_agent.data.chunks.blob import CHUNK_BYTES, FIRST_READS, Blob
 from prism_agent.data.chunks.store import ChunkStore, Draft
-from prism_agent.data.images.layers import index_layer
+from prism_agent.data.images.layer_files import index_layer
 from tests.image_builder import file, layer
 
 pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
@@ -122,7 +122,8 @@ def test_large_file_that_is_read_from_the_disk_is_cached_only_once(store: ChunkS
     store.keep(draft.directory, blob_id)
     Path((blob := store.open(blob_id)).path, FIRST_READS).touch()
     drop_from_page_cache(blob)
-    blob_mounts = mounts.BlobMounts(store, lambda _: False)
+    blob_mounts = mounts.BlobMounts(store)
+    os.close(blob_mounts.open(blob.id, lambda _: False))
     with mounted(blob_mounts, blob) as root:
         is_same = (root / "large").read_bytes() == content
         assert os.major(root.stat().st_dev) == 7  # a loop device, and not the cache of the blob

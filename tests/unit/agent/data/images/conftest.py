@@ -14,10 +14,11 @@ import pytest
 from prism_agent.data.images import imports
 from prism_agent.data.images.errors import ImageError
 from prism_agent.data.images.image import Image, StoredImage
-from prism_agent.data.images.layers import StoredLayer
+from prism_agent.data.images.layer_files import StoredLayer
 from prism_agent.data.images.store import ImageStore
 from tests.image_builder import ImageLayout, Member, file, layer
 from tests.registry import Registry, open_registries
+from tests.stores import open_images
 
 #: Pushes an image with one layer, which has the given files, and returns its reference.
 Push = Callable[..., str]
@@ -42,7 +43,7 @@ def no_network(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 async def store(tmp_path: Path, registry: Registry) -> AsyncIterator[ImageStore]:
     """Return an empty image store, which may use the registry of the tests."""
-    async with ImageStore(tmp_path / "images", open_registries(registry.address)) as created:
+    async with open_images(tmp_path / "images", open_registries(registry.address)) as created:
         yield created
 
 
@@ -90,8 +91,9 @@ def blobs(image: Image) -> list[str]:
 
 
 def stored_bytes(directory: Path) -> int:
-    """Return the disk space of all files below a directory."""
-    found = (path.lstat() for path in directory.rglob("*") if not path.is_dir())
+    """Return the disk space of all files below a directory, without the database."""
+    paths = (each for each in directory.rglob("*") if not each.name.startswith("records.db"))
+    found = (path.lstat() for path in paths if not path.is_dir())
     return sum({each.st_ino: each.st_blocks * 512 for each in found}.values())
 
 

@@ -19,6 +19,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import add_owner
 from prism_contract.limits import MIB
 from tests.image_builder import file, layer
+from tests.stores import open_images
 from tests.unit.agent.data.images.conftest import blobs, read, refused
 
 ARCHIVE: Final = layer([file("first", "a" * 512), file("second", "b")])
@@ -27,7 +28,7 @@ RED, BLUE = add_owner("red", "data:1"), add_owner("blue", "data:1")
 
 @pytest.fixture
 async def store(tmp_path: Path) -> AsyncIterator[ImageStore]:
-    async with ImageStore(tmp_path / "images", ImageSettings()) as created:
+    async with open_images(tmp_path / "images", ImageSettings()) as created:
         yield created
 
 
@@ -77,7 +78,7 @@ async def test_base_of_an_endless_import_counts_for_the_share_of_its_project(
         await asyncio.Event().wait()
         yield ImportImageRequest()
 
-    store.cache.limit_bytes, has_begun = 16 * MIB, asyncio.Event()
+    store.content.accounts.limit_bytes, has_begun = 16 * MIB, asyncio.Event()
     with refused("IMPORT_BROKEN") if is_spare else contextlib.nullcontext():
         await send_large(RED, missing_bytes=is_spare)
     (base,) = await data_sets.find_bases(store, RED, RED)

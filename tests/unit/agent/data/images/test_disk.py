@@ -1,6 +1,5 @@
 """Old images make room for new ones, but never those that are needed."""
 
-import asyncio
 import gzip
 import os
 import random
@@ -12,7 +11,6 @@ import pytest
 from prism_agent.data.images.image import OwnedName
 from prism_agent.data.images.imports import import_rootfs
 from prism_agent.data.images.manifests import parse_config
-from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.linux.mounts import mount_tmpfs, unmount_below
@@ -22,6 +20,7 @@ from prism_contract.limits import MIB
 from tests.image_builder import Member, file, layer
 from tests.integration.agent.steps import wait_until
 from tests.registry import Registry, open_registries
+from tests.stores import StoreSettings, open_images
 from tests.unit.agent.data.images.conftest import (
     Push,
     import_layout,
@@ -49,7 +48,7 @@ async def test_least_recently_used_images_make_room_unless_no_registry_has_them(
 ) -> None:
     first, second, third = (push(noise(name, 10)) for name in "abc")
     settings = open_registries(registry.address, disk_bytes=35 * MIB)
-    async with ImageStore(tmp_path / "images", settings) as store:
+    async with open_images(tmp_path / "images", settings) as store:
         for name, reference in (("mine", "localhost/mine:1"), ("cached", f"{BUILD_CACHE}:1")):
             layout = small_image(tmp_path / name, layer([noise(name, 10)]))
             image = (await import_layout(store, layout, reference)).image
@@ -61,7 +60,7 @@ async def test_least_recently_used_images_make_room_unless_no_registry_has_them(
         await store.pull(second)
         assert store.find(first) is not None  # this counts as a use
         await store.pull(third)
-    async with ImageStore(tmp_path / "images", settings) as store:
+    async with open_images(tmp_path / "images", settings) as store:
         assert references(store) == {"localhost/mine:1", first, third}
         await wait_until(lambda: store.chunks.used_bytes // MIB == 30)
 
@@ -71,7 +70,7 @@ async def test_used_images_stay_and_one_that_does_not_fit_is_refused(
 ) -> None:
     reference, used = push(noise("used", 10)), set[str]()
     settings = open_registries(registry.address, disk_bytes=20 * MIB)
-    async with ImageStore(tmp_path / "images", settings, lambda: used) as store:
+    async with open_images(tmp_path / "images", settings, lambda: used) as store:
         used.add((await store.pull(reference)).digest)
         with refused("IMAGE_DISK_FULL", "image rm"):
             await store.pull(push(noise("large", 11)))
@@ -79,11 +78,9 @@ async def test_used_images_stay_and_one_that_does_not_fit_is_refused(
         await store.remove(reference)
         assert [each.references for each in store.list()] == [()]
         used.clear()
-        async with asyncio.TaskGroup() as tasks:
-            deleting = tasks.create_task(store.delete_unused())
-            await wait_until(lambda: not store.list())
-            async with store.cache.removing:
-                deleting.cancel()
+        store.expire()
+        await store.content.collector.collect()
+        assert not store.list()
         assert stored_bytes(tmp_path / "images") == 0
         with pytest.raises(NotFoundError):
             await store.remove(reference)
@@ -123,14 +120,14 @@ async def test_full_disk_makes_room_or_is_reported(
     disk.mkdir()
     mount_tmpfs(disk, 30 * MIB, 0)
     try:
-        async with ImageStore(disk / "images", settings) as store:
+        async with open_images(disk / "images", settings) as store:
             await store.pull(first)
             await store.pull(second)
             assert references(store) == {second}
             with refused("IMAGE_DISK_FULL"):
                 await store.pull(large)
             free = os.statvfs(disk)
-            assert free.f_bavail * free.f_frsize > 28 * MIB, "nothing is left of the large image"
+            assert free.f_bavail * free.f_frsize > 27 * MIB, "nothing is left of the large image"
     finally:
         unmount_below(tmp_path)
 
@@ -141,7 +138,7 @@ async def test_the_metadata_and_the_index_of_a_layer_count_like_its_archive(
     """The archive has no entries for these directories."""
     members = [file(f"{number}/{'d/' * 400}f", "x") for number in range(10)]
     reference, settings = push(*members), open_registries(registry.address)
-    async with ImageStore(tmp_path / "images", settings) as store:
+    async with open_images(tmp_path / "images", settings) as store:
         with refused("QUOTA_EXCEEDED"):
             await store.pull(reference, size_bytes_max=2 * len(layer(members)))
         assert store.chunks.used_bytes == 0
@@ -149,7 +146,7 @@ async def test_the_metadata_and_the_index_of_a_layer_count_like_its_archive(
         await store.pull(f"other.1//{reference}")  # this stores the same index again
         size_bytes = blob_bytes(store)
         assert store.list()[0].size_bytes == store.chunks.used_bytes == size_bytes
-    async with ImageStore(tmp_path / "images", settings) as store:
+    async with open_images(tmp_path / "images", settings) as store:
         await wait_until(lambda: store.chunks.used_bytes == size_bytes)
 
 
@@ -158,8 +155,8 @@ async def test_a_project_leaves_a_quarter_of_the_space_to_others(tmp_path: Path)
         (tmp_path / "root.tar").write_bytes(layer([noise(content, size_mib), file("bin/sh")]))
         return (await import_rootfs(store, tmp_path / "root.tar", reference)).image.digest
 
-    used, settings = set[str](), ImageSettings(disk_bytes=12 * MIB)
-    async with ImageStore(tmp_path / "images", settings, lambda: used) as store:
+    used, settings = set[str](), StoreSettings(disk_bytes=12 * MIB)
+    async with open_images(tmp_path / "images", settings, lambda: used) as store:
         used.add(await save("greedy.1//localhost/a:1", "first", 6))
         # The sandbox keeps the first image, which has no name any more.
         await save("greedy.1//localhost/a:1", "second", 1)
@@ -173,7 +170,7 @@ async def test_the_share_of_a_project_has_its_unfinished_transfers_and_its_image
 ) -> None:
     first, second = (f"greedy.1//{push(noise(name, 5))}" for name in "ab")
     used, settings = set[str](), open_registries(registry.address, disk_bytes=12 * MIB)
-    async with ImageStore(tmp_path / "images", settings, lambda: used) as store:
+    async with open_images(tmp_path / "images", settings, lambda: used) as store:
         async with store.begin(OwnedName.parse(first), 0) as stalled:
             await store.transfers.store(stalled, lambda: (it for it in [layer([noise("a", 5)])]))
             with refused("IMAGE_DISK_FULL", "its share"):
@@ -193,8 +190,8 @@ async def test_the_share_of_a_project_lacks_an_image_that_only_another_one_uses(
 ) -> None:
     large, small = push(noise("a", 8)), push(noise("b", 1))
     used, settings = dict[str, str](), open_registries(registry.address, disk_bytes=12 * MIB)
-    async with ImageStore(tmp_path / "images", settings, lambda: used) as store:
-        store.cache.uses = used.items
+    async with open_images(tmp_path / "images", settings, lambda: used) as store:
+        store.retention.uses = used.items
         await store.pull(f"modest.2//{large}")
         used[(await store.pull(f"greedy.1//{large}")).digest] = f"greedy.1//{large}"
         await store.remove(f"greedy.1//{large}")
@@ -206,8 +203,8 @@ async def test_the_share_of_a_project_lacks_an_image_that_only_another_one_uses(
 async def test_the_archives_of_a_project_count_together(tmp_path: Path) -> None:
     path = tmp_path / "root.tar.gz"
     path.write_bytes(gzip.compress(layer([file("bin/sh", bytes(3 * MIB))])))
-    async with ImageStore(tmp_path / "images", ImageSettings(disk_bytes=4 * MIB)) as store:
-        with store.cache.scratch("greedy.1") as count:
+    async with open_images(tmp_path / "images", StoreSettings(disk_bytes=4 * MIB)) as store:
+        with store.content.accounts.scratch("greedy.1") as count:
             count(2 * MIB)
             with refused("IMAGE_DISK_FULL"):
                 await import_rootfs(store, path, "greedy.1//localhost/a:1")

@@ -16,15 +16,16 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.data.chunks import mounts
 from prism_agent.data.chunks import store as chunk_store
-from prism_agent.data.images import cache, data_sets, loading, writer
+from prism_agent.data.content import loader
+from prism_agent.data.images import data_sets, offers, retention
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.settings import ImageSettings
-from prism_agent.data.images.store import ImageStore
 from prism_agent.data.replicas.inventory import build_inventory
 from prism_contract.errors import NoLeaderError
 from prism_contract.limits import MIB
 from tests.image_builder import file, layer
 from tests.integration.agent.steps import wait_until
+from tests.stores import StoreSettings, open_images
 from tests.unit.agent.data.images.conftest import blobs, mounted, refused, stored_bytes
 from tests.unit.agent.data.images.test_transfers import Node, OtherNode, run_node
 from tests.unit.agent.data.snapshots.conftest import open_store
@@ -58,15 +59,15 @@ class Leader(OtherNode):
 @pytest.fixture(autouse=True)
 def small_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_store, "LATEST_CHUNKS", 8)
-    monkeypatch.setattr(loading, "_READ_BYTES_MIN", 4 * MIB)
-    monkeypatch.setattr(cache, "_REPLICA_CACHE_S", 0)
-    monkeypatch.setattr(writer, "_COMPLETION_DELAY_S", 0.01)
+    monkeypatch.setattr(offers, "_READ_BYTES_MIN", 4 * MIB)
+    monkeypatch.setattr(retention, "_REPLICA_CACHE_S", 0)
+    monkeypatch.setattr(loader, "_COMPLETION_DELAY_S", 0.01)
 
 
 @pytest.fixture
 async def leader(tmp_path: Path) -> AsyncIterator[Leader]:
     """Return a node that has both data sets, and that also plays the leader."""
-    async with ImageStore(tmp_path / "images", ImageSettings()) as store:
+    async with open_images(tmp_path / "images", ImageSettings()) as store:
         for reference, names in NAMES.items():
             data = layer(file(name, content(name)) for name in names)
             first = image_pb2.ImportImageRequest(image=reference, data_set_bytes=len(data))
@@ -85,7 +86,7 @@ async def leader(tmp_path: Path) -> AsyncIterator[Leader]:
 @contextlib.asynccontextmanager
 async def using_large(directory: Path, leader: Leader) -> AsyncIterator[tuple[Node, Image]]:
     used = set[str]()
-    async with run_node(directory, leader, ImageSettings(disk_bytes=LIMIT_BYTES), used) as node:
+    async with run_node(directory, leader, StoreSettings(disk_bytes=LIMIT_BYTES), used) as node:
         image = await node.cluster.pull(LARGE, lambda _: None)
         used.add(image.digest)
         yield node, image
@@ -120,7 +121,7 @@ async def test_data_set_that_is_twice_as_large_as_the_space_can_be_read_again_an
         await check_files(image, "abc")
         assert node.received() == {"neighbour": 38}
         assert stored_bytes(tmp_path / "own") < LIMIT_BYTES + 4 * MIB
-        with refused("IMAGE_DISK_FULL", "raise --image-disk"):
+        with refused("IMAGE_DISK_FULL", "raise --store-disk"):
             await node.store.complete(image)
         assert build_inventory(node.store, open_store(tmp_path / "n"), ())[0] == {LARGE: True}
     async with using_large(tmp_path, leader) as (node, image):  # the next agent process
@@ -172,7 +173,7 @@ async def test_node_gets_only_what_is_read_and_keeps_the_metadata(
         image = await node.cluster.pull(SMALL, lambda _: None)
         used.add(image.digest)
         await check_files(image, "aw")
-        await wait_until(lambda: not node.store.record(image).boot_id)  # the node has synced it
+        assert not node.store.to_complete()
         # The count alone is not enough: a fetch in the background can begin later.
         assert node.store.record(image).is_on_demand
         assert node.received() == {"neighbour": 4}

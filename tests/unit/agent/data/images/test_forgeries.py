@@ -15,7 +15,7 @@ from prism.image.v1 import image_pb2
 from prism_agent.data.chunks.blob import CHUNK_BYTES, Index
 from prism_agent.data.chunks.store import Draft, IndexBuilder
 from prism_agent.data.images.image import OwnedName
-from prism_agent.data.images.layers import index_layer
+from prism_agent.data.images.layer_files import index_layer
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.worker.process import WorkerError
 from prism_contract.image_names import SHARED, add_owner
@@ -49,8 +49,9 @@ def forge(store: ImageStore, what: str) -> None:
         draft.add(bytes(each))
     extents = bytes(index.data[32 + 40 * index.count :])
     blob_id = draft.finish(index.content_bytes, index.device_bytes, extents)
+    store.content.lease([real.id, blob_id])
     store.chunks.keep(draft.directory, blob_id)
-    store.cache.on_remove(record.digest)
+    vars(store)["_loaded"].clear()
     record.layers = [msgspec.structs.replace(record.layers[0], blob=blob_id)]
 
 
@@ -91,7 +92,7 @@ async def test_a_forger_cannot_hide_by_holding_back_chunks(
     registry: Registry, store: ImageStore, other: OtherNode, tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip
-    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 0.01)
+    monkeypatch.setattr("prism_agent.data.content.loader._COMPLETION_DELAY_S", 0.01)
     forge(store, "a file")
     async with run_node(tmp_path, other, store.settings) as node:
         hooks = watch(node.store)
@@ -107,7 +108,7 @@ async def test_neither_a_false_report_nor_a_killed_worker_removes_an_image(
     def killed(*_: object) -> None:
         raise WorkerError("the node ran out of memory")
 
-    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 0.01)
+    monkeypatch.setattr("prism_agent.data.content.loader._COMPLETION_DELAY_S", 0.01)
     async with run_node(tmp_path, other) as node:
         hooks, image = watch(node.store), await node.fetch()
         with monkeypatch.context() as patch, refused("IMAGE_INVALID", "cannot be checked"):
@@ -156,7 +157,7 @@ async def test_the_genuine_image_replaces_a_forged_one_and_inherits_none_of_its_
         planted = OwnedName.parse("red.8//bait:1")
         await node.store.adopt(planted, found.config, node.offer(found), False, lambda _: None)
         record.layers = genuine
-        store.cache.on_remove(record.digest)
+        vars(store)["_loaded"].clear()
         assert await read_file(await node.fetch(), "a") == FILES["a"]
         hooks.stop_users.assert_called_once_with(record.digest)
         assert node.store.load(record.digest, "red.8") is None

@@ -15,6 +15,7 @@ from prism_agent.data.images.store import ImageStore
 from prism_contract.limits import MIB
 from tests.image_builder import Member, directory, file, layer, link, member
 from tests.registry import Registry, open_registries
+from tests.stores import open_images
 from tests.unit.agent.data.images.conftest import (
     Push,
     layer_blob,
@@ -106,8 +107,8 @@ async def test_decompression_bomb_is_stopped_while_it_grows(
     layers = (layer([file(f"bomb{n}", bytes(24 * MIB))]) for n in range(4))
     reference = registry.push(small_image(tmp_path / "layout", *layers), "hostile/bomb:1")
     images = tmp_path / "images"
-    async with ImageStore(images, open_registries(registry.address, disk_bytes=30 * MIB)) as store:
-        with refused("IMAGE_DISK_FULL", "--image-disk"):
+    async with open_images(images, open_registries(registry.address, disk_bytes=30 * MIB)) as store:
+        with refused("IMAGE_DISK_FULL", "--store-disk"):
             await store.pull(reference)
         assert store.list() == []
         assert stored_bytes(images) == 0, "nothing of it is left"

@@ -12,9 +12,9 @@ from prism_agent.data.images import sending
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.data.images.errors import ImageError
 from prism_agent.data.images.network.client import _CHALLENGE, RegistryClient
-from prism_agent.data.images.store import ImageStore
 from tests.image_builder import digest
 from tests.registry import Registry, open_registries
+from tests.stores import open_images
 from tests.unit.agent.data.images.conftest import import_layout, layer_blob, refused, small_image
 from tests.unit.agent.data.images.servers import PAGE, Internal, Server, run_server, sends_to
 
@@ -41,7 +41,7 @@ async def test_no_login_redirect_or_upload_reaches_an_internal_server(
         run_server(sends_to(target)) as redirect,
     ):
         settings = open_registries(login.address, redirect.address)
-        async with ImageStore(tmp_path / "images", settings) as store:
+        async with open_images(tmp_path / "images", settings) as store:
             for registry in (login, redirect):
                 with refused("REGISTRY_CLOSED", advice):
                     await store.pull(f"{registry.address}/app:1")
@@ -62,7 +62,7 @@ async def test_the_target_of_a_redirect_cannot_ask_for_the_login_of_the_registry
         run_server(sends_to(f"http://{storage.address}")) as registry,
     ):
         settings = open_registries(registry.address, storage.address, thief.address)
-        async with ImageStore(tmp_path / "images", settings) as store:
+        async with open_images(tmp_path / "images", settings) as store:
             store.credentials.set_logins([(registry.address, "user", "password")])
             with pytest.raises(ImageError):
                 await store.pull(f"{registry.address}/app:1")
@@ -86,7 +86,7 @@ async def test_an_imported_image_does_not_reach_an_internal_server(
     (layout / "blobs" / digest(content).replace(":", "/")).write_bytes(content)
     index["manifests"][0].update(digest=digest(content), size=len(content))
     (layout / "index.json").write_text(json.dumps(index))
-    async with ImageStore(tmp_path / "images", open_registries()) as store:
+    async with open_images(tmp_path / "images", open_registries()) as store:
         with pytest.raises(ImageError, match="all its layers"):
             await import_layout(store, layout, "localhost/mine:1")
     assert internal.connections == 0
@@ -98,7 +98,7 @@ async def test_errors_contain_nothing_that_a_server_has_sent(
     """A redirect can lead to a public server that knows this node, such as one of its owner."""
     with run_server(sends_to(f"http://{internal.address}")) as registry:
         settings = open_registries(registry.address, internal.address)
-        async with ImageStore(tmp_path, settings) as store:
+        async with open_images(tmp_path, settings) as store:
             with pytest.raises(ImageError) as caught:
                 await store.pull(f"{registry.address}/redirected:1")
         client = RegistryClient(
@@ -130,7 +130,7 @@ async def test_no_answer_of_a_registry_ends_the_agent(
             self.answer(status, body, **headers)
 
     with run_server(Odd) as registry:
-        async with ImageStore(tmp_path, open_registries(registry.address)) as store:
+        async with open_images(tmp_path, open_registries(registry.address)) as store:
             with pytest.raises(ImageError):
                 await store.pull(f"{registry.address}/odd:1")
 
@@ -146,7 +146,7 @@ async def test_body_of_a_redirect_is_not_read(registry: Registry, tmp_path: Path
     registry.push(small_image(tmp_path / "layout"), "endless:1")
     with run_server(Endless) as front:
         settings = open_registries(front.address, registry.address)
-        async with ImageStore(tmp_path / "images", settings) as store:
+        async with open_images(tmp_path / "images", settings) as store:
             await store.pull(f"{front.address}/endless:1")
 
 

@@ -12,15 +12,16 @@ from typing import Final
 
 import pytest
 
-from prism_agent.data.images import records, remote
-from prism_agent.data.images.pull import PullProgress
+from prism_agent.data.content import database
+from prism_agent.data.content.progress import PullProgress
+from prism_agent.data.images import remote
 from prism_agent.data.images.settings import ImageSettings
-from prism_agent.data.images.store import ImageStore
 from prism_contract.limits import MIB
 from tests.image_builder import file, layer
 from tests.integration.agent.steps import wait_until
 from tests.integration.harness import ROOT, environment
 from tests.registry import Registry, open_registries
+from tests.stores import open_images, query, records_in
 from tests.unit.agent.data.images.conftest import (
     Push,
     import_layout,
@@ -36,12 +37,12 @@ import asyncio, sys
 from pathlib import Path
 from prism_agent.data.images.registries import Registries, RegistrySettings
 from prism_agent.data.images.settings import ImageSettings
-from prism_agent.data.images.store import ImageStore
+from tests.stores import open_images
 
 async def main():
     host = sys.argv[2].partition("/")[0]
     settings = ImageSettings(Registries(registry={host: RegistrySettings()}))
-    async with ImageStore(Path(sys.argv[1]), settings) as store:
+    async with open_images(Path(sys.argv[1]), settings) as store:
         await store.pull(sys.argv[2])
 
 asyncio.run(main())
@@ -73,7 +74,7 @@ async def test_pull_shows_its_progress_and_survives_a_broken_connection(
     proxy: Proxy, large: str, tmp_path: Path
 ) -> None:
     seen = [PullProgress(0, 0)]
-    async with ImageStore(tmp_path / "images", open_registries(proxy.address)) as store:
+    async with open_images(tmp_path / "images", open_registries(proxy.address)) as store:
         pull = asyncio.get_running_loop().create_task(store.pull(large, seen.append))
         await wait_until(lambda: seen[-1].total_bytes > seen[-1].done_bytes > MIB or pull.done())
         assert (seen[-1].done_bytes // MIB, seen[-1].total_bytes // MIB) == (1, 2)
@@ -89,7 +90,7 @@ async def test_silent_registry_is_reported_but_an_archive_may_be_slow(
 ) -> None:
     monkeypatch.setattr(remote, "_IDLE_TIMEOUT_S", 0.05)
     proxy.hold = ""
-    async with ImageStore(tmp_path / "images", open_registries(proxy.address)) as store:
+    async with open_images(tmp_path / "images", open_registries(proxy.address)) as store:
         with refused("REGISTRY_UNREACHABLE", "timeout"):
             await store.pull(large)
         await import_layout(store, tmp_path / "layout", "localhost/slow:1")
@@ -102,7 +103,7 @@ async def test_killed_agent_loses_no_finished_layer(
     images = tmp_path / "images"
 
     def has_a_layer() -> bool:
-        return any(images.glob("spare/[!.]*"))
+        return any(images.glob("chunks/blobs/*")) and bool(records_in(images, "spare-layer"))
 
     def has_ended() -> bool:
         return subprocess.run(["pgrep", "-f", large], stdout=subprocess.DEVNULL).returncode != 0
@@ -114,7 +115,7 @@ async def test_killed_agent_loses_no_finished_layer(
     await agent.wait()
     await wait_until(has_ended)
     proxy.hold, proxy.sent_bytes = None, 0
-    async with ImageStore(images, open_registries(proxy.address)) as store:
+    async with open_images(images, open_registries(proxy.address)) as store:
         assert (list(images.glob("**/tmp/*")), store.list()) == ([], [])
         image = await store.pull(large)
         assert [read(image, name) for name in "ab"] == [*map(_content, "ab")]
@@ -126,7 +127,7 @@ async def test_download_goes_on_where_its_connection_broke(
 ) -> None:
     registry.push(small_image(tmp_path / "layout", layer([file("a", _content("a"))])), "half:1")
     proxy.break_after_bytes = 3 * MIB // 4
-    async with ImageStore(tmp_path / "images", open_registries(proxy.address)) as store:
+    async with open_images(tmp_path / "images", open_registries(proxy.address)) as store:
         assert read(await store.pull(f"{proxy.address}/half:1"), "a") == _content("a")
     assert MIB < proxy.sent_bytes < 3 * MIB // 2
 
@@ -135,9 +136,9 @@ async def test_cancelled_pull_ends_at_once_although_its_registry_is_silent(
     proxy: Proxy, large: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(remote, "_IDLE_TIMEOUT_S", 600.0)
-    async with ImageStore(tmp_path / "images", open_registries(proxy.address)) as store:
+    async with open_images(tmp_path / "images", open_registries(proxy.address)) as store:
         pull = asyncio.get_running_loop().create_task(store.pull(large))
-        await wait_until(lambda: any(tmp_path.glob("images/spare/[!.]*")))
+        await wait_until(lambda: bool(store.spare.layers))
         pull.cancel()
     assert not os.listdir(tmp_path / "images/chunks/tmp")
 
@@ -147,23 +148,23 @@ async def test_only_synced_images_survive_a_crash_of_the_machine(
 ) -> None:
     """Without a sync, files that were written shortly before a power failure can be empty."""
     images = tmp_path / "images"
-    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 600.0)
-    async with ImageStore(images, open_registries(registry.address)) as store:
+    monkeypatch.setattr("prism_agent.data.content.records._WRITE_INTERVAL_S", 600.0)
+    async with open_images(images, open_registries(registry.address)) as store:
         await import_layout(store, small_image(tmp_path / "layout"), "localhost/synced:1")
         await store.pull(push(file("new", _content("new"))))
-    async with ImageStore(images, ImageSettings()) as store:
+    async with open_images(images, ImageSettings()) as store:
         assert len(store.list()) == 2, "a new agent process keeps all"
-    monkeypatch.setattr(records, "boot_id", lambda: "the next boot")
-    async with ImageStore(images, ImageSettings()) as store:
+    monkeypatch.setattr(database, "boot_id", lambda: "the next boot")
+    async with open_images(images, ImageSettings()) as store:
         assert store.references() == ["localhost/synced:1"]
     assert stored_bytes(images) < MIB
 
 
 async def test_damaged_record_costs_only_its_image(tmp_path: Path) -> None:
-    async with ImageStore(tmp_path / "images", ImageSettings()) as store:
+    async with open_images(tmp_path / "images", ImageSettings()) as store:
         for name in "ab":
             layout = small_image(tmp_path / name, layer([file(name)]))
             last = await import_layout(store, layout, f"localhost/{name}:1")
-    (tmp_path / f"images/records/{last.image.digest.removeprefix('sha256:')}.json").write_text("[{")
-    async with ImageStore(tmp_path / "images", ImageSettings()) as store:
+    query(tmp_path / "images", "UPDATE records SET body = '[{' WHERE name = ?", last.image.digest)
+    async with open_images(tmp_path / "images", ImageSettings()) as store:
         assert store.references() == ["localhost/a:1"]

@@ -15,11 +15,11 @@ from prism_agent.data.images.registries import (
     read_registries,
 )
 from prism_agent.data.images.settings import ImageSettings
-from prism_agent.data.images.store import ImageStore
 from prism_agent.network.proxy.authority import issue, open_authority, read_certificate
 from prism_contract.errors import StartupError
 from prism_contract.image_names import parse_image
 from tests.registry import PASSWORD, USER, Registry, open_registries, run_registry
+from tests.stores import open_images
 from tests.unit.agent.data.images.conftest import refused, small_image
 from tests.unit.agent.data.images.servers import gives_tokens, run_server
 
@@ -39,7 +39,7 @@ async def test_private_image_needs_credentials_of_the_node_or_the_cluster(
     with run_registry(tmp_path, needs_login=True) as registry:
         address = registry.address
         reference = registry.push(small_image(tmp_path / "layout"), "private:1")
-        async with ImageStore(images, open_registries(address, credentials=file)) as store:
+        async with open_images(images, open_registries(address, credentials=file)) as store:
             with pytest.raises(ImageError, match="--registry-auth"):
                 await store.pull(reference)
             file.write_text(json.dumps({"credHelpers": {address: "empty"}}))
@@ -60,7 +60,7 @@ async def test_mirror_is_asked_first(registry: Registry, tmp_path: Path) -> None
     registry.push(small_image(tmp_path / "layout"), "hub/mirrored:1")
     file = tmp_path / "registries.toml"
     file.write_text(f'[registry."far.invalid"]\nmirrors = ["{registry.address}/hub"]\n')
-    async with ImageStore(tmp_path / "images", ImageSettings(read_registries(file))) as store:
+    async with open_images(tmp_path / "images", ImageSettings(read_registries(file))) as store:
         assert (await store.pull("far.invalid/mirrored:1")).reference == "far.invalid/mirrored:1"
 
 
@@ -71,11 +71,11 @@ async def test_registry_with_a_private_ca(tmp_path: Path) -> None:
     with run_registry(tmp_path, certificate=(certificate, certificate)) as registry:
         registry.push(small_image(tmp_path / "layout"), "private-ca:1")
         address = registry.address.replace("127.0.0.1", "registry.test")
-        async with ImageStore(tmp_path / "images", open_registries(address)) as store:
+        async with open_images(tmp_path / "images", open_registries(address)) as store:
             with refused("REGISTRY_UNREACHABLE", "name its CA"):
                 await store.pull(f"{address}/private-ca:1")
         file.write_text(f'[registry."{address}"]\nca = "{ca}"\n')
-        async with ImageStore(tmp_path / "images", ImageSettings(read_registries(file))) as store:
+        async with open_images(tmp_path / "images", ImageSettings(read_registries(file))) as store:
             await store.pull(f"{address}/private-ca:1")
 
 
@@ -150,6 +150,6 @@ async def test_registry_that_gives_tokens_and_redirects_to_its_storage(
         (tmp_path / "config.json").write_text(json.dumps({"auths": {front.address: login}}))
         for file in (None, tmp_path / "config.json"):
             settings = open_registries(front.address, registry.address, credentials=file)
-            async with ImageStore(tmp_path / "images", settings) as store:
+            async with open_images(tmp_path / "images", settings) as store:
                 with contextlib.nullcontext() if file else refused("IMAGE_DENIED"):
                     await store.pull(f"{front.address}/team/tokens:1")

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 from prism.image.v1 import image_pb2 as pb
 
 from prism_agent.api.images import ImageService
-from prism_agent.data.images.pull import PullProgress
+from prism_agent.data.content.progress import PullProgress
 
 
 async def test_pull_can_end_while_its_progress_is_being_sent() -> None:

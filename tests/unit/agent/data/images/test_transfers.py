@@ -21,8 +21,8 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism_agent.api.copies import ImageTransferService
 from prism_agent.data.chunks.blob import CHUNK_BYTES, Index
 from prism_agent.data.images.image import Image, OwnedName
-from prism_agent.data.images.loading import Offer
 from prism_agent.data.images.manifests import digest_of
+from prism_agent.data.images.offers import Offer
 from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.source import NodeImages
 from prism_agent.data.images.store import ImageStore
@@ -36,6 +36,7 @@ from prism_contract.rpc.status import DETAILS_KEY, to_status
 from tests.image_builder import file, layer
 from tests.integration.agent.steps import wait_until
 from tests.registry import Registry, open_registries
+from tests.stores import StoreSettings, open_images, records_in
 from tests.unit.agent.data.images.conftest import (
     blobs,
     import_layout,
@@ -124,7 +125,7 @@ class Node:
 async def run_node(
     directory: Path, other: OtherNode, settings: ImageSettings | None = None, used: Any = ()
 ) -> AsyncIterator[Node]:
-    async with ImageStore(directory / "own", settings or ImageSettings(), lambda: used) as store:
+    async with open_images(directory / "own", settings or ImageSettings(), lambda: used) as store:
         known = NodeImages(Image(HOST_IMAGE, "", ()), store)
         with contextlib.closing(ClusterImages(known, store, "n", lambda: other.address)) as cluster:
             yield Node(store, cluster)
@@ -166,7 +167,7 @@ async def test_only_objects_are_kept_and_reported_and_a_node_waits_while_another
 async def test_only_what_is_read_comes_and_the_rest_later_if_the_image_is_in_use(
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 0.01)
+    monkeypatch.setattr("prism_agent.data.content.loader._COMPLETION_DELAY_S", 0.01)
     used = set[str]()
     async with run_node(tmp_path, other, used=used) as node:
         image = await node.fetch()
@@ -186,10 +187,10 @@ async def test_only_what_is_read_comes_and_the_rest_later_if_the_image_is_in_use
 async def test_the_rest_pauses_if_a_link_is_slow_but_a_pull_does_not(
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 0.01)
-    monkeypatch.setattr("prism_agent.data.images.loading._CHUNKS_PER_REQUEST", 4)
+    monkeypatch.setattr("prism_agent.data.content.loader._COMPLETION_DELAY_S", 0.01)
+    monkeypatch.setattr("prism_agent.data.content.loader._CHUNKS_PER_REQUEST", 4)
     monkeypatch.setattr(
-        "prism_agent.data.images.loading._SLOW_REQUEST_S", -10.0
+        "prism_agent.data.content.loader._SLOW_REQUEST_S", -10.0
     )  # each request is slow
     used = set[str]()
     async with run_node(tmp_path, other, used=used) as node:
@@ -315,7 +316,7 @@ async def test_chunk_that_a_power_failure_has_damaged_is_fetched_again(
 async def test_image_that_would_not_fit_is_refused_before_it_starts(
     other: OtherNode, tmp_path: Path
 ) -> None:
-    async with run_node(tmp_path, other, ImageSettings(disk_bytes=7 * MIB)) as node:
+    async with run_node(tmp_path, other, StoreSettings(disk_bytes=7 * MIB)) as node:
         with refused("IMAGE_DISK_FULL"):
             await node.fetch()
 
@@ -324,7 +325,7 @@ async def test_image_that_would_not_fit_is_refused_before_it_starts(
 async def test_an_image_of_zeros_leaves_the_space_that_it_does_not_take(
     other: OtherNode, tmp_path: Path, owner: str
 ) -> None:
-    async with run_node(tmp_path, other, ImageSettings(disk_bytes=12 * MIB)) as node:
+    async with run_node(tmp_path, other, StoreSettings(disk_bytes=12 * MIB)) as node:
         layout = small_image(tmp_path / "zeros", layer([file("a", bytes(11 * MIB))]))
         await import_layout(node.store, layout, f"{owner}localhost/zeros:1")
         assert await read_file(await node.fetch(), "a") == FILES["a"]
@@ -333,9 +334,9 @@ async def test_an_image_of_zeros_leaves_the_space_that_it_does_not_take(
 async def test_reads_make_room_and_fail_if_there_is_none(
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 600.0)
+    monkeypatch.setattr("prism_agent.data.content.loader._COMPLETION_DELAY_S", 600.0)
     used = set[str]()
-    async with run_node(tmp_path, other, ImageSettings(disk_bytes=9 * MIB), used) as node:
+    async with run_node(tmp_path, other, StoreSettings(disk_bytes=9 * MIB), used) as node:
         used.add((image := await node.fetch()).digest)
         for name, size in (("localhost/saved:1", 3), (f"{BUILD_CACHE}:1", 4)):
             layout = small_image(tmp_path / str(size), layer([file("a", os.urandom(size * MIB))]))
@@ -534,13 +535,13 @@ async def test_image_whose_pull_is_cancelled_in_the_last_moment_survives_a_resta
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Sandboxes can find it, and the next agent process would remove its data under them."""
-    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 0.01)
+    monkeypatch.setattr("prism_agent.data.content.records._WRITE_INTERVAL_S", 0.01)
     async with run_node(tmp_path, other) as node, asyncio.TaskGroup() as tasks:
-        async with node.store._writer._write_lock:  # noqa: SLF001
+        async with node.store.content.records._write_lock:  # noqa: SLF001
             fetching = tasks.create_task(node.fetch())
             await wait_until(lambda: bool(node.store.list()))
             fetching.cancel()
-            await asyncio.wait([fetching])
-        await wait_until(lambda: any((tmp_path / "own/records").glob("*.json")))
+        await asyncio.wait([fetching])
+        await wait_until(lambda: bool(records_in(tmp_path / "own", "image")))
     async with run_node(tmp_path, other) as node:
         assert node.store.find(LOCAL) is not None

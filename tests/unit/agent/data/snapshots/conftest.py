@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from prism_agent.data.content.store import ContentStore
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import Snapshot, SourceDisk
 from prism_agent.data.snapshots.store import SnapshotStore
@@ -22,9 +23,10 @@ def snapshot(name: str = "ready", number: int = 1, **fields: Any) -> Snapshot:
 
 def open_store(directory: Path) -> SnapshotStore:
     """Return the store that a new agent process has."""
-    layers = SnapshotLayers(directory.with_name("layers"), directory.parent, directory.parent)
-    store = SnapshotStore(directory, layers)
-    store.recover()
+    content = ContentStore(directory)
+    store = SnapshotStore(SnapshotLayers(content, directory.parent, directory.parent))
+    content.recover()
+    content.collector.is_enabled = True
     return store
 
 

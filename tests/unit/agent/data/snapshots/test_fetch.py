@@ -30,20 +30,20 @@ async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(
     )
     store = open_store(tmp_path / "snapshots")
     fetcher = SnapshotFetcher(store, AsyncMock(return_value=(found, [sender])), Mock())
-    monkeypatch.setattr(os, "statvfs", lambda _: Mock(f_frsize=MIB, f_blocks=10_000, f_bavail=100))
-    store.layers.open()
-    try:
+    monkeypatch.setattr(
+        os, "statvfs", lambda _: Mock(f_frsize=MIB, f_blocks=10_000, f_bavail=100, f_files=0)
+    )
+    await store.content.records.close()
+    async with store.content:
         await fetcher.fetch("ready", lambda _: None)
         with pytest.raises(SnapshotDiskFullError):
             await store.fetch_missing_chunks(*store.all())
-    finally:
-        await store.layers.close(is_needed=False)
 
 
-def test_a_snapshot_that_needs_a_disk_is_found_only_with_all_its_data(tmp_path: Path) -> None:
+async def test_a_snapshot_that_needs_a_disk_is_found_only_with_all_its_data(tmp_path: Path) -> None:
     store, host = open_store(tmp_path / "snapshots"), HostImage()
     images = ImagesAndSnapshots(host, store, AsyncMock(), Mock())
     for number, is_partial in enumerate((True, False)):
         fields = {"needs_disk": True, "is_partial": is_partial}
-        store.put(snapshot(f"s{number}", number, **fields))
+        await store.put(snapshot(f"s{number}", number, **fields), waits_for_disk=False)
         assert (images.find(f"snapshot://s{number}") is None) == is_partial

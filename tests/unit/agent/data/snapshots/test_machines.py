@@ -51,7 +51,9 @@ class Node:
 
     def copy(self, blob_id: str) -> Path:
         (disk := self.directory / "copy/disk").parent.mkdir(exist_ok=True)
-        machines.make_disk(self.store.layers.fetcher, blob_id, disk, SAVED.disk_bytes, lambda: None)
+        machines.make_disk(
+            self.store.layers.loader.fetcher, blob_id, disk, SAVED.disk_bytes, lambda: None
+        )
         return disk
 
     def read(self, saved: Snapshot) -> bytes:
@@ -91,12 +93,13 @@ async def test_blocks_count_once_for_the_quota_as_long_as_anything_keeps_them(no
     second, meter = await node.save(node.disk), SnapshotMeter(node.store, lambda: used)
     estimates = meter.sizes()
     assert estimates == {first.reference: first.data_bytes, second.reference: second.added_bytes}
-    node.store.remove(first)
+    node.store.content.collector.is_enabled = False  # a sandbox keeps layers
+    await node.store.delete(first)
     assert meter.sizes() == estimates
     await meter.measure()
     assert meter.sizes() == {second.reference: pytest.approx(second.data_bytes, rel=0.01)}
     used.append(("", second.blobs))
-    node.store.remove(second)
+    await node.store.delete(second)
     await meter.measure()
     assert meter.sizes() == {"snapshot://": pytest.approx(second.data_bytes, rel=0.01)}
     used.clear()

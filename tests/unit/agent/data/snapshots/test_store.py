@@ -10,10 +10,12 @@ from unittest.mock import Mock
 import pytest
 from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
 
+from prism_agent.data.snapshots.meter import SnapshotMeter
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError, SourceDisk
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.errors import AlreadyExistsError, SandboxGoneError
 from prism_contract.limits import MIB
+from tests.stores import data_in, query, records_in
 from tests.unit.agent.data.snapshots.conftest import open_store, snapshot
 
 
@@ -23,18 +25,33 @@ def store(tmp_path: Path) -> SnapshotStore:
 
 
 async def test_a_snapshot_is_sparse_and_found_by_the_next_agent(
-    store: SnapshotStore, disk: SourceDisk, tmp_path: Path
+    store: SnapshotStore, disk: SourceDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved = await store.save(snapshot(), disk)
     assert 0 < saved.data_bytes < 2 * MIB < saved.disk_bytes == disk.path.stat().st_size
     with pytest.raises(AlreadyExistsError):
         await store.save(snapshot(number=2), disk)
+    await store.save(snapshot("damaged", 4), disk)
+    query(tmp_path / "snapshots", "UPDATE records SET body = '{' WHERE name = 'damaged'")
     # The snapshot for a fork is not synced, so it is removed after a reboot.
-    fork = await store.save(snapshot("fork", 3, kind=SNAPSHOT_KIND_FORK, boot_id="earlier"), disk)
-    damaged = await store.save(snapshot("damaged", 4), disk)
-    (tmp_path / "snapshots" / damaged.id / "snapshot").write_text("{")
+    await store.save(snapshot("fork", 3, kind=SNAPSHOT_KIND_FORK), disk)
+    monkeypatch.setattr("prism_agent.data.content.database.boot_id", lambda: "the next boot")
     assert open_store(tmp_path / "snapshots").all() == [saved]
-    assert not (tmp_path / "snapshots" / fork.id).exists()
+    assert [*records_in(tmp_path / "snapshots", "snapshot")] == ["ready", "damaged"]
+
+
+async def test_snapshots_and_other_data_of_a_project_have_one_account(
+    store: SnapshotStore, disk: SourceDisk
+) -> None:
+    SnapshotMeter(store, tuple)
+    store.content.accounts.limit_bytes = 8 * MIB
+    with store.content.lease(owner="greedy.1") as download:
+        await store.content.grow(download, 6 * MIB)
+        with pytest.raises(SnapshotDiskFullError, match="its share"):
+            await store.save(snapshot("greedy.1/a"), disk)
+    await store.save(snapshot("greedy.1/a"), disk)
+    with pytest.raises(OSError, match="its share"):
+        await store.content.grow(store.content.lease(owner="greedy.1"), 6 * MIB)
 
 
 async def test_stop_of_the_sandbox_and_a_full_disk_are_clear_errors_and_leave_nothing(
@@ -44,10 +61,12 @@ async def test_stop_of_the_sandbox_and_a_full_disk_are_clear_errors_and_leave_no
     with pytest.raises(SandboxGoneError, match="was stopped during the snapshot"):
         await store.save(snapshot(), disk)
     disk.stop.clear()
-    monkeypatch.setattr(os, "statvfs", lambda _: Mock(f_frsize=MIB, f_blocks=10_000, f_bavail=100))
+    monkeypatch.setattr(
+        os, "statvfs", lambda _: Mock(f_frsize=MIB, f_blocks=10_000, f_bavail=100, f_files=0)
+    )
     with pytest.raises(SnapshotDiskFullError, match="snapshot ready: the node's disk has no space"):
         await store.save(snapshot(), disk)
-    assert store.all() == os.listdir(tmp_path / "snapshots") == []
+    assert store.all() == data_in(tmp_path / "snapshots") == []
     assert store.layers.chunks.used_bytes == 0
 
 

@@ -12,7 +12,7 @@ import pytest
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Fetcher
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.disk import Disks, create_empty, wait_until_released
-from prism_agent.data.snapshots import layer
+from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.transfer import FilesBlob, index_files, receive_files
 from prism_agent.data.snapshots.tree import Change, Directory, File
 from prism_contract.limits import MIB
@@ -127,5 +127,5 @@ def test_a_hard_link_to_a_symbolic_link_leads_nowhere(tmp_path: Path) -> None:
         b"b": File(stat.S_IFREG | 0o4777, uid=5, link=1),
     }
     root = Change(b"0/upper", Directory(File(stat.S_IFDIR), b"", files), is_new=True)
-    receive(Sender(FilesBlob(Path(), *layer.encode_files([root]))), tmp_path / "new")
+    receive(Sender(FilesBlob(Path(), *layer_format.encode_files([root]))), tmp_path / "new")
     assert (outside.stat().st_mode & 0o7777, outside.stat().st_uid) == (0o600, 0)

@@ -10,7 +10,7 @@ import pytest
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.chunks.store import ChunkStore, Draft
-from prism_agent.data.snapshots import layer
+from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.filling import fill
 from prism_agent.data.snapshots.saving import read_level
 from prism_agent.data.snapshots.transfer import FilesBlob
@@ -123,13 +123,16 @@ def test_a_layer_must_have_the_chunks_of_its_files(tmp_path: Path) -> None:
 def test_a_large_directory_and_a_large_file_go_on_in_the_next_frame(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(layer, "_FRAME_BYTES_MAX", 300)
+    monkeypatch.setattr(layer_format, "_FRAME_BYTES_MAX", 300)
     large = File(
         stat.S_IFREG, size=99, pieces=tuple(Piece(it, 1, bytes(32), 1) for it in range(99))
     )
     files = {b"%d" % number: EMPTY if number % 40 else large for number in range(99)}
     changes = [new(b"", {}), new(b"/a", files), new(b"/b", {b"0": large}), new(b"/c", files)]
-    assert layer.read_manifest(FilesBlob(Path(), *layer.encode_files(changes))) == changes
+    assert (
+        layer_format.read_manifest(FilesBlob(Path(), *layer_format.encode_files(changes)))
+        == changes
+    )
 
 
 @pytest.mark.parametrize("frames", [1, 100])
@@ -137,7 +140,7 @@ def test_a_hostile_manifest_is_refused_before_it_is_in_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frames: int
 ) -> None:
     """Each of these files has 7 bytes. All of them would take over 50 MiB."""
-    monkeypatch.setattr(layer, "MEMORY_BYTES_MAX", 4 * MIB)
+    monkeypatch.setattr(layer_format, "MEMORY_BYTES_MAX", 4 * MIB)
     chunks, files = ChunkStore(tmp_path), {it.to_bytes(3): [0] for it in range(400_000 // frames)}
     paths = (b"%d" % number for number in range(frames))
     blob_id = stored(
@@ -159,4 +162,4 @@ def test_a_start_copies_only_the_databases_that_fit_into_its_limits(
     piece = Piece(0, size_mib * MIB, bytes(32), size_mib * MIB)
     file = File(stat.S_IFREG, size=piece.size, pieces=(piece,), is_database=True)
     tree = {ROOT: Directory(PLAIN, b"", {b"%d" % it: file for it in range(70)})}
-    assert b"".join(layer.encode([], tree).new).count(b"database-") == count
+    assert b"".join(layer_format.encode([], tree).new).count(b"database-") == count

@@ -2,33 +2,119 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Generator
+import time
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Final, TypeAlias
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Fetcher
+from prism_agent.data.content.progress import OnProgress, PullProgress
+from prism_agent.data.images.assembler import ImageAssembler
 from prism_agent.data.images.errors import ImageError, ImageUnusableError
 from prism_agent.data.images.image import Image, OwnedName
-from prism_agent.data.images.loading import Offer
 from prism_agent.data.images.manifests import Configuration
-from prism_agent.data.images.pull import OnProgress, Pull
+from prism_agent.data.images.offers import Offer
 from prism_agent.data.images.records import ImageRecord, Layer
 from prism_agent.data.images.remote import RegistryReader, RemoteImage
-from prism_agent.data.images.storing import Transfer, Transfers
+from prism_agent.data.images.transfers import Transfer, Transfers
 from prism_agent.data.images.worker.process import FairWorkerPool, on_stop
-from prism_agent.data.images.writer import ImageWriter
 from prism_contract.errors import PrismError
 
 logger = logging.getLogger(__name__)
 
 #: Maximum number of concurrent manifest requests.
 _LOOKUPS_MAX: Final = 16
+_REPORT_EVERY_S: Final = 0.1
 
 #: Takes the reference and the digest of an image that is about to be pulled. Returns other nodes
 #: that have the image, perhaps after waiting for their pull; None means that this node must pull
 #: it.
 AskCluster: TypeAlias = Callable[[OwnedName, str, OnProgress], Awaitable[Offer | None]]
+
+
+class Pull:
+    """A pull in progress. It is cancelled when nobody waits for it any more.
+
+    Args:
+        name: Reference that the image gets.
+    """
+
+    def __init__(self, name: OwnedName) -> None:
+        self.name = name
+        self._listeners: list[Callable[[PullProgress], None]] = []
+        self._result: asyncio.Future[Image] = asyncio.get_running_loop().create_future()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self, task: "asyncio.Task[None]") -> None:
+        """Set the task that performs the pull."""
+        self._task = task
+
+    async def wait(self, on_progress: Callable[[PullProgress], None]) -> Image:
+        """Wait until the pull is complete, and return the image.
+
+        Args:
+            on_progress: Called when the progress changes.
+
+        Raises:
+            ImageError: The pull failed.
+        """
+        self._listeners.append(on_progress)
+        try:
+            return await asyncio.shield(self._result)
+        finally:
+            self._listeners.remove(on_progress)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether nobody waits for it."""
+        return not self._listeners
+
+    def cancel(self) -> None:
+        """Stop the pull, unless it is complete."""
+        if self._task is not None and not self._result.done():
+            self._task.cancel()
+            self.finish(ImageError(f"image {self.name}: the pull was cancelled"))
+
+    def finish(self, result: Image | Exception) -> None:
+        """Deliver the result to all waiters."""
+        if self._result.done():
+            return
+        if isinstance(result, Exception):
+            self._result.set_exception(result)
+            # Mark the exception as retrieved, because there may be no waiter left.
+            self._result.exception()
+        else:
+            self._result.set_result(result)
+
+    def report(self, progress: PullProgress) -> None:
+        """Report progress to all waiters."""
+        for listener in tuple(self._listeners):
+            listener(progress)
+
+    def counter(self, sizes: Mapping[str, int]) -> Callable[[str, int], None]:
+        """Return a thread-safe callback that takes a layer and its bytes received so far.
+
+        Args:
+            sizes: The size of each layer.
+        """
+        loop, done, total_bytes = (
+            asyncio.get_running_loop(),
+            dict.fromkeys(sizes, 0),
+            sum(sizes.values()),
+        )
+        due_s = 0.0
+
+        def count(layer: str, done_bytes: int) -> None:
+            nonlocal due_s
+            done[layer] = done_bytes
+            if done_bytes == sizes[layer] or time.monotonic() >= due_s:
+                due_s = time.monotonic() + _REPORT_EVERY_S
+                loop.call_soon_threadsafe(
+                    lambda: self.report(PullProgress(sum(done.values()), total_bytes))
+                )
+
+        return count
 
 
 class Puller:
@@ -37,7 +123,7 @@ class Puller:
     Args:
         remote: The registries.
         transfers: Stores the layers.
-        writer: Adds the images.
+        assembler: Adds the images.
         fetcher: Counts the bytes that come from registries.
         group: Runs the pulls.
         begin: `ImageStore.begin`.
@@ -48,13 +134,13 @@ class Puller:
         self,
         remote: RegistryReader,
         transfers: Transfers,
-        writer: ImageWriter,
+        assembler: ImageAssembler,
         fetcher: Fetcher,
         group: asyncio.TaskGroup,
         begin: Callable[[OwnedName, int, Configuration], AbstractAsyncContextManager[Transfer]],
         image_of: Callable[[ImageRecord, str], Image],
     ) -> None:
-        self._remote, self._transfers, self._writer = remote, transfers, writer
+        self._remote, self._transfers, self._assembler = remote, transfers, assembler
         self._fetcher, self._group, self._begin, self._image = fetcher, group, begin, image_of
         self._lookups = FairWorkerPool(_LOOKUPS_MAX)
         #: Running pulls, by reference. An image stays here until each caller has received it.
@@ -81,7 +167,7 @@ class Puller:
             async with self._begin(pull.name, size_bytes_max, remote.config) as transfer:
                 layers = await self._from_cluster(pull, transfer, remote)
                 layers = layers or await self._from_registry(pull, transfer, remote)
-                record = await self._writer.add(
+                record = await self._assembler.add(
                     transfer, remote.config, layers, False, pull.name.reference
                 )
             pull.finish(self._image(record, str(pull.name)))
@@ -103,7 +189,9 @@ class Puller:
             return []
         if offer := await self.ask_cluster(pull.name, config.digest, pull.report):
             try:
-                return await self._writer.take(transfer, config, offer, pull.report, remote.layers)
+                return await self._assembler.take(
+                    transfer, config, offer, pull.report, remote.layers
+                )
             except (DataUnavailableError, ImageUnusableError) as error:
                 logger.info(
                     "cannot pull from other nodes: falling back to the registry",

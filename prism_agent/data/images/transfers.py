@@ -10,8 +10,9 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from prism_agent.data.chunks.store import ChunkStore, Draft
-from prism_agent.data.images.cache import ImageCache
+from prism_agent.data.chunks.store import Draft
+from prism_agent.data.content.leases import Lease
+from prism_agent.data.content.store import ContentStore
 from prism_agent.data.images.errors import (
     ImageDiskFullError,
     ImageError,
@@ -19,10 +20,11 @@ from prism_agent.data.images.errors import (
     ImportBrokenError,
 )
 from prism_agent.data.images.image import OwnedName
-from prism_agent.data.images.layers import CHECK_BYTES, index_layer
+from prism_agent.data.images.layer_files import index_layer
 from prism_agent.data.images.manifests import Descriptor
 from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
 from prism_agent.data.images.remote import damaged_image_error
+from prism_agent.data.images.retention import Retention
 from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError
 from prism_agent.errors import first_exception
 from prism_contract.errors import PrismError
@@ -39,9 +41,6 @@ _CONCURRENT_LAYERS_MAX: Final = 8
 _CONCURRENT_GUEST_LAYERS_MAX: Final = 4
 #: Separate limit for the data sets that clients send, which can take hours.
 _CONCURRENT_DATA_SETS_MAX: Final = 8
-#: The share of a project is checked each time that a layer grows by this fraction of the image
-#: space.
-_SHARE_STEP: Final = 1 / 256
 
 
 @dataclass(slots=True)
@@ -51,8 +50,7 @@ class Transfer:
     Attributes:
         name: The reference that the image gets.
         size_bytes_max: The project's remaining quota for it; 0 means no limit.
-        hold: Pins a blob until the transfer ends.
-        spaces: The image space that the transfer uses; see `ImageCache.arriving`.
+        lease: Keeps its blobs, and charges its project for them.
         sizes: The size so far of each layer.
         indexed: The blobs that this node has made for it.
         is_cache: Whether the node may evict the image that it saves.
@@ -65,8 +63,7 @@ class Transfer:
 
     name: OwnedName
     size_bytes_max: int
-    hold: Callable[[str], None]
-    spaces: dict[str, int]
+    lease: Lease
     sizes: dict[object, int] = field(default_factory=dict)
     indexed: set[str] = field(default_factory=set)
     is_cache: bool = False
@@ -96,15 +93,15 @@ class Transfers:
     same layer (docs/adr/0062). So a digest neither grants nor reveals another project's layer.
 
     Args:
-        chunks: The chunk store.
+        content: Stores the layers.
         table: The image records.
-        cache: Frees disk space.
+        retention: Knows the space of layers, and has the spare ones.
     """
 
-    def __init__(self, chunks: ChunkStore, table: ImageTable, cache: ImageCache) -> None:
-        self._chunks = chunks
+    def __init__(self, content: ContentStore, table: ImageTable, retention: Retention) -> None:
+        self._content, self._chunks = content, content.chunks
         self._table = table
-        self._cache = cache
+        self._retention, self._spare = retention, retention.spare
         #: For code that reads or writes a whole layer.
         self.workers = FairWorkerPool(_CONCURRENT_LAYERS_MAX)
         self._workers_for_guests = FairWorkerPool(_CONCURRENT_GUEST_LAYERS_MAX)
@@ -121,28 +118,20 @@ class Transfers:
         Raises:
             ImageError: Instead of an OSError of the block.
         """
-        blobs, is_final = set[str](), True
-
-        def hold(blob_id: str) -> None:
-            blobs.add(blob_id)
-            keep(blob_id)
-
-        transfer = Transfer(name, size_bytes_max, hold, {})
+        lease, is_final = self._content.lease(owner=name.owner), True
+        transfer = Transfer(name, size_bytes_max, lease)
         try:
-            with (
-                self._cache.holding() as keep,
-                self._cache.arriving(name.owner, transfer.spaces),
-                storing(name),
-            ):
+            with lease, storing(name):
                 yield transfer
         except (asyncio.CancelledError, PrismError) as error:
             is_final = isinstance(error, PrismError) and error.reason != "REGISTRY_UNREACHABLE"
             raise
         finally:
-            if is_final:
-                digests = [each for each in transfer.sizes if isinstance(each, str)]
-                await self._cache.remove_spare(name.owner, digests)
-            await self._cache.collect(blobs)
+            with contextlib.suppress(OSError):  # the collector tries again
+                for digest in transfer.sizes if is_final else ():
+                    if isinstance(digest, str):
+                        self._spare.remove(name.owner, digest)
+                await self._content.collector.collect(lease.blobs)
 
     def known(self, owner: str, digests: Sequence[str]) -> dict[str, tuple[ImageRecord, Layer]]:
         """Return the given layers that a project already has on this node, each with its image.
@@ -178,17 +167,17 @@ class Transfers:
             was_busy = lock.locked()
             async with lock:
                 record, layer = (self.known(owner, [digest]) if was_busy else known).get(
-                    digest, (None, self._cache.spare(owner, digest))
+                    digest, (None, self._spare.find(owner, digest))
                 )
                 if record is not None and self._table.records.get(record.digest) is not record:
                     layer = None  # it was removed meanwhile
                 if layer is None:
                     layer = await self.store(transfer, archive, digest)
-                    self._cache.add_spare(owner, layer)
+                    await self._spare.add(owner, layer)
                 else:
-                    transfer.hold(layer.blob)
+                    transfer.lease.hold(layer.blob)
                     transfer.sizes[digest] = layer.size_bytes
-                    transfer.spaces.update(self._cache.spaces([layer]))
+                    transfer.lease.spaces.update(self._retention.spaces([layer]))
                     on_known(digest)
             return msgspec.structs.replace(layer, packed=packed or layer.packed)
 
@@ -222,30 +211,21 @@ class Transfers:
         transfer.sizes[key] = 0
         workers = self._workers_for_guests if is_of_guest else self.workers
         workers = self._workers_for_clients if transfer.on_break else workers
-        checked_bytes = 0
+        lease, accounts = transfer.lease, self._content.accounts
         if transfer.spare_bytes:
-            transfer.spaces[draft.directory] = transfer.spare_bytes
-
-        async def check_share() -> None:
-            self._cache.check_share(name, transfer.spaces)
+            lease.spaces[draft.directory] = transfer.spare_bytes
 
         def check(size_bytes: int) -> None:
-            nonlocal checked_bytes
             transfer.sizes[key] = size_bytes
             total_bytes = sum(transfer.sizes.copy().values())
             transfer.check_quota(total_bytes)
             # Equal chunks take no space, but each has a place in the index.
-            if total_bytes > self._cache.limit_bytes:
-                raise self._cache.too_large(str(name))
-            space_bytes = max(self._cache.space(size_bytes, draft.disk_bytes), transfer.spare_bytes)
-            transfer.spaces[draft.directory] = space_bytes
-            if space_bytes > checked_bytes + _SHARE_STEP * self._cache.limit_bytes:
-                checked_bytes = space_bytes
-                asyncio.run_coroutine_threadsafe(check_share(), loop).result()
-            self.ensure_space(loop, str(name), CHECK_BYTES)
+            accounts.check_size(total_bytes)
+            space = max(self._retention.space(size_bytes, draft.disk_bytes), transfer.spare_bytes)
+            self._content.grow_from_thread(loop, lease, space, draft.directory)
 
         try:
-            await check_share()  # the transfer pins the layers received so far
+            accounts.check_share(name.owner, lease.spaces)  # it has the layers received so far
             try:
                 layer = await workers.run(name.owner, lambda: index_layer(draft, archive(), check))
             except WorkerError as error:
@@ -256,9 +236,9 @@ class Transfers:
                 raise
             if digest not in ("", layer.digest):
                 raise damaged_image_error(name, "a layer has another digest")
-            await self._cache.hold_chunks(transfer.hold, [layer.blob])
-            transfer.spaces[layer.blob] = transfer.spaces.pop(draft.directory)
-            await check_share()
+            await self._content.collector.hold_chunks(lease, [layer.blob])
+            lease.spaces[layer.blob] = lease.spaces.pop(draft.directory)
+            accounts.check_share(name.owner, lease.spaces)
             transfer.indexed.add(layer.blob)
             await join_thread(
                 loop.run_in_executor(None, self._chunks.keep, draft.directory, layer.blob)
@@ -273,17 +253,10 @@ class Transfers:
             # If the archive has ended after one of its files, the worker has added metadata.
             size_bytes = draft.size_bytes if draft.content_bytes is None else draft.content_bytes
             blob_id = await asyncio.to_thread(draft.finish, size_bytes)
-            transfer.hold(blob_id)
+            transfer.lease.hold(blob_id)
             await asyncio.to_thread(self._chunks.keep, draft.directory, blob_id)
             if transfer.on_break:
                 await transfer.on_break(Layer("", blob_id, size_bytes, draft.disk_bytes))
-
-    def ensure_space(self, loop: asyncio.AbstractEventLoop, name: str, size_bytes: int) -> None:
-        """Run `ImageCache.free_up_space` from another thread, and wait for it."""
-        if self._cache.shortage(name, size_bytes) is not None:
-            asyncio.run_coroutine_threadsafe(
-                self._cache.free_up_space(name, size_bytes), loop
-            ).result()
 
 
 @contextlib.contextmanager

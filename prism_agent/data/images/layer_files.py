@@ -1,6 +1,5 @@
 """Turns the archive of a layer into a blob, and a blob into files that a sandbox can use."""
 
-import asyncio
 import contextlib
 import errno
 import functools
@@ -18,7 +17,8 @@ import msgspec
 from prism_agent.data.chunks import mounts
 from prism_agent.data.chunks.blob import CHUNK_BYTES, INDEX_BYTES_MAX, Blob
 from prism_agent.data.chunks.fetcher import Fetcher
-from prism_agent.data.chunks.store import ChunkStore, IndexBuilder
+from prism_agent.data.chunks.store import IndexBuilder
+from prism_agent.data.content.store import ContentStore
 from prism_agent.data.images.errors import ImageUnusableError
 from prism_agent.data.images.records import Layer
 from prism_agent.data.images.worker import process as worker
@@ -33,7 +33,7 @@ from prism_contract.limits import MIB
 from prism_formats.archive.attributes import is_copied, write_attributes
 
 #: `check` is called each time that this many more bytes were written.
-CHECK_BYTES: Final = 1 * MIB
+_CHECK_BYTES: Final = 1 * MIB
 #: The metadata of a layer may be larger than its archive by this much.
 _METADATA_SLACK_BYTES: Final = 1 * MIB
 #: Maximum size of one file's entry in a layer listing, with its attributes and data extents.
@@ -64,7 +64,7 @@ def index_layer(
     def add(chunk: bytes) -> None:
         nonlocal checked_bytes
         if draft.size_bytes >= checked_bytes:
-            checked_bytes = draft.size_bytes + CHECK_BYTES
+            checked_bytes = draft.size_bytes + _CHECK_BYTES
             check(draft.size_bytes)
         draft.add(chunk)
 
@@ -102,25 +102,17 @@ class LayerFiles(InAgent):
     do not allow that, layers are fetched completely and unpacked.
 
     Args:
-        directory: The directory for unpacked layers.
-        chunks: The chunk store.
-        fetcher: Gets missing chunks.
-        is_data_set_layer: Returns whether a layer is a data set. For None, see `BlobMounts`.
+        content: Has the layers.
+        is_data_set: See `IsDataSet`.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        chunks: ChunkStore,
-        fetcher: Fetcher,
-        is_data_set_layer: Callable[[str], bool] | None = None,
-    ) -> None:
+    def __init__(self, content: ContentStore, is_data_set: mounts.IsDataSet = None) -> None:
         #: Why layers must be unpacked; empty means that they are mounted.
         self.unpack_reason = mounts.problem()
-        self._mounts = mounts.BlobMounts(chunks, is_data_set_layer)
-        self._fetcher = fetcher
+        self._mounts, self._fetcher = content.mounts, content.fetcher
+        self._is_data_set = is_data_set
         # Unpacked files are not synced, so they are valid only until the next reboot.
-        self._directory = directory / boot_id()
+        self._directory = content.directory / "unpacked" / boot_id()
         self._unpack_locks: dict[str, threading.Lock] = {}
 
     def recover(self) -> None:
@@ -147,7 +139,7 @@ class LayerFiles(InAgent):
             )
         if not self._mounts.has(blob_id):
             self._fetcher.open_for_mount(blob_id)
-        return Descriptor(self._mounts.open_device(blob_id))
+        return Descriptor(self._mounts.open_device(blob_id, self._is_data_set))
 
     def mount(self, blob_id: str) -> int:
         """Return a descriptor of a new mount with the files of a layer.
@@ -159,7 +151,7 @@ class LayerFiles(InAgent):
             if not self._mounts.has(blob_id):
                 # Fetch the metadata before taking the lock, so that other mounts do not wait.
                 self._fetcher.open_for_mount(blob_id)
-            return Descriptor(self._mounts.open(blob_id))
+            return Descriptor(self._mounts.open(blob_id, self._is_data_set))
         path = self._directory / blob_id
         with self._unpack_locks.setdefault(blob_id, threading.Lock()):
             if not path.exists():
@@ -180,11 +172,6 @@ class LayerFiles(InAgent):
         blobs = dict.fromkeys(layer.blob for layer in reversed(layers))
         return tuple(StoredLayer(each, self) for each in blobs)
 
-    def mark_complete(self, blob_ids: Iterable[str]) -> None:
-        """Increase the read-ahead of layers, because all their chunks are now stored locally."""
-        for blob_id in blob_ids:
-            self._mounts.mark_complete(blob_id)
-
     def read_failure_reason(self, blobs: Iterable[str], mounted_s: float, since_s: float) -> str:
         """Return why a read of the given layers has failed; empty if none has. This does not block.
 
@@ -201,18 +188,13 @@ class LayerFiles(InAgent):
         return (reason or "the node has not got the data") if failed_s > since_s else ""
 
     def release(self, blob_id: str) -> None:
-        """Unmount a layer that no image references any more, and remove its unpacked files."""
-        self._mounts.forget(blob_id)
+        """Remove the unpacked files of a blob that was removed."""
         with self._unpack_locks.setdefault(blob_id, threading.Lock()):
             # Rename first, so that a killed agent leaves no partly removed layer.
             with contextlib.suppress(FileNotFoundError):
                 path = self._directory / blob_id
                 remove_tree(path.rename(path.with_suffix(".new")), ignore_errors=True)
             del self._unpack_locks[blob_id]
-
-    async def close(self, *, is_needed: bool) -> None:
-        """Release all mounts. Unless sandboxes need them, wait for the chunk server to exit."""
-        await asyncio.to_thread(self._mounts.close, is_needed=is_needed)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,17 +1,32 @@
-"""Deduplicates concurrent transfers of the same image or snapshot from other nodes."""
+"""The progress of transfers to this node. Callers that need the same data share one transfer."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
-from prism_agent.data.images.pull import OnProgress, PullProgress
 from prism_contract.errors import CopyInProgressError, PrismError
 
 Result = TypeVar("Result")
 
 #: Polling interval for the leader, while another node fetches the same object from outside.
 _POLL_INTERVAL_S: Final = 0.25
+
+
+class PullProgress(NamedTuple):
+    """The progress of a pull.
+
+    Attributes:
+        done_bytes: Bytes of the layers that the node already has.
+        total_bytes: Size of all layers, compressed if they come from a registry; 0 if it is not
+            known yet.
+    """
+
+    done_bytes: int
+    total_bytes: int
+
+
+OnProgress: TypeAlias = Callable[[PullProgress], None]
 
 
 @dataclass(slots=True)

@@ -1,45 +1,32 @@
 """Creates the records of new images, fetches and verifies their missing data, and syncs them."""
 
-import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
-
-import msgspec
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError
-from prism_agent.data.chunks.scrubber import Scrubber
-from prism_agent.data.chunks.store import ChunkStore
-from prism_agent.data.images.cache import ImageCache, is_saved
+from prism_agent.data.content.progress import OnProgress
+from prism_agent.data.content.store import ContentStore
 from prism_agent.data.images.checks import LayerChecks
 from prism_agent.data.images.errors import ImageForgedError
 from prism_agent.data.images.image import OwnedName, check_kernel_directories
-from prism_agent.data.images.layers import LayerFiles
-from prism_agent.data.images.loading import Loader, Offer
+from prism_agent.data.images.layer_files import LayerFiles
 from prism_agent.data.images.manifests import Configuration, Descriptor
 from prism_agent.data.images.network.client import RegistryClient
-from prism_agent.data.images.pull import OnProgress
-from prism_agent.data.images.records import ImageRecord, ImageTable, Layer, size_of
+from prism_agent.data.images.offers import Offer, Offers
+from prism_agent.data.images.records import IMAGE, ImageRecord, ImageTable, Layer, size_of
 from prism_agent.data.images.remote import damaged_image_error
-from prism_agent.data.images.storing import Transfer, storing
+from prism_agent.data.images.retention import Retention
+from prism_agent.data.images.transfers import Transfer, storing
 from prism_agent.data.images.worker.process import working_for
-from prism_agent.storage.directory import sync_path
-from prism_agent.storage.journal import boot_id
 from prism_contract.errors import PrismError
 from prism_contract.image_names import SHARED, split_owner
 from prism_daemon_base.objects import is_object
 
 logger = logging.getLogger(__name__)
-
-#: Delay before the rest of an image is fetched, so that the fetch does not slow down the first
-#: command. This is also the polling interval for incomplete images.
-_COMPLETION_DELAY_S: Final = 3.0
-#: Retry delay after a failed background fetch.
-_COMPLETION_RETRY_S: Final = 30.0
 
 
 async def _ignore(_: object) -> None:
@@ -59,53 +46,42 @@ class ForgeryHooks:
     stop_users: Callable[[str], Coroutine[None, None, None]] = _ignore
 
 
-class ImageWriter:
+class ImageAssembler:
     """Adds images to the table of an `ImageStore`, and completes them.
 
     Args:
-        chunks: The chunk store.
+        content: Stores the layers.
         table: The image records.
-        cache: Removes unreferenced blobs.
-        loader: Fetches chunks.
+        retention: Knows the space of layers.
+        offers: Accepts offers.
         files: The files of layers.
         in_use: Returns the digests of the images that sandboxes use.
         start: Runs work until the store closes.
-        on_change: Called when an image was added, or became complete.
     """
 
     def __init__(
         self,
-        chunks: ChunkStore,
+        content: ContentStore,
         table: ImageTable,
-        cache: ImageCache,
-        loader: Loader,
+        retention: Retention,
+        offers: Offers,
         files: LayerFiles,
         in_use: Callable[[], Collection[str]],
         start: Callable[[Coroutine[None, None, None]], None],
-        on_change: Callable[[], None],
     ) -> None:
-        self._chunks = chunks
+        self._content, self._records = content, content.records
         self._table = table
-        self._cache = cache
-        self._loader = loader
+        self._retention = retention
+        self._offers = offers
         self._files = files
         self._in_use = in_use
         self._start = start
-        self._checks = LayerChecks(table, loader.fetcher, cache.limit_bytes)
+        self._checks = LayerChecks(table, content.fetcher, content.accounts.limit_bytes)
         self.forgeries = ForgeryHooks()
         #: Digests of suspected images: they are completed and verified even if nobody uses them.
         self._suspected: set[str] = set()
-        self._on_change = on_change
         #: Digests of the images that are being completed, sent, or extended by a commit.
         self.kept: list[str] = []
-        self._write_lock = asyncio.Lock()
-
-    def open(self) -> None:
-        """Begin to complete the images in use, and sync the images that are still unsynced."""
-        self._start(self._complete_in_background())
-        for record in self._table.records.values():
-            if record.boot_id:
-                self._start(self._try_sync(record))
 
     @contextlib.contextmanager
     def keep(self, digest: str) -> Iterator[None]:
@@ -143,7 +119,7 @@ class ImageWriter:
         fetches_everything = checks_first or offer.is_far or bool(self._files.unpack_reason)
         # A registry sends only whole layers.
         on_demand = config.is_data_set and not (fetches_everything or packed)
-        layers = await self._loader.take(transfer, config, offer, packed, on_demand=on_demand)
+        layers = await self._offers.take(transfer, config, offer, packed, on_demand=on_demand)
         transfer.asked_as = offer.asked_as
         if fetches_everything:
             await self.complete_transfer(transfer, config, layers, report)
@@ -154,8 +130,8 @@ class ImageWriter:
         self, transfer: Transfer, config: Configuration, layers: list[Layer], report: OnProgress
     ) -> None:
         """Get and check all data of an image that has no record yet."""
-        await self._cache.hold_chunks(transfer.hold, [each.blob for each in layers])
-        await self._loader.load_all(transfer.name, layers, report)
+        await self._content.collector.hold_chunks(transfer.lease, [each.blob for each in layers])
+        await self._fetch_all(transfer.name, layers, report)
         image = ImageRecord(config.digest, layers, 0.0, asked_as=transfer.asked_as)
         foreign = [each for each in layers if each.blob not in transfer.indexed]
         await self._check(transfer.name, image, foreign)
@@ -172,12 +148,12 @@ class ImageWriter:
         """Check an image whose layers are stored locally, and give it its reference."""
         name = transfer.name
         for layer in layers:
-            transfer.hold(layer.blob)
+            transfer.lease.hold(layer.blob)
         if not self._table.find(name._replace(name=config.digest)):
             transfer.check_quota(size_of(layers))
         if not config.is_data_set:  # many data sets have a file named `dev`
             check = working_for(name.owner)(check_kernel_directories)  # a worker may unpack them
-            await self._loader.run(check, str(name), self._files.stack(layers))
+            await self._content.loader.run(check, str(name), self._files.stack(layers))
         known = self._table.records.get(config.digest)
         if (
             known
@@ -186,82 +162,41 @@ class ImageWriter:
             and not _has_same_blobs(known, layers)
         ):
             await self._discard([known])
+        elif known and transfer.is_complete and not known.is_complete:
+            await self._records.sync()  # its record may be on the disk already
         # No `await` from here until the image has its name.
-        self._cache.check_share(name, self._cache.needs(layers, transfer.least_bytes))
+        needs = self._retention.needs(layers, transfer.least_bytes)
+        self._content.accounts.check_share(name.owner, needs)
         if any(self._checks.is_known_as_forged(each.claim) for each in layers):
             raise ImageForgedError(name)
         record = self._table.records.get(config.digest)
         if record is None:
-            self._table.write_config(config.digest, config.data)
-            record = ImageRecord(config.digest, layers, time.time(), boot_id=boot_id())
+            record = ImageRecord(config.digest, layers, time.time())
             record.least_bytes, record.is_data_set = transfer.least_bytes, config.is_data_set
-            self._table.add(record)
+            self._table.add(record, config.data)
         if not _has_same_blobs(record, layers):
             raise damaged_image_error(name, "other nodes disagree about its files")
-        was_synced = record.is_complete and not record.boot_id
         record.is_complete |= transfer.is_complete
         record.asked_as = transfer.asked_as or record.asked_as
         # Keep the registry of the first pull: another project must not replace it.
         if pulled_as and not record.pulled_as:
             record.layers, record.pulled_as = layers, pulled_as
-        older = self._table.name(record, name.reference, is_kept)
-        self._table.touch(record.digest)
-        self.kept.append(record.digest)
+        self._table.name(record, name.reference, is_kept)
         try:
-            if was_synced:
-                await self.write(record)
-            elif is_saved(record):
-                await self.sync(record)
-            else:
-                # Start the sync first: sandboxes can use the image now, even if this call is
-                # cancelled.
-                self._start(self._try_sync(record))
-                await self.write(record)
-            if older is not None:
-                await self.write(older)
+            with self.keep(record.digest):
+                if record.is_saved:
+                    await self._records.persist(IMAGE, record.digest)
+                else:
+                    await self._records.commit()
         finally:
-            self.kept.remove(record.digest)
-            self._on_change()
+            self._content.on_change()
         return record
-
-    async def write(self, record: ImageRecord) -> None:
-        """Store a record that has changed."""
-        async with self._write_lock:
-            if self._table.records.get(record.digest) is record:
-                write = partial(self._table.write, record.digest, msgspec.json.encode(record))
-                await asyncio.to_thread(write, durable=not record.boot_id)
-
-    async def sync(self, record: ImageRecord) -> None:
-        """Write an image to the disk, so that it survives a crash of the machine."""
-        await asyncio.to_thread(sync_path, self._chunks.directory)
-        record.boot_id = ""
-        await self.write(record)
-
-    async def _try_sync(self, record: ImageRecord) -> None:
-        await asyncio.sleep(_COMPLETION_DELAY_S)
-        try:
-            await self.sync(record)
-        except OSError as error:
-            logger.warning("cannot sync an image", extra={"error": str(error)})
 
     # ── complete ──
 
     def is_intact(self, record: ImageRecord) -> bool:
         """Return whether an image is complete, and has lost no chunk since then."""
-        return record.is_complete and self._chunks.damaged.isdisjoint(record.blobs)
-
-    async def keep_scrubbing(self) -> None:
-        """Find and repair damaged layers. Runs until cancelled."""
-
-        def complete() -> dict[str, ImageRecord]:
-            records = self._table.records.values()
-            return {layer.blob: it for it in records if it.is_complete for layer in it.layers}
-
-        async def repair(blob_id: str) -> None:
-            if record := complete().get(blob_id):
-                await self.complete(record, record.digest, lambda _: None, can_wait=True)
-
-        await Scrubber(self._chunks, lambda: {*complete()}, repair, self._on_change).run()
+        return record.is_complete and self._content.chunks.damaged.isdisjoint(record.blobs)
 
     async def complete(
         self, record: ImageRecord, reference: str, report: OnProgress, *, can_wait: bool = False
@@ -270,51 +205,47 @@ class ImageWriter:
         if self.is_intact(record):
             return
         name = OwnedName(split_owner(record.asked_as or record.pulled_as)[0], reference)
-        with self.keep(record.digest), storing(reference), contextlib.ExitStack() as stack:
+        content = self._content
+        with self.keep(record.digest), storing(reference), content.lease(owner=name.owner) as lease:
             if record.is_on_demand:  # so far, it has not needed space for all its data
-                spaces = self._cache.spaces(record.layers)
-                self._cache.check_fits(reference, spaces)
-                self._cache.check_share(name, spaces)
-                stack.enter_context(self._cache.arriving(name.owner, spaces))
-                hold = stack.enter_context(self._cache.holding())
-                await self._cache.hold_chunks(hold, record.blobs)
-            await self._loader.load_all(name, record.layers, report, can_wait=can_wait)
+                lease.spaces.update(self._retention.spaces(record.layers))
+                content.accounts.check_fits(lease.spaces)
+                content.accounts.check_share(name.owner, lease.spaces)
+                await content.collector.hold_chunks(lease, record.blobs)
+            await self._fetch_all(name, record.layers, report, can_wait=can_wait)
             await self._check(name, record, record.layers)
-            await self._loader.run(self._files.mark_complete, record.blobs)
-            await asyncio.to_thread(sync_path, self._chunks.directory)
-            record.is_complete, record.boot_id = True, ""
-            self._chunks.damaged -= record.blobs
-            await self.write(record)
-        self._on_change()
+            await self._records.sync()
+            record.is_complete = True
+            content.chunks.damaged -= record.blobs
+            self._table.write(record)
+            await self._records.persist(IMAGE, record.digest)
+        content.on_change()
 
-    async def _complete_in_background(self) -> None:
-        """Complete the images that are in use, except data sets. Runs until cancelled."""
-        #: The images that were wanted in the previous round, and the images being fetched.
-        previously_wanted, loading = set[str](), set[str]()
-        while True:
-            await asyncio.sleep(_COMPLETION_DELAY_S)
-            incomplete = {key for key, each in self._table.records.items() if not each.is_complete}
-            self._suspected &= incomplete
-            incomplete = {key for key in incomplete if not self._table.records[key].is_on_demand}
-            wanted = (incomplete and incomplete.intersection(self._in_use())) | self._suspected
-            for digest in (wanted & previously_wanted) - loading:
-                loading.add(digest)
-                self._start(self._try_complete(self._table.records[digest], loading.remove))
-            previously_wanted = wanted
+    async def _fetch_all(
+        self, name: OwnedName, layers: list[Layer], report: OnProgress, *, can_wait: bool = False
+    ) -> None:
+        loader, make_room = self._content.loader, self._content.collector.make_room
+        blobs = [each.blob for each in layers]
+        await loader.fetch_all(blobs, name.owner, report, make_room, can_wait=can_wait)
 
-    async def _try_complete(self, record: ImageRecord, on_end: Callable[[str], None]) -> None:
+    def to_complete(self) -> dict[str, Callable[[], Awaitable[None]]]:
+        """Return the incomplete images that are suspected, or are in use and are no data sets."""
+        records = self._table.records
+        incomplete = {key for key, each in records.items() if not each.is_complete}
+        self._suspected &= incomplete
+        incomplete = {key for key in incomplete if not records[key].is_on_demand}
+        wanted = (incomplete and incomplete.intersection(self._in_use())) | self._suspected
+        return {f"image {each}": partial(self._complete_later, records[each]) for each in wanted}
+
+    async def _complete_later(self, record: ImageRecord) -> None:
         try:
             if self._table.records.get(record.digest) is record:
                 await self.complete(record, record.digest, lambda _: None, can_wait=True)
-        except Exception as error:  # a bad source response must not crash the agent
-            is_bug = not isinstance(error, PrismError)
-            logger.warning("an image stays incomplete: %s", error, exc_info=is_bug)
+        except PrismError as error:
             if isinstance(error, DataUnavailableError) and record.pulled_as:
                 await self._check_with_registry(record)
-            if self._table.records.get(record.digest) is record:
-                await asyncio.sleep(_COMPLETION_RETRY_S)
-        finally:
-            on_end(record.digest)
+            if self._table.records.get(record.digest) is record:  # otherwise it was forged
+                raise
 
     # ── check ──
 
@@ -351,7 +282,7 @@ class ImageWriter:
         """
         name = OwnedName.parse(record.pulled_as)
         try:
-            for client in self._loader.registries(name):
+            for client in self._offers.registries(name):
                 with contextlib.suppress(PrismError, OSError):  # it is checked again later
                     if self._table.records.get(record.digest) is record:
                         await self._check(name, record, record.layers, client)
@@ -365,8 +296,8 @@ class ImageWriter:
             self._start(self.forgeries.report(record))
             if self._table.records.get(record.digest) is record:
                 self._start(self.forgeries.stop_users(record.digest))
-                self._cache.forget(record)
-        await self._cache.collect({blob_id for record in forged for blob_id in record.blobs})
+                self._table.remove(record.digest)
+        await self._content.collector.collect()
 
 
 def _has_same_blobs(record: ImageRecord, layers: list[Layer]) -> bool:

@@ -1,0 +1,6 @@
+"""The content store of a node: all its images, data sets, snapshots and downloads.
+
+A *record* gives a name to some blobs. A *lease* keeps blobs while work uses them. The *collector*
+removes all other blobs, and evicts the records that are caches. What it cannot remove counts for
+the *account* of a project. docs/data.md lists the invariants.
+"""

@@ -1,0 +1,107 @@
+"""The content store on a full or damaged disk, and between projects."""
+
+import contextlib
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from prism_agent.data.chunks.store import Draft
+from prism_agent.data.content import collector
+from prism_agent.data.content.database import Record
+from prism_agent.data.content.store import ContentStore
+from prism_agent.linux.mounts import mount_tmpfs, unmount_below
+from prism_contract.errors import StartupError
+from prism_contract.limits import KIB, MIB
+
+
+@contextlib.asynccontextmanager
+async def opened(directory: Path) -> AsyncIterator[ContentStore]:
+    async with ContentStore(directory, 1000 * KIB) as store:
+        store.collector.is_enabled = True
+        yield store
+
+
+async def add(store: ContentStore, name: str, *, is_cache: bool = True) -> None:
+    """Add 200 KiB. The first letter of the name is the owner."""
+    draft = Draft(store.chunks)
+    draft.add(name.encode().ljust(size := 200 * KIB))
+    with store.lease([blob_id := draft.finish(size)]):
+        store.chunks.keep(draft.directory, blob_id)
+        record = Record("test", name, b"", (blob_id,), name[0], size if is_cache else None)
+        store.records.put(record, sync_in_s=None)
+        await store.collector.make_room(0)
+    await store.records.commit()
+
+
+def names(store: ContentStore) -> list[str]:
+    return [each.name for each in store.records.load("test")]
+
+
+async def test_a_project_with_many_caches_evicts_its_own_first(tmp_path: Path) -> None:
+    async with opened(tmp_path) as store:
+        for name in ("b1", "a1", "a2", "a3"):
+            await add(store, name)
+        store.records.touch("test", "a1")
+        await add(store, "a4")
+        assert names(store) == ["b1", "a1", "a3", "a4"]
+        for number in range(5, 10):
+            await add(store, f"a{number}")
+        assert "b1" in names(store)
+
+
+async def test_only_copies_stay_and_the_number_of_caches_is_limited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(collector, "_CACHES_MAX", 1)
+    async with opened(tmp_path) as store:
+        for number in range(4):
+            await add(store, f"a{number}", is_cache=number > 0)
+        await store.collector.make_room(200 * KIB)
+        assert names(store) == ["a0", "a3"]
+        with pytest.raises(OSError, match="--store-disk"):
+            await store.collector.make_room(900 * KIB)
+        assert names(store) == ["a0"]
+
+
+@pytest.mark.parametrize("of_other", ["guess", "something else"])
+async def test_a_share_does_not_tell_what_another_project_has(
+    tmp_path: Path, of_other: str
+) -> None:
+    async with opened(tmp_path) as store:
+        store.lease(owner="other.1").spaces[of_other] = 200 * KIB
+        store.accounts.check_share("spy.2", {"guess": 200 * KIB, "more": 400 * KIB})
+        with pytest.raises(OSError, match="its share"):
+            store.accounts.check_share("spy.2", {"guess": 200 * KIB, "more": 401 * KIB})
+
+
+async def test_the_store_opens_and_deletes_on_a_full_disk(tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    mount_tmpfs(disk, 4 * MIB, 0)
+    try:
+        async with opened(disk) as store:
+            await add(store, "a1", is_cache=False)
+        with pytest.raises(OSError, match="No space"):
+            (disk / "ballast").write_bytes(bytes(4 * MIB))
+        async with opened(disk) as store:
+            store.records.put(Record("test", "too large", bytes(3 * MIB)), sync_in_s=None)
+            store.records.delete("test", "a1")
+            await store.collector.collect()
+            assert not store.chunks.ids()
+    finally:
+        unmount_below(tmp_path)
+
+
+@pytest.mark.parametrize("content", [b"", b"damaged" * 1000], ids=["lost", "damaged"])
+async def test_without_its_database_the_store_refuses_to_open_and_keeps_the_data(
+    tmp_path: Path, content: bytes
+) -> None:
+    async with opened(tmp_path) as store:
+        await add(store, "a1", is_cache=False)
+    (tmp_path / "records.db-wal").unlink()
+    (tmp_path / "records.db").write_bytes(content)
+    for _ in range(2):
+        with pytest.raises(StartupError, match="its database"):
+            await ContentStore(tmp_path).__aenter__()
+    assert os.listdir(tmp_path / "chunks/blobs")
