@@ -32,7 +32,7 @@ _IGNORED_OFFSET: Final = 1 << 60
 
 
 class ExecControl(NextChange):
-    """Sends the supervisor all requests about running execs. Base class of `ExecManager`.
+    """Sends the supervisor all requests about running execs. Base class of `ExecTracker`.
 
     `changed` is set when any exec starts or changes.
 

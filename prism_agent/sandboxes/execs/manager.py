@@ -1,8 +1,6 @@
-"""Starts and manages the execs of one sandbox."""
+"""Starts the execs of one sandbox."""
 
 import asyncio
-import logging
-import math
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -12,19 +10,13 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.data.images.image import ImageConfig
-from prism_agent.guest.supervisor import protocol
-from prism_agent.guest.supervisor.client import SupervisorClient
-from prism_agent.guest.supervisor.output_store import RingStore
-from prism_agent.guest.supervisor.protocol import Event, Message, Reason, Request, State
+from prism_agent.guest.supervisor.protocol import Message, Request
 from prism_agent.metrics import AgentMetrics
 from prism_agent.network.proxy.trust import trust_options, trust_variables
-from prism_agent.runtime.guest import ROOT, ExecChannel
-from prism_agent.sandboxes.execs.activity import Activity
-from prism_agent.sandboxes.execs.context import ExecContext, RunningSandbox, find_context
-from prism_agent.sandboxes.execs.control import ExecControl
+from prism_agent.runtime.guest import ROOT
+from prism_agent.sandboxes.execs.context import ExecContext, find_context
 from prism_agent.sandboxes.execs.exec import Exec, ExecRecord, request_digest, truncate_argv
 from prism_agent.sandboxes.execs.launch import LISTER, launch, start_error
-from prism_agent.sandboxes.execs.meter import Meter
 from prism_agent.sandboxes.execs.session import in_session
 from prism_agent.sandboxes.execs.start_command import (
     MAIN_ID,
@@ -32,34 +24,18 @@ from prism_agent.sandboxes.execs.start_command import (
     stop_signal,
     with_image_command,
 )
-from prism_agent.sandboxes.execs.table import ExecTable
+from prism_agent.sandboxes.execs.tracker import ExecTracker
 from prism_agent.secret_store import SecretStore
 from prism_contract.errors import QueueFullError, SandboxGoneError
 from prism_contract.limits import DISCONNECT_GRACE_S
 from prism_contract.names import generate_id
 
-logger = logging.getLogger(__name__)
 
-#: An exit code of at least this value means that a signal has ended the exec.
-_SIGNAL_EXIT_CODE_MIN = 128
+class ExecManager(ExecTracker):
+    """Starts the execs of one sandbox.
 
-
-class ExecManager(ExecControl):
-    """Starts the execs of one sandbox, and tracks them until they end.
-
-    It also manages execs that an earlier agent process started. Each request is run once, even if
-    it is repeated after a restart.
-
-    Args:
-        directory: The sandbox's directory on the host. Files of execs are below it.
-        spec: The sandbox's spec. Each exec gets its environment variables.
-        lease_left_s: Returns the seconds until the sandbox's lease ends; None means that it has no
-            lease.
-        metrics: The agent's metrics.
-        secrets: The secrets of all sandboxes; None means that this one uses none.
-        failed_read: Returns why a read of the image has failed after the given wall clock time, or
-            None if no read has failed.
-        disconnect_grace_s: See `ExecControl`.
+    Each request is run once, even if it is repeated after a restart of the agent. `secrets` has the
+    secrets of all sandboxes; see `ExecTracker` for the other arguments.
     """
 
     def __init__(
@@ -72,320 +48,8 @@ class ExecManager(ExecControl):
         failed_read: Callable[[float], str | None] = lambda _: None,
         disconnect_grace_s: float = DISCONNECT_GRACE_S,
     ) -> None:
-        super().__init__(disconnect_grace_s)
-        self.directory = directory / "execs"
-        self._spec = spec
-        #: The sandbox's processes and files; None before the first connection.
-        self._running: RunningSandbox | None = None
-        self._failed_read = failed_read
-        self._metrics = metrics
+        super().__init__(directory, spec, lease_left_s, metrics, failed_read, disconnect_grace_s)
         self._secrets = secrets or SecretStore()
-        self._lease_left_s = lease_left_s
-        #: Held while connecting. A second connection would make the supervisor drop the first.
-        self._connecting = asyncio.Lock()
-        #: The last client since the start of the sandbox, also if its connection is broken.
-        self._last_client: SupervisorClient | None = None
-        self._ring_store = RingStore(self.directory)
-        self._table = ExecTable(self._ring_store)
-        #: Numbers of the execs that the supervisor has reported while connecting. At most
-        #: EXECS_MAX, the size of the supervisor's table.
-        self._reported: set[int] = set()
-        #: All processes of the sandbox have ended.
-        self.ended = False
-        self.ended_out_of_memory = False
-        #: The processes have ended because they were saved, and will be resumed.
-        self.is_saved = False
-        #: The reason of the current or last stop. Empty if the sandbox was never stopped.
-        self.stop_reason = ""
-        #: The wall clock time at which the current stop began.
-        self._stop_s = math.inf
-        #: The execs that were running when the sandbox began to end; None while it runs.
-        self._ended_execs: list[Exec] | None = None
-        #: Whether ended execs may have left processes.
-        self.has_orphans = False
-        self.activity = Activity()
-        self._meter = Meter()
-        self._oom_kills_seen = 0
-        #: The context of the execs that name no user, if it cannot change while the sandbox runs.
-        self._default_context: ExecContext | None = None
-        #: Called when an exec begins, and when it has ended or is lost, before its record is saved.
-        self.on_begin: Callable[[Exec], None] = lambda _: None
-        self.on_end: Callable[[Exec], None] = lambda _: None
-        #: Called instead of `on_end` if the exec has never run.
-        self.on_drop: Callable[[Exec], None] = lambda _: None
-
-    # ── connecting, and the end of the sandbox ──
-
-    async def connect(self, running: RunningSandbox, since_s: float | None) -> None:
-        """Connect to the sandbox's supervisor, and adopt the execs that it reports.
-
-        Args:
-            running: The running sandbox.
-            since_s: Wall clock time of the last use, for the idle timeout. None for a reconnect,
-                which does not count as use, because a compromised guest kernel can break the
-                connection at any time.
-
-        Raises:
-            SandboxGoneError: The supervisor does not answer.
-        """
-        if since_s is not None:
-            self.activity.reset(since_s)
-            self._last_client = None
-        self._running, self._default_context = running, None
-        self._meter.footprint = self._cpu.footprint = running.guest.footprint
-        channel = running.guest.execs
-        if channel is None:
-            return
-        async with self._connecting:
-            if self.link.client is not None:
-                return
-            try:
-                await self._connect(channel)
-            except BaseException:
-                # The task that monitors the sandbox tries again, or finds out that it has ended.
-                self.link.close()
-                self.link.disconnected.set()
-                raise
-
-    def reload(self) -> None:
-        """Reload all execs from their files, after a saved sandbox was resumed."""
-        self.detach()
-        earlier, self._table = self._table, ExecTable(self._ring_store)
-        self._table.removals = earlier.removals
-        self.stop_reason = ""
-
-    async def _connect(self, channel: ExecChannel) -> None:
-        self.directory.mkdir(mode=0o700, exist_ok=True)
-        self._ring_store.detect_location()
-        self._reported.clear()
-        client = SupervisorClient(self._on_event, self._on_lost)
-        if self._last_client is not None:
-            client.follow(self._last_client)
-        self._last_client = client
-        self.link.begin_connect(client)
-        await self._wait_for_reports(client, channel.socket)
-        # This does not await, so no exec is started before the existing ones are adopted.
-        self._complete_connect(client, channel)
-
-    async def _wait_for_reports(self, client: SupervisorClient, control_socket: Path) -> None:
-        """Connect, and wait until the supervisor has reported all its execs."""
-        hello = await client.connect(control_socket, self._send_lease)
-        try:
-            async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
-                while client.connected and len(self._reported) < hello.b:
-                    await self.changed.wait()
-        except TimeoutError:
-            raise SandboxGoneError("the sandbox's supervisor does not report its execs") from None
-        if not client.connected:
-            raise SandboxGoneError("the sandbox ended")
-
-    def _send_lease(self) -> None:
-        """Send the lease without waiting for HELLO, so that a silent guest cannot evade it."""
-        left_s = self._lease_left_s()
-        if left_s is not None:
-            self.link.set_lease(left_s)
-
-    def _complete_connect(self, client: SupervisorClient, channel: ExecChannel) -> None:
-        """Send the limits to the supervisor, and adopt the existing execs."""
-        channel.on_connected(self._ring_store.directory)
-        self._channel = channel
-        self._oom_kills_seen = self._oom_kills()
-        self.link.complete_connect(client)
-        self.ended = self.is_saved = False
-        self._stop_s = math.inf
-        self._ended_execs, self.has_orphans = None, bool(self._table.all())
-        bounds = self._spec.limits
-        client.send(
-            Message(Request.LIMITS, 0, bounds.open_files_max, bounds.output_bytes_per_second)
-        )
-        for exec_ in self._table.all():
-            self._adopt_exec(exec_)
-        self.notify()
-
-    def _adopt_exec(self, exec_: Exec) -> None:
-        """Determine whether an exec still runs, has ended, was lost, or was never started."""
-        is_new = exec_.header is None
-        header = exec_.refresh()
-        if header is not None and header.state >= State.EXITED:
-            if is_new:
-                self.activity.record_use(header.exit_s)
-            self.settle(exec_)
-            # If the supervisor still reports it, background processes have its pipes open, or the
-            # FORGET request was not handled yet.
-            exec_.removed_by_supervisor |= exec_.record.number not in self._reported
-        elif exec_.record.number in self._reported:
-            self._restore_window(exec_)
-            self._cpu.watch(exec_)
-            if is_new:
-                self._overdue.expect_time_limit(exec_)
-        elif header is None and exec_.record.settled:
-            # It ran, and its output was deleted since. It must not run again.
-            exec_.lost = True
-        elif header is None or header.state is State.NEW:
-            # The supervisor serves one connection at a time. So an exec that it does not report now
-            # was never started, and cannot start later. The request may run again; `start` does
-            # that if a client still waits for it.
-            self._drop(exec_)
-            exec_.not_received = True
-            exec_.notify()
-        else:
-            exec_.lost = True
-            self._meter.forget(exec_)
-            self._cpu.forget(exec_)
-
-    def _on_lost(self) -> None:
-        self.link.mark_disconnected()
-        self.notify()
-
-    def _drop(self, exec_: Exec) -> None:
-        """Forget an exec that never ran."""
-        self._table.drop(exec_)
-        self._overdue.forget(exec_)
-        self._meter.forget(exec_)
-        self._cpu.forget(exec_)
-        self.on_drop(exec_)
-
-    def detach(self) -> None:
-        """Close the connection to the supervisor. The sandbox and its execs continue."""
-        self._disconnect()
-        for exec_ in self._table.running():
-            self._meter.forget(exec_)
-
-    def _disconnect(self) -> None:
-        self.link.close()
-        self._overdue.clear()
-        self._table.save()
-        for exec_ in self._table.all():
-            exec_.input.close()
-            self._cancel_timers(exec_)
-            self._cpu.forget(exec_)
-
-    def mark_ended(self, out_of_memory: bool = False) -> None:
-        """Record that all processes of the sandbox have ended.
-
-        Execs whose exit status is not in their ring are lost.
-
-        Args:
-            out_of_memory: They ended because the sandbox had used up its memory.
-        """
-        self.ended, self._ended_execs = True, self.last_running()
-        self.ended_out_of_memory = out_of_memory
-        self._disconnect()
-        for exec_ in self._table.all():
-            if not exec_.running:
-                continue
-            header = exec_.refresh()
-            if header is not None and header.state >= State.EXITED:
-                self.settle(exec_)
-                exec_.removed_by_supervisor = True
-            else:
-                exec_.lost = True
-                self._meter.forget(exec_)
-                self._metrics.execs_with_result("lost").inc()
-                if not self.is_saved:
-                    self.on_end(exec_)
-                if exec_.record.step:
-                    self._table.save(exec_)
-            exec_.notify()
-        self.notify()
-
-    def mark_saved(self) -> None:
-        """Record that all processes are saved. Their clients attach again after the resume."""
-        self.is_saved = True
-        self.mark_ended()
-
-    async def move_output_to_disk(self) -> None:
-        """Move the output of a failed sandbox from memory to the disk.
-
-        The control plane assumes that a failed sandbox uses no memory. All its processes must have
-        ended.
-        """
-        self._ring_store.detect_location()
-        if not self._ring_store.in_memory:
-            return
-        try:
-            await asyncio.to_thread(self._ring_store.move_output_to_disk)
-        except OSError as error:
-            logger.warning(
-                "cannot free the memory of a failed sandbox",
-                extra={"path": str(self.directory), "error": str(error)},
-            )
-        for exec_ in self._table.all():
-            exec_.ring_path = self._ring_store.ring(exec_.record.number)
-
-    @property
-    def busy(self) -> bool:
-        """Whether an exec runs, a client follows an exec, or another call is in progress."""
-        return self.activity.in_call or any(
-            (exec_.running or exec_.readers) and not exec_.record.exec_id.startswith(LISTER)
-            for exec_ in self._table.all()
-        )
-
-    def idle_s(self) -> float:
-        """Return the time since the sandbox was last used; 0 while it is in use."""
-        return 0.0 if self.busy else self.activity.idle_s()
-
-    def _oom_kills(self) -> int:
-        return 0 if self._running is None else self._running.guest.oom_kills()
-
-    def ran_out_of_memory(self) -> bool:
-        """Return whether the kernel killed a process other than an exec for lack of memory."""
-        return self._oom_kills() > self._oom_kills_seen
-
-    # ── events ──
-
-    def _on_event(self, message: Message) -> None:
-        exec_ = self._table.find_number(message.exec_number)
-        if message.kind == Event.ERROR:
-            if message.b == Request.EXEC and exec_ is not None:
-                exec_.start_errno = message.a
-                exec_.notify()
-            return
-        if self.link.client is None and len(self._reported) < protocol.EXECS_MAX:
-            self._reported.add(message.exec_number)
-        self.notify()
-        state, open_pipes = protocol.decode_update(message.b)
-        is_over = state is State.DRAINED and (exec_ is None or not open_pipes)
-        if exec_ is not None:
-            exec_.refresh()
-            if state >= State.EXITED:
-                self.settle(exec_)
-            exec_.removed_by_supervisor |= is_over
-            exec_.notify()
-        if is_over and message.kind != Event.REMOVED:
-            self.link.send(Message(Request.FORGET, message.exec_number))
-
-    def settle(self, exec_: Exec) -> None:
-        """Record the end of an exec. Calls after the first one do nothing.
-
-        The exec ran out of memory if it got a SIGKILL that nobody requested, and the guest counts
-        more such kills than at its start.
-        """
-        header, record = exec_.header, exec_.record
-        if record.settled or header is None:
-            return
-        record.settled, self.has_orphans = True, header.has_orphans
-        self._overdue.forget(exec_)
-        killed = header.signal == SIGKILL or header.exit_code == 128 + SIGKILL
-        oom_kills = self._oom_kills()
-        record.usage = self._meter.end(exec_, max(0, oom_kills - record.oom_kills))
-        self._cpu.end(exec_, header)
-        if killed and header.reason is Reason.NONE and not header.killed:
-            record.out_of_memory = oom_kills > record.oom_kills
-            self._oom_kills_seen = max(self._oom_kills_seen, oom_kills)
-        record.data_unavailable = bool(self._failed_read(record.start_time_s))
-        # A program that handles the stop signal and exits normally does not count as interrupted.
-        record.interrupted = (
-            header.exit_s >= self._stop_s and header.exit_code >= _SIGNAL_EXIT_CODE_MIN
-        )
-        if not record.exec_id.startswith(LISTER):  # programs can cause lists, with marks
-            self.activity.record_use(header.exit_s)
-        exec_.input.close()
-        self._metrics.execs_with_result(exec_.result()).inc()
-        self.on_end(exec_)
-        self._table.save(exec_)
-
-    # ── starting ──
 
     async def start(self, start: sandbox_pb2.ExecStart, exec_id: str = "") -> Exec:
         """Run a command, or return the exec that an earlier copy of the request started.
@@ -445,23 +109,8 @@ class ExecManager(ExecControl):
         self._meter.forget(exec_)
         self._table.remove(exec_)
 
-    def last_running(self) -> list[Exec]:
-        """Return the running execs, or those that the end of the sandbox has interrupted."""
-        if self._ended_execs is not None:
-            return self._ended_execs
-        return [it for it in self._table.running() if not it.record.settled]
-
     def _image_config(self) -> ImageConfig:
         return self._running.config if self._running is not None else ImageConfig()
-
-    def begin_stop(self, reason: str) -> None:
-        """Record that the sandbox is being stopped, and that this ends its execs.
-
-        Args:
-            reason: An explanation for users; empty means that the stop was requested.
-        """
-        self.stop_reason = reason or "it was stopped or deleted"
-        self._stop_s, self._ended_execs = time.time(), self.last_running()
 
     def signal_main(self) -> Exec | None:
         """Send the image's stop signal to the command of the image, and return its exec.
@@ -571,15 +220,3 @@ class ExecManager(ExecControl):
         if running is None:
             raise SandboxGoneError("the sandbox ended")
         return running.config.user
-
-    def get(self, exec_id: str) -> Exec:
-        """Return the exec with this id.
-
-        Raises:
-            NotFoundError: There is no such exec in the sandbox.
-        """
-        return self._table.get(exec_id)
-
-    def listed(self, *, with_helpers: bool) -> list[Exec]:
-        """Return the execs in the order of their start, with or without helper execs."""
-        return [each for each in self._table.all() if with_helpers or not each.record.helper]
