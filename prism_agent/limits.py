@@ -33,6 +33,10 @@ EXECS_BYTES_MAX: Final = 64 * MIB
 #: Characters of a command that are kept to show it. Commands can have 2 MiB, and a sandbox keeps
 #: thousands of them.
 ARGV_KEPT_MAX: Final = 64 * 1024
+#: Lists of programs hide the values of environment variables. Shorter ones also occur by chance.
+HIDDEN_VALUE_LENGTH_MIN: Final = 8
+#: The values from commands that are kept for this, per sandbox. Each list is searched for them.
+HIDDEN_VALUES_MAX: Final = 128
 #: Request IDs remembered for a sandbox. A repeated request attaches to its exec and runs nothing.
 REQUESTS_KEPT_MAX: Final = 4096
 #: After a restart of the agent, clients have this time to attach again. Until then execs do not

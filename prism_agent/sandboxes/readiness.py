@@ -22,7 +22,7 @@ from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import ReadyWait, SandboxHandle
 from prism_agent.sandboxes.history.programs import find_sessions
-from prism_agent.sandboxes.history.texts import Redactor, last_output
+from prism_agent.sandboxes.history.texts import read_output
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.causes import NODE_OVERLOADED, explain_unavailable_data
 from prism_contract.errors import (
@@ -214,5 +214,6 @@ async def _describe_failure(handle: SandboxHandle, exec_: Exec, name: str) -> st
     text = f"{name} has ended with {status.reason or f'status {status.exit_code}'}"
     if handle.spec.secrets:  # errors get into logs
         return text
-    output, _ = await asyncio.to_thread(last_output, exec_, Redactor(), _OUTPUT_BYTES)
+    output, _ = await asyncio.to_thread(read_output, exec_, _OUTPUT_BYTES)
+    output = output[-_OUTPUT_BYTES:]
     return f"{text}: {output.decode(errors='ignore').strip()!r}" if output else text

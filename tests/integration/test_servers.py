@@ -87,14 +87,17 @@ async def test_lists_of_programs_hide_values_and_keep_no_sandbox_alive(tmp_path:
         prism, env = cluster.prism, {"TOKEN": "private-token"}
         await prism.secrets.create("LONG", "private" + "x" * 300)
         await prism.secrets.create("WORDS", "two private-words")
+        own = {"OWN": "private-to-a-command"}
         leave = LEAVE.replace("sleep 600", "(exec -a sleep bash -c read {} <>pipe)")
-        for secrets, arguments in ((["LONG", "WORDS"], "$WORDS é $LONG"), ([], "$TOKEN")):
+        for secrets, arguments in ((["LONG", "WORDS"], "$WORDS é $LONG"), ([], "$TOKEN $OWN")):
             sandbox = await prism.create(history="1h", mark_port=7000, secrets=secrets, env=env)
-            await sandbox.exec(f"mkfifo pipe; {leave.format(arguments)}", bash=True)
+            await sandbox.exec(f"mkfifo pipe; {leave.format(arguments)}", bash=True, env=own)
             (fork,) = await sandbox.fork()
             listed = str([(await sandbox.history())[1].programs, (await fork.info()).lost_programs])
             assert "***" in listed
             assert "private" not in listed
+        await sandbox.exec("true", env={f"V{it}": f"too-many-{it}" for it in range(128)})
+        assert "sleep" in (await sandbox.history())[-1].programs
         with contextlib.suppress(PrismError):  # it has ended
             sandbox = await prism.create(history="1h", mark_port=7000, idle_timeout=2)
             await sandbox.exec("while sleep 0.3; do curl -sd a 127.0.0.1:7000; done >/dev/null &")

@@ -88,6 +88,8 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     omit_from_logs: bool = False
     #: The exec was started in the background: no client has waited for its end.
     detached: bool = False
+    #: The request has set environment variables. Their values are not stored.
+    has_variables: bool = False
     #: Seconds after which the supervisor ends the exec; 0 means no time limit.
     timeout_s: float = 0.0
     #: It has reached that limit because it had to wait for a CPU.

@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.data.images.image import ImageConfig
-from prism_agent.guest.supervisor.protocol import Message, Request
+from prism_agent.guest.supervisor.protocol import LIST_ARGV_BYTES, Message, Request
 from prism_agent.metrics import AgentMetrics
 from prism_agent.network.proxy.trust import trust_options, trust_variables
 from prism_agent.runtime.guest import ROOT
@@ -164,7 +164,7 @@ class ExecManager(ExecTracker):
                 f"{limits.EXECS_RUNNING_MAX} execs already run in this sandbox, the maximum",
                 retry_after_s=1.0,
             )
-        digest = request_digest(start)
+        digest, has_variables = request_digest(start), self._remember_variables(start)
         if start.image_command:
             start = with_image_command(start, self._spec.image, self._image_config())
         elif start.session:
@@ -183,6 +183,7 @@ class ExecManager(ExecTracker):
             helper=start.helper,
             omit_from_logs=start.omit_from_logs,
             detached=start.detach,
+            has_variables=has_variables,
             timeout_s=start.timeout.ToNanoseconds() / 1e9 if start.HasField("timeout") else 0.0,
             cpu_time_ns=start.cpu_time.ToNanoseconds() if start.HasField("cpu_time") else 0,
         )
@@ -203,6 +204,24 @@ class ExecManager(ExecTracker):
             raise
         self._overdue.expect_time_limit(exec_)
         return exec_
+
+    def _remember_variables(self, start: sandbox_pb2.ExecStart) -> bool:
+        """Add the values of a request to `variables`, and return whether it has any."""
+        can_reset = self.variables is None and not self.has_orphans
+        if can_reset and all(it.record.exec_id == MAIN_ID for it in self.last_running()):
+            self.variables = set()
+        if not start.env:
+            return False
+        values = {
+            it[:LIST_ARGV_BYTES]
+            for it in start.env.values()
+            if len(it) >= limits.HIDDEN_VALUE_LENGTH_MIN
+        }
+        if self.variables is not None:
+            self.variables |= values
+            if len(self.variables) > limits.HIDDEN_VALUES_MAX:
+                self.variables = None
+        return bool(values)
 
     async def find_uid(self, user: str) -> int:
         """Return the user id of an exec that names this user. Raises like `find_context`."""

@@ -85,6 +85,10 @@ class ExecTracker(ExecControl):
         self._ended_execs: list[Exec] | None = None
         #: Whether ended execs may have left processes.
         self.has_orphans = False
+        #: The values that requests have given to environment variables, which orphans may have as
+        #: arguments. None if some are unknown.
+        self.variables: set[str] | None = set()
+        self._created_s = time.time()
         self.activity = Activity()
         self._meter = Meter()
         self._oom_kills_seen = 0
@@ -182,6 +186,8 @@ class ExecTracker(ExecControl):
         )
         for exec_ in self._table.all():
             self._adopt_exec(exec_)
+            if exec_.record.has_variables and exec_.record.start_time_s < self._created_s:
+                self.variables = None
         self.notify()
 
     def _adopt_exec(self, exec_: Exec) -> None:

@@ -14,7 +14,7 @@ from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.paths import LIST_BYTES_MAX, append_paths
 from prism_agent.data.logs.steps import StepRecord
 from prism_agent.data.logs.tracker import Changes
-from prism_agent.sandboxes.execs.exec import Exec
+from prism_agent.sandboxes.execs.exec import Exec, set_time
 from prism_agent.sandboxes.history import texts
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths
 from prism_contract.causes import DATA_UNAVAILABLE
@@ -41,6 +41,22 @@ class PendingStep:
     layers: tuple[str, ...] | None = None
 
 
+def step_of_exec(exec_: Exec) -> pb.Step:
+    """Return the step for a finished or lost exec, without its output."""
+    record, header, status = exec_.record, exec_.header, exec_.exit()
+    step = pb.Step(
+        kind=pb.STEP_KIND_COMMAND, argv=record.argv, exec_id=record.exec_id, exit=status,
+        output_bytes=header.sequence if header else 0,
+    )  # fmt: skip
+    set_time(step.start_time, record.start_time_s)
+    if header is not None and status is not None:
+        step.exit.step = 0
+        set_time(step.end_time, header.exit_s)
+    else:
+        step.message = "the sandbox ended during the command"
+    return step
+
+
 class StepAppender:
     """Writes the stream of one sandbox. For one thread at a time.
 
@@ -53,10 +69,8 @@ class StepAppender:
         self._sandbox_id, is_set = sandbox_id, spec.HasField("history_output_bytes")
         self._output_bytes = spec.history_output_bytes if is_set else HISTORY_OUTPUT_BYTES_DEFAULT
         self.redactor = texts.Redactor()
-        #: A restarted agent that lacks the value of a secret cannot redact it, and stores no texts.
-        self.can_redact = True
         #: The programs for the next steps.
-        self.programs: Sequence[str] = ()
+        self.programs = texts.Programs()
         #: The number of the last step that has files, or -1.
         self.files_number = -1
         #: Steps that the log has refused. They are appended later, without their files.
@@ -83,16 +97,17 @@ class StepAppender:
                 step, record, flags = each.step, StepRecord(), 0
                 if not gap:
                     self._name_files(step)
-                step.programs.extend(self.programs)
                 if changes.is_cut:
                     step.message = f"{step.message}; {_CUT}".removeprefix("; ")
+                step.gap = gap or ""
+                raw = self._read_texts(each, None if gap or done else paths)
+                all_paths, has_texts = self.redactor.finish(step, raw, self._output_bytes)
                 if not (gap or done):
                     step.added_bytes = changes.added_bytes
-                    chunks, has_all = self._add_paths(log, step, paths) if paths else (b"", False)
+                    chunks, has_all = _add_paths(log, step, paths, all_paths)
                     record = msgspec.structs.replace(changes.record, path_chunks=chunks)
                     last = log.last_entry(stream)
                     flags = segment.LACKS_PATHS * _lacks_paths(steps, last, record, has_all=has_all)
-                has_texts = self._add_output(each) & self._finish_texts(step, gap)
                 if is_over_quota:
                     texts.shorten(step)
                     has_texts = False
@@ -107,49 +122,42 @@ class StepAppender:
         for step in (each.step for each in steps):
             step.snapshot = step.previous_snapshot = ""
             del step.changed_paths[:]
-            self._finish_texts(step, gap)
+            step.gap = gap
+            self.redactor.finish(step, texts.RawTexts(), 0)
             texts.shorten(step)
             self.unstored.append(step)
         del self.unstored[:-_UNSTORED_STEPS_MAX]
 
-    def _add_output(self, pending: PendingStep) -> bool:
-        """Give a step the end of its output. Return whether that is all of the output."""
-        step, exec_ = pending.step, pending.exec_
-        if exec_ is None or not (step.output_bytes and self.can_redact and self._output_bytes):
-            return not step.output_bytes
-        step.output, is_whole = texts.last_output(exec_, self.redactor, self._output_bytes)
-        return is_whole
-
-    def _finish_texts(self, step: pb.Step, gap: str | None) -> bool:
-        """Redact and truncate the texts of a step. Return whether they are still whole."""
-        step.gap = gap or ""
-        if not self.can_redact:
-            del step.argv[:]
-        self.redactor.step(step)
-        return self.can_redact and not (step.argv and step.argv[-1].endswith("…"))
+    def _read_texts(self, pending: PendingStep, changed: ChangedPaths | None) -> texts.RawTexts:
+        output, is_whole = b"", not pending.step.output_bytes
+        if pending.exec_ is not None and pending.step.output_bytes and self._output_bytes:
+            output, is_whole = texts.read_output(pending.exec_, self._output_bytes)
+        return texts.RawTexts(output, is_whole, changed.paths if changed else (), self.programs)
 
     def _name_files(self, step: pb.Step) -> None:
         step.snapshot = step_name(self._sandbox_id, step.number)
         if self.files_number >= 0:
             step.previous_snapshot = step_name(self._sandbox_id, self.files_number)
 
-    def _add_paths(
-        self, log: LogWriter, step: pb.Step, changed: ChangedPaths
-    ) -> tuple[bytes, bool]:
-        """Store changed paths. Return `StepRecord.path_chunks`, and whether no path is missing."""
-        step.changed_count = len(changed.paths)
-        if not (changed.paths and self.can_redact):
-            return b"", changed.is_complete and not changed.paths
-        text = self.redactor.data(b"\0".join(changed.paths)).decode(errors="replace") + "\0"
-        *first, rest = text.split("\0", texts.PATHS_MAX)
-        step.changed_paths[:] = [it[: texts.PATH_LENGTH_MAX] for it in first]
-        if not rest and step.changed_paths == first:
-            return b"", changed.is_complete
-        data = text.encode()
-        size = data.rfind(b"\0", 0, LIST_BYTES_MAX) + 1
-        chunks, added_bytes = append_paths(log, data[:size])
-        step.added_bytes += added_bytes
-        return chunks, changed.is_complete and size == len(data)
+
+def _add_paths(
+    log: LogWriter, step: pb.Step, changed: ChangedPaths | None, text: str
+) -> tuple[bytes, bool]:
+    """Store a redacted list. Return `StepRecord.path_chunks`, and whether no path is missing."""
+    if changed is None:
+        return b"", False
+    step.changed_count = len(changed.paths)
+    if not text:
+        return b"", changed.is_complete and not changed.paths
+    *first, rest = text.split("\0", texts.PATHS_MAX)
+    step.changed_paths[:] = [it[: texts.PATH_LENGTH_MAX] for it in first]
+    if not rest and step.changed_paths == first:
+        return b"", changed.is_complete
+    data = text.encode()
+    size = data.rfind(b"\0", 0, LIST_BYTES_MAX) + 1
+    chunks, added_bytes = append_paths(log, data[:size])
+    step.added_bytes += added_bytes
+    return chunks, changed.is_complete and size == len(data)
 
 
 def _lacks_paths(

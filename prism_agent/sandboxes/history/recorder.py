@@ -23,11 +23,11 @@ from prism_agent.data.logs.tracker import Changes
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SnapshotQuotaError, SourceDisk
 from prism_agent.reconciler.model import LEASE_EXPIRED, Stream
-from prism_agent.sandboxes.execs.exec import Exec, set_time
+from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.activity import RunningCalls
-from prism_agent.sandboxes.history.appender import PendingStep, StepAppender
+from prism_agent.sandboxes.history.appender import PendingStep, StepAppender, step_of_exec
 from prism_agent.sandboxes.history.disk import RecordedDisk
 from prism_agent.sandboxes.history.head import (
     Head,
@@ -37,6 +37,7 @@ from prism_agent.sandboxes.history.head import (
     write_head,
 )
 from prism_agent.sandboxes.history.programs import find_programs
+from prism_agent.sandboxes.history.texts import Programs
 from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.secret_store import SecretStore
@@ -263,17 +264,7 @@ class Recorder:
             self._add(step)
 
     def _describe(self, exec_: Exec) -> pb.Step:
-        record, header, status = exec_.record, exec_.header, exec_.exit()
-        step = pb.Step(
-            kind=pb.STEP_KIND_COMMAND, argv=record.argv, exec_id=record.exec_id, exit=status,
-            output_bytes=header.sequence if header else 0,
-        )  # fmt: skip
-        set_time(step.start_time, record.start_time_s)
-        if header is not None and status is not None:
-            step.exit.step = 0
-            set_time(step.end_time, header.exit_s)
-        else:
-            step.message = "the sandbox ended during the command"
+        step = step_of_exec(exec_)
         self._running.end(exec_, step)
         # Earlier steps can contain the changes of a detached exec.
         step.overlaps |= exec_.record.detached
@@ -408,7 +399,9 @@ class Recorder:
             with contextlib.suppress(PrismError):
                 await node.secrets.wait(spec)
             appender.redactor.learn(values := node.secrets.values(spec))
-            appender.can_redact = len(values) >= sum(not use.hosts for use in spec.secrets)
+            appender.redactor.is_complete = len(values) >= sum(
+                not use.hosts for use in spec.secrets
+            )
         await self._find_programs()
         ended, log = self._unread[:1], None
         try:
@@ -436,13 +429,13 @@ class Recorder:
 
     async def _find_programs(self) -> None:
         appender, recovery = self._appender, self.handle.record.wanted.recovery
-        redact = appender.redactor.text if appender.can_redact else None
         if recovery is not None and self._head is not None and self._head.must_tell:
-            appender.programs = recovery.lost_programs  # for the error of the next recovery
+            # For the error of the next recovery.
+            appender.programs = Programs([[it] for it in recovery.lost_programs])
         elif self._unread[-1].step.kind == pb.STEP_KIND_START:
-            appender.programs = ()
+            appender.programs = Programs()
         else:
-            appender.programs = await find_programs(self.handle, redact)
+            appender.programs = await find_programs(self.handle)
 
     async def _store_with_files(
         self, log: LogWriter, ended: list[PendingStep], source: SourceDisk

@@ -1,17 +1,24 @@
-"""The texts of steps: the command and the end of the output, without values of secrets."""
+"""Redacts and truncates the texts of steps.
+
+All texts reach a log through `Redactor.finish`, which redacts them before it truncates or quotes
+them. A source that cannot deliver a whole text ends it with "…", and loses a partial value there.
+"""
 
 import contextlib
+import copy
 import json
 import re
-from collections.abc import Collection
-from typing import Final
+import shlex
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
 
 from prism.history.v1 import history_pb2 as pb
 
 from prism_agent.guest.supervisor.output_ring import Ring
-from prism_agent.guest.supervisor.protocol import RECORD_DATA_MAX, ProtocolError
+from prism_agent.guest.supervisor.protocol import LIST_ARGV_BYTES, RECORD_DATA_MAX, ProtocolError
 from prism_agent.sandboxes.execs.exec import Exec, truncate_argv
 from prism_contract.limits import KIB, MIB
+from prism_daemon_base.programs import limit_programs
 
 #: The changed paths in the message of a step. The log has the whole list elsewhere.
 PATHS_MAX, PATH_LENGTH_MAX = 100, 300
@@ -30,24 +37,112 @@ _REDACTED: Final = b"***"
 _INVISIBLE: Final = re.compile(
     rb"\x1b(?:\[[0-?]*+[ -/]*+[@-~]|\][^\0\a\x1b]*+(?:\a|\x1b\\)|[ -/]*+[0-~])|[ -~]\x08|[\x0e\x0f]"
 )
-_TRUNCATION_MARK: Final = re.compile("(['\"]…)")
+#: Where a source has truncated a text: in a value that `names.shorten` has quoted, or at its end.
+_TRUNCATION_MARK: Final = re.compile(r"""(['"]…(?= \(\d))""")
+_FINAL_MARK: Final = re.compile(r"((?<!…)…++\Z)")
+#: An error message quotes only a few values, and each mark costs a search for all secrets.
+_MARKS_MAX: Final = 32
+_SHELLS: Final = frozenset({"sh", "ash", "bash", "dash", "zsh"})
+#: The fields of a step with Prism's own codes and names. All other strings are redacted.
+_OWN_FIELDS: Final = frozenset({"exec_id", "snapshot", "previous_snapshot", "reason"})
+
+
+class Programs(NamedTuple):
+    """The running programs of a sandbox, not redacted yet."""
+
+    commands: Sequence[list[str]] = ()
+    #: Values of environment variables. A shell expands them, and viewers must not see them.
+    variables: Sequence[str] = ()
+
+
+class RawTexts(NamedTuple):
+    """The texts of a step that do not have the form of their fields yet."""
+
+    output: bytes = b""
+    is_whole_output: bool = True
+    paths: Sequence[bytes] = ()
+    programs: Programs = Programs()
+
+
+def _spellings(value: str) -> set[bytes]:
+    """Return the forms that a value can have when a text arrives."""
+    forms = {
+        value,
+        json.dumps(value)[1:-1],  # marks, and the output of agents
+        json.dumps(value, ensure_ascii=False)[1:-1],
+        "'".join(
+            repr(it)[1:-1] for it in value.split("'")
+        ),  # error messages, in either kind of quotes
+        repr(f'"{value}')[2:-1],
+        value.replace("'", "'\"'\"'"),  # quoted for a shell
+        " ".join(value.split()),  # split by a shell, in output and in arguments
+        "\0".join(value.split()),
+    }
+    lines = {it for it in value.encode().splitlines() if len(it) >= _LINE_BYTES_MIN}
+    return {it.encode() for it in forms if it} | lines
 
 
 class Redactor:
     """Redacts the values of secrets, including values that the sandbox no longer has."""
 
-    def __init__(self) -> None:
-        #: The values to redact, longest first.
+    def __init__(self, *, is_complete: bool = True) -> None:
+        #: Whether all values are known. If not, texts that may contain one are left out.
+        self.is_complete = is_complete
+        self._known: frozenset[str] = frozenset()
+        #: Their spellings, longest first. Replaced and never changed, because a thread reads it.
         self._values: list[bytes] = []
 
     def learn(self, values: Collection[str]) -> None:
         """Add secret values to redact."""
-        whole = {each.encode() for each in values if each}
-        lines = {it for each in whole for it in each.splitlines() if len(it) >= _LINE_BYTES_MIN}
-        # Marks and the output of agents are often JSON.
-        whole |= {json.dumps(each, ensure_ascii=False)[1:-1].encode() for each in values if each}
-        if not (whole | lines).issubset(self._values):
-            self._values = sorted({*self._values, *whole, *lines}, key=len, reverse=True)
+        if new := set(values) - self._known:
+            self._known |= new
+            spellings = set(self._values).union(*map(_spellings, new))
+            self._values = sorted(spellings, key=len, reverse=True)
+
+    def finish(self, step: pb.Step, raw: RawTexts, output_bytes_max: int) -> tuple[str, bool]:
+        """Add the raw texts to a step, and redact and then truncate all its texts. Blocking.
+
+        Returns:
+            The changed paths with a NUL after each, and whether command and output are whole.
+        """
+        if self._values:
+            self._redact_fields(step)
+        if raw.programs.commands:
+            step.programs[:] = self.programs(raw.programs)
+        if not self.is_complete:
+            del step.argv[:]
+            step.gap = step.gap and "its files were not recorded"
+            if step.kind == pb.STEP_KIND_FILE_CALL:  # its error names the path
+                step.message = step.reason
+            return "", False
+        output = self.data(raw.output, lacks_begin=not raw.is_whole_output)
+        paths = self.data(b"\0".join((*raw.paths, b"")))
+        step.argv[:] = argv = truncate_argv(step.argv[:], _ARGV_LENGTH_MAX)
+        step.output = output[max(0, len(output) - output_bytes_max) :]
+        has_output = raw.is_whole_output and len(output) <= output_bytes_max
+        return paths.decode(errors="replace"), has_output and not (argv and argv[-1].endswith("…"))
+
+    def programs(self, programs: Programs) -> tuple[str, ...]:
+        """Return the list of programs for a step or a snapshot. Blocking."""
+        redactor = copy.copy(self)
+        redactor.learn(programs.variables)
+        commands = programs.commands if self.is_complete else map(program_name, programs.commands)
+        unique = {_format(it): it for it in commands}.values()
+        return limit_programs(_format(redactor._words(it)) for it in unique)
+
+    def _redact_fields(self, step: pb.Step) -> None:
+        for field, value in step.ListFields():
+            if field.type != field.TYPE_STRING or field.name in _OWN_FIELDS:
+                continue
+            if isinstance(value, str):
+                setattr(step, field.name, self.text(value))
+            else:
+                value[:] = self._words(value[:])
+
+    def _words(self, words: list[str]) -> list[str]:
+        """Redact a list as one text, because a value can be split over several items."""
+        hidden = self.text(text := "\0".join(words))
+        return words if hidden == text else hidden.split("\0")
 
     def data(self, data: bytes, *, lacks_begin: bool = False, lacks_end: bool = False) -> bytes:
         """Return the redacted data.
@@ -55,8 +150,10 @@ class Redactor:
         If the data is truncated, partial values at that end are removed too. If escape
         sequences split a value, as the colours of grep do, the result has none.
         """
+        if not self._values:
+            return data
         data = self._hide(data)
-        if self._values and (plain := _INVISIBLE.sub(b"", data)) != data:
+        if (plain := _INVISIBLE.sub(b"", data)) != data:
             hidden = self._hide(plain)
             cut_bytes = len(plain) - len(self._trim(plain, lacks_begin, lacks_end))
             if hidden != plain or cut_bytes > 1:
@@ -85,21 +182,30 @@ class Redactor:
         return b"".join((*parts, data[end:]))
 
     def text(self, text: str) -> str:
-        """Return the redacted text. A final "…" means that it is truncated."""
-        without_ellipsis = text.rstrip("…")
-        data = self.data(without_ellipsis.encode(), lacks_end=without_ellipsis != text)
-        return data.decode(errors="replace") + text[len(without_ellipsis) :]
+        """Return the redacted text, without partial values where its source has truncated it."""
+        # Whole values go first, because they can contain a truncation mark.
+        parts = _TRUNCATION_MARK.split(
+            self.data(text.encode()).decode(errors="replace"), _MARKS_MAX
+        )
+        parts[-1:] = _FINAL_MARK.split(parts[-1])
+        truncated = (self.data(it.encode(), lacks_end=True) for it in parts[:-1:2])
+        parts[:-1:2] = [it.decode(errors="replace") for it in truncated]
+        return "".join(parts)
 
-    def step(self, step: pb.Step) -> None:
-        """Redact the command and the messages of a step, and truncate the command."""
-        step.argv[:] = truncate_argv([*map(self.text, step.argv)], _ARGV_LENGTH_MAX)
-        step.message, step.gap = self._message(step.message), self._message(step.gap)
 
-    def _message(self, text: str) -> str:
-        """Redact an error message, in which `names.shorten` may have truncated values."""
-        parts = _TRUNCATION_MARK.split(text)
-        parts[:-1:2] = [self.text(f"{each}…").removesuffix("…") for each in parts[:-1:2]]
-        return "".join((*parts[:-1], self.text(parts[-1])))
+def is_script(argv: list[str]) -> bool:
+    """Return whether a command is a shell with a script as its argument."""
+    return len(argv) > 2 and argv[0].rpartition("/")[2] in _SHELLS and argv[1] in ("-c", "-lc")
+
+
+def program_name(argv: list[str]) -> list[str]:
+    """Return a command without its arguments. A program can have put them into its name."""
+    return " ".join(argv).split(maxsplit=1)[:1]
+
+
+def _format(argv: list[str]) -> str:
+    argv = truncate_argv(argv, LIST_ARGV_BYTES)
+    return argv[-1] if len(argv) == 1 or (len(argv) == 3 and is_script(argv)) else shlex.join(argv)
 
 
 def shorten(step: pb.Step) -> None:
@@ -109,18 +215,16 @@ def shorten(step: pb.Step) -> None:
     step.output = b""
 
 
-def last_output(exec_: Exec, redactor: Redactor, size_max: int) -> tuple[bytes, bool]:
-    """Return the end of an exec's output, and whether that is all of it. Blocking."""
+def read_output(exec_: Exec, size_min: int) -> tuple[bytes, bool]:
+    """Return at least the last `size_min` bytes of an output, and whether that is all. Blocking."""
     with contextlib.suppress(OSError, ProtocolError):
         if (ring := exec_.open_ring()) is not None:
             with contextlib.closing(ring):
                 header = ring.header()
-                data = _read_end(ring, header.head, 2 * size_max + RECORD_DATA_MAX)
-                if len(data) < min(size_max, header.sequence):
+                data = _read_end(ring, header.head, 2 * size_min + RECORD_DATA_MAX)
+                if len(data) < min(size_min, header.sequence):
                     data = _read_end(ring, header.head, _READ_BYTES_MAX)
-                lacks_begin = len(data) < header.sequence
-                data = redactor.data(data, lacks_begin=lacks_begin)
-                return data[-size_max:], not lacks_begin and len(data) <= size_max
+                return data, len(data) >= header.sequence
     return b"", False
 
 

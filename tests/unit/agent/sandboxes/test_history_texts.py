@@ -1,9 +1,21 @@
 """No text of a step has the value of a secret, or the part of one that a cut has left."""
 
+import json
+import shlex
+from collections.abc import Callable
+from unittest.mock import Mock
+
+import msgspec
 import pytest
 from prism.history.v1 import history_pb2
+from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.sandboxes.history.texts import Redactor
+from prism_agent.data.logs.steps import StepRecord
+from prism_agent.data.logs.tracker import Changes
+from prism_agent.sandboxes.history import appender, texts
+from prism_agent.sandboxes.history.changed_paths import ChangedPaths
+from prism_agent.sandboxes.history.texts import Programs, RawTexts, Redactor
+from prism_contract.names import shorten
 
 KEY = "first-line\nsecond-line\nend"
 
@@ -42,7 +54,7 @@ def test_the_texts_of_a_step_are_cleaned_before_they_are_cut() -> None:
     step = history_pb2.Step(
         argv=["x" * 16_378 + "hunter2hunter2"], message="hunter2hunter2", gap="hunter2hunter2",
     )  # fmt: skip
-    knowing("hunter2hunter2").step(step)
+    knowing("hunter2hunter2").finish(step, RawTexts(), 0)
     assert b"hun" not in step.SerializeToString()
 
 
@@ -68,3 +80,53 @@ def test_a_value_is_redacted_in_json() -> None:
     redactor = Redactor()
     redactor.learn(['pass"word'])
     assert redactor.text(r'edits=[{"new":"pass\"word"}]') == 'edits=[{"new":"***"}]'
+
+
+#: Each part of it has a Z, and each encoding changes it.
+VALUE = "ZZ'Z  Z\"Z\\Z\tZéZ\nZZ"
+ARRIVALS: dict[str, Callable[[str], list[str]]] = {
+    "plain": lambda it: [it],
+    "json": lambda it: [json.dumps(it)],
+    "quoted": lambda it: [shlex.quote(it)],
+    "error": lambda it: [shorten(it, 20_000)],
+    "words": str.split,
+    "colours": lambda it: [it.replace("é", "\x1b[1mé")],
+}
+
+
+@pytest.mark.parametrize("arrival", ARRIVALS)
+@pytest.mark.parametrize("case", ["stored", "gap", "quota", "full disk", "value unknown"])
+def test_no_field_of_a_stored_step_has_a_part_of_a_value(
+    arrival: str, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fields = {it.name: it for it in history_pb2.Step.DESCRIPTOR.fields}
+    names = {name for name, it in fields.items() if it.type in (it.TYPE_STRING, it.TYPE_BYTES)}
+    names -= {"exec_id", "snapshot", "previous_snapshot", "reason"}
+    log, lists = Mock(), Mock(return_value=(b"", 0))
+    monkeypatch.setattr(appender, "append_paths", lists)
+    writer = appender.StepAppender("sb-1", sandbox_pb2.SandboxSpec(history_output_bytes=10))
+    writer.redactor = Redactor(is_complete=False) if case == "value unknown" else knowing(VALUE)
+    log.append_step.side_effect = [OSError(VALUE), *[None] * 5] if case == "full disk" else None
+    for limit in (10, 200, 256, 300, 16_384):  # the value lies across each limit
+        text = " ".join(words := ARRIVALS[arrival]("x" * (limit - 10) + VALUE))
+        monkeypatch.setattr(texts, "read_output", Mock(return_value=(text.encode(), True)))
+        writer.programs = Programs([["a", *words]])
+        own = names - {"output", "programs", "changed_paths", "gap"}
+        given = {name: words if fields[name].is_repeated else text for name in own}
+        step = history_pb2.Step(kind=history_pb2.STEP_KIND_FILE_CALL, output_bytes=1, **given)
+        writer.append(
+            log, "stream", [appender.PendingStep(step, "", Mock())], Changes(),
+            text if case in ("gap", "quota") else None, ChangedPaths([text.encode()], True),
+            is_over_quota=case == "quota",
+        )  # fmt: skip
+    calls = log.append_step.call_args_list
+    records = [msgspec.msgpack.decode(it.args[2], type=StepRecord) for it in calls]
+    steps = [history_pb2.Step.FromString(it.message) for it in records]
+    assert "Z" not in str([steps, [it.args[1] for it in lists.call_args_list]])
+    if case == "stored":
+        assert {name for name in names if "***" not in str(getattr(steps[0], name))} == {"gap"}
+
+
+@pytest.mark.parametrize("length", range(1, len(VALUE)))
+def test_an_error_that_has_shortened_a_value_keeps_no_part_of_it(length: int) -> None:
+    assert "Z" not in knowing(VALUE).text(f"no file {shorten(VALUE, length)} here")
