@@ -69,7 +69,7 @@ def run_rounds(
                         sys.stderr.flush()
                         started = time.monotonic()
                         problem = _run_one(target, workload, size, outcomes[workload.name])
-                        sys.stderr.write(f"{time.monotonic() - started:.1f} s{problem}\n")
+                        sys.stderr.write(f"{time.monotonic() - started:.1f} s{problem or ''}\n")
                         save(list(outcomes.values()))
             except AssertionError as error:
                 # A cluster that bench/ manages did not start in time, or did not clean up.
@@ -82,7 +82,7 @@ def _run_one(target: Target, workload: Workload, size: Size, outcome: Outcome) -
     """Run one round of a workload. Return why it was skipped or failed, or None on success."""
     load_average = os.getloadavg()[0]
     try:
-        outcome.skipped = workload.why_not(target)
+        outcome.skipped = workload.why_not(target) or ""
         if outcome.skipped:
             return f", skipped: {outcome.skipped}"
         result = workload.run(target, size)

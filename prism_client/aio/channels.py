@@ -103,9 +103,9 @@ async def first_reachable(
             )
             for task in done:
                 address = attempts.pop(task)
-                if not task.result():
+                if (problem := task.result()) is None:
                     return address
-                problems[address] = task.result()
+                problems[address] = problem
         return ""
     finally:
         for task in attempts:

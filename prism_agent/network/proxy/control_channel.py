@@ -110,7 +110,7 @@ class Connected(Struct, frozen=True, array_like=True, tag=5):
     """To the proxy: the reply to a request, with a socket, a certificate or an error."""
 
     number: int
-    error: str = ""
+    error: str | None = None
     certificate: bytes = b""
 
     def __repr__(self) -> str:

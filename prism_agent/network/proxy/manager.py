@@ -297,11 +297,12 @@ class _ProjectProxy:
         return any(name in names for each in self._served.values() for names in each.hosts.values())
 
     async def _connect(self, request: Connect) -> None:
-        connection, error = None, "the sandbox has ended"
+        connection = None
+        error: str | None = "the sandbox has ended"
         served = self._served.get(request.sandbox_id)
         if served is not None:
             try:
-                connection, error = await served.dial(request.host, request.port), ""
+                connection, error = await served.dial(request.host, request.port), None
             except (OSError, RuntimeError) as failure:  # also: no new thread can start
                 reason = getattr(failure, "strerror", "") or "it does not answer"
                 error = f"cannot connect to {request.host}: {reason}"
@@ -317,7 +318,7 @@ class _ProjectProxy:
             self._answer(Connected(request.number, "the sandbox has ended"))
         elif isinstance(request, Admit):
             certificate = await downloads.admit(request.host, request.port)
-            error = "its rules do not allow the host" if certificate is None else ""
+            error = "its rules do not allow the host" if certificate is None else None
             self._answer(Connected(request.number, error, certificate or b""))
         else:
             try:

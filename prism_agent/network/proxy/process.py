@@ -372,7 +372,8 @@ class Proxy:
     ) -> socket.socket:
         answer, file = await self._ask(kind, sandbox, host)
         if file is None:
-            raise RefusedError(NOT_RECORDED if sandbox.mode is Mode.REPLAY else 502, answer.error)
+            status = NOT_RECORDED if sandbox.mode is Mode.REPLAY else 502
+            raise RefusedError(status, answer.error or "the agent has sent no connection")
         return file
 
     async def _connect(self, sandbox: Serve, host: str) -> HttpStream:

@@ -31,7 +31,7 @@ from tests.integration.agent.internet import (
 from tests.integration.agent.process import AgentProcess
 
 
-def why_no_sandboxes() -> str:
+def why_no_sandboxes() -> str | None:
     """Return why sandboxes of the runtime `namespaces` cannot run here."""
     need(str(SUPERVISOR))
     return user_namespace.problem()
