@@ -125,8 +125,8 @@ class SimulatedAgent:
             self._data.close()
 
     @staticmethod
-    def _load() -> tuple[node_pb2.ResourceAmounts, float, str]:
-        return node_pb2.ResourceAmounts(), 0.0, ""
+    def _load() -> agent_pb2.Heartbeat:
+        return agent_pb2.Heartbeat()
 
 
 class ThinAgent:

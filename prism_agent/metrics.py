@@ -34,6 +34,8 @@ class AgentMetrics:
             registry=registry,
         )
         self.execs_with_result = functools.cache(execs.labels)
+        #: Plain numbers, because each command adds to them. `Vitals` exports them.
+        self.command_s = self.cpu_wait_s = 0.0
         self.memory_pressure_stops = Counter(
             "prism_agent_memory_pressure_stops",
             "Sandboxes that were stopped because the node ran out of memory.",
@@ -85,7 +87,7 @@ class UsageMetrics(Collector):
 
 
 class DataMetrics(Collector):
-    """Metrics of image and snapshot data: its sources, and how long programs have waited for it."""
+    """Metrics of image and snapshot data: its sources, its size and its failures."""
 
     def __init__(self, registry: CollectorRegistry, chunks: ChunkStore, fetcher: Fetcher) -> None:
         self._chunks, self._fetcher = chunks, fetcher
@@ -105,11 +107,6 @@ class DataMetrics(Collector):
         for source, size_bytes in sorted(totals.items()):
             received.add_metric([source], size_bytes)
         yield received
-        yield CounterMetricFamily(
-            "prism_agent_data_wait_seconds",
-            "Time in which programs have waited for data of their images.",
-            value=self._fetcher.waited_s,
-        )
         yield CounterMetricFamily(
             "prism_agent_data_failed_reads",
             "Requests for data of images that no source has served.",

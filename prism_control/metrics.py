@@ -130,6 +130,11 @@ class LeaderMetrics:
             "Replicas that are missing, on nodes and in the object store; 0 on a follower.",
             registry=registry,
         )
+        self.copies_missing_age = Gauge(
+            "prism_copies_missing_seconds",
+            "For how long an object or a finished log has lacked a replica; 0 on a follower.",
+            registry=registry,
+        )
         self.history_lag = Gauge(
             "prism_history_lag_seconds",
             "Age of the oldest step without a second replica, if over 10 s; 0 on a follower.",

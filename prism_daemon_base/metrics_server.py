@@ -2,18 +2,22 @@
 
 import http.server
 import logging
+import resource
 import socket
 import socketserver
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from http import HTTPStatus
+from pathlib import Path
 
 from prometheus_client import CollectorRegistry, Gauge, disable_created_metrics
+from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.exposition import choose_encoder
 
 from prism_contract.addresses import Address
 from prism_contract.rpc import tls
+from prism_daemon_base.limit_use import LimitUse
 from prism_daemon_base.listening import check_port_free
 
 logger = logging.getLogger(__name__)
@@ -23,6 +27,38 @@ disable_created_metrics()  # type: ignore[no-untyped-call]
 
 #: Returns whether the process is ready, and an explanation.
 Readiness = Callable[[], tuple[bool, str]]
+
+
+class LimitGauges:
+    """Exports a pair of gauges for each limit that `uses` returns."""
+
+    def __init__(self, uses: Callable[[], Iterable[LimitUse]]) -> None:
+        self._uses = uses
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        """Yield the two gauges."""
+        labels = "limit", "project"
+        used = GaugeMetricFamily("prism_limit_used", "Use of a limit.", labels=labels)
+        maximum = GaugeMetricFamily("prism_limit_max", "Value of a limit.", labels=labels)
+        for each in self._uses():
+            used.add_metric((each.limit, each.project), each.used)
+            maximum.add_metric((each.limit, each.project), max(1, each.maximum))
+        yield from (used, maximum)
+
+
+def open_files(share: float = 1.0) -> LimitUse:
+    """Return the open files of this process, against a share of its limit.
+
+    Call it on the event loop: another thread would wait for the GIL after each entry of the list.
+    """
+    files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    directory = Path("/dev/fd")
+    try:
+        # Since Linux 6.2, the size is the number of entries.
+        count = directory.stat().st_size or sum(1 for _ in directory.iterdir())
+    except OSError:  # no descriptor is left for the list
+        count = files_max
+    return LimitUse("open_files", count, int(share * files_max))
 
 
 class _Server(http.server.ThreadingHTTPServer):

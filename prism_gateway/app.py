@@ -14,6 +14,7 @@ from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import PrismError
 from prism_contract.rpc import channels
 from prism_daemon_base import caller, tracing
+from prism_daemon_base.metrics_server import LimitGauges, open_files
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b.api.service import SandboxApi
 from prism_gateway.e2b.envd import connect
@@ -85,6 +86,7 @@ class GatewayApp:
         run_code: RunCodeService,
     ) -> None:
         self.metrics = GatewayMetrics()
+        self.metrics.registry.register(LimitGauges(lambda: [cluster.limit_use(), open_files()]))
         self._mcp = McpService(cluster, e2b.domain)
         self._cluster = cluster
         self._domain = domain

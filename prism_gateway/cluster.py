@@ -21,6 +21,7 @@ from prism_client.members import ASK_INTERVAL_S
 from prism_contract.errors import NotFoundError, PrismError, TooManyCallsError, UnauthenticatedError
 from prism_contract.limits import project_limit
 from prism_contract.names import shorten
+from prism_daemon_base.limit_use import LimitUse, of_projects
 from prism_daemon_base.tokens import is_token
 
 #: Ids are random, so nobody can guess the id of another sandbox. Names can be guessed.
@@ -143,6 +144,11 @@ class Cluster:
             self._requests[payer] -= 1
             if not self._requests[payer]:
                 del self._requests[payer]
+
+    def limit_use(self) -> LimitUse:
+        """Return the use of the limit of requests. It names no payer, which can be a token."""
+        use = of_projects("gateway_requests", self._requests, self._requests_max)
+        return use._replace(project="")
 
     def find(self, public_id: str) -> tuple[Connection, str]:
         """Return the gateway's own connection to the project of a sandbox, and the sandbox's id.

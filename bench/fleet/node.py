@@ -77,10 +77,10 @@ class EpisodeAgent:
         await self._server.start()
         await self._session.run(identity, self._snapshots.inventory)
 
-    def _load(self) -> tuple[ResourceAmounts, float, str]:
+    def _load(self) -> agent_pb2.Heartbeat:
         count = len(self._sandboxes.by_id)
         used = ResourceAmounts(
             cpu_millicores=100 * count, memory_bytes=GIB + 256 * MIB * count,
             disk_bytes=GIB + 20 * MIB * count, slots=count,
         )  # fmt: skip
-        return used, 0.01 + 0.1 * count / _SLOTS, ""
+        return agent_pb2.Heartbeat(used=used, load_per_core=0.01 + 0.1 * count / _SLOTS)

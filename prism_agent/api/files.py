@@ -13,7 +13,6 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.guest.files.base import Files, NewFile
 from prism_agent.guest.files.checks import check_attributes, split_path
-from prism_agent.guest.ports.open_limits import DirectoryCounts
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError
@@ -33,7 +32,6 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
 
     def __init__(self, sandboxes: SandboxAccess) -> None:
         self._sandboxes = sandboxes
-        self._watched_directories = DirectoryCounts()
 
     def _read(
         self,
@@ -165,7 +163,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         split_path(request.path, "path")
         async with self._sandboxes.open_file_watch(request.sandbox) as call:
             project = self._sandboxes.reconciler.sandboxes[request.sandbox].wanted.project
-            count = functools.partial(self._watched_directories.add, project, request.sandbox)
+            count = functools.partial(self._sandboxes.watched.add, project, request.sandbox)
             async for changes in call.watch(request.path, request.recursive, count):
                 yield changes
 

@@ -98,10 +98,11 @@ class Health:
 
     def _check_disk(self) -> node_pb2.HealthCheck:
         usage = psutil.disk_usage(str(self._data_dir))
-        text = f"{usage.free / 2**30:.1f} GiB of {usage.total / 2**30:.1f} GiB are free"
+        usable_bytes = usage.used + usage.free  # without the reserved blocks
+        text = f"{usage.free / 2**30:.1f} GiB of {usable_bytes / 2**30:.1f} GiB are free"
         if shortage := disk_shortage(self._data_dir) or self._journal.disk.problem():
             text += f"; the node takes no new sandboxes: it {shortage}"
-        free_fraction = usage.free / usage.total
+        free_fraction = usage.free / usable_bytes
         warning = bool(shortage) or free_fraction < 0.1
         return _check(
             "disk", _CRITICAL if free_fraction < 0.02 else _WARNING if warning else _OK, text

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import psutil
+from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
 from prism_agent.data.images.store import ImageStore
@@ -78,16 +79,15 @@ class Resources:
             slots=len(self._sandboxes.live()),
         )
 
-    def load(self) -> tuple[node_pb2.ResourceAmounts, float, str]:
-        """Return the load figures for a heartbeat.
-
-        Returns:
-            The resources in use, the load per core, and why the node takes no new sandboxes now.
-        """
+    def load(self, vitals: agent_pb2.Vitals | None) -> agent_pb2.Heartbeat:
+        """Return a heartbeat with the load, and why the node takes no new sandboxes now."""
         sandboxes = self._sandboxes.reconciler.sandboxes.values()
         is_starting = any(each.phase is Phase.STARTING for each in sandboxes)
         problem = shortage(self._data_dir, self._cgroups) or self._disk.problem(is_starting)
-        return self.used(), psutil.getloadavg()[0] / cores(), problem or ""
+        load = psutil.getloadavg()[0] / cores()
+        return agent_pb2.Heartbeat(
+            used=self.used(), load_per_core=load, shortage=problem, vitals=vitals
+        )
 
     def measure(self) -> node_pb2.GetResourcesResponse:
         """Measure everything now."""

@@ -16,7 +16,6 @@ from typing import Any, Final, Protocol, TypeVar, cast
 import grpc
 import grpc.aio
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
-from prism.node.v1 import node_pb2
 
 from prism_agent.cluster.assignments import read_assignments
 from prism_agent.cluster.lease import NodeLease
@@ -82,8 +81,7 @@ class Session:
         data: The data directory, which stores the term, the cluster ID, the lease and the members.
         sandboxes: Applies the assignments.
         reports: The reports to send.
-        load: Returns the resources in use, the load per core, and why the node takes no new
-            sandboxes now (empty: it takes them), for heartbeats.
+        load: Returns a new heartbeat with the load of the node.
         metrics: The agent's metrics.
         credentials: Stores the cluster's credentials for image registries.
         volumes: The volumes of this node.
@@ -96,7 +94,7 @@ class Session:
         data: DataDirectory,
         sandboxes: SandboxManager,
         reports: ReportQueue,
-        load: Callable[[], tuple[node_pb2.ResourceAmounts, float, str]],
+        load: Callable[[], agent_pb2.Heartbeat],
         metrics: AgentMetrics,
         credentials: Credentials,
         volumes: Volumes,
@@ -434,15 +432,10 @@ class Session:
             if tls.current_certificate() is not self._certificate:
                 raise SessionRefusedError("this node has a new certificate")
             sequence += 1
-            used, load_per_core, shortage = self._load()
             heartbeat = agent_pb2.Heartbeat(
-                sequence=sequence,
-                used=used,
-                load_per_core=load_per_core,
-                shortage=shortage,
-                images=self._images.changes(),
-                usage=self._usage.changes(),
+                sequence=sequence, images=self._images.changes(), usage=self._usage.changes()
             )
+            heartbeat.MergeFrom(self._load())
             await write(agent_pb2.SessionRequest(heartbeat=heartbeat))
             await asyncio.sleep(_HEARTBEAT_GAP_S)
             await self._images.wait_urgent(self._heartbeat_interval_s - _HEARTBEAT_GAP_S)

@@ -19,6 +19,7 @@ from prism.node.v1 import node_pb2
 from prism_agent.linux.cgroup_mounts import read_mounts
 from prism_agent.linux.cgroups import Cgroups
 from prism_contract.limits import AMOUNT_MAX, GIB, MIB
+from prism_daemon_base.disk_trend import measure_disk
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +39,7 @@ _DISK_RESERVE_BYTES: Final = 5 * GIB
 #: 32,768 is used up by a few sandboxes that reach their process limit.
 _PID_MAX: Final = 4_194_304
 #: Share of all pids that the sandboxes can use together.
-_PID_SHARE: Final = 0.9
+PID_SHARE: Final = 0.9
 #: Terminals of the machine: 256 for each of 4,096 sandboxes. Twelve sandboxes would use up the
 #: kernel's default.
 _TERMINALS_MAX: Final = 1_048_576
@@ -82,7 +83,7 @@ def protect_system(cgroups: Cgroups) -> None:
         _raise_setting("kernel/pty/max", _TERMINALS_MAX)
     try:
         pid_max = _raise_setting("kernel/pid_max", _PID_MAX)
-        cgroups.limit_all(sandbox_memory_bytes(usable_memory_bytes()), int(pid_max * _PID_SHARE))
+        cgroups.limit_all(sandbox_memory_bytes(usable_memory_bytes()), int(pid_max * PID_SHARE))
     except OSError as error:
         logger.warning(
             "cannot limit what all sandboxes use together: they can use all memory of the machine",
@@ -177,7 +178,7 @@ def measure_total(data_dir: Path) -> node_pb2.ResourceAmounts:
     return node_pb2.ResourceAmounts(
         cpu_millicores=cores() * 1000,
         memory_bytes=psutil.virtual_memory().total,
-        disk_bytes=psutil.disk_usage(str(data_dir)).total,
+        disk_bytes=measure_disk(data_dir)[0].maximum,
     )
 
 

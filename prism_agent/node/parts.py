@@ -62,6 +62,7 @@ from prism_agent.network.downloads.store import ResponseStore
 from prism_agent.node.certificate import AgentCertificate
 from prism_agent.node.machine import Machine, prepare_machine
 from prism_agent.node.settings import Settings
+from prism_agent.node.vitals import Vitals, machine_limit_uses
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.runtime.registry import runs_programs
 from prism_agent.sandboxes.manager import SandboxManager
@@ -70,6 +71,7 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.record import Record
 from prism_contract.addresses import Address
 from prism_daemon_base.grpc_server.server import RpcServer
+from prism_daemon_base.limit_use import LimitUse
 
 logger = logging.getLogger(__name__)
 
@@ -170,10 +172,12 @@ class AgentParts:
         )  # fmt: skip
         volumes = Volumes(data.path, NetworkVolumes.of(data))
         moves = await self._open_moves(local, volumes)
+        vitals = self._create_vitals(registry, local, server)
         if settings.control:
             self.session = Session(
-                settings.control, data, sandboxes, local.reports, resources.load, local.metrics,
-                self.store.credentials, volumes, moves,
+                settings.control, data, sandboxes, local.reports,
+                lambda: resources.load(vitals.latest), local.metrics, self.store.credentials,
+                volumes, moves,
             )  # fmt: skip
         health = Health(
             node_id, settings.data_dir, statuses, cgroup_status, machine.cgroups, machine.journal,
@@ -186,7 +190,7 @@ class AgentParts:
         self._add_services(server, local, NodeService(resources, health), clients, volumes, moves)
 
         await self._adopt_sandboxes(local)
-        background = list(self._background_tasks(local, node, direct, volumes.network))
+        background = [vitals.run, *self._background_tasks(local, node, direct, volumes.network)]
         return BuiltParts(machine, sandboxes, volumes, node, background)
 
     async def close(self) -> None:
@@ -291,6 +295,31 @@ class AgentParts:
             object_store="" if self._bucket is None else self._bucket.name,
             network_volumes=data.network_volumes.id if data.network_volumes else "",
         )
+
+    def _create_vitals(
+        self, registry: CollectorRegistry, local: _LocalParts, server: RpcServer
+    ) -> Vitals:
+        histories = local.sandboxes.histories
+
+        def totals() -> dict[str, float]:
+            return {
+                "command_seconds": local.metrics.command_s,
+                "cpu_wait_seconds": local.metrics.cpu_wait_s,
+                "files_wait_seconds": histories.files_wait_s,
+                "data_wait_seconds": self.content.fetcher.waited_s,
+                "steps": histories.steps,
+                "step_gaps": histories.gaps,
+                "segment_writes": histories.logs.writes,
+                "segment_write_seconds": histories.logs.write_s,
+            }
+
+        def limit_uses() -> Iterator[LimitUse]:
+            yield from machine_limit_uses(self._cgroups)
+            yield from local.sandboxes.access.limit_uses()
+            yield self.content.accounts.limit_use()
+            yield from (histories.logs.limit_use(), server.limiter.limit_use("calls"))
+
+        return Vitals(registry, self._settings.data_dir, totals, limit_uses)
 
     async def _open_moves(self, local: _LocalParts, volumes: Volumes) -> Moves:
         moves = Moves(

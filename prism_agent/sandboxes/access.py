@@ -2,7 +2,8 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,7 @@ from prism_agent.guest.ports.open_limits import (
     FILE_CALLS,
     FILE_WATCHES,
     LISTENERS,
+    DirectoryCounts,
     OpenCount,
     OpenLimit,
     check_room,
@@ -50,6 +52,7 @@ from prism_contract.errors import (
 )
 from prism_contract.image_names import split_owner
 from prism_daemon_base.capabilities import Capability, explain_unsupported
+from prism_daemon_base.limit_use import LimitUse
 
 #: Phases in which a sandbox has a disk that can be copied.
 _WITH_DISK: Final = frozenset({Phase.READY, Phase.PAUSED, Phase.STOPPED})
@@ -81,6 +84,7 @@ class SandboxAccess:
     ) -> None:
         self.reconciler = state.reconciler
         self.histories = histories
+        self.watched = DirectoryCounts()
         self._state = state
         self.is_up, self.wait_until = reporter.is_up, reporter.wait_until
         self._failed_reads = failed_reads
@@ -194,6 +198,22 @@ class SandboxAccess:
         sandbox = self.reconciler.sandboxes.get(sandbox_id)
         if sandbox is not None and (sandbox.has_memory or sandbox.phase is Phase.SAVING):
             raise SandboxSavedError(f"sandbox {sandbox_id} was saved a moment ago")
+
+    def limit_uses(self) -> Iterator[LimitUse]:
+        """Yield how near the node or a project is to each limit of `_check_room`."""
+        sandboxes = self.reconciler.sandboxes
+        for name, limit, kind in (
+            ("file_calls", FILE_CALLS, "file_calls"),
+            ("file_watches", FILE_WATCHES, "file_watches"),
+            ("port_connections", CONNECTIONS, "forwards"),
+            ("reverse_forwards", LISTENERS, "listeners"),
+        ):
+            counts = Counter[str]()
+            for key, handle in self._state.handles.items():
+                if (opened := getattr(handle.connections, kind)) and key in sandboxes:
+                    counts[sandboxes[key].wanted.project] += len(opened)
+            yield limit.use(name, counts)
+        yield self.watched.limit_use()
 
     def _check_room(
         self, share: OpenLimit, sandbox_id: str, count: Callable[[SandboxHandle], int]

@@ -20,9 +20,10 @@ from prism_client.sync.client import Client
 def info(settings: Settings) -> None:
     """Show the state of the cluster: warnings, leader, control nodes, nodes and sandboxes.
 
+    It says whether the work is protected, what commands wait for, and when a disk is full.
     This also works if the cluster has no leader.
     """
-    request = cluster_pb2.GetClusterRequest()
+    request = cluster_pb2.GetClusterRequest(with_findings=True)
     cluster = call(settings, lambda stubs: stubs.cluster.GetCluster, request)
     write_details(settings.format, cluster, cluster.id, info_rows(cluster))
 

@@ -1,10 +1,12 @@
 """Formats the cluster and its control nodes for tables."""
 
+from collections.abc import Iterator
+from itertools import groupby
 from typing import Final
 
 from prism.cluster.v1 import cluster_pb2 as pb
 
-from prism_cli.terminal.output import Column, format_age, format_time
+from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_client.enums import enum_name
 
 
@@ -52,6 +54,7 @@ def info_rows(cluster: pb.Cluster) -> list[tuple[str, str]]:
         ("Control nodes", _voters(cluster)),
         ("Nodes", _counts(cluster.nodes)),
         ("Sandboxes", _counts(cluster.sandboxes)),
+        *_findings(cluster),
         ("Answered by", f"{cluster.control_node_name} (version {cluster.version})"),
         ("Raft", f"term {cluster.term}, revision {cluster.revision}"),
         (
@@ -61,6 +64,14 @@ def info_rows(cluster: pb.Cluster) -> list[tuple[str, str]]:
         ),
     ]
     return lines
+
+
+def _findings(cluster: pb.Cluster) -> Iterator[tuple[str, str]]:
+    for topic, findings in groupby(cluster.findings, lambda it: it.topic):
+        texts: list[str] = []
+        for it in findings:
+            texts += (f"PROBLEM: {it.text}", f"see {it.runbook}") if it.runbook else (it.text,)
+        yield from titled_lines(topic, texts)
 
 
 def _leader(cluster: pb.Cluster) -> str:

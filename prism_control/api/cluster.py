@@ -4,6 +4,7 @@ GetCluster, WatchCluster and ListControlNodes work without a leader too.
 """
 
 import asyncio
+import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass
@@ -29,6 +30,11 @@ _WATCH_PAUSE_S: Final = 1.0
 #: How long a watch waits for the leader, which answers in milliseconds. Without its answer, the
 #: watch still shows what this member knows.
 _LEADER_TIMEOUT_S: Final = 1.0
+_NO_FINDINGS: Final = cluster_pb2.Finding(
+    topic="Protection",
+    text="unknown, like speed and disks, because no leader answers",
+    runbook="docs/operations/alerts.md#prismnoleader",
+)
 
 
 class Members(Protocol):
@@ -62,6 +68,7 @@ class ClusterView:
             certificate authority.
         is_region: Returns whether the cluster is a region.
         list_regions: Serves ListRegions, here or on the leader.
+        findings: Returns the findings for operators. Works only on the leader.
     """
 
     cluster: Callable[[], cluster_pb2.Cluster]
@@ -74,6 +81,7 @@ class ClusterView:
     share_authority: Callable[[str], Awaitable[None]]
     is_region: Callable[[], bool]
     list_regions: Callable[[region_pb2.ListRegionsRequest, Context], Awaitable[Any]]
+    findings: Callable[[], Iterable[cluster_pb2.Finding]]
 
 
 class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
@@ -88,6 +96,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.Cluster:
         """Return the status of the cluster as this member sees it."""
         status = self._status()
+        if request.with_findings:
+            await self._add_view_of_leader(status, context)
         await self._warn_of_unreachable_regions(status, context)
         return status
 
@@ -103,8 +113,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             async with watched.lock:
                 if time.monotonic() >= watched.due_s:
                     status = self._status()
-                    if status.leader_id not in ("", status.control_node_id):
-                        await self._add_match_indexes(status, context)
+                    await self._add_view_of_leader(status, context)
                     await self._warn_of_unreachable_regions(status, context)
                     watched.update(status)
             if sent_changes != watched.changes:
@@ -140,17 +149,23 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             if region.problem
         )
 
-    async def _add_match_indexes(self, status: cluster_pb2.Cluster, context: Context) -> None:
-        """Add the match indexes, which only the leader knows, if it answers in time."""
-        request = cluster_pb2.ListControlNodesRequest(from_leader=True)
-        try:
-            async with asyncio.timeout(_LEADER_TIMEOUT_S):
-                answer: Any = await self.ListControlNodes(request, context)
-        except (PrismError, TimeoutError):
-            return
+    async def _add_view_of_leader(self, status: cluster_pb2.Cluster, context: Context) -> None:
+        """Add the findings and the match indexes, which only the leader knows."""
+
+        async def local(_request: object, _left_s: float) -> cluster_pb2.Cluster:
+            members = self._view.control_nodes()
+            return cluster_pb2.Cluster(control_nodes=members, findings=self._view.findings())
+
+        request = cluster_pb2.GetClusterRequest(with_findings=True)
+        answer: Any = cluster_pb2.Cluster(findings=[_NO_FINDINGS])
+        if status.leader_id:
+            with contextlib.suppress(PrismError, TimeoutError):
+                async with asyncio.timeout(_LEADER_TIMEOUT_S):
+                    answer = await self._view.forwarder.call(request, context, local)
         # A response that was forwarded from the leader is still encoded.
         if isinstance(answer, bytes):
-            answer = cluster_pb2.ListControlNodesResponse.FromString(answer)
+            answer = cluster_pb2.Cluster.FromString(answer)
+        status.findings.extend(answer.findings)
         indexes = {node.id: node.match_index for node in answer.control_nodes}
         for node in status.control_nodes:
             node.match_index = indexes.get(node.id, 0)

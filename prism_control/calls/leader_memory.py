@@ -5,6 +5,7 @@ import secrets
 from collections.abc import Iterable, Mapping
 
 from prism_control.scheduler.moves import MovePlanner
+from prism_control.scheduler.replicas import ReplicaPlanner
 
 
 class LeaderMemory:
@@ -25,6 +26,12 @@ class LeaderMemory:
         self.moves = MovePlanner()
         #: By owner: the size of its logs, also of the open ones, at the last pass of `LogKeeper`.
         self.log_bytes: Mapping[str, int] = {}
+        #: Knows which replicas of objects are missing.
+        self.replicas = ReplicaPlanner()
+        #: By the id of a finished log that has no second replica: since when, in loop time.
+        self.single_logs: dict[str, float] = {}
+        #: The ids of the nodes that have logs to send, but have long not answered `LogKeeper`.
+        self.silent_writers: set[str] = set()
 
     def mark_for_replication(self, references: Iterable[str]) -> None:
         """Wake the replica planner to examine new objects now."""

@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from prism_contract import limits
 from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
+from prism_daemon_base.limit_use import LimitUse, fullest
 
 #: Limit for forwarded calls on one connection: 80% of its streams. The other 20% are for
 #: the control node's own calls, such as the one that learns of revoked tokens.
@@ -52,3 +53,9 @@ def start_call(channel: grpc.aio.Channel, request: object, start: Callable[[], A
     counted.callback(limiter.release, *use)
     call.add_done_callback(lambda _: counted.close())
     return call
+
+
+def limit_use() -> LimitUse:
+    """Return the use of the fullest channel."""
+    uses = [it.limit_use("forwarded_calls") for it in _limiters.values()]
+    return fullest(uses or [LimitUse("forwarded_calls", 0, _CALLS_MAX)])

@@ -78,6 +78,7 @@ class Replicator:
     async def run(self) -> None:
         """Work until cancelled."""
         api, planner = self._api, ReplicaPlanner()
+        api.memory.replicas = planner
         async with asyncio.TaskGroup() as group:
             while True:
                 now_ms = int(asyncio.get_running_loop().time() * 1000)

@@ -24,7 +24,7 @@ from prism_contract.limits import BATCH_REPORTS_MAX, REPORT_BATCHES_IN_FLIGHT_MA
 from prism_control.batching.admission import AdmissionControl
 from prism_control.dispatch.inventory import InventoryTracker
 from prism_control.dispatch.leases import LeaseServer
-from prism_control.dispatch.messages import parse_images, parse_reports, welcome
+from prism_control.dispatch.messages import parse_images, parse_reports, read_vitals, welcome
 from prism_control.dispatch.sender import Sender
 from prism_control.dispatch.session import (
     LeaderContext,
@@ -159,6 +159,11 @@ class Dispatcher:
     def short_nodes(self) -> set[str]:
         """Return the ids of the nodes that have reported a shortage, such as of disk space."""
         return {node_id for node_id, session in self._sessions.items() if session.shortage}
+
+    def vitals(self, node_id: str) -> agent_pb2.Vitals | None:
+        """Return what a node has last measured; None if this member does not know."""
+        session = self._sessions.get(node_id)
+        return None if session is None else session.vitals
 
     def add_reported(self, node: node_pb2.Node) -> None:
         """Set the fields of a node that are not replicated, if its session is on this member."""
@@ -380,6 +385,8 @@ class Dispatcher:
             return
         session.shortage = sanitize_agent_text(heartbeat.shortage, _SHORTAGE_LENGTH_MAX)
         session.used = _sanitize_amounts(heartbeat.used)
+        if heartbeat.vitals != session.vitals:
+            session.vitals = read_vitals(heartbeat.vitals)
         # A negative load would attract all sandboxes. NaN is not >= 0 either.
         load = heartbeat.load_per_core if heartbeat.load_per_core >= 0 else 1.0
         context.record_load(node_id, load, session.shortage)

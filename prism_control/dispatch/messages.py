@@ -77,3 +77,12 @@ def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ..
                 )
             )
     return tuple(reports)
+
+
+def read_vitals(vitals: agent_pb2.Vitals) -> agent_pb2.Vitals | None:
+    """Return a copy that is safe to keep and to show; None if no honest node sends the message."""
+    if vitals.ByteSize() > 256 or not re.fullmatch("[a-z_]{1,32}", vitals.limit):
+        return None
+    numbers = vitals.cpu_busy, vitals.limit_ratio, *(it for _, it in vitals.work.ListFields())
+    is_valid = all(0 <= it < 1e12 for it in numbers)  # NaN fails too
+    return agent_pb2.Vitals.FromString(vitals.SerializeToString()) if is_valid else None

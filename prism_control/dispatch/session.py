@@ -112,6 +112,8 @@ class Session:
         self.used: node_pb2.ResourceAmounts | None = None
         #: Why the node takes no new sandboxes now; empty means that it takes them.
         self.shortage = ""
+        #: What the node has last measured for operators; None if it has not.
+        self.vitals: agent_pb2.Vitals | None = None
         #: The images and the inventory that the agent has reported last, and whether they have
         #: changes that are not proposed yet.
         self.images: tuple[str, ...] = ()

@@ -16,8 +16,8 @@ from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxState
 from prism_control.state.nodes import NodeState
 
-#: Maximum projects with their own metrics. Each has up to nine series.
-_PROJECTS_MAX: Final = 500
+#: Maximum projects with their own metrics. Each has up to 24 series.
+PROJECTS_MAX: Final = 500
 
 
 class Gauges:
@@ -119,27 +119,13 @@ def _projects(machine: Machine) -> Iterator[Metric]:
             ),
         )
     )
-    quotas = GaugeMetricFamily(
-        "prism_project_quota_used_ratio",
-        "The used part of each limit of a project; 1 if nothing is left.",
-        labels=["project", "resource"],
-    )
-    for name, held, quota in machine.project_amounts(_PROJECTS_MAX):
+    for name, held, _ in machine.project_amounts(PROJECTS_MAX):
         project = name or "default"
         sandboxes.add_metric([project], held.sandboxes)
         cpu.add_metric([project], held.cpu_millicores / 1000)
         memory.add_metric([project], held.memory_bytes)
         disk.add_metric([project], held.disk_bytes)
-        for resource, used, limit in (
-            ("sandboxes", held.sandboxes, quota.sandboxes),
-            ("cpu", held.cpu_millicores, quota.cpu_millicores),
-            ("memory", held.memory_bytes, quota.memory_bytes),
-            ("disk", held.disk_bytes, quota.disk_bytes),
-            ("devices", held.devices, quota.devices),
-        ):
-            if limit:
-                quotas.add_metric([project, resource], used / limit)
-    yield from (sandboxes, cpu, memory, disk, quotas)
+    yield from (sandboxes, cpu, memory, disk)
 
 
 def _node_groups(machine: Machine) -> Iterator[Metric]:

@@ -41,6 +41,7 @@ from prism_control.node.identity import as_member, load_identity
 from prism_control.node.local_agent import LocalAgent
 from prism_control.node.machine_tokens import MachineTokens
 from prism_control.node.member import ClusterMember, load_core
+from prism_control.node.monitor import Monitor
 from prism_control.node.restore import open_data
 from prism_control.node.security import Security
 from prism_control.node.services import add_services
@@ -257,7 +258,7 @@ class ControlNode:
         api_server: RpcServer,
         authority: Authority,
         security: Security,
-        duties: tuple[CatalogueKeeper, Mover, Indexer],
+        duties: tuple[CatalogueKeeper, Mover, Indexer, Monitor],
     ) -> int:
         """Run the member until SIGTERM or a fatal error; return the exit code."""
         self._machine_tokens = tokens = MachineTokens(
@@ -367,7 +368,7 @@ class ControlNode:
         dispatcher: Dispatcher,
         authority: Authority,
         security: Security,
-    ) -> tuple[CatalogueKeeper, Mover, Indexer]:
+    ) -> tuple[CatalogueKeeper, Mover, Indexer, Monitor]:
         """Start to serve the API. Return the background tasks that belong to its services."""
         context = ApiContext(
             machine=lambda: self._replica.machine,
@@ -389,6 +390,8 @@ class ControlNode:
         joining = JoinServicer(context, security.signer, authority.confirmed, self._cluster_id)
         own = OwnRegion(context.machine, self._cluster_id)
         regions = RegionServicer(context, own, self._cluster_id, self._regions, self._peers)
+        data_dir = self._settings.data_dir
+        monitor = Monitor(context, data_dir, server.limiter, dispatcher.vitals, self._metrics)
         view = ClusterView(
             cluster=self._cluster,
             control_nodes=self._control_node_protos,
@@ -400,6 +403,7 @@ class ControlNode:
             share_authority=joining.share_authority,
             is_region=lambda: bool(self._region()),
             list_regions=regions.ListRegions,
+            findings=monitor.findings,
         )
         copies = add_services(
             server,
@@ -417,7 +421,7 @@ class ControlNode:
         await server.start()
         short, metrics = dispatcher.short_nodes, self._metrics.leader
         keeper = CatalogueKeeper(context, copies, short, metrics, self._settings.archive_delays)
-        return keeper, Mover(context, short, metrics), Indexer(context)
+        return keeper, Mover(context, short, metrics), Indexer(context), monitor
 
     def _cluster_id(self) -> str:
         return self._member.cluster_id if self._member is not None else ""

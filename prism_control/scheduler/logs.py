@@ -139,6 +139,13 @@ class LogPlanner:
             return len(log.holders) == 1
         return len(log.holders) == self._copies == sum(map(self._stays, log.holders))
 
+    def is_single(self, log: LogRow) -> bool:
+        """Return whether a log that nobody writes now would be lost with one more node."""
+        nodes = filter(None, map(self._machine.node, log.holders))
+        alive = {it.id for it in nodes if it.state is not NodeState.LOST}
+        is_finished = log.is_complete or log.writer not in alive
+        return log.is_in_use and is_finished and not log.store and len(alive) < _COPIES_MIN
+
     def may_remove_stale(self, log: LogRow) -> bool:
         """Return whether stale replicas are not the last hope, because the holders can be read."""
         return bool(log.store) or self.roles.sources.issuperset(log.holders)

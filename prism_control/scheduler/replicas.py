@@ -128,8 +128,8 @@ class ReplicaPlanner:
     def __init__(self) -> None:
         #: References that this round over the catalogue has not examined yet, the next one last.
         self._unexamined: list[str] = []
-        #: An ordered set of possibly missing replicas for each owner. Owners take turns.
-        self._missing_by_owner: dict[str, dict[_Gap, None]] = {}
+        #: For each owner: the possibly missing replicas, and since when. Owners take turns.
+        self._missing_by_owner: dict[str, dict[_Gap, int]] = {}
         self._running: set[_Gap] = set()
         #: By `_Gap.in_store`: how many tasks run for each owner, and on each node.
         self._tasks_by_owner = defaultdict[bool, Counter[str]](Counter)
@@ -143,6 +143,10 @@ class ReplicaPlanner:
     def wanting_count(self) -> int:
         """Number of replicas that were missing when their objects were last examined."""
         return sum(map(len, self._missing_by_owner.values()))
+
+    def wanting_since_ms(self, now_ms: int) -> int:
+        """Return when the oldest of these replicas was first missed; `now_ms` if there is none."""
+        return min((min(it.values()) for it in self._missing_by_owner.values()), default=now_ms)
 
     def notice(self, references: Iterable[str]) -> None:
         """Examine new objects in the next pass, and not only when their turn comes."""
@@ -162,7 +166,7 @@ class ReplicaPlanner:
             self._unexamined.clear()
             return []
         nodes = NodeRoles(machine, short_of_space)
-        self._examine(machine, nodes)
+        self._examine(machine, nodes, now_ms)
         tasks: list[ReplicaTask] = []
         for _ in range(min(_ROWS_PER_PASS, self.wanting_count)):
             gap = self._next_gap(machine, nodes)
@@ -190,7 +194,7 @@ class ReplicaPlanner:
         pause_ms = min(max(2 * pauses.get(task.node_id, (0, 0))[0], _RETRY_MIN_MS), _RETRY_MAX_MS)
         pauses[task.node_id] = pause_ms, now_ms + pause_ms
 
-    def _examine(self, machine: Machine, nodes: NodeRoles) -> None:
+    def _examine(self, machine: Machine, nodes: NodeRoles, now_ms: int) -> None:
         """Continue the scan over all objects."""
         rows = machine.catalogue.rows
         if not self._unexamined:
@@ -198,7 +202,7 @@ class ReplicaPlanner:
         for row in filter(None, map(rows.get, self._unexamined[-_ROWS_PER_PASS:])):
             for gap in (_Gap(row.reference, False), _Gap(row.reference, True)):
                 if _is_missing(machine, nodes, gap):
-                    self._missing_by_owner.setdefault(row.owner, {})[gap] = None
+                    self._missing_by_owner.setdefault(row.owner, {}).setdefault(gap, now_ms)
         del self._unexamined[-_ROWS_PER_PASS:]
 
     def _next_gap(self, machine: Machine, nodes: NodeRoles) -> _Gap | None:
@@ -206,9 +210,9 @@ class ReplicaPlanner:
         owner = next(iter(self._missing_by_owner))
         gaps = self._missing_by_owner.pop(owner)
         gap = next(iter(gaps))
-        del gaps[gap]
+        since_ms = gaps.pop(gap)
         if is_missing := _is_missing(machine, nodes, gap):
-            gaps[gap] = None
+            gaps[gap] = since_ms
         else:
             self._backoffs.pop(gap, None)
             self._unreported.pop(gap, None)

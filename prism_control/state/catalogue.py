@@ -13,7 +13,14 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from prism_contract.image_names import SHARED, add_owner, short_name, split_owner, without_owner
+from prism_contract.image_names import (
+    SHARED,
+    add_owner,
+    project_of_owner,
+    short_name,
+    split_owner,
+    without_owner,
+)
 from prism_contract.limits import MIB
 from prism_control.state.amounts import AmountCounters
 from prism_control.state.nodes import Inventory, ReportedObject
@@ -26,6 +33,7 @@ from prism_control.state.objects import (
     Series,
 )
 from prism_control.state.stored import StoredCopies
+from prism_daemon_base.limit_use import LimitUse, of_projects
 from prism_daemon_base.objects import (
     is_object,
     lease_of,
@@ -221,6 +229,11 @@ class Catalogue:
         if pinned is not None and pinned.content == base.content:
             return pinned
         return self.rows.get(self._bases.get((base.owner, *base.content), ""))
+
+    def limit_use(self) -> LimitUse:
+        """Return how near the rows are to the limits of `has_room`."""
+        use = of_projects("catalogue_rows", self._bytes, CATALOGUE_BYTES_MAX, OWNER_BYTES_MAX)
+        return use._replace(project=project_of_owner(use.project) or use.project)
 
     def has_room(self, owner: str, more_bytes: int) -> bool:
         """Return whether the limits of the catalogue allow more rows."""

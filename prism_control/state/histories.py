@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
+from prism_contract.image_names import project_of_owner
 from prism_contract.limits import MIB
 from prism_contract.origins import CLUSTER_FAULTS
 from prism_control.state.archive import Archive
@@ -24,6 +25,7 @@ from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import Kind
 from prism_control.state.sizes import spec_bytes
 from prism_control.state.specs import OnNodeLoss, Pairs, Spec, mounted_by
+from prism_daemon_base.limit_use import LimitUse, of_projects
 from prism_daemon_base.objects import stream_position
 
 #: Maximum size of all rows, which each control node keeps in memory, and of the rows of one owner.
@@ -186,6 +188,13 @@ class HistoryTable:
     def may_release(self, log: LogRow, before_ms: int) -> bool:
         """Return whether a log is a draft, or all that needed it has expired before a time."""
         return log.is_draft or (0 < log.expire_ms < before_ms and not self.has_rows_in(log))
+
+    def limit_use(self) -> LimitUse:
+        """Return how near the rows are to the limits of `has_room`."""
+        use = of_projects(
+            "history_rows", self._bytes, HISTORIES_BYTES_MAX, OWNER_HISTORIES_BYTES_MAX
+        )
+        return use._replace(project=project_of_owner(use.project) or use.project)
 
     def has_room_for_annotations(self, owner: str) -> bool:
         """Like `has_room`, with twice the limits: creates are refused long before a reward is."""

@@ -25,6 +25,7 @@ from prism_control.state.events import Event
 from prism_control.state.execution import CHANGED_LIST_BY_COMMAND, execute, find_request
 from prism_control.state.histories import HistoryTable
 from prism_control.state.joining import JoinTable
+from prism_control.state.limit_uses import limit_uses
 from prism_control.state.model import STOPPING_STATES, SandboxRow, SandboxState
 from prism_control.state.moves import MoveRow
 from prism_control.state.node_groups import (
@@ -64,6 +65,7 @@ from prism_control.state.tables import Tables
 from prism_control.state.tokens import TokenTable
 from prism_control.state.usage import UsageTable
 from prism_control.state.volumes import VolumeRow
+from prism_daemon_base.limit_use import LimitUse
 
 #: Each `apply` removes at most this many old rows, plus two for each row that it adds. So old rows
 #: are removed in small steps.
@@ -215,6 +217,10 @@ class Machine:
         If there are more than `count_max` projects, the newest are summed up as "(others)".
         """
         return project_handlers.sum_projects(self._tables, count_max)
+
+    def limit_uses(self) -> Iterator[LimitUse]:
+        """Yield how near the state is to each of its limits."""
+        return limit_uses(self._tables)
 
     def quota_refusal(
         self, project: str, spec: Spec, others: Iterable[Spec] = (), *, count_existing: bool = True

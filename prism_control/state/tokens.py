@@ -22,6 +22,8 @@ MACHINE_PREFIX: Final = "root@"
 
 #: Maximum number of tokens. All tokens together must fit into one frame of a snapshot.
 TOKENS_MAX: Final = 5000
+#: Maximum tokens that the administrators of a project can create.
+PROJECT_TOKENS_MAX: Final = 500
 #: The highest role, which the first token must have; same number as prism.access.v1.Role.
 OPERATOR: Final = 4
 

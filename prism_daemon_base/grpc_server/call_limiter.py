@@ -8,6 +8,7 @@ from typing import Final
 
 from prism_contract import limits
 from prism_contract.errors import TooManyCallsError
+from prism_daemon_base.limit_use import LimitUse, fullest, of_projects
 
 #: Range of the retry delay. The delay gives current calls time to end, and the jitter spreads the
 #: retries.
@@ -126,6 +127,16 @@ class CallLimiter:
         own.size -= size
         if not own.calls:
             del self._projects[project]
+
+    def limit_use(self, name: str) -> LimitUse:
+        """Return the use of the limit that is nearest, in calls or in bytes."""
+        projects, clients = self._projects.items(), self._clients.values()
+        most = max((it.calls for it in clients), default=0)
+        return fullest((
+            of_projects(name, {key: it.calls for key, it in projects}, self._calls_max),
+            of_projects(name, {key: it.size for key, it in projects}, self._bytes_max),
+            LimitUse(name, most, self._calls_per_client_max),
+        ))  # fmt: skip
 
     def _refuse(self, client: str, usage: _Usage, problem: str) -> None:
         if not usage.calls:

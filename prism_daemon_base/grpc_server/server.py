@@ -68,11 +68,11 @@ class RpcServer:
         self.address = address
         self._flag = flag
         self._metrics = metrics
-        self._limiter = limiter or CallLimiter()
+        self.limiter = limiter or CallLimiter()
         self._identify = identify
         self.audit = audit
         #: Guard and allowed callers of the service that `add` is registering.
-        self._guard = CallGuard(metrics, self._limiter, identify, audit, route)
+        self._guard = CallGuard(metrics, self.limiter, identify, audit, route)
         self._callers: tuple[PeerRole, ...] = ()
         self._handlers: list[grpc.GenericRpcHandler] = []
         load_library()  # fail at startup, and not at the first connection
@@ -108,7 +108,7 @@ class RpcServer:
         self._callers = callers
         self._guard = CallGuard(
             self._metrics,
-            limiter or self._limiter,
+            limiter or self.limiter,
             identify or self._identify,
             self.audit,
             route or self._route,

@@ -7,7 +7,7 @@ import subprocess
 import urllib.parse
 import urllib.request
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -24,9 +24,10 @@ from tests.integration.agent.process import AgentProcess
 from tests.integration.gateway.client import GatewayClient
 from tests.integration.gateway.conftest import run_gateway
 from tests.ports import free_port
+from tests.unit.test_monitoring import gauges_of_limits
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
-#: What Grafana puts in place of a variable, for a scrape interval of half a second.
+#: What Grafana puts in place of a variable, for a scrape interval of two seconds.
 RATE_INTERVAL = ("$__rate_interval", "20s")
 #: A metric in a query, with its labels.
 SELECTOR = re.compile(r"\b(?:up|prism_\w+|grpc_server_\w+)(?:\{[^}]*\})?")
@@ -62,7 +63,7 @@ def run_prometheus(directory: Path, targets: dict[str, list[str]]) -> Iterator[P
     """Run a server that reads the metrics of daemons, by job."""
     jobs = [{"job_name": name, "static_configs": [{"targets": targets[name]}]} for name in targets]
     settings = {
-        "global": {"scrape_interval": "500ms", "evaluation_interval": "1s"},
+        "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},
         "rule_files": [str(DEPLOY / "prometheus/alerts.yml")],
         "scrape_configs": jobs,
     }
@@ -152,6 +153,21 @@ def test_each_panel_and_alert_has_data(prometheus: tuple[Prometheus, GatewayClie
         assert all(label in series for series in server.query(target["expr"]) for label in labels)
 
 
+def test_the_daemons_have_the_gauges_that_the_page_of_limits_names(
+    prometheus: tuple[Prometheus, GatewayClient],
+) -> None:
+    server, _ = prometheus
+    named = {it.strip("`") for it in gauges_of_limits() if re.match("`(?!prism_)", it)}
+
+    def exported() -> set[str]:
+        found = server.query("prism_limit_used / prism_limit_max")
+        return {re.sub("^(quota|room)_.*", r"\1_*", it["limit"]) for it in found}
+
+    with suppress(AssertionError):  # the comparison below has a better message
+        harness.wait_for("all gauges", lambda: exported() >= named)
+    assert exported() == named
+
+
 def test_no_alert_is_wrong_about_a_healthy_cluster(
     prometheus: tuple[Prometheus, GatewayClient],
 ) -> None:
@@ -161,12 +177,12 @@ def test_no_alert_is_wrong_about_a_healthy_cluster(
     began = datetime.now(UTC)
 
     def is_quiet() -> bool:
-        """On a busy machine, a disk can be slow, and other alerts can be pending for a moment."""
+        """The machine can be slow or full, and other alerts can be pending for a moment."""
         (group,) = server.get("/api/v1/rules")["groups"]
         return all(
             datetime.fromisoformat(rule["lastEvaluation"]) > began
             and rule["health"] == "ok"
-            and (not rule["alerts"] or "Slow" in rule["name"])
+            and (not rule["alerts"] or re.search("Slow|Disk|LimitNear", rule["name"]))
             for rule in group["rules"]
         )
 

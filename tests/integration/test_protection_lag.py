@@ -31,6 +31,7 @@ async def test_a_cordon_of_the_only_other_node_is_shown_until_it_ends(tmp_path: 
         for line in ("info", "node info one"):
             assert re.search(r"lags by \d+.*two is cordoned", cluster.run(line))
         assert "protection lags by" in cluster.run("node ls")
+        wait_for("a finding", lambda: "PROBLEM: steps on node one are not" in cluster.run("info"))
 
         cluster.run("node uncordon two")
         wait_for("no warning", lambda: not cluster.control.cluster().warnings)
@@ -60,6 +61,7 @@ async def test_a_sandbox_says_that_its_history_is_unreachable_and_then_lost(
         cluster.run("node uncordon two")
         wait_for("it waits", lambda: "HISTORY_UNREACHABLE" in cluster.run("ls"))
         assert "1 sandbox waits for a history" in cluster.run("info")
+        wait_for("its log is missed", lambda: "1 of finished logs" in cluster.run("info"))
         for line in ("sandbox info web", "sandbox explain web", "history ls"):
             assert "on node one, which is LOST" in cluster.run(line)
         assert "on node one" in (await cluster.prism.histories.get("web")).warning
@@ -81,3 +83,17 @@ async def test_the_loss_of_the_only_replica_is_shown_without_a_new_step(
         wait_for("a warning", lambda: "two is LOST" in cluster.run("info"))
         await cluster.agents["two"].start()
         wait_for("no warning", lambda: not cluster.control.cluster().warnings)
+
+
+async def test_a_node_that_gets_no_orders_does_not_look_protected(tmp_path: Path) -> None:
+    deaf = """
+import asyncio
+from prism_agent.api.steps import StepService
+async def hang(self, request, context):
+    await asyncio.Event().wait()
+StepService.UpdateLogs = hang
+"""
+    async with start(tmp_path, "one", prelude=deaf, control_prelude=_QUICK_REPORTS) as cluster:
+        await cluster.prism.create(history="1h")
+        wait_for("the metric", lambda: cluster.leader.metric(METRIC) > 0)
+        wait_for("a finding", lambda: "PROBLEM: unknown for node one" in cluster.run("info"))

@@ -3,14 +3,17 @@
 import json
 import re
 import subprocess
+from collections import Counter
 from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
+import yaml
 from prometheus_client import CollectorRegistry
 
 from prism_agent.linux.cgroups import CgroupUsage
 from prism_agent.metrics import AgentMetrics, DataMetrics, UsageMetrics
+from prism_agent.node.vitals import Vitals
 from prism_contract.addresses import Address
 from prism_contract.rpc import tls
 from prism_control.metrics import ControlMetrics
@@ -23,6 +26,7 @@ from tests.installed import need
 ROOT = Path(__file__).parents[2]
 ALERTS = ROOT / "deploy/prometheus/alerts.yml"
 DASHBOARD = ROOT / "deploy/grafana/prism.json"
+RUNBOOK = "docs/operations/alerts.md"
 #: Endings of the series that a metric of each type has.
 ENDINGS = {"counter": ("_total",), "histogram": ("_bucket", "_sum", "_count"), "gauge": ("",)}
 
@@ -30,6 +34,15 @@ ENDINGS = {"counter": ("_total",), "histogram": ("_bucket", "_sum", "_count"), "
 def queries_of_dashboard() -> list[str]:
     panels = json.loads(DASHBOARD.read_text())["panels"]
     return [target["expr"] for panel in panels for target in panel.get("targets", ())]
+
+
+def gauges_of_limits() -> list[str]:
+    """Return the entries in the last column of each table of limits."""
+    text = (ROOT / "docs/limits.md").read_text()
+    tables = re.findall(r"^\| what \| who is charged .*\n.*\n((?:\|.*\n)+)", text, re.M)
+    cells = [row.split("|")[-2].strip() for table in tables for row in table.splitlines()]
+    assert len(cells) > 50
+    return [entry for cell in cells for entry in cell.split(", ")]
 
 
 @pytest.fixture
@@ -40,7 +53,8 @@ def series(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     agent = CollectorRegistry()
     AgentMetrics(agent)
     CallMetrics(agent)
-    DataMetrics(agent, (MagicMock(), MagicMock(received_bytes={})))
+    Vitals(agent, ROOT, Counter, list)
+    DataMetrics(agent, MagicMock(), MagicMock(received_bytes={}))
     UsageMetrics(agent, lambda: CgroupUsage(memory_bytes=1, oom_kills=0, cpu_ns=1))
     monkeypatch.setattr(tls, "is_enabled", lambda: True)
     server = MetricsServer(Address("127.0.0.1", 0), "--metrics", agent, lambda: (True, ""))
@@ -61,10 +75,25 @@ def test_alerts_and_dashboard_use_metrics_that_exist(series: set[str]) -> None:
     assert used <= series
 
 
-def test_each_alert_is_explained() -> None:
-    text = (ROOT / "docs/operations/monitoring.md").read_text()
-    alerts = re.findall(r"alert: (\w+)", ALERTS.read_text())
-    assert alerts == re.findall(r"^\| `(Prism\w+)` \|", text, re.M)
+def test_each_alert_names_its_section_and_has_a_test() -> None:
+    rules = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
+    sections = re.findall(r"^## (\w+)", (ROOT / RUNBOOK).read_text(), re.M)
+    assert [rule["alert"] for rule in rules] == sections
+    for rule in rules:
+        assert rule["annotations"]["runbook"] == f"{RUNBOOK}#{rule['alert'].lower()}"
+        assert rule["annotations"]["runbook"] in ALERTS.with_name("alerts_test.yml").read_text()
+    findings = (ROOT / "prism_control/node/findings.py").read_text()
+    assert set(re.findall(r'"(Prism\w+)"', findings)) <= set(sections)
+
+
+def test_each_limit_has_an_alert_and_a_remedy_or_says_why_not() -> None:
+    """tests/integration/test_prometheus.py compares the names with those of a real cluster."""
+    for entry in set(gauges_of_limits()) - {"own", "waits", "evicts", "rare"}:
+        assert re.fullmatch(r"`[a-z_*]+`", entry), "a row of docs/limits.md lacks its gauge"
+        if entry.startswith(("`prism_", "`quota_", "`room_", "`disk`")):
+            assert entry.strip("`*") in ALERTS.read_text()
+        else:
+            assert entry in (ROOT / RUNBOOK).read_text()
 
 
 def test_alerts_fire_when_they_should(tmp_path: Path) -> None:

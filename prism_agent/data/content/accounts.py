@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
@@ -11,8 +12,9 @@ from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.content.kind import Charge, Kind
 from prism_agent.data.content.leases import Lease, Leases
 from prism_agent.storage.directory import RESERVE_FRACTION, bytes_above_reserve
-from prism_contract.image_names import SHARED
+from prism_contract.image_names import SHARED, project_of_owner
 from prism_contract.limits import MIB, project_limit
+from prism_daemon_base.limit_use import LimitUse, fullest
 
 #: Prefix of a `Charge.key` for a part of a blob. It does not count beside the whole blob.
 PART_OF: Final = "part of "
@@ -43,6 +45,8 @@ class Accounts:
         self._unchecked_bytes = Counter[str]()
         #: The owner and the size of each open `scratch` context.
         self._scratch: dict[object, tuple[str, int]] = {}
+        #: The last result of `limit_use`, and the monotonic time until which it is used.
+        self._use, self._use_until_s = LimitUse("store"), 0.0
 
     # ── thread-safe ──
 
@@ -133,6 +137,26 @@ class Accounts:
                 "`prismctl image rm` or `prismctl snapshot rm`, or raise --store-disk",
             )
         self._unchecked_bytes.pop(owner, None)
+
+    def limit_use(self) -> LimitUse:
+        """Return the use of the store or of the largest project's share, whichever is fuller."""
+        now_s, cpu_s = time.monotonic(), time.thread_time()
+        if now_s < self._use_until_s:
+            return self._use
+        charges, sizes = set(self._charges()), Counter[str]()
+        shared = {it.key for it in charges if it.owner == SHARED}
+        limited = [it for it in charges if not (it.owner in _UNLIMITED_OWNERS or it.key in shared)]
+        for each in limited:
+            sizes[each.owner] += each.size_bytes
+        uses = [LimitUse("store", self._total(charges), self.limit_bytes)]
+        for owner, _ in sizes.most_common(1):
+            own = self._total([it for it in limited if it.owner == owner])
+            others = self._total([it for it in charges if it.owner != owner])
+            share = project_limit(self.limit_bytes, others)
+            uses.append(LimitUse("store", own, share, project_of_owner(owner)))
+        # With thousands of snapshots, this still takes only a 500th of the agent's time.
+        self._use, self._use_until_s = fullest(uses), now_s + 500 * (time.thread_time() - cpu_s)
+        return self._use
 
     def _charges(self) -> list[Charge]:
         return [charge for kind in self._kinds for charge in kind.charges()]

@@ -24,7 +24,7 @@ from prism_daemon_base.files import sync_directory, write_all
 #: Most footers are in this many bytes at the end of their segment.
 _TAIL_BYTES: Final = 64 * KIB
 #: Maximum entries in one footer, and maximum size of a log's index (3.6 million steps).
-_FOOTER_ENTRIES_MAX, _INDEX_BYTES_MAX = 4096, 256 * MIB
+_FOOTER_ENTRIES_MAX, INDEX_BYTES_MAX = 4096, 256 * MIB
 #: Number of chunks that a writer remembers, so that other sandboxes need not store them again.
 _KNOWN_CHUNKS_MAX: Final = 50_000
 
@@ -76,7 +76,7 @@ class LogReader:
                 tail = self._read_tail(number, sizes[number], segment.footer_bytes(tail))
             footers.append(footer := segment.decode_footer(tail, self.id, number, self.key))
             index_bytes += sum(len(key) + len(it) + 200 for key, it in footer.index.items())
-            if index_bytes > 8 * _INDEX_BYTES_MAX:
+            if index_bytes > 8 * INDEX_BYTES_MAX:
                 raise damaged("its index is too large")
             number = footer.first - 1
         footers.reverse()
@@ -147,7 +147,7 @@ class LogWriter(LogReader):
             sizes.append(self._make_durable(len(sizes)))
         #: The footers that cover all sealed segments, the oldest first.
         self._footers = self._load_index(sizes)
-        self._index_bytes = sum(map(len, self._index.values()))
+        self.index_bytes = sum(map(len, self._index.values()))
         #: The open segment: its number, size, entries and digest.
         self._number, self._open_bytes = len(sizes), 0
         self._open_entries, self._hash = list[dict[str, bytes]](), blake3()
@@ -207,7 +207,7 @@ class LogWriter(LogReader):
     def append_step(self, stream: str, entry: Entry, record: bytes) -> None:
         """Append a step. Its `entry` lacks the place and the digest. Raises an OSError."""
         compressed, digest = segment.compress(record), blake3(record).digest(16)
-        if self._index_bytes > _INDEX_BYTES_MAX or len(record) > TEXT_BYTES_MAX:
+        if self.index_bytes > INDEX_BYTES_MAX or len(record) > TEXT_BYTES_MAX:
             raise OSError(errno.EFBIG, "the history is too large")
         with self._lock:
             place = self._next_place(len(compressed))
@@ -220,7 +220,7 @@ class LogWriter(LogReader):
     def _add_entry(self, stream: str, entry: bytes) -> None:
         self._open_entries.append({stream: entry})
         self._index.setdefault(stream, bytearray()).extend(entry)
-        self._index_bytes += len(entry)
+        self.index_bytes += len(entry)
 
     def _next_place(self, size: int) -> Place:
         is_full = len(self._open_entries) >= _FOOTER_ENTRIES_MAX

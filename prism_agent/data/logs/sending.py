@@ -100,10 +100,14 @@ class Sender:
         log: The replica of this node.
         target: The other replica.
         changed: Notified when the log has new durable segments, and when a target has.
+        on_write: Called with the duration of each write to the target, in seconds.
     """
 
-    def __init__(self, log: LogReader, target: Target, changed: Notifier) -> None:
+    def __init__(
+        self, log: LogReader, target: Target, changed: Notifier, on_write: Callable[[float], None]
+    ) -> None:
         self._log, self._target, self._changed = log, target, changed
+        self._on_write = on_write
         #: How many segments the target has, as far as it has said.
         self.segments = 0
         #: Each `sync` of an earlier epoch was for one of this many segments; None: not known yet.
@@ -158,7 +162,9 @@ class Sender:
             return data
 
         async def send(number: int) -> None:
-            await self._target.write(number, await asyncio.to_thread(read, number))
+            data, began_s = await asyncio.to_thread(read, number), time.monotonic()
+            await self._target.write(number, data)
+            self._on_write(time.monotonic() - began_s)
 
         for result in await asyncio.gather(*map(send, numbers), return_exceptions=True):
             if isinstance(result, BaseException):

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from prism.agent.v1 import steps_pb2
 
 from prism_agent.data.chunks.neighbours import Channels
-from prism_agent.data.logs.log import LogReader, LogWriter
+from prism_agent.data.logs.log import INDEX_BYTES_MAX, LogReader, LogWriter
 from prism_agent.data.logs.replica import (
     READ_BYTES_MAX,
     READ_PLACES_MAX,
@@ -35,6 +35,7 @@ from prism_contract.errors import InvalidArgumentError, NotFoundError, WrongStat
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.files import write_atomically
+from prism_daemon_base.limit_use import LimitUse
 from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
@@ -116,6 +117,8 @@ class LogStore:
         #: By id: the latest epoch of each log for which this process has had an order.
         self._epochs: dict[str, int] = {}
         self._group: asyncio.TaskGroup | None = None
+        #: For metrics: the writes to other replicas, and the time that they took.
+        self.writes, self.write_s = 0, 0.0
 
     async def run(self) -> None:
         """Commit and send logs until cancelled."""
@@ -222,6 +225,12 @@ class LogStore:
         found = self._open.get((log_id, ""))
         return 0 if found is None else found.sent_segments
 
+    def limit_use(self) -> LimitUse:
+        """Return the size of the largest index of a log that sandboxes write."""
+        logs = (it.log for it in self._open.values() if it.users)
+        sizes = (it.index_bytes for it in logs if isinstance(it, LogWriter))
+        return LimitUse("log_index", max(sizes, default=0), INDEX_BYTES_MAX)
+
     # ── for the leader ──
 
     def set_orders(self, orders: Iterable[steps_pb2.LogOrder]) -> None:
@@ -242,10 +251,13 @@ class LogStore:
                 continue
             self._epochs[order.log.id] = max(order.epoch, self._epochs.get(order.log.id, 0))
             for target in order.targets if found.order is None else ():
-                sender = Sender(found.log, self._target(order, target), found.changed)
+                sender = Sender(found.log, self._target(order, target), found.changed, self._count)
                 found.senders[target.place] = sender, group.create_task(sender.run())
             found.order = order
             found.changed.notify()
+
+    def _count(self, write_s: float) -> None:
+        self.writes, self.write_s = self.writes + 1, self.write_s + write_s
 
     def _target(self, order: steps_pb2.LogOrder, target: steps_pb2.LogTarget) -> Target:
         if target.HasField("node"):

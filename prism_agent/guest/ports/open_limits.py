@@ -2,11 +2,12 @@
 
 import threading
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from prism_agent import limits
 from prism_contract.errors import QueueFullError
+from prism_daemon_base.limit_use import LimitUse, fullest
 
 
 class OpenLimit(NamedTuple):
@@ -32,6 +33,11 @@ class OpenLimit(NamedTuple):
         """
         return self.node_max * 3 // 4
 
+    def use(self, name: str, by_project: Mapping[str, int]) -> LimitUse:
+        """Return the use of the node or of a project, whichever is nearer to its limit."""
+        uses = [LimitUse(name, it, self.project_max, key) for key, it in by_project.items() if key]
+        return fullest((LimitUse(name, sum(by_project.values()), self.node_max), *uses))
+
 
 CONNECTIONS: Final = OpenLimit(
     "connections to ports", limits.FORWARDS_MAX, limits.FORWARDS_NODE_MAX
@@ -55,6 +61,7 @@ WATCHED_DIRECTORIES: Final = OpenLimit(
     5.0,
 )
 _NODE: Final = ("on this node", "")
+_PROJECT: Final = "in sandboxes of the project on this node"
 
 
 class OpenCount(NamedTuple):
@@ -113,6 +120,13 @@ class DirectoryCounts:
         """The number of watched directories on the whole node."""
         return self._counts[_NODE]
 
+    def limit_use(self) -> LimitUse:
+        """Return how near the node or a project is to its limit."""
+        with self._lock:
+            counts = {name: it for (scope, name), it in self._counts.items() if scope == _PROJECT}
+            counts[""] = self.total - sum(counts.values())
+        return WATCHED_DIRECTORIES.use("watched_directories", counts)
+
     def add(self, project: str, sandbox_id: str, change: int) -> None:
         """Add `change` to the count of a sandbox. An empty `project` is the default one.
 
@@ -122,7 +136,7 @@ class DirectoryCounts:
         limit = WATCHED_DIRECTORIES
         maximums = {("in this sandbox", sandbox_id): limit.sandbox_max, _NODE: limit.node_max}
         if project:
-            maximums["in sandboxes of the project on this node", project] = limit.project_max
+            maximums[_PROJECT, project] = limit.project_max
         with self._lock:
             for key, maximum in maximums.items():
                 if change > 0 and self._counts[key] + change > maximum:

@@ -379,6 +379,10 @@ class ExecTracker(ExecControl):
             self.activity.record_use(header.exit_s)
         exec_.input.close()
         self._metrics.execs_with_result(exec_.result()).inc()
+        if not record.detached:
+            # The guest has written the time of the exit, and can lie.
+            self._metrics.command_s += max(0, min(time.time(), header.exit_s) - record.start_time_s)
+            self._metrics.cpu_wait_s += (record.usage.cpu_wait_ns or 0) / 1e9 if record.usage else 0
         self.on_end(exec_)
         self._table.save(exec_)
 

@@ -44,6 +44,7 @@ class Histories:
         self.images, self.secrets = images, secrets
         self.quota_left: dict[str, int] = {}
         self.is_shutting_down = False
+        self.steps, self.gaps, self.files_wait_s = 0, 0, 0.0
         #: The remaining quotas after the last message of the leader.
         self._reported_quota_left: dict[str, int] = {}
         #: By sandbox ID.

@@ -77,6 +77,10 @@ class RecorderHost(Protocol):
     quota_left: dict[str, int]
     #: Whether the agent deletes all sandboxes, because it stops.
     is_shutting_down: bool
+    #: For metrics: all steps, those without files, and the time that calls have waited for files.
+    steps: int
+    gaps: int
+    files_wait_s: float
 
     def wake(self, recorder: "Recorder") -> None:
         """Start a task that runs `Recorder.work`."""
@@ -205,9 +209,11 @@ class Recorder:
     async def wait_for_files(self) -> None:
         """Wait until the files of the steps so far are read."""
         if not self._is_read.is_set():
+            began_s = time.monotonic()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_FILES_WAIT_S):
                     await self._is_read.wait()
+            self._node.files_wait_s += time.monotonic() - began_s
 
     async def wait_until_stored(self) -> None:
         """Wait until the steps so far are stored, or have failed. Later ones do not count."""
@@ -377,6 +383,8 @@ class Recorder:
                     self.gap_since_s = time.monotonic()
                 ended = await self._store()
                 del self._unread[: len(ended)]
+                self._node.steps += len(ended)
+                self._node.gaps += len(ended) if self.gap else 0
                 if all(each.layers is not None for each in self._unread):
                     self._is_read.set()
                 self._processed_number = ended[-1].step.number

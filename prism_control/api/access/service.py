@@ -43,7 +43,7 @@ from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.secrets import TICKET_KEY, PutSecret, SecretRow
 from prism_control.state.specs import plain_name
-from prism_control.state.tokens import PutToken, RemoveToken, TokenRow
+from prism_control.state.tokens import PROJECT_TOKENS_MAX, PutToken, RemoveToken, TokenRow
 from prism_daemon_base import caller, tickets, tokens
 from prism_daemon_base.caller import Role
 
@@ -52,8 +52,6 @@ _ROLES: Final = frozenset(map(int, Role))
 _USE_TIMEOUT_S: Final = 1.0
 #: 100 years. A longer lifetime could overflow a timestamp.
 _TTL_S_MAX: Final = 100 * 365 * 86_400
-#: Maximum tokens that the administrators of a project can create. The cluster can have 5,000.
-_PROJECT_TOKENS_MAX: Final = 500
 #: Maximum number of tokens that an error message names.
 _NAMED_MAX: Final = 5
 #: Default and maximum lifetime of a ticket for a port.
@@ -271,10 +269,7 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
                 field="name",
                 metadata={"resource": "token"},
             )
-        if (
-            caller.identity.get().role < Role.OPERATOR
-            and len(project_tokens) >= _PROJECT_TOKENS_MAX
-        ):
+        if caller.identity.get().role < Role.OPERATOR and len(project_tokens) >= PROJECT_TOKENS_MAX:
             raise WrongStateError(
                 f"the project has {len(project_tokens)} tokens already: remove some with "
                 "`prismctl token revoke`, or ask an operator to create this one"

@@ -98,6 +98,9 @@ class LogKeeper:
         self._open_bytes: dict[str, int] = {}
         #: The keys of the jobs that `_start` runs now.
         self._jobs: set[object] = set()
+        #: By the id of a node with logs to send: the loop time of its first unanswered call.
+        self._unanswered: dict[str, float] = {}
+        api.memory.single_logs = {}
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -111,11 +114,21 @@ class LogKeeper:
                     self._send_orders()
                 else:
                     self._count_bytes()
-                    self._metrics.history_lag.set(0)
+                    self._unanswered.clear()
+                self._report_lag()
                 await asyncio.sleep(_PAUSE_S)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_INTERVAL_S):
                         await self._wake.wait()
+
+    def _report_lag(self) -> None:
+        """A node that gets no orders sends nothing, and reports no lag. So its silence counts."""
+        logs, now_s = self._api.machine().histories.logs, asyncio.get_running_loop().time()
+        ages_s = {key: now_s - it for key, it in self._unanswered.items()}
+        silent = {key: it for key, it in ages_s.items() if 1000 * it > _LAG_MS_MAX}
+        self._api.memory.silent_writers = set(silent)
+        lags_s = (time.time_ns() / 1e9 - logs.rows[it].lag_since_ms / 1000 for it in logs.lagging)
+        self._metrics.history_lag.set(max((0, *lags_s, *silent.values())))
 
     async def _notice_new_logs(self) -> None:
         while True:
@@ -167,8 +180,9 @@ class LogKeeper:
                 self._watched.add(log.id)
             elif not planner.is_settled(log):
                 self._stuck.add(log.id)
-        since_ms = min((logs.rows[it].lag_since_ms for it in logs.lagging), default=now_ms)
-        self._metrics.history_lag.set((now_ms - since_ms) / 1000)
+            since_s = self._api.memory.single_logs.pop(log.id, now_s)
+            if planner.is_single(log):
+                self._api.memory.single_logs[log.id] = since_s
         if changes:
             with contextlib.suppress(PrismError):  # a later pass finds these changes again
                 await self._api.submit_all(changes[:_CHANGES_MAX])
@@ -242,6 +256,9 @@ class LogKeeper:
             if log.store and not (source or log.is_complete or machine.node(log.writer)):
                 self._start(log.id, partial(self._measure_orphan, log), _POLL_S)
         rooms = self._room_bytes({project_of_owner(logs.rows[it].owner) for it in logs.busy})
+        self._unanswered = {
+            key: it for key, it in self._unanswered.items() if key in orders and orders[key].sent
+        }
         for node_id, each in orders.items():
             if (node := machine.node(node_id)) is None or node.state is NodeState.LOST:
                 self._delivered.pop(node_id, None)
@@ -296,8 +313,10 @@ class LogKeeper:
             if not machine.histories.is_written(log.id)
             and (log.writer == node.id or machine.node(log.writer) is None)
         }
+        self._unanswered.setdefault(node.id, asyncio.get_running_loop().time())
         call = steps_of(self._api, node).UpdateLogs(request, **call_options(AGENT_TIMEOUT_S))
         answer = await call_agent(call, node.name)
+        self._unanswered.pop(node.id, None)
         self._delivered[node.id] = summary, asyncio.get_running_loop().time() + _POLL_S
         for log in (it for it in orders.sent if it.id in answer.logs):
             news = self._news_of(log)

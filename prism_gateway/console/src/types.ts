@@ -157,6 +157,8 @@ export interface Cluster {
   nodes?: Record<string, number>;
   version?: string;
   warnings?: string[];
+  /** A finding with a `runbook` is a problem. */
+  findings?: { topic: string; text: string; runbook?: string }[];
   /** A version number for each list, by the list's name. It changes whenever the list changes. */
   listChanges?: Record<string, number>;
 }

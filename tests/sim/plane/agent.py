@@ -202,7 +202,7 @@ class SimAgent:
             cast("Any", self.data),
             cast("Any", sandboxes),
             reports,
-            lambda: (node_pb2.ResourceAmounts(), self._random.random(), ""),
+            lambda: agent_pb2.Heartbeat(load_per_core=self._random.random()),
             cast("Any", _Metrics()),
             Credentials(None),
             cast("Any", _Volumes()),

@@ -36,6 +36,7 @@ export function ClusterPage() {
       <Heading title="Cluster" />
       {problem && <Problem error={problem} />}
       <Health cluster={cluster} nodes={nodes} />
+      <Findings cluster={cluster} />
       <Sandboxes counts={cluster.sandboxes ?? {}} />
       <Regions />
       <section>
@@ -74,6 +75,8 @@ function Health({ cluster, nodes }: Overview) {
   for (const region of useRegions()) {
     if (region.problem) problems.push(`The region ${region.name} does not answer.`);
   }
+  const topics = new Set(cluster.findings?.filter((each) => each.runbook).map((each) => each.topic));
+  if (topics.size) problems.push(`See below: ${[...topics].join(", ")}.`);
   const leader = cluster.controlNodes?.find((each) => each.id === cluster.leaderId);
   return (
     <section class={`health ${problems.length ? "warn" : "good"}`} aria-live="polite">
@@ -87,6 +90,22 @@ function Health({ cluster, nodes }: Overview) {
         </span>
       )}
     </section>
+  );
+}
+
+/** Shows whether the work is protected, what it waits for, and when a disk is full. */
+function Findings({ cluster: { findings = [] } }: { cluster: Cluster }) {
+  return (
+    <dl class="findings">
+      {[...new Set(findings.map((each) => each.topic))].map((topic) => (
+        <div key={topic}>
+          <dt>{topic}</dt>
+          {findings.filter((each) => each.topic === topic).map(({ text, runbook }) => (
+            <dd key={text} class={runbook ? "urgent" : ""}>{text}.{runbook && <small> What to do: {runbook}</small>}</dd>
+          ))}
+        </div>
+      ))}
+    </dl>
   );
 }
 

@@ -1185,6 +1185,7 @@ class Heartbeat(_message.Message):
     IMAGES_FIELD_NUMBER: _builtins.int
     SHORTAGE_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    VITALS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number of the heartbeat, which the acknowledgement repeats."""
     load_per_core: _builtins.float
@@ -1207,6 +1208,10 @@ class Heartbeat(_message.Message):
         about once a minute, and with the first heartbeat of a session.
         """
 
+    @_builtins.property
+    def vitals(self) -> Global___Vitals:
+        """The latest measurements for operators. The leader decides nothing by them."""
+
     def __init__(
         self,
         *,
@@ -1216,14 +1221,113 @@ class Heartbeat(_message.Message):
         images: Global___NodeImages | None = ...,
         shortage: _builtins.str = ...,
         usage: Global___NodeUsage | None = ...,
+        vitals: Global___Vitals | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "usage", b"usage", "used", b"used"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "usage", b"usage", "used", b"used", "vitals", b"vitals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "load_per_core", b"load_per_core", "sequence", b"sequence", "shortage", b"shortage", "usage", b"usage", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "load_per_core", b"load_per_core", "sequence", b"sequence", "shortage", b"shortage", "usage", b"usage", "used", b"used", "vitals", b"vitals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
+
+@_typing.final
+class Vitals(_message.Message):
+    """The waits, the disk and the limits of a node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WORK_FIELD_NUMBER: _builtins.int
+    CPU_BUSY_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_USED_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_FULL_IN_S_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    LIMIT_RATIO_FIELD_NUMBER: _builtins.int
+    cpu_busy: _builtins.float
+    """The part of the last minute in which the CPUs were busy, from 0 to 1."""
+    disk_bytes: _builtins.int
+    """Used and available space of the disk together."""
+    disk_used_bytes: _builtins.int
+    """Used space of the disk."""
+    disk_full_in_s: _builtins.int
+    """Seconds until the disk is full; 0 if it does not fill steadily."""
+    limit: _builtins.str
+    """Name of the limit that the node is nearest to."""
+    limit_ratio: _builtins.float
+    """The used part of that limit; 1 if nothing is left."""
+    @_builtins.property
+    def work(self) -> Global___RecentWork:
+        """The work of the last minute."""
+
+    def __init__(
+        self,
+        *,
+        work: Global___RecentWork | None = ...,
+        cpu_busy: _builtins.float = ...,
+        disk_bytes: _builtins.int = ...,
+        disk_used_bytes: _builtins.int = ...,
+        disk_full_in_s: _builtins.int = ...,
+        limit: _builtins.str = ...,
+        limit_ratio: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["work", b"work"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_busy", b"cpu_busy", "disk_bytes", b"disk_bytes", "disk_full_in_s", b"disk_full_in_s", "disk_used_bytes", b"disk_used_bytes", "limit", b"limit", "limit_ratio", b"limit_ratio", "work", b"work"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Vitals: _TypeAlias = Vitals  # noqa: Y015
+
+@_typing.final
+class RecentWork(_message.Message):
+    """The growth of a node's counters in the last minute."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMAND_SECONDS_FIELD_NUMBER: _builtins.int
+    CPU_WAIT_SECONDS_FIELD_NUMBER: _builtins.int
+    FILES_WAIT_SECONDS_FIELD_NUMBER: _builtins.int
+    DATA_WAIT_SECONDS_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    STEP_GAPS_FIELD_NUMBER: _builtins.int
+    SEGMENT_WRITES_FIELD_NUMBER: _builtins.int
+    SEGMENT_WRITE_SECONDS_FIELD_NUMBER: _builtins.int
+    command_seconds: _builtins.float
+    """Run time of the commands that have ended."""
+    cpu_wait_seconds: _builtins.float
+    """Time in which they waited for a CPU."""
+    files_wait_seconds: _builtins.float
+    """Time in which calls waited until the files of the last step were read."""
+    data_wait_seconds: _builtins.float
+    """Time in which programs waited for data of images and snapshots."""
+    steps: _builtins.float
+    """Number of steps."""
+    step_gaps: _builtins.float
+    """Number of steps whose files were not recorded."""
+    segment_writes: _builtins.float
+    """Number of segments that were written to other replicas."""
+    segment_write_seconds: _builtins.float
+    """Time that these writes took."""
+    def __init__(
+        self,
+        *,
+        command_seconds: _builtins.float = ...,
+        cpu_wait_seconds: _builtins.float = ...,
+        files_wait_seconds: _builtins.float = ...,
+        data_wait_seconds: _builtins.float = ...,
+        steps: _builtins.float = ...,
+        step_gaps: _builtins.float = ...,
+        segment_writes: _builtins.float = ...,
+        segment_write_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command_seconds", b"command_seconds", "cpu_wait_seconds", b"cpu_wait_seconds", "data_wait_seconds", b"data_wait_seconds", "files_wait_seconds", b"files_wait_seconds", "segment_write_seconds", b"segment_write_seconds", "segment_writes", b"segment_writes", "step_gaps", b"step_gaps", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecentWork: _TypeAlias = RecentWork  # noqa: Y015
 
 @_typing.final
 class NodeUsage(_message.Message):

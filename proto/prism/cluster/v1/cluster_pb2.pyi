@@ -117,12 +117,17 @@ class GetClusterRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    WITH_FINDINGS_FIELD_NUMBER: _builtins.int
+    with_findings: _builtins.bool
+    """If true, the response has `findings`. The call then waits up to a second for the leader."""
     def __init__(
         self,
+        *,
+        with_findings: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_findings", b"with_findings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -229,6 +234,7 @@ class Cluster(_message.Message):
     COMMAND_VERSION_FIELD_NUMBER: _builtins.int
     LEADER_TIME_FIELD_NUMBER: _builtins.int
     LIST_CHANGES_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, created when the cluster was formed. Empty before that."""
     control_node_id: _builtins.str
@@ -284,6 +290,12 @@ class Cluster(_message.Message):
         snapshots), "projects", "tokens" and "volumes".
         """
 
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
+        """Whether the work is protected, what it waits for, when a disk is full, and which limit is near.
+        Set in a watch, and with `with_findings`.
+        """
+
     def __init__(
         self,
         *,
@@ -305,14 +317,45 @@ class Cluster(_message.Message):
         command_version: _builtins.int = ...,
         leader_time: _timestamp_pb2.Timestamp | None = ...,
         list_changes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        findings: _abc.Iterable[Global___Finding] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["leader_time", b"leader_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "command_version", b"command_version", "commit_index", b"commit_index", "control_node_id", b"control_node_id", "control_node_name", b"control_node_name", "control_nodes", b"control_nodes", "id", b"id", "last_index", b"last_index", "leader_api_address", b"leader_api_address", "leader_id", b"leader_id", "leader_time", b"leader_time", "list_changes", b"list_changes", "nodes", b"nodes", "revision", b"revision", "sandboxes", b"sandboxes", "term", b"term", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "command_version", b"command_version", "commit_index", b"commit_index", "control_node_id", b"control_node_id", "control_node_name", b"control_node_name", "control_nodes", b"control_nodes", "findings", b"findings", "id", b"id", "last_index", b"last_index", "leader_api_address", b"leader_api_address", "leader_id", b"leader_id", "leader_time", b"leader_time", "list_changes", b"list_changes", "nodes", b"nodes", "revision", b"revision", "sandboxes", b"sandboxes", "term", b"term", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Cluster: _TypeAlias = Cluster  # noqa: Y015
+
+@_typing.final
+class Finding(_message.Message):
+    """A statement about the cluster, for people. Programs should use the metrics."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    RUNBOOK_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    """"Protection", "Speed", "Disk" or "Limits"."""
+    text: _builtins.str
+    """The statement."""
+    runbook: _builtins.str
+    """Set only for a problem: the section of the documentation that says what to do."""
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        text: _builtins.str = ...,
+        runbook: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["runbook", b"runbook", "text", b"text", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Finding: _TypeAlias = Finding  # noqa: Y015
 
 @_typing.final
 class ListControlNodesRequest(_message.Message):

@@ -23,6 +23,12 @@ from tests.ports import free_port
 CHROMIUM = os.environ.get("CHROMIUM") or next(
     filter(None, map(shutil.which, ("chromium-headless-shell", "chromium", "google-chrome"))), None
 )
+#: The health of the cluster must not depend on this machine's disk, or on what earlier tests left.
+_CALM = """
+from prism_control.node import findings as it
+it._DISK_RATIO_MAX = it._LIMIT_RATIO_MAX = it._GAPS_RATIO_MAX = it._MISSING_S_MAX = 1e6
+it._FULL_IN_S_MIN, it._WAIT_S_MAX = 0, 1e6
+"""
 WAIT_MS = 30_000
 expect.set_options(timeout=WAIT_MS)
 
@@ -68,7 +74,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[harness.Cluste
     with identity_provider() as provider:
         provider.claims["groups"] = ["platform"]
         config = write_login_config(provider, directory)
-        with harness.cluster(directory, 3, f"--login-config={config}") as made:
+        with harness.cluster(directory, 3, f"--login-config={config}", prelude=_CALM) as made:
             yield made
 
 

@@ -24,3 +24,5 @@ def test_pages_warn_of_steps_without_a_second_replica(page: Page, served: Gatewa
         page.goto("/")
         for part in (".health.warn", ".card"):
             expect(page.locator(part)).to_contain_text(re.compile(r"lags by \d+.*no other node"))
+        expect(page.locator(".findings")).to_contain_text("are not protected")
+        check_accessible(page)

@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from prism.agent.v1 import agent_pb2
-from prism.node.v1 import node_pb2
 
 from prism_agent.cluster.registration import NodeData
 from prism_agent.cluster.session import Session
@@ -30,7 +29,7 @@ class Node:
         self.sandboxes = MagicMock(started=AsyncMock(), reports=list, reconciler=Mock(term=0))
         self.reports = ReportQueue()
         self.objects: dict[str, bool] = {}
-        load = Mock(return_value=(node_pb2.ResourceAmounts(), 0.0, ""))
+        load = agent_pb2.Heartbeat
         others = (MagicMock() for _ in range(4))
         self.session = Session([address], data, self.sandboxes, self.reports, load, *others)
 

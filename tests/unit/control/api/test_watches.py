@@ -52,7 +52,7 @@ async def test_cluster_is_sent_when_it_has_changed_and_all_watches_share_one_que
             control_node_id="1", leader_id="2", revision=revision, control_nodes=peers
         )
 
-    answer = cluster_pb2.ListControlNodesResponse(control_nodes=[{"id": "2", "match_index": 9}])
+    answer = cluster_pb2.Cluster(control_nodes=[{"id": "2", "match_index": 9}])
     view = Mock(cluster=Mock(side_effect=[status(1, 1), status(1, 2), status(5, 3)]))
     view.is_region.return_value = False
     view.machine.return_value = Machine()
@@ -61,7 +61,8 @@ async def test_cluster_is_sent_when_it_has_changed_and_all_watches_share_one_que
     watches = [servicer.WatchCluster(cluster_pb2.WatchClusterRequest(), CALL) for _ in range(3)]
     found = await asyncio.gather(*map(anext, watches))
     assert [each.control_nodes[0].match_index for each in found] == [9] * 3
-    assert (await anext(watches[0])).revision == 5
+    last = await anext(watches[0])
+    assert (last.revision, last.findings[0].text[:7]) == (5, "unknown")
 
 
 async def test_watches_of_nodes_count_for_the_rate_of_their_project(

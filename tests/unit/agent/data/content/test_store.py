@@ -4,12 +4,15 @@ import contextlib
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from prism_agent.data.chunks.store import Draft
 from prism_agent.data.content import collector
+from prism_agent.data.content.accounts import Accounts
 from prism_agent.data.content.database import Record
+from prism_agent.data.content.kind import Charge
 from prism_agent.data.content.store import ContentStore
 from prism_agent.linux.mounts import mount_tmpfs, unmount_below
 from prism_contract.errors import StartupError
@@ -74,6 +77,12 @@ async def test_a_share_does_not_tell_what_another_project_has(
         store.accounts.check_share("spy.2", {"guess": 200 * KIB, "more": 400 * KIB})
         with pytest.raises(OSError, match="its share"):
             store.accounts.check_share("spy.2", {"guess": 200 * KIB, "more": 401 * KIB})
+
+
+def test_the_gauge_of_the_store_shows_the_share_of_its_largest_project(tmp_path: Path) -> None:
+    kind = Mock(charges=lambda: [Charge("a.1", "x", 540), Charge("", "y", 200)] * 2)
+    accounts = Accounts(Mock(directory=tmp_path, used_bytes=0), Mock(), [kind], 1000)
+    assert accounts.limit_use() == ("store", 540, 600, "a")
 
 
 async def test_the_store_opens_and_deletes_on_a_full_disk(tmp_path: Path) -> None:

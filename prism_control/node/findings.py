@@ -1,0 +1,136 @@
+"""Answers three questions: is the work protected, why is it slow, and when is a disk full?
+
+All projects can read the findings, so they name no project and no sandbox. The thresholds are those
+of deploy/prometheus/alerts.yml, but a finding does not wait until a problem has lasted.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from prism.agent.v1.agent_pb2 import Vitals
+from prism.cluster.v1.cluster_pb2 import Finding
+
+from prism_contract.limits import GIB
+from prism_control.calls.validation import format_time
+from prism_control.state.machine import Machine
+
+_MISSING_S_MAX: Final = 60
+_GAPS_RATIO_MAX: Final = 0.1
+_WRITE_S_MAX: Final = 1.0
+#: A wait is a problem if it exceeds this part of the commands' time, and this time in a minute.
+_WAIT_RATIO_MAX, _WAIT_S_MAX = 1 / 3, 60.0
+_DISK_RATIO_MAX, _LIMIT_RATIO_MAX = 0.85, 0.8
+#: The trend is that of a few minutes, so it is trusted for a shorter time than that of the alert.
+_FULL_IN_S_MIN: Final = 3600
+_WAITS: Final = {
+    "cpu_wait_seconds": "a CPU",
+    "files_wait_seconds": "the last step's files",
+    "data_wait_seconds": "data",
+}
+
+
+class MissingReplicas(NamedTuple):
+    """The replicas that objects and finished logs lack, and for how long the oldest has lacked."""
+
+    objects: int = 0
+    logs: int = 0
+    age_s: int = 0
+
+
+def _finding(topic: str, text: str, alert: str = "", *, is_problem: bool = True) -> Finding:
+    runbook = f"docs/operations/alerts.md#{alert.lower()}" if alert and is_problem else ""
+    return Finding(topic=topic, text=text, runbook=runbook)
+
+
+def _some(names: Sequence[str]) -> str:
+    return names[0] + f" (and {len(names) - 1} more)" * (len(names) > 1)
+
+
+def protection(
+    machine: Machine, missing: MissingReplicas, nodes: Mapping[str, Vitals], silent: Sequence[str]
+) -> Iterator[Finding]:
+    """Say what would be lost with a node. `silent` names the nodes that do not answer."""
+    topic, histories = "Protection", machine.histories
+    writers = (machine.node(histories.logs.rows[it].writer) for it in histories.logs.lagging)
+    if lagging := sorted({f"node {it.name}" for it in writers if it is not None}):
+        text = f"steps on {_some(lagging)} are not protected"
+        yield _finding(topic, text, "PrismHistoryProtectionLags")
+    if silent:
+        text = f"unknown for {_some(silent)}, which does not answer the leader"
+        yield _finding(topic, text, "PrismNodeLost")
+    if not (lagging or silent):
+        count = len(histories.rows) - sum(map(len, histories.finished.values()))
+        text = f"no step has waited long for its second replica (sandboxes with a history: {count})"
+        yield _finding(topic, text if count else "no sandbox has a history, so none is protected")
+    work = [it.work for it in nodes.values()]
+    if gaps := sum(it.step_gaps for it in work):
+        worst = max(nodes, key=lambda it: nodes[it].work.step_gaps)
+        steps = sum(it.steps for it in work)
+        text = f"{gaps:.0f} of the last minute's {steps:.0f} steps have no files, most on {worst}"
+        is_many = any(it.step_gaps > _GAPS_RATIO_MAX * it.steps for it in work)
+        yield _finding(topic, text, "PrismStepsHaveGaps", is_problem=is_many)
+    text = "snapshots, saved images and finished histories lack no replica"
+    if missing.objects or missing.logs:
+        text = (
+            f"replicas are missing for up to {format_time(max(1, missing.age_s))}: "
+            f"{missing.objects} of snapshots and images, {missing.logs} of finished logs"
+        )
+    yield _finding(topic, text, "PrismCopiesMissing", is_problem=missing.age_s > _MISSING_S_MAX)
+
+
+def speed(nodes: Mapping[str, Vitals], pending: int) -> Iterator[Finding]:
+    """Say what the work of the last minute has waited for."""
+    topic, work = "Speed", {name: it.work for name, it in nodes.items()}
+    if pending:
+        yield _finding(topic, f"sandboxes that wait for a node: {pending}")
+    if not nodes:
+        yield _finding(topic, "unknown: no node has reported")
+        return
+    run_s = sum(it.command_seconds for it in work.values())
+    yield _finding(topic, f"the commands that ended in the last minute ran for {run_s:.1f} s")
+    parts = (f"{sum(getattr(it, key) for it in work.values()):.1f} s for {what}"
+             for key, what in _WAITS.items())  # fmt: skip
+    yield _finding(topic, f"waits: {', '.join(parts)}")
+    for key, what in _WAITS.items():
+        slow = [
+            name
+            for name, it in work.items()
+            if getattr(it, key) > max(_WAIT_S_MAX, _WAIT_RATIO_MAX * it.command_seconds)
+        ]
+        if slow:
+            text = f"commands on {_some(slow)} wait for {what} for over a third of their time"
+            yield _finding(topic, text, "PrismCommandsWait")
+    busy, name = max((it.cpu_busy, name) for name, it in nodes.items())
+    yield _finding(topic, f"the CPUs are busiest on {name}: {busy:.0%}")
+    write_s, name = max(
+        (it.segment_write_seconds / max(1, it.segment_writes), name) for name, it in work.items()
+    )
+    if write_s > _WRITE_S_MAX:
+        text = f"{name} needs {write_s:.1f} s to replicate a step, and each sync waits for that"
+        yield _finding(topic, text, "PrismReplicationSlow")
+
+
+def disks(machines: Mapping[str, Vitals], unknown: int) -> Iterator[Finding]:
+    """Name the fullest disk, and the one that will be full first. `unknown` counts other nodes."""
+    ratios = {name: it.disk_used_bytes / max(1, it.disk_bytes) for name, it in machines.items()}
+    name = max(ratios, key=ratios.__getitem__)
+    free = max(0, machines[name].disk_bytes - machines[name].disk_used_bytes)
+    text = f"the fullest is on {name}: {ratios[name]:.0%} used, {free / GIB:.1f} GiB available"
+    yield _finding("Disk", text, "PrismDiskAlmostFull", is_problem=ratios[name] > _DISK_RATIO_MAX)
+    if filling := [(it.disk_full_in_s, name) for name, it in machines.items() if it.disk_full_in_s]:
+        left_s, name = min(filling)
+        text = f"at the rate of the last minutes, {name} is full in {format_time(left_s)}"
+        is_soon = left_s < _FULL_IN_S_MIN and ratios[name] > 0.5
+        yield _finding("Disk", text, "PrismDiskFillsUp", is_problem=is_soon)
+    else:
+        yield _finding("Disk", "no disk has been filling steadily in the last minutes")
+    if unknown:
+        yield _finding("Disk", f"nodes that have not reported: {unknown}")
+
+
+def limits(machines: Mapping[str, Vitals]) -> Finding:
+    """Name the nearest limit, but only if it is near: its use may be that of another project."""
+    ratio, limit, name = max((it.limit_ratio, it.limit, name) for name, it in machines.items())
+    if ratio > _LIMIT_RATIO_MAX:
+        return _finding("Limits", f"{limit} is at {ratio:.0%} on {name}", "PrismLimitNear")
+    return _finding("Limits", f"no limit of a node or the leader is above {_LIMIT_RATIO_MAX:.0%}")
