@@ -90,7 +90,6 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
         starts_max=check_range(flags["max_starts"], "--max-starts", 1, _STARTS_MAX),
         store_disk_bytes=_to_store_disk(flags["store_disk"]),
         images=_to_image_settings(flags),
-        download_disk_bytes=_to_download_disk(flags["download_disk"]),
         vm=vm_settings(flags["runtime"], flags["vm_kernel"], flags["vm_accelerator"]),
         network_volumes=Path(flags["network_volumes"]).absolute()
         if flags["network_volumes"]
@@ -117,10 +116,6 @@ def _to_image_settings(flags: dict[str, Any]) -> ImageSettings:
         read_registries(Path(registries)) if registries else Registries(),
         check_credentials(Path(credentials).absolute()) if credentials else None,
     )
-
-
-def _to_download_disk(text: str) -> int | None:
-    return parse_size(text, "--download-disk", common_limits.MIB) if text else None
 
 
 def _to_capacity(flags: dict[str, Any]) -> CapacityFlags:
@@ -344,13 +339,6 @@ def _find_namespace(data_dir: Path) -> int | None:
     metavar="SIZE",
     help="Disk space for images, data sets, snapshots and downloads, such as 50Gi. Unused caches "
     "are removed when it is full.  [default: two thirds of the disk]",
-)
-@click.option(
-    "--download-disk",
-    default="",
-    metavar="SIZE",
-    help="Disk space for the cache of downloads, such as 20Gi. One project can use half of it.  "
-    "[default: a tenth of the disk]",
 )
 @click.option(
     "--max-starts",

@@ -58,7 +58,7 @@ from prism_agent.linux.cgroups import Cgroups
 from prism_agent.metrics import AgentMetrics, DataMetrics
 from prism_agent.network.downloads.cluster import Cluster
 from prism_agent.network.downloads.manager import DownloadManager
-from prism_agent.network.downloads.store import ResponseStore
+from prism_agent.network.downloads.responses import ResponseCache
 from prism_agent.node.certificate import AgentCertificate
 from prism_agent.node.machine import Machine, prepare_machine
 from prism_agent.node.settings import Settings
@@ -265,7 +265,7 @@ class AgentParts:
 
         networks = machine.networks
         self._downloads = networks.proxied_hosts.store = DownloadManager(
-            ResponseStore(self._data.path / "downloads", self._settings.download_disk_bytes),
+            ResponseCache(self.content),
             self.store,
             fetch,
             Cluster(self._node_id, self.leader_address),

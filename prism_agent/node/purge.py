@@ -75,7 +75,7 @@ async def purge(data_dir: Path) -> None:
         if user_namespace.is_inside():
             # These files belong to users of sandboxes, so the agent's user could not delete them
             # later.
-            for name in ("store/unpacked", "store/tmp", "image", "downloads"):
+            for name in ("store/unpacked", "store/tmp", "image"):
                 remove_tree(data.path / name)
     finally:
         data.close()

@@ -47,8 +47,6 @@ class Settings:
     images: ImageSettings = field(default_factory=ImageSettings)
     #: Disk space for the content store; None means two thirds of the disk.
     store_disk_bytes: int | None = None
-    #: Disk space for the downloads of sandboxes; None means a tenth of the disk.
-    download_disk_bytes: int | None = None
     vm: VmSettings = field(default_factory=VmSettings)
     #: The object store for replicas of snapshots and saved images; None if there is none.
     object_store: Location | None = None

@@ -8,7 +8,7 @@ import grpc.aio
 from prism.agent.v1 import downloads_pb2 as pb
 from prism.agent.v1 import downloads_pb2_grpc as stubs
 
-from prism_agent.network.downloads.store import ResponseFailedError
+from prism_agent.network.downloads.responses import ResponseFailedError
 from prism_contract.errors import NodeUnreachableError
 from prism_contract.rpc import tls
 from prism_contract.rpc.channels import open_channel

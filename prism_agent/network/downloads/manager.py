@@ -18,6 +18,11 @@ from prism_agent.data.images.store import ImageStore
 from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.network.downloads.cluster import Cluster
 from prism_agent.network.downloads.recording import FetchVersion, Recording
+from prism_agent.network.downloads.responses import (
+    CachedResponse,
+    ResponseCache,
+    ResponseFailedError,
+)
 from prism_agent.network.downloads.rules import SecretFinder
 from prism_agent.network.downloads.serving import (
     IDLE_TIMEOUT_S,
@@ -25,7 +30,6 @@ from prism_agent.network.downloads.serving import (
     Request,
     RequestContext,
 )
-from prism_agent.network.downloads.store import CachedResponse, ResponseFailedError, ResponseStore
 from prism_agent.network.policy import Policy
 from prism_agent.network.proxy.control_channel import Note
 from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
@@ -78,7 +82,7 @@ class DownloadManager:
 
     def __init__(
         self,
-        answers: ResponseStore,
+        answers: ResponseCache,
         images: ImageStore,
         fetch: FetchVersion,
         cluster: Cluster,
@@ -106,9 +110,9 @@ class DownloadManager:
         try:
             self._is_running = True
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._answers.remove_garbage())
                 for answer in await self._answers.recover():
-                    self._add_to_recording(answer)
+                    with self._answers.holding(answer):
+                        self._add_to_recording(answer)
                 self._is_recovered.set()
                 while True:
                     group.create_task(_run_ignoring_errors(await self._work.get()))
@@ -261,7 +265,7 @@ class DownloadManager:
     def _add_to_recording(self, answer: CachedResponse) -> None:
         """Add a complete response to its recording, if it is for one."""
         scope = answer.label.scope
-        if scope != Downloads(Mode.CACHE, owner=answer.owner).scope:
+        if answer.is_for_recording:
             self._recording(scope).add(answer)
             self._save_soon(scope, answer.label.sandbox_id)
 

@@ -16,7 +16,11 @@ from prism_agent.data.images.records import Layer
 from prism_agent.data.images.store import ImageStore
 from prism_agent.network.downloads import archive
 from prism_agent.network.downloads.archive import Item, Listing, NoRecordingError, Recorded
-from prism_agent.network.downloads.store import CachedResponse, ResponseFailedError, ResponseStore
+from prism_agent.network.downloads.responses import (
+    CachedResponse,
+    ResponseCache,
+    ResponseFailedError,
+)
 from prism_contract.errors import QuotaExceededError, WrongStateError
 from prism_contract.image_names import split_owner
 from prism_daemon_base.recording_gaps import FIELD, GAPS_MAX, Gap, read_gaps
@@ -48,7 +52,7 @@ class Recording:
     def __init__(
         self,
         images: ImageStore,
-        answers: ResponseStore,
+        answers: ResponseCache,
         fetch: FetchVersion,
         project_recordings: Callable[[], Iterable["Recording"]],
     ) -> None:

@@ -19,12 +19,11 @@ from prism_agent.network.downloads import rules
 from prism_agent.network.downloads.archive import NoRecordingError
 from prism_agent.network.downloads.cluster import Cluster
 from prism_agent.network.downloads.recording import Recording
-from prism_agent.network.downloads.store import (
+from prism_agent.network.downloads.responses import (
     CachedResponse,
     NoRoomError,
+    ResponseCache,
     ResponseFailedError,
-    ResponseLabel,
-    ResponseStore,
 )
 from prism_agent.network.policy import Policy
 from prism_agent.network.proxy import store_link
@@ -114,7 +113,7 @@ class RequestContext:
         passed: Until when a request bypasses the store, and why, by scope and key.
     """
 
-    answers: ResponseStore
+    answers: ResponseCache
     cluster: Cluster
     secrets: SecretStore
     logs: ConnectionLogs
@@ -330,9 +329,7 @@ class Request:
                 self._stale = (
                     _StaleResponse(stale.head, stale.read(0, -1, None)) if stale.head else None
                 )
-            answer = self._answers.begin(
-                ResponseLabel(self._scope, self._key, self._user.sandbox_id)
-            )
+            answer = self._answers.begin(self._scope, self._key, self._user.sandbox_id)
             stack.enter_context(self._answers.holding(answer))
             is_copied = False
             try:
@@ -346,8 +343,8 @@ class Request:
             finally:
                 if not is_copied:
                     self._answers.fail(answer)
-                    if stale is not None and not answer.is_uncacheable:
-                        self._answers.restore(stale, answer)
+                    if stale is not None and answer.is_uncacheable:
+                        self._answers.drop(stale)
             return await self._follow(answer)
 
     async def _check_for_new_versions(self) -> None:
@@ -389,7 +386,7 @@ class Request:
                     raise ResponseFailedError
                 # After the first attempt, the response is newer than this request, so it is fresh.
                 if attempt or self._is_fresh(head):
-                    self._answers.start(answer, head)
+                    await self._answers.start(answer, head)
                     self._answers.acquire(answer)
                     self._shared.start(partial(self._copy_body, answer, body))
                     return True
@@ -433,14 +430,14 @@ class Request:
             stored = self._check(head, start, known.head if known else None)
             if head.status == 304 and known is not None:
                 body = known.body
-            self._answers.start(answer, stored)
+            await self._answers.start(answer, stored)
             await self._proxy.send(store_link.Accepted(answer.label.ticket))
             await self._store(answer, body)
         except (_BypassError, NoRoomError) as error:
             answer.is_uncacheable, is_full = True, isinstance(error, NoRoomError)
             if is_full and self._mode is Mode.RECORD:
                 raise self._not_saved_error(
-                    "the node has no room: raise its --download-disk"
+                    "the node has no room: raise its --store-disk"
                 ) from None
             # Do not remember other errors of the host: they may be temporary.
             if head.status == 200 or answer.head is not None:

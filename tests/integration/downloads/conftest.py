@@ -25,8 +25,6 @@ from tests.integration.downloads import mirror
 
 HOST, OTHER, INTERNAL, SIX = (f"{it}.example.org" for it in ("mirror", "other", "internal", "six"))
 URL = f"https://{HOST}"
-#: The space for downloads on each node.
-STORE_BYTES = 256 << 20
 
 
 @dataclass
@@ -63,7 +61,7 @@ class World:
         agent = self.agents[name] = InternetAgent(
             self.internet, parent / name, self.control.api, f"--name={name}",
             f"--label=n={name}", f"--runtime={runtime}", "--on-exit=delete", "--egress",
-            f"--dns-servers={mirror.DNS_ADDRESS}", f"--download-disk={STORE_BYTES}", *flags, **user,
+            f"--dns-servers={mirror.DNS_ADDRESS}", *flags, **user,
         )  # fmt: skip
         agent.program = f"{prelude}\n{agent.program}"
         await self.stack.enter_async_context(running(agent))

@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import json
 import os
+import subprocess
 from typing import Any, NamedTuple
 
 import grpc.aio
@@ -262,8 +263,10 @@ async def test_secrets_are_never_stored(world: World) -> None:
         whole = content("/made/echoed", 2_000_000) + SECRET.encode()
         assert late.split()[0] == hashlib.sha256(whole).hexdigest()
         assert await curl(sandbox, *[f"https://{OTHER}/made/for-host"] * 2) == "12"
-    files = (world.agents["one"].data_dir / "downloads").rglob("*")
-    assert not [each for each in files if each.is_file() and SECRET.encode() in each.read_bytes()]
+    # grep goes on if the collector removes a file meanwhile.
+    store = world.agents["one"].data_dir / "store"
+    assert store.is_dir()
+    assert await asyncio.to_thread(subprocess.call, ["grep", "-rqsF", SECRET, store]) != 0
 
 
 async def test_a_node_gets_answers_only_for_its_own_sandboxes(world: World, pair: Pair) -> None:

@@ -6,7 +6,6 @@ import socket
 import time
 import tracemalloc
 from collections.abc import AsyncIterator, Callable
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock
@@ -16,8 +15,9 @@ import pytest
 from prism.agent.v1 import downloads_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.content.store import ContentStore
 from prism_agent.network.downloads import archive, manager, recording
-from prism_agent.network.downloads.store import ResponseStore
+from prism_agent.network.downloads.responses import ResponseCache
 from prism_agent.network.policy import Policy
 from prism_agent.network.proxy import host_sniffing, store_link
 from prism_agent.network.proxy.store_link import Head, Link
@@ -52,11 +52,11 @@ def images_with(read: Callable[[], archive.Listing]) -> Any:
 class Node:
     """The downloads of a node, whose cluster the test plays."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, content: ContentStore) -> None:
         self.cluster, self.logs = AsyncMock(), MagicMock()
         self.cluster.find.return_value = pb.FindAnswerResponse()
         self.logs.read = AsyncMock(return_value=sandbox_pb2.ListConnectionsResponse())
-        self.answers = ResponseStore(directory, 1 << 20)
+        self.answers = ResponseCache(content)
         images = images_with(lambda: archive.Listing({}, 2))
         self.downloads = manager.DownloadManager(
             self.answers, images, AsyncMock(), self.cluster, SecretStore(), self.logs
@@ -87,9 +87,9 @@ class Node:
 
 
 @pytest.fixture
-async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+async def node(content: ContentStore, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(manager, "_RETRY_S", 0.001)
-    made = Node(tmp_path)
+    made = Node(content)
     async with asyncio.TaskGroup() as group:
         running = group.create_task(made.downloads.run())
         yield made

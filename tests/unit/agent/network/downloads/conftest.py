@@ -1,0 +1,17 @@
+"""A content store for the tests of downloads."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from prism_agent.data.content.store import ContentStore
+
+LIMIT = 1_000_000
+
+
+@pytest.fixture
+async def content(tmp_path: Path) -> AsyncIterator[ContentStore]:
+    async with ContentStore(tmp_path, LIMIT) as store:
+        store.collector.is_enabled = True
+        yield store
