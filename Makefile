@@ -78,7 +78,7 @@ bench-quick: install-dev ## Compare the headline figures with the baseline, as r
 	@$(BIN)/python -m bench.quick $(AGAINST) $(if $(RECORD),--record) $(if $(MINUTES),--minutes $(MINUTES))
 
 ##@ What CI runs besides `make test`, and all tests together
-.PHONY: lint test-full test-all test-status
+.PHONY: lint test-full test-all coverage test-status
 
 lint: ## Check style, types, imports, protos and generated code.
 	@deploy/install.sh lint
@@ -98,6 +98,9 @@ test-full: install-dev ## Run the tests that `make test` leaves out. CI runs lin
 
 test-all: install-dev ## Run all kinds of tests that have not passed for this commit, or some: make test-all KINDS="chaos fuzz".
 	@$(BIN)/python -m tests.everything $(KINDS)
+
+coverage: install-dev ## Show which statements the tests run, in all processes: make coverage OF="test chaos". Results add up.
+	$(BIN)/python -m tests.measure_coverage make --keep-going $(or $(OF),test test-full)
 
 test-status: install ## Print the table of `make test-all`, also while it runs.
 	@$(BIN)/python -m tests.everything --status
