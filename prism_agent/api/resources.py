@@ -86,7 +86,7 @@ class Resources:
         problem = shortage(self._data_dir, self._cgroups) or self._disk.problem(is_starting)
         load = psutil.getloadavg()[0] / cores()
         return agent_pb2.Heartbeat(
-            used=self.used(), load_per_core=load, shortage=problem, vitals=vitals
+            used=self.used(), load_per_core=load, shortage=problem or "", vitals=vitals
         )
 
     def measure(self) -> node_pb2.GetResourcesResponse:
