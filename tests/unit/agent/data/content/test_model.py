@@ -160,7 +160,7 @@ class Node(Kind):
             agent.start(self.store.collector.run())
             for name in self.names:
                 agent.start(self.use(name))
-            await asyncio.sleep(self.random.random() / 10)
+            await asyncio.sleep(self.random.random() / 10)  # virtual time until the crash
             agent.kill()
             self.crash()
         await self.start()

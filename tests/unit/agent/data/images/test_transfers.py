@@ -29,7 +29,6 @@ from prism_agent.data.images.store import ImageStore
 from prism_agent.data.replicas.cluster_images import ClusterImages
 from prism_agent.data.replicas.inventory import build_inventory
 from prism_contract.errors import CopyInProgressError, PrismError
-from prism_contract.image_names import BUILD_CACHE
 from prism_contract.limits import MIB
 from prism_contract.names import HOST_IMAGE
 from prism_contract.rpc.status import DETAILS_KEY, to_status
@@ -331,21 +330,18 @@ async def test_an_image_of_zeros_leaves_the_space_that_it_does_not_take(
         assert await read_file(await node.fetch(), "a") == FILES["a"]
 
 
-async def test_reads_make_room_and_fail_if_there_is_none(
+async def test_later_data_does_not_fail_the_reads_of_an_image_that_was_admitted(
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("prism_agent.data.content.loader._COMPLETION_DELAY_S", 600.0)
     used = set[str]()
     async with run_node(tmp_path, other, StoreSettings(disk_bytes=9 * MIB), used) as node:
         used.add((image := await node.fetch()).digest)
-        for name, size in (("localhost/saved:1", 3), (f"{BUILD_CACHE}:1", 4)):
-            layout = small_image(tmp_path / str(size), layer([file("a", os.urandom(size * MIB))]))
-            stored = await import_layout(node.store, layout, name)
-        node.store.record(stored.image).names[name] = False  # as for a commit with `is_cache`
-        assert [await read_file(image, name) for name in "abcde"] == [*FILES.values()][:5]
-        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
-            await asyncio.to_thread(lambda: [read(image, it) for it in "fgh"])
-        assert node.store.chunks.used_bytes < 10 * MIB
+        layout = small_image(tmp_path / "later", layer([file("a", os.urandom(4 * MIB))]))
+        await import_layout(node.store, layout, "localhost/saved:1")
+        assert [await read_file(image, name) for name in FILES] == [*FILES.values()]
+        with refused("IMAGE_DISK_FULL"):
+            await import_layout(node.store, small_image(tmp_path / "more"), "localhost/more:1")
 
 
 async def test_read_does_not_wait_for_ever_for_a_slow_registry(
