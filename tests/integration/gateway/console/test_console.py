@@ -43,7 +43,7 @@ def test_bars_of_a_node_show_what_its_machine_uses(page: Page, tmp_path: Path) -
     )
     disk = shutil.disk_usage(tmp_path)
     percent = page.get_by_role("meter", name="Disk").get_attribute("aria-valuenow")
-    assert abs(int(percent or "") - 100 * disk.used / disk.total) < 3
+    assert abs(int(percent or "") - 100 * disk.used / (disk.used + disk.free)) < 3
     page.get_by_text("Reserved: CPU 0% · Memory 0% · Disk 0%").wait_for()
 
 
