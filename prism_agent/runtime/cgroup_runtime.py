@@ -117,7 +117,7 @@ class CgroupRuntime(Runtime):
                 await self._test(image)
         except (seccomp.SeccompError, OSError, StartError, PrismError) as error:
             return Probe(ready=False, message=str(error))
-        return Probe(ready=True, message=self._missing_features(), version=version)
+        return Probe(ready=True, message=self._missing_features() or "", version=version)
 
     async def _test(self, image: Image) -> None:
         """Run the smoke test. Subclasses can override this."""
@@ -143,9 +143,9 @@ class CgroupRuntime(Runtime):
         temporary.replace(self._program)
         return ""
 
-    def _missing_features(self) -> str:
-        """Describe the features that sandboxes lack on this node; empty if they lack none."""
-        return ""
+    def _missing_features(self) -> str | None:
+        """Describe the features that sandboxes lack on this node; None if they lack none."""
+        return None
 
     # ── start ──
 

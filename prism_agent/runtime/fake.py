@@ -40,7 +40,7 @@ class FakeMemory(Struct, frozen=True):
     disk: Path
     machine: str
     is_resumed: bool = False
-    obstacle: str = ""
+    obstacle: str | None = None
 
     def save_copy(self, copy: MachineCopy, on_part: Callable[[], None]) -> SavedMachine:
         """Fail, because a fake sandbox has no disk while it runs."""

@@ -25,7 +25,7 @@ from tests.registry import Registry
 
 __all__ = ["lazy", "needs_sandboxes", "runtime"]  # fixtures
 
-pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
+pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem() or "")
 
 #: An agent that changes a file of each layer that it pulls, and reports the most free disk.
 FORGER: Final = """

@@ -31,7 +31,7 @@ from tests.unit.agent.data.images.servers import Proxy, run_proxy
 
 __all__ = ["needs_sandboxes", "runtime"]  # fixtures
 
-pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
+pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem() or "")
 
 FILES: Final = {name: random.Random(name).randbytes(2 * MIB) for name in "abcdef"}
 IMAGE_BYTES: Final = sum(map(len, FILES.values()))

@@ -81,7 +81,7 @@ class _BlobFetch:
     wanted: list[tuple[int, socket.socket]] = field(default_factory=list)
     workers: int = 0
     #: Receives one entry when the transfer from a sequential source ends: the error, or "".
-    stream_result: list[str] | None = None
+    stream_result: list[str | None] | None = None
 
 
 class Fetcher:
@@ -340,8 +340,8 @@ class Fetcher:
         blob: Blob,
         numbers: Sequence[int],
         keep: Callable[[Blob, int, bytes], None] | None = None,
-    ) -> str:
-        """Store the chunks that a source sends. Return the error text; empty on success."""
+    ) -> str | None:
+        """Store the chunks that a source sends. Return the error text; None on success."""
         try:
             with contextlib.closing(source.read(blob, numbers)) as chunks:
                 for number, data, received_bytes in chunks:
@@ -356,16 +356,16 @@ class Fetcher:
         except (ValueError, IndexError):
             logger.warning("a source sends wrong data", extra={"source": source.name})
             return "it sends wrong data"
-        return ""
+        return None
 
-    def _wait_for_stream(self, source: Source, blob: Blob, numbers: Sequence[int]) -> str:
-        """Wait for chunks from a sequential source. Return the error text; empty on success.
+    def _wait_for_stream(self, source: Source, blob: Blob, numbers: Sequence[int]) -> str | None:
+        """Wait for chunks from a sequential source. Return the error text; None on success.
 
         All threads share one transfer, which continues after this call returns.
         """
 
-        def receive(result: list[str]) -> None:
-            problem = "the transfer has failed"
+        def receive(result: list[str | None]) -> None:
+            problem: str | None = "the transfer has failed"
             try:
                 problem = self._receive(source, blob, ())
             except OSError as error:
@@ -385,7 +385,7 @@ class Fetcher:
                 lambda: result or all(map(blob.has, numbers)), _STREAM_TIMEOUT_S
             ):
                 return "it is too slow"
-        return "".join(result)
+        return result[0] if result else None
 
     # ── chunk servers ──
 
@@ -435,7 +435,7 @@ class Fetcher:
                     work.workers -= 1
                     self._remove_if_idle(blob_id)
                     return
-            began_s, blob, problem = time.monotonic(), None, ""
+            began_s, blob, problem = time.monotonic(), None, None
             try:
                 self.wait_for_sources()
                 blob = self._store.open(blob_id)

@@ -130,8 +130,8 @@ class _OpenBlob:
         return True
 
 
-def problem() -> str:
-    """Return why this agent cannot mount blobs; empty if it can."""
+def problem() -> str | None:
+    """Return why this agent cannot mount blobs; None if it can."""
     if not has_root():
         return "prism-agent does not run as root"
     try:
@@ -144,7 +144,7 @@ def problem() -> str:
     except OSError as error:
         if error.errno in (errno.ENODEV, errno.EPERM):
             return f"the kernel cannot mount EROFS: {error.strerror}"
-    return ""
+    return None
 
 
 class BlobMounts:

@@ -56,8 +56,8 @@ class GuestMemory(Protocol):
     """
 
     @property
-    def obstacle(self) -> str:
-        """Why this guest cannot be saved, such as "it has volumes"; empty means that it can."""
+    def obstacle(self) -> str | None:
+        """Why this guest cannot be saved, such as "it has volumes"; None means that it can."""
 
     @property
     def is_resumed(self) -> bool:

@@ -219,7 +219,7 @@ class Volumes:
 
 async def keep_releasing(volumes: NetworkVolumes, *, until_done: bool = False) -> None:
     """Release unused volumes until cancelled or, with `until_done`, until none is left."""
-    problem = ""
+    problem = None
     while True:
         try:
             is_done = await asyncio.to_thread(volumes.release_unused)
@@ -228,7 +228,7 @@ async def keep_releasing(volumes: NetworkVolumes, *, until_done: bool = False) -
                 problem = str(error)
                 logger.warning("cannot release network volumes", extra={"error": problem})
         else:
-            problem = ""
+            problem = None
             if until_done and is_done:
                 return
         await asyncio.sleep(_SHUTDOWN_INTERVAL_S if until_done else _INTERVAL_S)

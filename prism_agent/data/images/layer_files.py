@@ -172,8 +172,10 @@ class LayerFiles(InAgent):
         blobs = dict.fromkeys(layer.blob for layer in reversed(layers))
         return tuple(StoredLayer(each, self) for each in blobs)
 
-    def read_failure_reason(self, blobs: Iterable[str], mounted_s: float, since_s: float) -> str:
-        """Return why a read of the given layers has failed; empty if none has. This does not block.
+    def read_failure_reason(
+        self, blobs: Iterable[str], mounted_s: float, since_s: float
+    ) -> str | None:
+        """Return why a read of the given layers has failed; None if none has. This does not block.
 
         Sandboxes share the page cache of a layer, so a read cannot be attributed to one sandbox.
 
@@ -185,7 +187,7 @@ class LayerFiles(InAgent):
         if self._mounts.is_lost(mounted_s):
             return "the chunk server of the node was killed; stop the sandbox and start it again"
         failed_s, reason = max(map(self._fetcher.last_failure, blobs), default=(0.0, ""))
-        return (reason or "the node has not got the data") if failed_s > since_s else ""
+        return (reason or "the node has not got the data") if failed_s > since_s else None
 
     def release(self, blob_id: str) -> None:
         """Remove the unpacked files of a blob that was removed."""

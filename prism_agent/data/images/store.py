@@ -48,9 +48,9 @@ _References = list[str]
 _Layers = list[Layer]
 
 
-def problem() -> str:
-    """Return why this process cannot use container images; empty if it can."""
-    return "" if os.geteuid() == 0 else "prism-agent does not run as root"
+def problem() -> str | None:
+    """Return why this process cannot use container images; None if it can."""
+    return None if os.geteuid() == 0 else "prism-agent does not run as root"
 
 
 class ImageStore(Kind):
@@ -387,13 +387,15 @@ class ImageStore(Kind):
         with storing(image.reference):
             await self.content.records.persist(IMAGE, self.record(image).digest)
 
-    def read_failure_reason(self, digest: str, mounted_s: float, since_s: float | None) -> str:
+    def read_failure_reason(
+        self, digest: str, mounted_s: float, since_s: float | None
+    ) -> str | None:
         """Return why a read of an image's layers has failed; see `LayerFiles.read_failure_reason`.
 
         Without `since_s`, failures count as long as this node lacks some of the image.
         """
         if (record := self._table.records.get(digest)) is None:
-            return ""
+            return None
         if since_s is None:
             return self.files.read_failure_reason(
                 () if self.is_intact(record) else record.blobs, mounted_s, mounted_s

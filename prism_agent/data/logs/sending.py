@@ -112,7 +112,8 @@ class Sender:
         self.segments = 0
         #: Each `sync` of an earlier epoch was for one of this many segments; None: not known yet.
         self._earlier_segments: int | None = None
-        self.problem, self._began_s = "", time.monotonic()
+        self.problem: str | None = None
+        self._began_s = time.monotonic()
 
     @property
     def is_informed(self) -> bool:
@@ -133,7 +134,7 @@ class Sender:
                 while True:
                     if self.segments < len(self._log.sizes):
                         await self._send_next()
-                    self.problem, pause_s = "", _RETRY_MIN_S
+                    self.problem, pause_s = None, _RETRY_MIN_S
                     self._changed.notify()
                     while self.segments >= len(self._log.sizes):
                         await self._changed.wait()

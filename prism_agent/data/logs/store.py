@@ -274,7 +274,7 @@ class LogStore:
         )
         for place, (sender, _) in found.senders.items():
             target = status.targets[place]
-            target.segments, target.problem = sender.segments, sender.problem
+            target.segments, target.problem = sender.segments, sender.problem or ""
             target.has_caught_up = sender.has_caught_up
         # A new sender first has to ask what its target has.
         if all(it.is_informed for it, _ in found.senders.values()):

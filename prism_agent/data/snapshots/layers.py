@@ -95,12 +95,12 @@ class SnapshotLayers:
 
     def read_failure_reason(
         self, blobs: Sequence[str], mounted_s: float, since_s: float | None
-    ) -> str:
+    ) -> str | None:
         """Return why a read of a sandbox's layers failed; see `ImageStore.read_failure_reason`."""
         if since_s is None:
             missing = [each for each in blobs if not self.loader.has_all([each])]
-            return self.files.read_failure_reason(missing, mounted_s, mounted_s) if blobs else ""
-        return self.files.read_failure_reason(blobs, mounted_s, since_s) if blobs else ""
+            return self.files.read_failure_reason(missing, mounted_s, mounted_s) if blobs else None
+        return self.files.read_failure_reason(blobs, mounted_s, since_s) if blobs else None
 
     def make_disk(
         self,

@@ -298,5 +298,5 @@ def _with_machine_fields(
         disk_bytes=blob.disk_bytes,
         memory_format=blob.machine.machine if blob.machine else "",
         memory_bytes=blob.machine.end - blob.disk_bytes if blob.machine else 0,
-        why_no_memory=memory.obstacle if memory else "",
+        why_no_memory=(memory.obstacle or "") if memory else "",
     )

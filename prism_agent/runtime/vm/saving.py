@@ -173,13 +173,13 @@ class VmMemory:
     is_resumed: bool = False
 
     @property
-    def obstacle(self) -> str:
-        """Why the VM cannot be saved; empty if it can.
+    def obstacle(self) -> str | None:
+        """Why the VM cannot be saved; None if it can.
 
         A VM with a file server cannot be saved, because the server has state outside QEMU.
         """
         if self.runtime_state.machine:
-            return ""
+            return None
         return "it uses directories of its node (a volume, or the image `host`)"
 
     def _description(self) -> SavedMachine:

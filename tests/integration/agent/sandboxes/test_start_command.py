@@ -16,7 +16,7 @@ from tests.registry import Registry
 
 pytestmark = [
     SHARED_LOOP,
-    pytest.mark.skipif(bool(image_store.problem()), reason=image_store.problem()),
+    pytest.mark.skipif(bool(image_store.problem()), reason=image_store.problem() or ""),
 ]
 
 

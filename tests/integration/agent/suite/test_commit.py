@@ -21,7 +21,7 @@ from tests.registry import Registry
 pytestmark = [
     SHARED_LOOP,
     needs(Capability.COMMIT, Capability.DISK),
-    pytest.mark.skipif(bool(image_store.problem()), reason=image_store.problem()),
+    pytest.mark.skipif(bool(image_store.problem()), reason=image_store.problem() or ""),
 ]
 #: Changes files in each way that a layer can describe.
 _CHANGES = """

@@ -71,7 +71,7 @@ async def test_sandboxes_share_files_which_stay_when_they_are_deleted(
     assert await agent.sh("c", "cat /data/f; ls -A /data") == "1\nf"
 
 
-@pytest.mark.skipif(bool(image_store.problem()), reason=image_store.problem())
+@pytest.mark.skipif(bool(image_store.problem()), reason=image_store.problem() or "")
 async def test_two_sandboxes_write_to_a_volume_only_if_they_see_the_locks_of_each_other(
     runtime: str,
     capabilities: set[Capability],

@@ -24,7 +24,7 @@ from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.images.layer_files import index_layer
 from tests.image_builder import file, layer
 
-pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
+pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem() or "")
 
 FILES: Final = {f"{number:04}": random.Random(number).randbytes(3000) for number in range(1000)}
 

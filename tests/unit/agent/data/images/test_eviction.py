@@ -30,7 +30,7 @@ from tests.unit.agent.data.images.conftest import blobs, mounted, refused, store
 from tests.unit.agent.data.images.test_transfers import Node, OtherNode, run_node
 from tests.unit.agent.data.snapshots.conftest import open_store
 
-pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
+pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem() or "")
 
 LIMIT_BYTES: Final = 16 * MIB
 #: Objects, with the names of their files of 2 MiB.
