@@ -81,7 +81,7 @@ def test_fields_of_sandbox_are_known() -> None:
     fields -= {"usage", "explanation"}  # only GetSandbox returns them
     fields -= {"region"}  # added by the region that passes a call on
     assert fields == {
-        "lost_programs",
+        "lost_programs", "wait_reason",
         "id", "name", "spec", "state", "reason", "message", "node_id", "node_name", "runtime",
         "generation", "revision", "create_time", "schedule_time", "ready_time", "end_time",
         "expire_time", "last_seen_time", "placement", "project", "preemption", "can_save_memory",
