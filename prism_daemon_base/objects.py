@@ -60,11 +60,11 @@ def unknown_reference(name: str) -> str:
 
 
 def files_in_disk(subject: str) -> WrongStateError:
-    """Return the error for a sandbox or a snapshot whose files the node cannot read directly."""
+    """Return the error for the snapshot of a machine, where no machine can read its files."""
     return WrongStateError(
-        f"the files of {subject} are in a disk that only a sandbox may read, as with every "
-        "virtual machine: run `diff` or `git diff` in a sandbox. For the files of a snapshot, "
-        "start one with `prismctl create --snapshot NAME --without-memory`",
+        f"the files of {subject} are in the disk of a virtual machine, which cannot be mounted, "
+        "and which only a node with the runtime vm can read: use a step of its history instead, "
+        "or commit the machine to an image",
         reason="FILES_IN_DISK",
     )
 

@@ -1,21 +1,15 @@
 """Commits sandboxes: creates container images from their disks."""
 
 import contextlib
+import errno
 import os
-import tempfile
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from functools import partial
-from pathlib import Path
+from typing import Final
 
 from prism_agent.api.snapshots import hold_files
-from prism_agent.data.disks.disk import (
-    Disks,
-    mount_again,
-    wait_until_released,
-)
-from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.images import imports
-from prism_agent.data.images.changes import not_copied, read_changes
+from prism_agent.data.images.errors import ImageError
 from prism_agent.data.images.image import Image, OwnedName, StoredImage
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.worker.process import configure
@@ -25,13 +19,15 @@ from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.views.archives import rechunk, write_layer
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
-from prism_agent.data.workers.channel import Descriptor
 from prism_agent.data.workers.seat import Seat
 from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract.errors import SandboxGoneError, WrongStateError
-from prism_contract.names import HOST_IMAGE
+from prism_contract.names import HOST_IMAGE, shorten
 from prism_daemon_base.capabilities import Capability
+
+#: Programs cannot open longer paths, so Docker could not unpack such an image.
+_PATH_BYTES_MAX: Final = 4095
 
 
 class Committer:
@@ -41,20 +37,14 @@ class Committer:
         store: The images of this node.
         snapshots: The snapshots of this node.
         sandboxes: The sandboxes of this node.
-        directory: Directory that lists the disks that are frozen now; created if necessary.
     """
 
     def __init__(
-        self,
-        store: ImageStore,
-        snapshots: SnapshotStore,
-        sandboxes: SandboxAccess,
-        directory: Path,
+        self, store: ImageStore, snapshots: SnapshotStore, sandboxes: SandboxAccess
     ) -> None:
         self._store = store
         self._snapshots = snapshots
         self._sandboxes = sandboxes
-        self._directory = directory
 
     async def commit(
         self,
@@ -108,15 +98,13 @@ class Committer:
                     name.owner, configure, store.read_config(base).decode(), changes, settings
                 )
                 transfer.size_bytes_max, transfer.is_cache = size_bytes_max, is_cache
-                read = partial(self._archive_from_disk, disk, base, exclude, Seat(name.owner))
-                if disk.layers and not disk.is_of_guest:  # the disk has only some of the changes
-                    layers = self._snapshots.layers
-                    hold = stack.enter_context(layers.content.lease()).hold
-                    saved = await layers.save(disk, record.wanted.project, hold)
-                    blobs = [blob_id for blob_id, _ in saved.layers]
-                    seat = layers.seat_near(disk, name.owner)
-                    read = partial(self._archive_from_layers, blobs, disk, base, exclude, seat)
-                layer = await store.transfers.store(transfer, read, is_of_guest=disk.is_of_guest)
+                layers = self._snapshots.layers
+                hold = stack.enter_context(layers.content.lease()).hold
+                saved = await layers.save(disk, record.wanted.project, hold)
+                blobs = [blob_id for blob_id, _ in saved.layers]
+                seat = layers.seat_near(disk, name.owner)
+                read = partial(self._archive_from_layers, blobs, disk, base, exclude, seat)
+                layer = await store.transfers.store(transfer, read)
             return await imports.commit(store, transfer, base, config, layer)
 
     def _archive_from_layers(
@@ -131,59 +119,6 @@ class Committer:
         return seat.stream(
             _read_layers, self._snapshots.layers.levels, blobs, disk, base, [*exclude]
         )
-
-    def _archive_from_disk(
-        self, disk: SourceDisk, base: Image, exclude: Sequence[str], seat: Seat
-    ) -> Generator[bytes, None, None]:
-        """Yield the archive with the changes in a sandbox.
-
-        If the node's file system supports reflinks, the sandbox's processes keep running. Otherwise
-        their writes block until the archive is complete.
-        """
-        with contextlib.ExitStack() as stack:
-            excluded = [*exclude, TRUST_DIRECTORY]
-            if disk.guest is not None and disk.is_of_guest:
-                guest_changes = read_changes(Path(), base.layers, excluded)
-                parts = disk.guest.read_own_disk(guest_changes, disk.stop.is_set)
-            else:
-                top = self._open_disk(disk, stack)
-                parts = seat.stream(
-                    _read_disk, lambda: Descriptor(os.open(top, os.O_PATH)), base, excluded
-                )
-            for data in stack.enter_context(contextlib.closing(parts)):
-                if disk.stop.is_set():
-                    raise SandboxGoneError("the sandbox was stopped meanwhile")
-                yield data
-
-    def _open_disk(self, disk: SourceDisk, stack: contextlib.ExitStack) -> Path:
-        """Return a directory with the files of a disk, which do not change until `stack` ends."""
-        if disk.path.is_dir():
-            return disk.path  # a file that becomes shorter meanwhile is an error
-        if disk.guest is None:
-            wait_until_released(disk.path)
-            mount = Disks.mount(disk.path)
-            stack.callback(os.close, mount)
-            return Path(f"/proc/self/fd/{mount}")
-        copy = Path(
-            stack.enter_context(tempfile.TemporaryDirectory(dir=self._store.scratch)), "disk"
-        )
-        if disk.guest.reflink_disk(copy):
-            mount = Disks.mount(copy)
-            stack.callback(os.close, mount)
-        else:
-            stack.enter_context(recording_freeze(self._directory, disk.path))
-            stack.enter_context(disk.guest.freeze_disk())
-            mount = mount_again(disk.path)
-            stack.callback(os.close, mount)
-        return Path(f"/proc/self/fd/{mount}")
-
-
-def _read_disk(open_top: Callable[[], int], base: Image, exclude: Sequence[str]) -> Iterator[bytes]:
-    top = open_top()
-    try:
-        yield from rechunk(read_changes(Path(f"/proc/self/fd/{top}"), base.layers, exclude))
-    finally:
-        os.close(top)
 
 
 def _read_layers(
@@ -202,4 +137,15 @@ def _read_layers(
         except OSError as error:
             if not isinstance(error.filename, bytes):
                 raise
-            raise not_copied(error.filename, error) from None
+            raise _not_copied(error.filename, error) from None
+
+
+def _not_copied(path: bytes, error: OSError) -> ImageError:
+    """Return the error for a file, with a relative path, that cannot go into a layer."""
+    shown = shorten(f"/{os.fsdecode(path)}")
+    if error.errno == errno.ENAMETOOLONG:
+        return ImageError(
+            f"the sandbox's file {shown} has a path of {len(path)} bytes, and an "
+            f"image can have at most {_PATH_BYTES_MAX}: remove the file, or move it"
+        )
+    return ImageError(f"the sandbox's file {shown} cannot be copied: {error.strerror}")

@@ -42,12 +42,12 @@ async def hold_files(
     """
     while True:
         async with sandboxes.hold_disk(sandbox_id, for_files=for_files) as (record, disk):
-            if store.layers.loader.has_all(disk.layers):
+            if store.layers.loader.has_all(layers := record.layers):
                 yield record, disk
                 return
         # Fetch outside the lock. Otherwise a stop of the sandbox would wait for other nodes.
         try:
-            await store.layers.loader.complete(disk.layers, record.wanted.project)
+            await store.layers.loader.complete(layers, record.wanted.project)
         except OSError as error:
             raise explain(parse_spec(record.wanted.spec).image, error) from None
 

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from prism.agent.v1 import steps_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.api.machine_files import MachineFiles
 from prism_agent.api.snapshots import hold_files
 from prism_agent.api.step_files import StepOpener
 from prism_agent.data.images.image import Image
@@ -40,7 +41,7 @@ from prism_contract.errors import (
 from prism_contract.image_names import split_owner
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
-from prism_daemon_base.objects import STEP_SEPARATOR, files_in_disk
+from prism_daemon_base.objects import STEP_SEPARATOR
 
 #: Maximum calls with open views, on the node and of one project. Each holds trees and mounts.
 _CALLS_MAX, _PROJECT_CALLS_MAX = 128, 16
@@ -75,6 +76,7 @@ class Views:
         images: Gets snapshots and their images from other nodes.
         store: The container images of this node.
         steps: Reads the files of steps.
+        machines: Reads the files in the snapshots of virtual machines.
     """
 
     def __init__(
@@ -84,8 +86,9 @@ class Views:
         images: ImagesAndSnapshots,
         store: ImageStore,
         steps: StepOpener,
+        machines: MachineFiles,
     ) -> None:
-        self.steps = steps
+        self.steps, self.machines = steps, machines
         self.snapshots, self.sandboxes, self.images, self.store = (
             snapshots,
             sandboxes,
@@ -138,11 +141,15 @@ class ViewReader:
             raise NotLeaderError("the snapshot is not on its node yet", retry_after_s=1.0) from None
         if (snapshot := views.snapshots.find(name)) is None:
             raise SnapshotNotFoundError(f"snapshot {plain_name(name)} was removed")
-        if snapshot.is_machine:
-            raise files_in_disk(f"snapshot {plain_name(name)}")
         state = self._pin(image, snapshot.blobs, snapshot.spec)
         await views.snapshots.fetch_missing_chunks(snapshot)
-        return state
+        return await self._files_of_machine(state) if snapshot.is_machine else state
+
+    async def _files_of_machine(self, state: FileState) -> FileState:
+        """Replace the blob of a machine with layers that have its files."""
+        machines, blob_id = self._views.machines, state.blobs[0]
+        blobs = await machines.layers_of(self._owner, state.image, blob_id, self._hold)
+        return replace(state, blobs=blobs)
 
     async def with_data(
         self, sandbox_id: str, state: FileState, path: bytes, names: Sequence[bytes]
@@ -156,9 +163,8 @@ class ViewReader:
     ) -> tuple[FileState, Record]:
         """Return the files that a sandbox has now, and its record. See `SourceDisk.needed`."""
         views = self._views
-        async with hold_files(views.sandboxes, views.snapshots, sandbox_id) as (record, disk):
-            if disk.is_of_guest:
-                raise files_in_disk(f"sandbox {record.wanted.name or sandbox_id}")
+        holding = hold_files(views.sandboxes, views.snapshots, sandbox_id, for_files=True)
+        async with holding as (record, disk):
             owner = split_owner(parse_spec(record.wanted.spec).image)[0]
             if (image := views.images.load(record.image, owner)) is None:
                 raise WrongStateError("the image of the sandbox was removed from its node")
@@ -176,6 +182,9 @@ class ViewReader:
         """
         if not record.began_with_disk:
             return FileState(state.image, record.layers, state.spec)
+        if record.layers:
+            below = self._pin(state.image, record.layers, record.wanted.spec)
+            return await self._files_of_machine(below)
         reference = record.wanted.pin or state.spec.image
         if self._views.snapshots.find(key_of(reference)) is None:
             raise WrongStateError(

@@ -19,6 +19,7 @@ from prism_agent.api.downloads import DownloadService
 from prism_agent.api.execs import AgentService
 from prism_agent.api.health import Health
 from prism_agent.api.images import ImageService
+from prism_agent.api.machine_files import MachineFiles
 from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.object_store import ObjectStoreService
@@ -342,8 +343,10 @@ class AgentParts:
         sandboxes, id_and_name = local.sandboxes.access, (self._node_id, self._settings.name)
         transfers = ImageTransferService(store, snapshots, self._bucket, self._settings.name)
         transfers.find_moving = moves.find_disk
-        committer = Committer(store, snapshots, sandboxes, self._data.frozen)
+        committer = Committer(store, snapshots, sandboxes)
         steps = StepOpener(sandboxes.histories, snapshots, images)
+        runtimes = local.sandboxes.working_runtimes
+        machines = MachineFiles(snapshots.layers, local.machine.journal, runtimes)
         add_services(
             server,
             direct,
@@ -351,7 +354,7 @@ class AgentParts:
             node_service,
             ImageService(store, id_and_name, committer, images),
             SnapshotService(snapshots, sandboxes, images, id_and_name),
-            SnapshotFileService(Views(snapshots, sandboxes, images, store, steps)),
+            SnapshotFileService(Views(snapshots, sandboxes, images, store, steps, machines)),
             StepService(sandboxes.histories, steps, snapshots, images),
             SegmentService(sandboxes.histories.logs),
             transfers,

@@ -124,7 +124,7 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def is_recovering(self) -> bool:
         """Whether the start with `start_count` goes on from a step of the sandbox's history."""
-        return self.recovery is not None and self.start_count == 1
+        return self.recovery is not None and self.start_count == 1 and not self.resumes
 
     def restored(self) -> "WantedSandbox":
         """Return a copy in which the restore has taken effect."""

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final
@@ -93,21 +93,13 @@ class FakeGuest:
     async def thaw(self) -> None:
         """Do nothing."""
 
-    def reflink_disk(self, target: Path) -> bool:
-        """Return False: it has no disk."""
-        del target
-        return False
-
     def freeze_disk(self) -> contextlib.AbstractContextManager[None]:
         """Do nothing."""
         return contextlib.nullcontext()
 
-    def read_own_disk(
-        self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
-    ) -> Generator[bytes, None, None]:
+    def open_changes(self) -> int:
         """Fail: it has no files."""
-        del parts, is_stopped
-        raise NotServedError("reading a disk through this sandbox")
+        raise NotServedError("reading the files of this sandbox")
 
     async def kill_programs(self) -> None:
         """Do nothing."""

@@ -9,12 +9,13 @@ import asyncio
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from prism_agent.data.disks import freeze
+from prism_agent.data.disks.disk import open_top
 from prism_agent.data.disks.user import GuestMemory
 from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.ports.forward import PortForward
@@ -150,20 +151,13 @@ class ProcessGuest:
         if self._location.cgroups is not None:
             await asyncio.to_thread(self._location.cgroups.thaw, self._location.cgroup)
 
-    def reflink_disk(self, target: Path) -> bool:
-        """Copy the mounted disk with a reflink. Return False if the node's file system cannot."""
-        return freeze.reflink_mounted_disk(self._location.disk, target)
-
     def freeze_disk(self) -> contextlib.AbstractContextManager[None]:
         """Freeze the file system of its mounted disk."""
         return freeze.frozen(self._location.disk)
 
-    def read_own_disk(
-        self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
-    ) -> Generator[bytes, None, None]:
-        """Fail, because the node mounts the disk of such a sandbox and reads it directly."""
-        del parts, is_stopped
-        raise NotServedError("reading a disk through this sandbox")
+    def open_changes(self) -> int:
+        """Open the top directory of its mounted disk."""
+        return open_top(self._location.disk, is_mounted=True)
 
     async def kill_programs(self) -> None:
         """Fail: by default, the node cannot distinguish the programs from the sandbox's kernel."""

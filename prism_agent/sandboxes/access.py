@@ -316,7 +316,8 @@ class SandboxAccess:
                     self._find_for_files(sandbox_id, _WITH_DISK)
                 guest = None if running is None else running.guest
                 record, owner = handle.record, split_owner(handle.spec.image)[0]
-                layers, key = record.layers, record.disk_key
+                # The disk of a machine has all its changes. Its layer is a blob of blocks.
+                layers, key = () if for_files and is_guest_disk else record.layers, record.disk_key
                 image = self.histories.images.load(record.image, owner) if layers else None
                 yield record, SourceDisk(path, guest, stop, is_guest_disk, layers, key, image)
 
@@ -340,9 +341,8 @@ class SandboxAccess:
 
         If it does, mark the disk, so that its copies carry the mark too.
         """
-        runtime = self._state.runtimes.get(handle.record.runtime)
         try:
-            return runtime is not None and await runtime.check_and_mark_guest_disk(handle.record)
+            return await self._state.is_machine(handle)
         except OSError as error:
             raise WrongStateError(f"the sandbox's disk cannot be copied: {error}") from None
 

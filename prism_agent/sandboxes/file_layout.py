@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.volumes import private_mount_name
-from prism_agent.data.images.changes import MOUNT_POINTS, SANDBOX_SPECIFIC_PATHS
 from prism_agent.data.images.image import Image
 from prism_agent.data.snapshots.tree import MOUNTS, join
+from prism_agent.data.views.archives import MOUNT_POINTS, SANDBOX_SPECIFIC_PATHS
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
 from prism_agent.network.proxy.trust import TRUST_DIRECTORY

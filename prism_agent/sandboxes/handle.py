@@ -105,6 +105,8 @@ class SandboxHandle:
     is_resizing: bool = False
     #: For a recovery: whether this node has loaded all files, so that no other node is needed.
     has_all_data: bool = False
+    #: Whether a pull has made its disk from a snapshot, and no start has used that disk yet.
+    has_unused_disk: bool = False
     #: The journal must be synced up to this position before the sandbox is reported as READY.
     start_position: int = 0
     #: Waits until the processes of the sandbox end.

@@ -131,6 +131,7 @@ class SandboxManager:
         self._dependencies = dependencies = StartDependencies(
             working, images, self.secrets, devices or DevicePool(), self.mounted, stack
         )
+        self.working_runtimes = working
         self._state = state = AgentState(journal, known, reconciler, self.perform, self._make_execs)
         #: The resource usage of the sandboxes, for billing.
         self.ledger = state.ledger
@@ -141,6 +142,7 @@ class SandboxManager:
             cast("LogStore", logs),
             dependencies.images,
             self.secrets,
+            stopped := StoppedFiles(state, dependencies),
         )
         self._has_logs = logs is not None
         if self._has_logs:
@@ -154,14 +156,13 @@ class SandboxManager:
         )
         self._pull_handler = PullHandler(state, dependencies)
         self._restore_handler = RestoreHandler(state, dependencies.images, self.histories)
-        self._pause_handler = PauseHandler(state, self._leases)
-        self._save_handler = SaveHandler(state, self._monitor)
+        self._pause_handler = PauseHandler(state, self._leases, self.histories)
+        self._save_handler = SaveHandler(state, self._monitor, self.histories)
         self._resize_handler = ResizeHandler(state)
         #: The sandboxes as the node's API uses them.
         self.access = SandboxAccess(
-            state, self._reporter, self.histories, self.failed_reads,
-            StoppedFiles(state, dependencies),
-        )  # fmt: skip
+            state, self._reporter, self.histories, self.failed_reads, stopped
+        )
         self._stop_handler = StopHandler(state, self._pause_handler, self._reporter, self.histories)
         self._guards = (
             (MemoryGuard(state, shared_memory, metrics), DiskGuard(state, metrics))

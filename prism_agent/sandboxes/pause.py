@@ -7,6 +7,7 @@ from collections.abc import Awaitable
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.history.programs import update_orphans
 from prism_agent.sandboxes.leases import Leases
 from prism_agent.sandboxes.state import AgentState
@@ -16,7 +17,8 @@ from prism_contract.errors import SandboxGoneError
 class PauseHandler:
     """Performs `Pause` and `Resume` actions."""
 
-    def __init__(self, state: AgentState, leases: Leases) -> None:
+    def __init__(self, state: AgentState, leases: Leases, histories: Histories) -> None:
+        self._histories = histories
         self._state = state
         self._leases = leases
 
@@ -36,6 +38,7 @@ class PauseHandler:
     async def _pause(self, handle: SandboxHandle) -> None:
         state, record = self._state, handle.record
         await update_orphans(handle)  # for snapshots during the pause
+        await self._histories.wait_for_files(record.sandbox_id)  # a paused machine cannot answer
         async with handle.disk, handle.guest_lock:
             if not self._has_phase(handle, Phase.PAUSING) or handle.running is None:
                 return

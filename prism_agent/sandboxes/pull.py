@@ -71,7 +71,9 @@ class PullHandler:
                 if not self._waits_only_for_mounts(sandbox_id):
                     with tracing.sandbox_span("pull image", sandbox_id), known_as(image):
                         pulled = await self._images.pull(pin or image, record)
-                        if is_recovering:
+                        if fills_disk := pulled.make_guest_disk and await state.is_machine(handle):
+                            pulled = pulled.for_machine()
+                        if is_recovering or fills_disk:
                             await self._images.complete(pulled, record)
                     if pulled.make_disk:
                         await self._copy_disk(sandbox_id, pulled)
@@ -121,6 +123,7 @@ class PullHandler:
                     if not handle.record.wanted.is_recovering:
                         check_files_fit(source, handle.spec)
                     await copy_for_sandbox(source, disk, handle.spec, lambda: None)
+                    handle.has_unused_disk = True
 
 
 def _describe(progress: PullProgress) -> str:

@@ -88,8 +88,7 @@ class RestoreHandler:
         except (PrismError, StartError, OSError) as error:
             failure = str(error) or type(error).__name__
             logger.warning("restore failed", extra={"sandbox": sandbox_id, "error": failure})
-        if (history := self._histories.find(sandbox_id)) is not None:
-            await history.wait_for_files()
+        await self._histories.wait_for_files(sandbox_id)
         sandboxes = state.reconciler.sandboxes
         while sandbox_id in sandboxes and sandboxes[sandbox_id].phase in BUSY:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -110,12 +109,13 @@ class RestoreHandler:
         # Taking the lock also waits for a snapshot that is in progress.
         async with handle.disk:
             is_machine = await runtime.check_and_mark_guest_disk(handle.record)
-        if is_machine != image.is_machine:
-            kind = "not " * is_machine + "of a virtual machine"
+        if image.is_machine and not is_machine:
             raise StartError(
-                f"the snapshot is {kind}, and the sandbox has the runtime {runtime.name}: create "
-                "a new sandbox from the snapshot"
+                "the snapshot is of a virtual machine, and the sandbox has the runtime "
+                f"{runtime.name}: create a new sandbox from the snapshot"
             )
+        if is_machine and image.make_guest_disk:  # its start needs all data
+            await self._images.complete(image, lambda _: None)
 
     # ── after the decision ──
 

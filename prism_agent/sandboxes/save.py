@@ -13,6 +13,7 @@ from prism_agent.reconciler.actions import Save
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.monitor import SandboxMonitor, kill
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.limits import MIB
@@ -26,7 +27,8 @@ _BYTES_PER_S: Final = 64 * MIB
 class SaveHandler:
     """Performs `Save` actions."""
 
-    def __init__(self, state: AgentState, monitor: SandboxMonitor) -> None:
+    def __init__(self, state: AgentState, monitor: SandboxMonitor, histories: Histories) -> None:
+        self._histories = histories
         self._state = state
         self._monitor = monitor
         #: For each save in progress: the memory of the sandbox, and the timeout.
@@ -41,6 +43,7 @@ class SaveHandler:
 
     async def _save(self, handle: SandboxHandle, is_paused: bool) -> None:
         state, sandbox_id = self._state, handle.record.sandbox_id
+        await self._histories.wait_for_files(sandbox_id)  # a saved machine cannot answer
         began_s, failure = time.monotonic(), None
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(self._track_save(sandbox_id, handle.spec.limits.memory_bytes))

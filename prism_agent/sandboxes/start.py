@@ -122,10 +122,11 @@ class StartHandler:
         is_copy = handle.spec.image.startswith(SNAPSHOT) and not disk.exists()
         record.disk_number += is_copy
         history = self._histories.find(record.sandbox_id)
-        has_new_disk = history is not None and not disk.exists()
+        has_new_disk = history is not None and (handle.has_unused_disk or not disk.exists())
         if record.wanted.is_recovering and is_copy and not handle.has_all_data:
             return False
-        image = self._choose_image(handle, is_copy)
+        is_machine = await runtime.check_and_mark_guest_disk(record)
+        image = self._choose_image(handle, is_copy, is_machine)
         if image is None:
             return False
         mounted = self._dependencies.mounted.find(handle) if record.wanted.mounted else {}
@@ -141,6 +142,7 @@ class StartHandler:
                 # The runtime writes the record before it marks the saved memory as used.
                 record.resuming_start = record.start_count
                 at_end.callback(self._schedule_slot_release(record.sandbox_id).cancel)
+            handle.has_unused_disk = False
             running = handle.running = await self._launch(handle, runtime, image, disk, mounted)
         if history is not None:
             history.started(has_new_disk=has_new_disk)
@@ -168,7 +170,7 @@ class StartHandler:
             limits.SLOW_RESUME_S, lambda: state.perform(state.reconciler.start_is_slow(sandbox_id))
         )
 
-    def _choose_image(self, handle: SandboxHandle, is_copy: bool) -> Image | None:
+    def _choose_image(self, handle: SandboxHandle, is_copy: bool, is_machine: bool) -> Image | None:
         """Return the image of a sandbox and record it, or return None if it must be pulled."""
         record, reference, images = handle.record, handle.spec.image, self._dependencies.images
         if record.image and not is_copy:  # it has run before, and needs the same image again
@@ -184,6 +186,8 @@ class StartHandler:
             if image.is_data_set:
                 name = without_owner(reference)
                 raise StartError(f"image {name} is a data set: use --mount {name}:/data")
+            if is_machine and image.make_guest_disk:
+                image = image.for_machine()
             record.layers = tuple(each.blob for each in reversed(image.saved))
             has_own_files = image.make_disk and not image.saved
             # The blob of a virtual machine has untrusted bytes of its guest, and must never be read
@@ -208,6 +212,8 @@ class StartHandler:
             return True
         # A later agent process must know the image that belongs to the disk.
         self._state.journal.write(handle.record)
+        if image.make_disk is image.make_guest_disk:  # it needs all data, which the pull fetches
+            return False
         try:
             with tracing.span("copy disk"):
                 await copy_quickly(image, disk, handle.spec)

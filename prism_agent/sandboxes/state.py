@@ -88,6 +88,11 @@ class AgentState:
         self.on_add(handle)
         return handle
 
+    async def is_machine(self, handle: SandboxHandle) -> bool:
+        """Return whether only a sandbox's own kernel may mount its disk. Raises an OSError."""
+        runtime = self.runtimes.get(handle.record.runtime)
+        return runtime is not None and await runtime.check_and_mark_guest_disk(handle.record)
+
     def project_of(self, sandbox_id: str) -> str:
         """Return the project of a sandbox; empty means the default project."""
         sandbox = self.reconciler.sandboxes.get(sandbox_id)

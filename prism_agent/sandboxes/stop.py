@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine, Sequence
+from contextlib import nullcontext
 from typing import Any, Final
 
 from prism_agent import limits
@@ -87,19 +88,19 @@ class StopHandler:
                 await self._terminate(handle, grace)
                 if runtime is not None:
                     usage.count_end(state, handle)
-                    await (runtime.delete if delete and not history else runtime.kill)(
-                        handle.record
-                    )
+                    end = runtime.delete if delete and not history else runtime.kill
+                    async with handle.disk if history else nullcontext():  # a step may be read
+                        await end(handle.record)
                 handle.has_processes = False
+                if handle.record.has_memory and (history or not delete):
+                    disk = state.journal.directory(handle.record.sandbox_id) / DISK
+                    await asyncio.to_thread(forget_memory, disk)
+                    handle.execs.is_saved = False
                 if history is not None:
                     await self._end_history(history, delete)
                     history = None
                     if delete:
                         continue  # its disk is not needed any more
-                if handle.record.has_memory and not delete:
-                    disk = state.journal.directory(handle.record.sandbox_id) / DISK
-                    await asyncio.to_thread(forget_memory, disk)
-                    handle.execs.is_saved = False
                 break
             except OSError as error:
                 log_warning("cannot end a sandbox yet", handle.record, error)

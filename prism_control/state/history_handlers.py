@@ -77,7 +77,7 @@ def resume(tables: Tables, command: ResumeHistory) -> Applied | Refused:
     tables.histories.put(replace(history, streams=streams), tables.now_ms)
     remove_step_names(tables, history.owner, {row.id: next_step})
     changes: dict[str, object] = {}
-    if row.recovery is not None:
+    if row.recovery is not None and row.saved is None:
         changes["recovery"] = _recovered(row.recovery, command.step, command.pin)
     if snapshot is not None:
         changes |= _starting_from(tables, row, snapshot.name, snapshot.reference)

@@ -399,7 +399,9 @@ def is_recovering_from_history(row: SandboxRow) -> bool:
         row.recovery is not None and row.start_count == 1 and row.state in _PENDING_OR_STARTING
     )
     is_leaving = row.state is SandboxState.STOPPING_TO_RESCHEDULE
-    return has_left_node or (is_leaving and row.spec.on_node_loss is OnNodeLoss.RESTORE)
+    return (has_left_node and row.saved is None) or (
+        is_leaving and row.spec.on_node_loss is OnNodeLoss.RESTORE
+    )
 
 
 def keeps_files_in_drain(row: SandboxRow) -> bool:

@@ -201,7 +201,7 @@ def _must_recover_after_crash(row: SandboxRow, report: Report) -> bool:
 def _must_repeat_recovery(row: SandboxRow, report: Report) -> bool:
     """Return whether a sandbox lacked its data, or was preempted, before it could start again."""
     if row.state is SandboxState.STOPPING_TO_QUEUE:
-        return row.awaits_history or (row.recovery is not None and not row.ready_ms)
+        return row.awaits_history or (row.recovery is not None and not (row.ready_ms or row.saved))
     return report.reason == DATA_UNAVAILABLE and is_recovering_from_history(row)
 
 

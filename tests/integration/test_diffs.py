@@ -266,11 +266,11 @@ SandboxAccess._mark_disk = mark
 """
 
 
-async def test_files_in_a_disk_are_refused_with_the_reason(tmp_path: Path) -> None:
+async def test_a_node_without_machines_refuses_the_files_in_a_disk(tmp_path: Path) -> None:
     async with start(tmp_path, "one", prelude=_AS_MACHINES) as cluster:
         sandbox = await cluster.prism.create()
         step = await sandbox.snapshot("step")
-        for call in (sandbox.diff, step.diff, lambda: step.files.read("/etc/passwd")):
+        for call in (step.diff, lambda: step.files.read("/etc/passwd")):
             with pytest.raises(WrongStateError, match="virtual machine") as raised:
                 await call()
             assert raised.value.reason == "FILES_IN_DISK"

@@ -91,8 +91,6 @@ async def connect(directory: Path, runtime: str) -> AsyncIterator[AsyncPrism]:
 
 async def prepare(prism: AsyncPrism) -> dict[str, Any]:
     """Return the variables of the guide's example, whose task is then ready."""
-    if "vm" in _RUNTIMES:
-        pytest.skip("virtual machines have no submission")
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(harness.ROOT / "docs/examples")
         example = runpy.run_path(str(harness.ROOT / "docs/examples/rollouts.py"))

@@ -192,6 +192,17 @@ class Disks:
             draft.rename(template)
 
 
+def open_top(path: Path, *, is_mounted: bool) -> int:
+    """Return a descriptor of the top directory of a disk, which keeps the disk mounted."""
+    with contextlib.ExitStack() as stack:
+        if path.is_file():
+            if not is_mounted:
+                wait_until_released(path)
+            stack.callback(os.close, mount := (mount_again if is_mounted else Disks.mount)(path))
+            path = Path(f"/proc/self/fd/{mount}")
+        return os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+
+
 def is_guest_disk(path: Path) -> bool:
     """Return whether a file is the disk of a virtual machine."""
     with path.open("rb", buffering=0) as file:

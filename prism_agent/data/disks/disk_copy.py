@@ -18,6 +18,7 @@ from prism_agent.storage.directory import bytes_above_reserve
 from prism_agent.storage.file_remover import remove_tree
 from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
+from prism_formats.archive.system import system
 
 _FICLONE: Final = 0x4004_9409
 #: A copy can be cancelled after each part of this size.
@@ -132,18 +133,18 @@ def _copy_data(old: int, new: int) -> None:
 
 def data_ranges(file: int, begin: int = 0, limit: int = 1 << 63) -> Iterator[tuple[int, int]]:
     """Yield the start and the end of each part of an open file that is not a hole."""
-    size = min(os.fstat(file).st_size, limit)
+    size = min(system.fstat(file).st_size, limit)
     end = begin
     while end < size:
         try:
-            start = os.lseek(file, end, os.SEEK_DATA)
+            start = system.lseek(file, end, os.SEEK_DATA)
         except OSError as error:
             if error.errno == errno.ENXIO:  # only a hole follows
                 return
             raise
         if start >= size:
             return
-        end = min(os.lseek(file, start, os.SEEK_HOLE), size)
+        end = min(system.lseek(file, start, os.SEEK_HOLE), size)
         yield start, end
 
 

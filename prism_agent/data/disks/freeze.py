@@ -1,4 +1,4 @@
-"""Copies the disks of running sandboxes, or freezes them for a copy.
+"""Freezes the disks of running sandboxes for a copy.
 
 A freeze takes 40 to 100 ms, because the kernel waits for all processors three times. So callers use
 it only as a last resort.
@@ -15,48 +15,15 @@ from pathlib import Path
 from typing import Final
 
 from prism_agent.data.disks.disk import mount_again
-from prism_agent.data.disks.disk_copy import share_blocks
 from prism_agent.linux.libc import check, libc
 
 _FIFREEZE: Final = 0xC004_5877
 _FITHAW: Final = 0xC004_5878
-#: Writes the content of the journal to its place in the file system. Linux 5.14 and later.
-_EXT4_IOC_CHECKPOINT: Final = 0x4004_662B
 #: Maximum duration of a freeze.
 _FROZEN_S_MAX: Final = 600
 #: A script that thaws the disk when the agent closes the pipe or the timeout expires. Its
 #: arguments are the timeout and the path of the file system.
 _THAW_SCRIPT: Final = 'read -r -t "$0"; exec fsfreeze --unfreeze "$1"'
-
-
-def reflink_mounted_disk(path: Path, target: Path) -> bool:
-    """Copy a mounted disk without a freeze, if the file system of the node can share blocks.
-
-    The copy is a point-in-time snapshot with everything that was written before this call. Its
-    journal makes it consistent when it is mounted; the journal is almost empty, so this is fast.
-
-    Args:
-        path: The disk.
-        target: The new file, which must not exist.
-
-    Returns:
-        False if the disk must be frozen: then there is no new file.
-
-    Raises:
-        OSError: The disk is not mounted, or its data cannot be written.
-    """
-    with _open_mounted(path) as root:
-        check(libc.syncfs(root), "sync the sandbox's disk")
-        try:
-            fcntl.ioctl(root, _EXT4_IOC_CHECKPOINT, bytes(4))
-        except OSError:  # an old kernel, or a small disk without a journal
-            return False
-        with path.open("rb") as disk, target.open("xb") as new:
-            os.fchmod(new.fileno(), 0o600)
-            if share_blocks(disk.fileno(), new.fileno()):
-                return True
-        target.unlink()
-        return False
 
 
 @contextlib.contextmanager

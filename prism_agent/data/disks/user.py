@@ -1,8 +1,7 @@
 """The interfaces that each runtime implements so that a running sandbox can be saved."""
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from contextlib import AbstractContextManager
-from pathlib import Path
 from typing import Protocol
 
 from prism_agent.data.disks.saved_machine import SavedMachine
@@ -15,20 +14,17 @@ class DiskUser(Protocol):
     def memory(self) -> "GuestMemory | None":
         """The interface for saving the guest's memory; None if the runtime lacks `MEMORY`."""
 
-    def reflink_disk(self, target: Path) -> bool:
-        """Reflink the guest's disk to a new file; False if the node cannot do that. Blocking."""
-
     def freeze_disk(self) -> AbstractContextManager[None]:
         """Keep the guest's disk consistent and unchanged during the `with` block. Blocking."""
 
-    def read_own_disk(
-        self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
-    ) -> Generator[bytes, None, None]:
-        """Yield what `parts` reads of a disk that the node never mounts. Blocking.
+    def open_changes(self) -> int:
+        """Return a descriptor from which `DiskReader` reads what the guest has changed. Blocking.
 
-        The `system` calls of `parts` run in the guest, which must not be frozen. Relative paths
-        start at the root of the disk, and nothing writes to the disk meanwhile. Only guests with a
-        VM disk implement this method; see `is_guest_disk`.
+        If the node has mounted the guest's disk, this is its top directory. If only the guest may
+        mount the disk, this is a stream for system calls in the guest (`snapshots/guest_disk.py`).
+
+        Raises:
+            OSError, PrismError: The guest has ended, or cannot answer because it is frozen.
         """
 
 

@@ -4,7 +4,7 @@ import contextlib
 import os
 import stat
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
@@ -121,6 +121,7 @@ class Image:
         saved_bytes: Size of the files in these layers.
         make_disk: Creates the disk of a new sandbox, given its path, its size, and a callback that
             checks for cancellation. Blocking. None means an empty disk.
+        make_guest_disk: For a snapshot of files: like `make_disk`, for a virtual machine.
         disk_bytes: The size that the disk of a sandbox must have at least.
         is_machine: Whether it is the snapshot of a virtual machine. Then `saved` is its one blob.
         is_data_set: Whether sandboxes can only mount it. It was not checked as a root file system.
@@ -139,6 +140,11 @@ class Image:
     is_machine: bool = False
     is_data_set: bool = False
     saved_bytes: int = 0
+    make_guest_disk: Callable[[Path, int, Callable[[], None]], None] | None = None
+
+    def for_machine(self) -> "Image":
+        """Return a snapshot of files as a virtual machine gets it: with all files on its disk."""
+        return replace(self, saved=(), make_disk=self.make_guest_disk)
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,30 +77,6 @@ def is_opaque(directory: int) -> bool:
     return overlay_attribute(directory, "opaque") == b"y"
 
 
-def find_origin(directory: int, name: bytes, above: bytes | None) -> bytes | None:
-    """Return the path in the image whose files an overlay shows in an upper directory.
-
-    If the directory or an ancestor was renamed, this is the original path. None: the overlay shows
-    no files of the image there.
-
-    Args:
-        directory: Descriptor of the directory.
-        name: The directory's name.
-        above: The result for its parent; empty for the root directory.
-
-    Raises:
-        OSError: Its attributes cannot be read, or are invalid.
-    """
-    if is_opaque(directory):
-        return None
-    original_path = overlay_attribute(directory, "redirect") or name
-    if original_path.startswith(b"/"):
-        above, original_path = b"", original_path[1:]
-    if b"\0" in original_path or not {b"", b".", b".."}.isdisjoint(original_path.split(b"/")):
-        raise OSError(errno.EINVAL, "it was renamed from an invalid path")
-    return None if above is None else os.path.join(above, original_path)
-
-
 @functools.cache
 def overlay_prefix() -> str:
     """Return the prefix of the overlayfs xattrs on this node."""

@@ -36,9 +36,6 @@ OpenLayer: TypeAlias = Callable[[], Generator[bytes, None, None]]
 #: Maximum number of layers read concurrently. One project gets at most four, because its registry
 #: could be slow forever.
 _CONCURRENT_LAYERS_MAX: Final = 8
-#: Separate limit for layers that VMs send. A guest can be slow on purpose, and must not delay
-#: pulls.
-_CONCURRENT_GUEST_LAYERS_MAX: Final = 4
 #: Separate limit for the data sets that clients send, which can take hours.
 _CONCURRENT_DATA_SETS_MAX: Final = 8
 
@@ -104,7 +101,6 @@ class Transfers:
         self._retention, self._spare = retention, retention.spare
         #: For code that reads or writes a whole layer.
         self.workers = FairWorkerPool(_CONCURRENT_LAYERS_MAX)
-        self._workers_for_guests = FairWorkerPool(_CONCURRENT_GUEST_LAYERS_MAX)
         self._workers_for_clients = FairWorkerPool(_CONCURRENT_DATA_SETS_MAX)
         #: By owner and digest: held while a layer is stored, so that it is downloaded only once.
         self._locks = WeakValueDictionary[tuple[str, str], asyncio.Lock]()
@@ -192,16 +188,13 @@ class Transfers:
             raise first_exception(errors) from None
         return [tasks[digest].result() for digest, _, _ in layers]
 
-    async def store(
-        self, transfer: Transfer, archive: OpenLayer, digest: str = "", *, is_of_guest: bool = False
-    ) -> Layer:
+    async def store(self, transfer: Transfer, archive: OpenLayer, digest: str = "") -> Layer:
         """Store one layer.
 
         Args:
             transfer: The transfer.
             archive: The layer.
             digest: The digest that it must have; empty means any.
-            is_of_guest: Whether the kernel of a sandbox sends it.
 
         Raises:
             ImageError: It cannot be read or stored.
@@ -209,8 +202,7 @@ class Transfers:
         name, loop = transfer.name, asyncio.get_running_loop()
         key, draft = digest or object(), Draft(self._chunks)
         transfer.sizes[key] = 0
-        workers = self._workers_for_guests if is_of_guest else self.workers
-        workers = self._workers_for_clients if transfer.on_break else workers
+        workers = self._workers_for_clients if transfer.on_break else self.workers
         lease, accounts = transfer.lease, self._content.accounts
         if transfer.spare_bytes:
             lease.spaces[draft.directory] = transfer.spare_bytes

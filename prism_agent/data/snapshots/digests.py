@@ -1,6 +1,5 @@
 """A diff keeps only a digest of the files whose data it does not send (docs/adr/0235)."""
 
-import os
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -9,6 +8,7 @@ from blake3 import blake3
 from prism_agent.data.disks.disk_copy import data_ranges
 from prism_agent.data.workers.allowance import need
 from prism_contract.limits import KIB, MIB
+from prism_formats.archive.system import system
 
 _BLOCK_BYTES: Final = 64 * KIB
 _ZEROS: Final = bytes(_BLOCK_BYTES)
@@ -57,6 +57,6 @@ class Digester:
         def read(offset: int, length: int) -> bytes:
             need()
             self._on_part()
-            return os.pread(file, length, offset)
+            return system.pread(file, length, offset)
 
         return digest_of(size, ((at, end - at) for at, end in data_ranges(file, 0, size)), read)

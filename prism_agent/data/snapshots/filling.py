@@ -11,7 +11,9 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from prism_agent.data.disks.disk import Disks, wait_until_released
+from prism_agent.data.disks import block_map
+from prism_agent.data.disks.disk import GUEST_HEADER, Disks, wait_until_released
+from prism_agent.data.disks.disk_copy import check_space, copy_range, data_bytes
 from prism_agent.data.images.merged import overlay_prefix
 from prism_agent.data.snapshots.tree import (
     MOUNTS,
@@ -57,6 +59,24 @@ def new_disk(disks: Disks, path: Path, size_bytes: int) -> Iterator[int]:
                 (path / os.fsdecode(upper)).mkdir(parents=True)
         stack.callback(os.close, top := os.open(path, _DIRECTORY))
         yield top
+
+
+@contextlib.contextmanager
+def new_guest_disk(
+    disks: Disks, path: Path, size_bytes: int, on_part: Callable[[], None]
+) -> Iterator[int]:
+    """Like `new_disk`, for a machine. The disk gets its header after the node has unmounted it."""
+    size_bytes -= size_bytes % block_map.BLOCK_BYTES + len(GUEST_HEADER)
+    with new_disk(disks, path, size_bytes) as top:
+        yield top
+    with path.open("rb") as plain:
+        path.unlink()
+        check_space(path.parent, data_bytes(plain.fileno()))
+        with open(os.open(path, _CREATE_FLAGS, 0o600), "wb") as marked:
+            marked.write(GUEST_HEADER)
+            marked.truncate(len(GUEST_HEADER) + size_bytes)
+            copy_range(plain.fileno(), 0, marked.fileno(), len(GUEST_HEADER), size_bytes, on_part)
+            os.fsync(marked.fileno())
 
 
 @functools.cache

@@ -15,7 +15,7 @@ from prism_agent.data.content.store import ContentStore
 from prism_agent.data.disks.disk import Disks
 from prism_agent.data.disks.disk_copy import check_reserve, run_copy
 from prism_agent.data.images.layer_files import LayerFiles, StoredLayer
-from prism_agent.data.snapshots.filling import new_disk
+from prism_agent.data.snapshots.filling import new_disk, new_guest_disk
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.machines import SavedBlob, save_machine
 from prism_agent.data.snapshots.saving import DiskAccess, Saved
@@ -109,8 +109,12 @@ class SnapshotLayers:
         path: Path,
         size_bytes: int,
         on_part: Callable[[], None],
+        *,
+        for_guest: bool = False,
     ) -> None:
         """Create a disk with the files that this node cannot show as layers. Blocking.
+
+        With `for_guest`, it is the disk of a virtual machine, and gets all files.
 
         Raises:
             OSError: It cannot be written. An error of `on_part` ends the call too.
@@ -120,9 +124,10 @@ class SnapshotLayers:
             on_part()
             check_reserve(path.parent, done_bytes)
 
-        with new_disk(self.disks, path, size_bytes) as disk:
+        create = partial(new_guest_disk, on_part=on_part) if for_guest else new_disk
+        with create(self.disks, path, size_bytes) as disk:
             Seat(owner).call(
-                Levels.fill_disk, self.levels, blobs, bool(self.files.unpack_reason),
+                Levels.fill_disk, self.levels, blobs, for_guest or bool(self.files.unpack_reason),
                 lambda: Descriptor(os.dup(disk)), check,
             )  # fmt: skip
 
@@ -170,7 +175,7 @@ class SnapshotLayers:
         if not saver.memory_bytes:
             self.loader.run_ahead(self.files.prepare)
         try:
-            saved = await self.run_save(saver.seat.project, save, source.stop)
+            saved = await self.run_save(saver.seat.project, save, source)
         finally:
             self._savers.pop(source.key, None)
             if saver.memory_bytes:
@@ -179,12 +184,14 @@ class SnapshotLayers:
         return saved
 
     async def run_save(
-        self, owner: str, work: Callable[[], _Result], stop: threading.Event
+        self, owner: str, work: Callable[[], _Result], source: SourceDisk
     ) -> _Result:
-        """Read a disk in a thread, in the turn of a project. A cancellation sets `stop`."""
+        """Read a disk in a thread, in the turn of a project. A cancellation sets its `stop`."""
+        if source.is_of_guest:  # a guest can be slow on purpose, and must delay no other sandbox
+            return await run_copy(work, source.stop, waits_for_guest=True)
         async with self._save_turns.turn(owner):
             saving = asyncio.get_running_loop().run_in_executor(self._readers, work)
-            return await join_thread(saving, stop.set)
+            return await join_thread(saving, source.stop.set)
 
     async def save_tree(self, owner: str, save: Callable[[], Saved]) -> Saved:
         """Run a function that ends with `Levels.save_tree`, in the turn of a project."""

@@ -19,10 +19,8 @@ import operator
 import os
 import re
 import stat
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -35,7 +33,7 @@ from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.digests import Digester
 from prism_agent.data.snapshots.image_links import ImageLinks
 from prism_agent.data.snapshots.packing import Packer
-from prism_agent.data.snapshots.scan import Listing, Scanner, Status
+from prism_agent.data.snapshots.scan import Listing, OpenDisk, Scanner, Status
 from prism_agent.data.snapshots.tree import (
     MOUNTS,
     NAME_BYTES,
@@ -52,24 +50,20 @@ from prism_agent.data.snapshots.tree import (
     is_root,
 )
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
-from prism_agent.linux.libc import check, libc
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import owner_in_sandboxes
 from prism_formats.archive.attributes import is_copied, read_attributes
+from prism_formats.archive.system import system
 
 #: An attribute of the files with hard links in a layer, with their `File.link`. overlayfs copies it
 #: with the file, and no sandbox sees it.
 LINK_ATTRIBUTE: Final = b"trusted.prism.link"
 _NO_ATTRIBUTE: Final = "trusted.prism.none"
-#: Maximum wait for a loop device to become idle. After it, earlier writes are assumed complete.
-_DEVICE_WAIT_S, _LOOP_MAJOR = 1.0, 7
 #: The header of a .pyc file has the time at which its source was installed (PEP 552). The rest is
 #: the same for each installation.
 _PYC_HEADER_BYTES: Final = 16
 #: The headers of SQLite and LMDB, and their smallest page size.
 _DATABASE, _PAGE_BYTES = re.compile(rb"SQLite format 3\0|.{16}\xde\xc0\xef\xbe", re.DOTALL), 512
-#: The clock with which the kernel stamps files.
-_CLOCK_REALTIME_COARSE: Final = 5
 #: A file with a ctime further in the future was written before the clock was set back.
 _FUTURE_TOLERANCE_NS: Final = 10**9
 #: Where overlayfs keeps its copy of each file of a layer that has hard links, and was changed.
@@ -137,7 +131,7 @@ class ScanPass:
     """One pass over a disk that reads the changed files. Methods block.
 
     Args:
-        disk: Descriptor of the top directory of the disk. Its contents are untrusted.
+        disk: The disk. Its contents are untrusted.
         salt: Makes the numbers of hard links different from those of other disks.
         store: Stores a chunk, and returns its digest.
         on_part: Called for each directory and chunk. It raises an error to cancel the pass.
@@ -151,7 +145,7 @@ class ScanPass:
 
     def __init__(
         self,
-        disk: int,
+        disk: OpenDisk,
         salt: str,
         store: Callable[[bytes], bytes],
         on_part: Callable[[], None],
@@ -164,9 +158,9 @@ class ScanPass:
         needed: tuple[bytes, ...] | None = None,
     ) -> None:
         self._is_kept, self._digester = is_kept, Digester(needed and (*needed, *_INDEXES), on_part)
-        self._saved, self._indexes = (
-            ((b"",), frozenset[bytes]()) if is_volume else (_SAVED_PREFIXES, _INDEXES)
-        )
+        self._saved = (b"",) if is_volume else _SAVED_PREFIXES
+        # A machine has no index. The node would open the file handles that a made-up one names.
+        self._indexes = _INDEXES if disk.is_on_node and not is_volume else frozenset[bytes]()
         self._budget, self._is_frozen = budget, is_frozen
         self._disk, self._salt, self._on_part = disk, salt, on_part
         self._uid_offset = owner_in_sandboxes(0)
@@ -193,9 +187,8 @@ class ScanPass:
         Raises:
             OSError: The disk cannot be read, or a chunk cannot be stored.
         """
-        self._began_ns = _next_tick()
-        check(libc.syncfs(self._disk), "sync the sandbox's disk")
-        _wait_for_device(self._disk)
+        self._began_ns = self._disk.next_tick()
+        self._disk.sync()
         listings, self.is_consistent = scanner.scan(self._disk, self._began_ns, self._budget)
         found: DirectoriesByInode = {}
         for listing in sorted(listings, key=_PATH) if self._deduplicates else listings:
@@ -259,17 +252,20 @@ class ScanPass:
         self._unread_bytes += sum(status.size for _, status in unread)
         need(self._unread_bytes // DATA_DISCOUNT)
         with _unless_changed():
-            directory = open_deep(self._disk, listing.path or b".", os.O_RDONLY | os.O_DIRECTORY)
+            directory = open_deep(
+                self._disk.top, listing.path or b".", os.O_RDONLY | os.O_DIRECTORY
+            )
             try:
                 failed = [it for it in unread if not self._try_file(read, directory, *it)]
                 own = *self._properties(listing.status), self._attributes(directory)
                 read.properties = File(*own, target=OMITTED * listing.status.is_device)
                 is_opaque = overlay_attribute(directory, "opaque") == b"y"
                 read.redirect = None if is_opaque else overlay_attribute(directory, "redirect")
-                self._check_unchanged(listing.status, os.fstat(directory))
+                self._budget.charge(len(read.redirect or b""))
+                self._check_unchanged(listing.status, system.fstat(directory))
                 read.is_whole = not failed
             finally:
-                os.close(directory)
+                system.close(directory)
         return read
 
     def _try_file(
@@ -296,7 +292,7 @@ class ScanPass:
         """Return the value in `replaces` for an index entry."""
         path = b"/proc/self/fd/%d/%s" % (directory, name)
         try:
-            return int.from_bytes(os.getxattr(path, LINK_ATTRIBUTE, follow_symlinks=False))
+            return int.from_bytes(system.getxattr(path, LINK_ATTRIBUTE, follow_symlinks=False))
         except OSError as error:
             if error.errno == errno.ENODATA:
                 return 0
@@ -308,17 +304,19 @@ class ScanPass:
         """Return the attributes of a file, its `File.target`, and the pieces so far."""
         pieces = list[Piece]()
         if not stat.S_ISREG(status.mode):
-            target = os.readlink(name, dir_fd=directory) if stat.S_ISLNK(status.mode) else b""
-            self._check_unchanged(status, os.stat(name, dir_fd=directory, follow_symlinks=False))
+            target = system.readlink(name, dir_fd=directory) if stat.S_ISLNK(status.mode) else b""
+            self._check_unchanged(
+                status, system.stat(name, dir_fd=directory, follow_symlinks=False)
+            )
             self._budget.charge(len(target))
             return (), target, pieces
-        source = os.open(name, _READ_FLAGS, dir_fd=directory)
+        source = system.open(name, _READ_FLAGS, dir_fd=directory)
         try:
             if status.size and not self._is_frozen:
                 _wait_for_writers(source)
             digest = b"" if is_needed else self._digester.digest(source, status.size)
             # A file that is changing is read too: a later pass then stores only the differences.
-            if status.size and not digest and os.lseek(source, 0, os.SEEK_HOLE) >= status.size:
+            if status.size and not digest and system.lseek(source, 0, os.SEEK_HOLE) >= status.size:
                 has_header = self._deduplicates and name.endswith(b".pyc")
                 start = min(status.size, _PYC_HEADER_BYTES) if has_header else 0
                 self._read_range(source, 0, start, pieces, self._headers)
@@ -326,12 +324,12 @@ class ScanPass:
             elif status.size and not digest:
                 for start, end in data_ranges(source, 0, status.size):
                     self._read_range(source, start, end, pieces, self._packer)
-            if not status.size % _PAGE_BYTES and _DATABASE.match(os.pread(source, 20, 0)):
+            if not status.size % _PAGE_BYTES and _DATABASE.match(system.pread(source, 20, 0)):
                 self._databases.add(status)
             attributes = self._attributes(source)
-            self._check_unchanged(status, os.fstat(source))
+            self._check_unchanged(status, system.fstat(source))
         finally:
-            os.close(source)
+            system.close(source)
         return attributes, digest, pieces
 
     def _read_range(
@@ -340,7 +338,7 @@ class ScanPass:
         """Store a range of a file. Chunk boundaries are fixed, so a write changes few chunks."""
         while offset < end:
             size = min(end - offset, CHUNK_BYTES - offset % CHUNK_BYTES)
-            if len(data := os.pread(source, size, offset)) != size:
+            if len(data := system.pread(source, size, offset)) != size:
                 raise OSError(errno.ESTALE, "it has changed")
             self._budget.charge(PART_BYTES)
             packer.add(pieces, offset, data)
@@ -348,7 +346,7 @@ class ScanPass:
 
     def _check_unchanged(self, scanned: Status, found: os.stat_result) -> None:
         changed_during_scan = (
-            self._began_ns <= scanned.changed_ns <= time.time_ns() + _FUTURE_TOLERANCE_NS
+            self._began_ns <= scanned.changed_ns <= self._disk.time_ns() + _FUTURE_TOLERANCE_NS
         )
         if changed_during_scan or not scanned.describes(found):
             raise OSError(errno.ESTALE, "it has changed")
@@ -369,34 +367,15 @@ class ScanPass:
         return status.mode, uid, gid, time_ns
 
 
-def _next_tick() -> int:
-    """Return a timestamp after all past changes, and not after any future change."""
-    now_ns = time.time_ns()
-    while (tick_ns := time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)) <= now_ns:
-        time.sleep(0.001)
-        now_ns = min(now_ns, time.time_ns())  # somebody may set the clock back
-    return tick_ns
-
-
 def _wait_for_writers(file: int) -> None:
     """Wait for the writes to a file that have begun, also with O_DIRECT.
 
     Writes hold the inode lock. Removing a nonexistent xattr waits for that lock, and has no effect.
     """
     try:  # noqa: SIM105 - `suppress` would take as long as the call
-        os.removexattr(file, _NO_ATTRIBUTE)
+        system.removexattr(file, _NO_ATTRIBUTE)
     except OSError:
         pass
-
-
-def _wait_for_device(disk: int) -> None:
-    """Wait for the asynchronous writes that have begun. They hold no lock."""
-    device, end_s = os.fstat(disk).st_dev, time.monotonic() + _DEVICE_WAIT_S
-    if os.major(device) == _LOOP_MAJOR:
-        in_flight = Path(f"/sys/dev/block/{_LOOP_MAJOR}:{os.minor(device)}/inflight")
-        with contextlib.suppress(FileNotFoundError):
-            while int(in_flight.read_bytes().split()[1]) and time.monotonic() < end_s:
-                time.sleep(0.001)
 
 
 @contextlib.contextmanager

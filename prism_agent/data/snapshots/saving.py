@@ -12,11 +12,12 @@ from msgspec.structs import replace
 
 from prism_agent.data.chunks.blob import INDEX, blake3_digest
 from prism_agent.data.chunks.store import ChunkStore
-from prism_agent.data.disks.disk import Disks, mount_again, wait_until_released
+from prism_agent.data.disks.disk import open_top
 from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
+from prism_agent.data.snapshots.guest_disk import open_in_guest
 from prism_agent.data.snapshots.inodes import Tables
 from prism_agent.data.snapshots.reading import (
     DirectoriesByInode,
@@ -24,7 +25,7 @@ from prism_agent.data.snapshots.reading import (
     build_tree,
     with_image_links,
 )
-from prism_agent.data.snapshots.scan import Scanner
+from prism_agent.data.snapshots.scan import OpenDisk, Scanner
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import (
     MOUNTS,
@@ -97,21 +98,15 @@ class Saved(NamedTuple):
 
 
 class DiskAccess(InAgent):
-    """Mounts and freezes a disk. `marker_directory` is for `recording_freeze`. Methods block."""
+    """Opens and freezes a disk. `marker_directory` is for `recording_freeze`. Methods block."""
 
     def __init__(self, source: SourceDisk, marker_directory: Path) -> None:
         self._path, self._guest, self._markers = source.path, source.guest, marker_directory
 
     def open(self) -> int:
-        """Return a descriptor of the top directory, which keeps the disk mounted."""
-        with contextlib.ExitStack() as stack:
-            if (path := self._path).is_file():
-                if self._guest is None:
-                    wait_until_released(path)
-                mount = Disks.mount(path) if self._guest is None else mount_again(path)
-                stack.callback(os.close, mount)
-                path = Path(f"/proc/self/fd/{mount}")
-            return Descriptor(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        """Call `Guest.open_changes`, or mount the disk of a stopped sandbox."""
+        guest = self._guest
+        return Descriptor(guest.open_changes() if guest else open_top(self._path, is_mounted=False))
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
@@ -119,6 +114,19 @@ class DiskAccess(InAgent):
         freeze = self._guest.freeze_disk if self._guest else contextlib.nullcontext
         with recording_freeze(self._markers, self._path), freeze():
             yield
+
+
+@contextlib.contextmanager
+def _open_disk(
+    source: SourceDisk, access: DiskAccess, check_stop: Callable[[], None]
+) -> Iterator[OpenDisk]:
+    with contextlib.ExitStack() as stack:
+        if source.is_of_guest:
+            yield stack.enter_context(open_in_guest(source, access.open, check_stop))
+        else:
+            stack.callback(os.close, top := access.open())
+            can_freeze = source.guest is not None and source.path.is_file()
+            yield OpenDisk(top, access.frozen if can_freeze else None)
 
 
 def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
@@ -246,6 +254,7 @@ class DiskReader:
     def __init__(self, key: str, base: Tree, *, deduplicates: bool = False) -> None:
         self._key, self._base, self._deduplicates = key, base, deduplicates
         self._known: DirectoriesByInode = {}
+        self._tree: Tree = {}
         self._scanner = Scanner()
         #: Whether `_known` is the result of the last scan.
         self._is_current = False
@@ -279,7 +288,8 @@ class DiskReader:
         Raises:
             OSError: The disk cannot be read.
             SandboxGoneError: `source.stop` was set.
-            WrongStateError: The files keep changing, and the disk cannot be frozen.
+            WrongStateError: The files keep changing, and the disk cannot be frozen; or the answer
+                of a virtual machine is refused.
         """
 
         def check_stop() -> None:
@@ -290,21 +300,23 @@ class DiskReader:
         self._scanner.may_cut = self._deduplicates or source.needed is not None
         self._scanner.may_omit = source.may_omit
         with Budget(check_stop) as budget:
-            known = self._read(source, access, store, check_stop, budget)
-            tree = build_tree(known, self._base, budget)
+            with _open_disk(source, access, check_stop) as disk:
+                known = self._read(source, disk, store, check_stop, budget)
+                disk.check(tree := build_tree(known, self._base, budget), self._tree)
+                self._tree = tree
             yield with_image_links(tree, known, source.image, budget)
         self._known, self._is_current, self.memory_bytes = known, True, budget.used_bytes
 
     def _read(
         self,
         source: SourceDisk,
-        access: DiskAccess,
+        disk: OpenDisk,
         store: Callable[[bytes], bytes],
         check_stop: Callable[[], None],
         budget: Budget,
     ) -> DirectoriesByInode:
         """Repeat scan passes until one is a consistent point-in-time view of the disk."""
-        known, can_freeze = self._known, source.path.is_file()
+        known = self._known
 
         def is_consistent(*, is_frozen: bool = False) -> bool:
             nonlocal known
@@ -316,22 +328,22 @@ class DiskReader:
             known, budget.used_bytes = scan_pass.read(known, self._scanner), 0
             return scan_pass.is_consistent
 
-        with contextlib.ExitStack() as stack:
-            stack.callback(os.close, disk := access.open())
-            for _ in range(_PASSES):
-                began_s = time.monotonic()
-                if is_consistent():
+        for _ in range(_PASSES):
+            began_s = time.monotonic()
+            if is_consistent():
+                return known
+            if time.monotonic() - began_s < _LONG_PASS_S:
+                break
+        if disk.frozen is not None:
+            with disk.frozen():
+                if is_consistent(is_frozen=True):
                     return known
-                if time.monotonic() - began_s < _LONG_PASS_S:
-                    break
-            if source.guest is not None and can_freeze:
-                with access.frozen():
-                    if is_consistent(is_frozen=True):
-                        return known
-            passes, end_s = 0, time.monotonic() + _QUIET_WAIT_S
-            while (passes := passes + 1) <= _QUIET_PASSES or time.monotonic() < end_s:
-                if is_consistent():
-                    return known
+        if not disk.is_on_node:
+            raise ValueError("its files change although its disk is frozen")
+        passes, end_s = 0, time.monotonic() + _QUIET_WAIT_S
+        while (passes := passes + 1) <= _QUIET_PASSES or time.monotonic() < end_s:
+            if is_consistent():
+                return known
         raise WrongStateError(
             "the files of the sandbox keep changing, and a node without root cannot make its "
             "writes wait: pause or stop the sandbox first",

@@ -10,7 +10,8 @@ import os
 import stat
 import struct
 import subprocess
-from collections.abc import Collection, Iterator
+import time
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -22,7 +23,8 @@ from prism_agent.data.snapshots.inodes import (
     read_device,
     read_tables,
 )
-from prism_agent.data.snapshots.tree import join
+from prism_agent.data.snapshots.tree import Tree, join
+from prism_agent.linux.libc import check, libc
 from prism_agent.linux.loop_device import open_device
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.paths import SUPERVISOR
@@ -31,7 +33,7 @@ _FILE: Final = struct.Struct("=QqqqIIIIII")
 _DIRECTORY: Final = struct.Struct("=IIIIQ")
 _SELF_AT: Final = 16
 #: Exit statuses of the C scanner.
-_CHANGED, _TOO_LARGE, _CUT = 3, 4, 8
+CHANGED, _TOO_LARGE, CUT = 3, 4, 8
 #: A disk with the most files takes a minute if none of them is in memory.
 _TIMEOUT_S: Final = 600
 #: Limit for the inodes read from the tables: per file, and the minimum. Removed files leave unused
@@ -43,6 +45,12 @@ _RELISTED_MIN: Final = 500
 _DEPTH_MAX, _PATH_BYTES_MAX = 64, 4095
 #: Smaller listings are below WEIGHT_MAX of the C scanner, unless they have long symbolic links.
 _LIGHT_BYTES: Final = (400 << 20) // 10
+#: Maximum wait for a loop device to become idle. After it, earlier writes are assumed complete.
+_DEVICE_WAIT_S, _LOOP_MAJOR = 1.0, 7
+#: The clock with which the kernel stamps files.
+_CLOCK_REALTIME_COARSE: Final = 5
+#: DEPTH_MAX of the C scanner.
+_SCANNED_DEPTH_MAX: Final = 2051
 _SUBDIRECTORY: Final = _FILE.pack(0, 0, 0, 0, 0, stat.S_IFDIR, 0, 0, 0, 0)
 _WHITEOUT: Final = _FILE.pack(0, 0, 0, 0, 0, stat.S_IFCHR, 0, 0, 0, 0)
 
@@ -102,6 +110,46 @@ class Listing(NamedTuple):
         return {it for it in paths if it != b"lost+found" and it.partition(b"/")[2] != b"work/work"}
 
 
+class OpenDisk:
+    """A disk that this node has mounted. `GuestDisk` is the same for a machine. Methods block.
+
+    Args:
+        top: Descriptor of its top directory, for the calls of `system`.
+        frozen: Lets all writes wait during a block; None if that is not possible.
+    """
+
+    is_on_node = True
+
+    def __init__(
+        self, top: int, frozen: Callable[[], contextlib.AbstractContextManager[None]] | None = None
+    ) -> None:
+        self.top, self.frozen = top, frozen
+
+    def time_ns(self, clock: int = time.CLOCK_REALTIME) -> int:
+        """Read a clock of the kernel that writes to the disk."""
+        return time.clock_gettime_ns(clock)
+
+    def next_tick(self) -> int:
+        """Return a timestamp after all past changes, and not after any future change."""
+        now_ns = self.time_ns()
+        while (tick_ns := self.time_ns(_CLOCK_REALTIME_COARSE)) <= now_ns:
+            time.sleep(0.001)
+            now_ns = min(now_ns, self.time_ns())  # somebody may set the clock back
+        return tick_ns
+
+    def sync(self) -> None:
+        """Flush all dirty pages."""
+        check(libc.syncfs(self.top), "sync the sandbox's disk")
+        _wait_for_device(self.top)
+
+    def list_all(self, budget: Budget, option: str) -> tuple[list[Listing], int]:
+        """Run the scanner in C. Return all directories, and its exit status."""
+        return _run_scan(self.top, budget, option)
+
+    def check(self, tree: Tree, earlier: Tree) -> None:
+        """Check a tree that was read after `earlier`. The node's own kernel needs no check."""
+
+
 class Scanner:
     """Lists one disk incrementally. For one thread at a time.
 
@@ -134,11 +182,13 @@ class Scanner:
         """The argument of `is_unchanged` for the last scan; empty if it would prove nothing."""
         return self._tables if self._listings and not self._recently_changed else {}
 
-    def scan(self, disk: int, began_ns: int, budget: Budget) -> tuple[Collection[Listing], bool]:
+    def scan(
+        self, disk: OpenDisk, began_ns: int, budget: Budget
+    ) -> tuple[Collection[Listing], bool]:
         """Return the directories of a disk, each after its parent, and whether all could be read.
 
         Args:
-            disk: Descriptor of its top directory.
+            disk: The disk.
             began_ns: Each change from now on gets at least this time.
             budget: Counts the result.
 
@@ -148,11 +198,11 @@ class Scanner:
         if self._is_volume:
             return self._scan_all(disk, budget, "volume")
         listings, self._listings = self._listings, {}
-        tables = read_tables(disk, self._inodes_max)
+        tables = read_tables(disk.top, self._inodes_max) if disk.is_on_node else None
         changed = changed_inodes(self._tables, tables or {})
         stale = self._recently_changed.union(changed)
         entries_max = max(_RELISTED_MIN, self._file_count // 4)
-        is_updated = tables and listings and _update(disk, listings, stale, entries_max)
+        is_updated = tables and listings and _update(disk.top, listings, stale, entries_max)
         size_bytes = sum(len(each.data) + len(each.path) for each in listings.values())
         if tables and is_updated and not (self.may_omit and size_bytes > _LIGHT_BYTES):
             budget.charge(size_bytes)
@@ -168,12 +218,12 @@ class Scanner:
         }
         return listings.values(), True
 
-    def _scan_all(self, disk: int, budget: Budget, *options: str) -> tuple[list[Listing], bool]:
-        listings, status = _run_scan(disk, budget, *options)
-        self.is_cut = bool(status & _CUT)
+    def _scan_all(self, disk: OpenDisk, budget: Budget, option: str) -> tuple[list[Listing], bool]:
+        listings, status = disk.list_all(budget, option)
+        self.is_cut = bool(status & CUT)
         if self.is_cut and not self.may_cut:
             raise OSError(errno.E2BIG, "it has directories that are nested too deeply: remove them")
-        return listings, not status & _CHANGED
+        return listings, not status & CHANGED
 
 
 def is_unchanged(path: Path, tables: Tables) -> bool:
@@ -184,6 +234,16 @@ def is_unchanged(path: Path, tables: Tables) -> bool:
         return read_device(device, count_inodes(tables)) == tables
     finally:
         os.close(device)
+
+
+def _wait_for_device(disk: int) -> None:
+    """Wait for the asynchronous writes that have begun. They hold no lock."""
+    device, end_s = os.fstat(disk).st_dev, time.monotonic() + _DEVICE_WAIT_S
+    if os.major(device) == _LOOP_MAJOR:
+        in_flight = Path(f"/sys/dev/block/{_LOOP_MAJOR}:{os.minor(device)}/inflight")
+        with contextlib.suppress(FileNotFoundError):
+            while int(in_flight.read_bytes().split()[1]) and time.monotonic() < end_s:
+                time.sleep(0.001)
 
 
 def _update(disk: int, listings: dict[bytes, Listing], stale: set[int], entries_max: int) -> bool:
@@ -240,8 +300,8 @@ def _encode_status(found: os.stat_result) -> bytes:
     )  # fmt: skip
 
 
-def _run_scan(disk: int, budget: Budget, *options: str) -> tuple[list[Listing], int]:
-    command = [str(SUPERVISOR), "scan", *options]
+def _run_scan(disk: int, budget: Budget, option: str) -> tuple[list[Listing], int]:
+    command = [str(SUPERVISOR), "scan", option]
     with open(os.memfd_create("scan", os.MFD_CLOEXEC), "rb", buffering=0) as output:
         try:
             result = subprocess.run(  # noqa: S603
@@ -250,25 +310,29 @@ def _run_scan(disk: int, budget: Budget, *options: str) -> tuple[list[Listing], 
             )  # fmt: skip
         except subprocess.TimeoutExpired:
             raise OSError(errno.ETIMEDOUT, "its files cannot be listed in time") from None
-        if result.returncode & ~_CUT not in (0, _CHANGED):
+        if result.returncode & ~CUT not in (0, CHANGED):
             reason = result.stderr.decode(errors="replace").strip()
             number = errno.E2BIG if result.returncode == _TOO_LARGE else errno.EIO
             raise OSError(number, reason or "its files cannot be listed")
         budget.charge(output.tell())
         output.seek(0)
-        return _parse(output.readall(), budget), result.returncode
+        return [*parse_listings(output.readall(), budget)], result.returncode
 
 
-def _parse(data: bytes, budget: Budget) -> list[Listing]:
-    listings, ancestors, at = list[Listing](), list[bytes](), 0
+def parse_listings(data: bytes, budget: Budget) -> Iterator[Listing]:
+    """Parse the output of the scanner. Raises a ValueError or a struct.error if it is invalid."""
+    ancestors, at = list[bytes](), 0
     while at < len(data):
         depth, name_bytes, count, names_bytes, inode = _DIRECTORY.unpack_from(data, at)
         name_at = at + _SELF_AT + _FILE.size
         entries_at = name_at + name_bytes
         end = entries_at + _FILE.size * count + names_bytes
-        ancestors[depth:] = [join(ancestors[depth - 1], data[name_at:entries_at]) if depth else b""]
+        name = data[name_at:entries_at]
+        is_whole = end <= len(data) and data.count(0, end - names_bytes, end) == count
+        if not is_whole or depth > min(len(ancestors), _SCANNED_DEPTH_MAX) or b"/" in name:
+            raise ValueError("its list of files is invalid")
+        ancestors[depth:] = [join(ancestors[depth - 1], name) if depth else b""]
         budget.charge(len(ancestors[-1]))
         own = data[at + _SELF_AT : name_at] + data[entries_at:end]
-        listings.append(Listing(ancestors[-1], inode, count, own))
+        yield Listing(ancestors[-1], inode, count, own)
         at = end
-    return listings

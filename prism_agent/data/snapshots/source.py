@@ -89,11 +89,13 @@ class ImagesAndSnapshots:
         if snapshot.is_machine:
             make_disk = partial(machines.make_disk, layers.loader.fetcher, blobs[0])
             return replace(image, saved=layers.stack(blobs), make_disk=make_disk, is_machine=True)
+        make_disk = partial(layers.make_disk, owner, blobs)
+        image = replace(image, make_guest_disk=partial(make_disk, for_guest=True))
         if not layers.files.unpack_reason:
             image = replace(image, saved=layers.stack(blobs), saved_bytes=snapshot.file_bytes)
         is_sparse = snapshot.hole_bytes > _FILLED_BYTES_MAX and filling.kernel_fills_holes()
         if snapshot.needs_disk or is_sparse or layers.files.unpack_reason:
-            return replace(image, make_disk=partial(layers.make_disk, owner, blobs))
+            return replace(image, make_disk=make_disk)
         return image
 
     def load(self, digest: str, owner: str) -> Image | None:

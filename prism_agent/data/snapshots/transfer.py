@@ -37,7 +37,7 @@ from prism_agent.data.snapshots.reading import (
     build_tree,
     with_image_links,
 )
-from prism_agent.data.snapshots.scan import Scanner
+from prism_agent.data.snapshots.scan import OpenDisk, Scanner
 from prism_agent.data.snapshots.tree import (
     UPPERS,
     Directory,
@@ -166,7 +166,7 @@ def _read(
     for _ in range(_PASSES):
         budget.used_bytes = 0
         scan_pass = ScanPass(
-            top, "", lambda data: bytes.fromhex(blake3_digest(data)), check_stop, budget,
+            OpenDisk(top), "", lambda data: bytes.fromhex(blake3_digest(data)), check_stop, budget,
             is_frozen=True, is_volume=is_volume, is_kept=is_user_settable,
         )  # fmt: skip
         known = scan_pass.read({}, Scanner(is_volume=is_volume))

@@ -311,6 +311,21 @@ def apply(
     return tree
 
 
+def check_tree(tree: Tree, checked: Tree) -> None:
+    """Raise a ValueError if no sandbox can have these files. `checked` is a valid, similar tree."""
+    expected = set[bytes]()
+    for path, directory in tree.items():
+        if not (is_root(path) or path in expected):
+            raise ValueError("a directory is not in its parent")
+        expected.discard(path)
+        if directory is not checked.get(path):
+            _check_directory(path, directory, is_copied)
+        for name in directory.directories:
+            if b"/" in name or name in directory.files or (child := join(path, name)) not in tree:
+                raise ValueError("a directory is missing, or is a file too")
+            expected.add(child)
+
+
 def _check_directory(
     path: bytes, directory: Directory, is_allowed: Callable[[bytes], bool]
 ) -> None:

@@ -7,12 +7,6 @@ from array import array
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
-from prism_agent.data.images.changes import (
-    MOUNT_POINTS,
-    OPAQUE_MARKER,
-    SANDBOX_SPECIFIC_PATHS,
-    WHITEOUT_PREFIX,
-)
 from prism_agent.data.snapshots.tree import join
 from prism_agent.data.views.view import Node, View
 from prism_contract.limits import CHUNK_BYTES_MAX, GIB
@@ -20,6 +14,12 @@ from prism_formats.archive.attributes import drop_privileges
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.reader import EXTENTS_MAX
 
+#: Files that the launcher writes for each sandbox (supervisor/src/launcher/create.c), as Docker
+#: does. They are left out of layers, because the next sandbox or container needs other contents.
+SANDBOX_SPECIFIC_PATHS: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
+#: Other file systems are mounted there.
+MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
+_WHITEOUT_PREFIX, _OPAQUE_MARKER = b".wh.", b".wh..wh..opq"
 _KINDS: Final = {stat.S_IFREG: Kind.FILE, stat.S_IFDIR: Kind.DIRECTORY, stat.S_IFLNK: Kind.SYMLINK}
 _SECOND_NS: Final = 10**9
 #: Readers limit the extents of a file, so its smallest holes may have to be written as zeros. This
@@ -98,7 +98,10 @@ def write_archive(
 
 
 def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
-    """Yield the same layer archive as `read_changes`, for a view with one overlay and no mounts."""
+    """Yield the changes in a view with one overlay and no mounts, as the archive of a layer.
+
+    An archive cannot express a rename, so it gets all files of a renamed directory.
+    """
     writer, excluded = _Writer(view, is_layer=True), {*exclude, *SANDBOX_SPECIFIC_PATHS}
     #: Each directory, and whether the layer hides all that the image has at its path.
     waiting = [(view.root, False)]
@@ -109,14 +112,16 @@ def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
             saved = view.saved(directory)
             if not is_replaced and saved is not None and saved.origin != directory.path:
                 is_replaced = True
-                yield encode(Entry(join(directory.path, OPAQUE_MARKER), Kind.FILE))
+                yield encode(Entry(join(directory.path, _OPAQUE_MARKER), Kind.FILE))
         for name in sorted(view.names(directory) if is_replaced else view.saved_names(directory)):
             # A name with the whiteout prefix would be treated as a deletion.
-            if (path := join(directory.path, name)) in excluded or name.startswith(WHITEOUT_PREFIX):
+            if (path := join(directory.path, name)) in excluded or name.startswith(
+                _WHITEOUT_PREFIX
+            ):
                 continue
             if (child := view.find(directory, name)) is None:
                 if not is_replaced and view.find_in_image(directory, name) is not None:
-                    yield encode(Entry(join(directory.path, WHITEOUT_PREFIX + name), Kind.FILE))
+                    yield encode(Entry(join(directory.path, _WHITEOUT_PREFIX + name), Kind.FILE))
             elif not child.is_directory:
                 yield from writer.write(path, child)
             elif path not in MOUNT_POINTS:

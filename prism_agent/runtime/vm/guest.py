@@ -8,7 +8,7 @@ import socket
 import struct
 import threading
 from collections import deque
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -22,6 +22,7 @@ from prism_agent.data.disks.user import GuestMemory
 from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.ports.forward import PortForward
 from prism_agent.guest.supervisor.link import SupervisorLink
+from prism_agent.linux.guest_calls import ROOT_DESCRIPTOR, GuestSystem
 from prism_agent.linux.kernel import current
 from prism_agent.linux.network_namespace import run_in_new_thread
 from prism_agent.linux.process import Process
@@ -35,9 +36,7 @@ from prism_agent.runtime.node_files.user import become_user
 from prism_agent.runtime.node_files.user_database import find_user, is_root
 from prism_agent.runtime.process_guest import ProcessGuest, SandboxLocation
 from prism_agent.runtime.runtime_state import RuntimeState
-from prism_agent.runtime.vm.own_disk import read_own_disk
-from prism_agent.runtime.vm.system_calls import ROOT_DESCRIPTOR, GuestSystem
-from prism_contract.errors import PrismError, QueueFullError, SandboxGoneError
+from prism_contract.errors import PrismError, QueueFullError, SandboxGoneError, WrongStateError
 from prism_formats.archive.system import redirect
 
 #: Files in the sandbox's directory: the bridge's socket for streams, and the guest's status.
@@ -230,19 +229,11 @@ class VmGuest(ProcessGuest):
         await super().thaw()
         self._runtime_state.is_frozen = 0
 
-    def read_own_disk(
-        self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
-    ) -> Generator[bytes, None, None]:
-        """Yield the data that `parts` reads from the guest's disk, while that disk is frozen."""
-        size_bytes = self.files_bytes()
-        if map_of(self._location.disk).exists():  # the base snapshot may have data in any block
-            size_bytes = self._location.disk.stat().st_size
-        return read_own_disk(open_stream(self._directory), parts, is_stopped, size_bytes)
-
-    def reflink_disk(self, target: Path) -> bool:
-        """Return False: a running QEMU could change the disk's header during the copy."""
-        del target
-        return False
+    def open_changes(self) -> int:
+        """Open a stream to the guest, which reads its own disk."""
+        if self._runtime_state.is_frozen:
+            raise WrongStateError("a paused virtual machine cannot tell its changes: resume it")
+        return open_stream(self._directory).detach()
 
     @contextlib.contextmanager
     def freeze_disk(self) -> Iterator[None]:
@@ -304,7 +295,7 @@ class _GuestFiles(NodeFiles):
                 text = f"the sandbox cannot begin a file call: {error.strerror}"
                 raise QueueFullError(text, retry_after_s=1.0) from None
         if (user := self._tree.find_user(self._user)) is not ROOT:
-            self._system.become(user)
+            self._system.become(user.uid, user.gid, user.groups)
 
     async def wait_readable(self, descriptor: int) -> None:
         while True:

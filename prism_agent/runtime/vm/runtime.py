@@ -93,6 +93,7 @@ class VmRuntime(CgroupRuntime):
             Capability.PRIVATE_NETWORKS,
             Capability.DISK,
             Capability.COMMIT,
+            Capability.STEP_FILES,
             Capability.VOLUMES,
             Capability.SECRET_FILES,
             Capability.SETUID,
@@ -108,12 +109,10 @@ class VmRuntime(CgroupRuntime):
     notes = MappingProxyType(
         {
             Capability.PRIVATE_NETWORKS: "other sandboxes can reach a VM only over TCP",
-            Capability.DISK: "VM snapshots start only as VMs, and other snapshots cannot "
-            "start as VMs",
+            Capability.DISK: "VM snapshots start only as VMs",
             Capability.NODE_CACHE: "a killed VM loses the writes of its last few seconds",
             Capability.COMMIT: "except while the sandbox is paused",
-            Capability.STEP_FILES: "the history has only commands and output; take snapshots "
-            "instead",
+            Capability.STEP_FILES: "the VM reports its own changes, so its root can fake them",
             Capability.READ_ONLY_FILL: "the start fails; use `:nocopy`, or first mount the "
             "volume read-write to fill it",
             Capability.LIVE_NETWORK: "stop the sandbox first, or create it with `--network egress`",

@@ -14,22 +14,32 @@ from prism_agent.data.logs.steps import Checkpoint
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.reconciler.model import UP
+from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.appender import PendingStep
 from prism_agent.sandboxes.state import AgentState
-from prism_contract.errors import WrongStateError
+from prism_agent.sandboxes.stopped_files import StoppedFiles
+from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.image_names import split_owner
 
 #: Polling interval for a sandbox whose processes are ending.
 _POLL_INTERVAL_S: Final = 0.01
+#: How long the files of a machine that has ended may take. Its stop or delete waits for them.
+_BOOTED_S: Final = 300.0
 
 
 class RecordedDisk:
     """The disk of a sandbox with a history. All methods run on the event loop."""
 
     def __init__(
-        self, handle: SandboxHandle, state: AgentState, layers: SnapshotLayers, images: ImageSource
+        self,
+        handle: SandboxHandle,
+        state: AgentState,
+        layers: SnapshotLayers,
+        images: ImageSource,
+        stopped: StoppedFiles,
     ) -> None:
+        self._stopped = stopped
         self._handle, self._state, self._layers, self._images = handle, state, layers, images
         self._directory = state.journal.directory(handle.record.sandbox_id)
         self._path = self._directory / DISK
@@ -72,11 +82,28 @@ class RecordedDisk:
                     raise WrongStateError("the sandbox has lost these files before they were read")
                 running = handle.running
                 if sandbox.phase in UP if running is not None else not handle.has_processes:
-                    runtime = state.runtimes.get(record.runtime)
-                    if runtime is not None and await runtime.check_and_mark_guest_disk(record):
-                        raise WrongStateError("the files of a virtual machine are not recorded")
+                    is_machine = await state.is_machine(handle)
                     with handle.disk.copying() as stop:
                         guest = None if running is None else running.guest
-                        yield SourceDisk(path, guest, stop, False, record.layers, key)
+                        if is_machine:
+                            async with self._machine(guest, stop) as guest:
+                                yield SourceDisk(path, guest, stop, True, (), key)
+                        else:
+                            yield SourceDisk(path, guest, stop, False, record.layers, key)
                     return
             await asyncio.sleep(_POLL_INTERVAL_S)
+
+    @contextlib.asynccontextmanager
+    async def _machine(self, guest: Guest | None, stop: threading.Event) -> AsyncIterator[Guest]:
+        """Yield a running machine. One that has ended is booted without its programs."""
+        async with contextlib.AsyncExitStack() as stack:
+            was_running = guest is not None
+            if guest is None:
+                stack.callback(asyncio.get_running_loop().call_later(_BOOTED_S, stop.set).cancel)
+                guest = (await stack.enter_async_context(self._stopped.started(self._handle))).guest
+            try:
+                yield guest
+            except SandboxGoneError:
+                if was_running and stop.is_set():
+                    raise  # the caller repeats the read after the stop
+                raise WrongStateError("the machine has not told its changes in time") from None

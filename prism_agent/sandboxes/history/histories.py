@@ -11,6 +11,7 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.marks import MarkServer
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.state import AgentState
+from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.secret_store import SecretStore
 from prism_contract.limits import GIB
 
@@ -30,6 +31,7 @@ class Histories:
         logs: Stores their steps.
         images: The images of this node.
         secrets: The values that no step may contain.
+        stopped: Boots a virtual machine for the files of its last step.
     """
 
     def __init__(
@@ -39,9 +41,10 @@ class Histories:
         logs: LogStore,
         images: ImageSource,
         secrets: SecretStore,
+        stopped: StoppedFiles,
     ) -> None:
         self.state, self.layers, self.logs = state, layers, logs
-        self.images, self.secrets = images, secrets
+        self.images, self.secrets, self.stopped = images, secrets, stopped
         self.quota_left: dict[str, int] = {}
         self.is_shutting_down = False
         self.steps, self.gaps, self.files_wait_s = 0, 0, 0.0
@@ -69,6 +72,11 @@ class Histories:
     def find(self, sandbox_id: str) -> Recorder | None:
         """Return the recorder of a sandbox; None if it has no history."""
         return self._recorders.get(sandbox_id)
+
+    async def wait_for_files(self, sandbox_id: str) -> None:
+        """Call `Recorder.wait_for_files`, if the sandbox has a history."""
+        if (recorder := self.find(sandbox_id)) is not None:
+            await recorder.wait_for_files()
 
     def unprotected(self) -> list[Recorder]:
         """Return the recorders of the restorable sandboxes whose last step has no files."""

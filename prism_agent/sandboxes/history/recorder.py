@@ -40,6 +40,7 @@ from prism_agent.sandboxes.history.programs import find_programs
 from prism_agent.sandboxes.history.texts import Programs
 from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.state import AgentState
+from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.secret_store import SecretStore
 from prism_contract.causes import restored
 from prism_contract.errors import (
@@ -73,6 +74,7 @@ class RecorderHost(Protocol):
     logs: LogStore
     images: ImageSource
     secrets: SecretStore
+    stopped: StoppedFiles
     #: The remaining quota for new files in bytes, by project. Other projects have no limit.
     quota_left: dict[str, int]
     #: Whether the agent deletes all sandboxes, because it stops.
@@ -108,7 +110,7 @@ class Recorder:
             self._continue_stream()
         #: The number of the last step that was processed, and a notifier for its changes.
         self._processed_number, self._progress = self.next_number - 1, Notifier()
-        self._disk = RecordedDisk(handle, node.state, node.layers, node.images)
+        self._disk = RecordedDisk(handle, node.state, node.layers, node.images, node.stopped)
         self._running = RunningCalls()
         #: Steps whose files are not read yet.
         self._unread: list[PendingStep] = []
@@ -319,7 +321,7 @@ class Recorder:
         self.handle.execs.listed(with_helpers=False)
         record, step = self.handle.record, _new_step(pb.STEP_KIND_START)
         image, recovery = without_owner(self.handle.spec.image), record.wanted.recovery
-        is_recovery = recovery is not None and record.start_count == 1
+        is_recovery = recovery is not None and record.start_count == 1 and not record.wanted.resumes
         if self._head is None:
             self._head = Head(began_s=time.time(), must_tell=is_recovery)
             write_head(self._directory, self._head)
@@ -458,7 +460,7 @@ class Recorder:
             changes, paths = tracker.read(source, below, spec, self._check_quota, is_new=is_new)
             return self._appender.append(log, stream, ended, changes, paths=paths)
 
-        gap = await node.layers.run_save(project, store, source.stop)
+        gap = await node.layers.run_save(project, store, source)
         if project in node.quota_left:
             node.quota_left[project] -= ended[0].step.added_bytes
         return gap

@@ -28,7 +28,7 @@ from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import SavedRow
-from prism_daemon_base.objects import STEP_SEPARATOR, files_in_disk
+from prism_daemon_base.objects import STEP_SEPARATOR
 
 _SERVICE: Final = files_pb2.DESCRIPTOR.services_by_name["SnapshotFileService"]
 #: The fields of requests with the name of a snapshot.
@@ -137,12 +137,10 @@ def _check(request: Any) -> dict[str, str]:
 
 
 def _find(machine: Machine, name: str) -> SavedRow:
-    """Return a snapshot of the current project whose files a node can read."""
+    """Return a snapshot of the current project."""
     owned_name = add_owner(image_owner(machine), SNAPSHOT + name)
     if (row := machine.catalogue.named(owned_name)) is None:
         raise not_found(owned_name)
-    if snapshot_pb2.Snapshot.FromString(row.details).is_machine:
-        raise files_in_disk(f"snapshot {name}")
     return row
 
 
@@ -173,10 +171,14 @@ def _choose(machine: Machine, rows: Sequence[SavedRow]) -> NodeRow:
     """Return the node that must fetch the least data to read these snapshots."""
     holders = [set(machine.catalogue.holders(row)) for row in rows]
 
-    def rank(node: NodeRow) -> tuple[int, bool]:
+    snapshots = (row.details for row in rows if row.is_snapshot)
+    needs_machine = any(snapshot_pb2.Snapshot.FromString(it).is_machine for it in snapshots)
+
+    def rank(node: NodeRow) -> tuple[bool, int, bool]:
+        is_unable = needs_machine and not any(it.ready and it.memory_format for it in node.runtimes)
         # The node of the first replica probably has its files in memory.
         lacking = (row for row, ids in zip(rows, holders, strict=True) if node.id not in ids)
-        return sum(1 + it.size_bytes for it in lacking), node.id != rows[0].node_id
+        return is_unable, sum(1 + it.size_bytes for it in lacking), node.id != rows[0].node_id
 
     def can_get(node: NodeRow) -> bool:
         view = NodeView(node, machine.allocated(node.id), "")

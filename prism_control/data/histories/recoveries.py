@@ -76,9 +76,11 @@ class Recoveries:
         """Read the earlier streams, the latest first, up to one that has a step to start from."""
         machine, ends = self._api.machine(), list[tuple[str, int]]()
         history = machine.histories.rows.get(row.id)
+        # A saved machine resumes from its copy, also if it has gone back to a step earlier.
+        restores = row.recovery is not None and row.saved is None
         for stream in reversed(history.streams[:-1]) if history else ():
             log = log_of(machine, stream)
-            if row.recovery and not (log.store or any(map(machine.node, log.holders))):
+            if restores and not (log.store or any(map(machine.node, log.holders))):
                 if history and log.holders == (log.writer,) and stream != history.streams[0]:
                     # No `sync` succeeds with one holder, so earlier streams have all synced steps.
                     ends.append((stream.id, -1))
@@ -88,14 +90,14 @@ class Recoveries:
             try:
                 summary = await self._read(log, stream)
             except PrismError:
-                if row.recovery:
+                if restores:
                     raise
                 last_step = stream.last_step
                 if last_step is None:
                     last_step = row.next_step + _SKIPPED_STEPS - 1
                 summary = steps_pb2.StreamSummary(steps=1, last_step=last_step)
             ends.append((stream.id, summary.last_step if summary.steps else -1))
-            if summary.steps and not row.recovery:
+            if summary.steps and not restores:
                 break
             if history and summary.HasField("files_step"):
                 step, node = (
@@ -104,7 +106,7 @@ class Recoveries:
                 )
                 pin = (await make_snapshot(self._api, step, self._pulling, node)).reference
                 return ResumeHistory(row.id, row.generation, tuple(ends), step.number, pin)
-        if row.recovery and not _has_first_files(self._api.machine(), row):
+        if restores and not _has_first_files(self._api.machine(), row):
             text = "it cannot be restored: no step was replicated, and no node has its first files"
             return DelayHistory(row.id, row.generation, text, is_final=True)
         return ResumeHistory(row.id, row.generation, tuple(ends))

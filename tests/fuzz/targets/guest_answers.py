@@ -1,23 +1,20 @@
-"""What a virtual machine answers to the system calls of file calls and commits."""
+"""What a virtual machine answers to the system calls of file calls."""
 
 import contextlib
 import io
 import socket
 import stat
 import struct
-from collections import deque
 from collections.abc import Callable
-from pathlib import Path
 from typing import cast
 
-from prism_agent.data.images.changes import read_changes
+from prism_agent.linux.guest_calls import ROOT_DESCRIPTOR, GuestSystem
 from prism_agent.linux.kernel import calling
 from prism_agent.runtime.node_files import archives
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.watch import DirectoryWatch
 from prism_agent.runtime.node_files.writing import PendingFile
-from prism_agent.runtime.vm.system_calls import ROOT_DESCRIPTOR, GuestSystem
 from prism_contract.errors import PrismError
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
@@ -113,7 +110,7 @@ _CALLS: tuple[Callable[[SandboxFiles], object], ...] = (
     _read_archive,
     _write_archive,
     _watch,
-    lambda _: deque(read_changes(Path(), ()), maxlen=0),
+    lambda files: files.describe("/d/l", False),
 )
 
 

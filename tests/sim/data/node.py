@@ -128,9 +128,6 @@ class Node:
 
 
 class _Committer(Committer):
-    def _archive_from_disk(self, disk: SourceDisk, *_: object) -> Iterator[bytes]:
-        yield b" ".join((*map(self.read_layer, disk.layers), disk.path.read_bytes()))
-
     def _archive_from_layers(self, blobs: list[str], *_: object) -> Iterator[bytes]:
         yield b" ".join(map(self.read_layer, blobs))
 
@@ -189,7 +186,7 @@ class Agent(Process):
         )
         async with self.store.content, self.store as store:
             transfers = ImageTransferService(store, snapshots, node.bucket, node.name)
-            committer = _Committer(store, snapshots, self, None)
+            committer = _Committer(store, snapshots, self)
             committer.read_layer = self._read_layer
             opener = StepOpener(histories, snapshots, self._images)
             self.services = {
@@ -364,7 +361,9 @@ class Agent(Process):
         async with self._disks.setdefault(sandbox_id, asyncio.Lock()):
             sandbox = self.running(sandbox_id)
             wanted = sandbox.wanted
-            record = SimpleNamespace(sandbox_id=sandbox_id, image=sandbox.image, wanted=wanted)
+            record = SimpleNamespace(
+                sandbox_id=sandbox_id, image=sandbox.image, wanted=wanted, layers=sandbox.saved
+            )
             disk, stop = MemoryPath("", {"": sandbox.disk}), threading.Event()
             yield (
                 record,

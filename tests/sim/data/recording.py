@@ -23,6 +23,10 @@ _RUNNING = Fake(guest=Fake(usage=Usage))
 _WAIT_S = 9.0
 
 
+async def _is_machine(_handle: object) -> bool:
+    return False
+
+
 class Exec:
     """A command that has written the file with a name. It survives the agent."""
 
@@ -52,9 +56,9 @@ class Recording:
         state: Any = Fake(
             journal=Fake(directory=self._directory),
             reconciler=Fake(sandboxes=sandboxes),
-            runtimes={},
+            is_machine=_is_machine,
         )
-        self.histories = Histories(state, layers, logs, images, SecretStore())
+        self.histories = Histories(state, layers, logs, images, SecretStore(), None)
 
     def add(self, sandbox: Any, *, is_new: bool) -> None:
         """Record a sandbox that has just started, or that an earlier agent process has started."""

@@ -212,9 +212,10 @@ async def test_a_machine_goes_on_without_its_agent_and_refuses_what_it_lacks(
 ) -> None:
     await control_plane.create("plain")
     assert control_plane.reports["plain"].runtime == "namespaces"
+    assert await agent.sh("plain", "echo kept > /opt/file") == ""
     saved = await save(agent, "plain", "plain")
-    control_plane.assign("copy", spec=pb.SandboxSpec(runtime="vm", image=saved.spec.image))
-    assert "not that of a virtual" in (await control_plane.wait_for("copy", FAILED)).message
+    await control_plane.create("copy", spec=pb.SandboxSpec(runtime="vm", image=saved.spec.image))
+    assert await agent.sh("copy", "cat /opt/file") == "kept\n"
 
     await control_plane.create("sb", spec=pb.SandboxSpec(runtime="vm"))
     script = "echo up; sleep 1; seq 100000; read x; echo $x"

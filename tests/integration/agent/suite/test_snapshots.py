@@ -15,7 +15,6 @@ from tests.integration.agent.steps import (
     DELETED,
     FAILED,
     READY,
-    failure,
     pause,
     wait_until_removed,
 )
@@ -73,15 +72,14 @@ async def test_copies_start_with_the_files_and_change_only_their_own(
     assert await read(agent, f"{sandbox}a") == f"{sandbox}a"
 
 
-async def test_a_diff_has_only_what_programs_have_changed_or_says_why_there_is_none(
-    agent: AgentProcess, sandbox: str
+async def test_a_diff_has_only_what_programs_have_changed(
+    control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
 ) -> None:
     await write(agent, sandbox, "text")
-    if (await save(agent, sandbox, "compared", without_memory=True)).is_machine:
-        assert (await failure(agent.changed_paths(sandbox))).reason == "FILES_IN_DISK"
-    else:
-        assert await agent.changed_paths(sandbox) == ["/opt/file"]
-    await remove(agent, "compared")
+    assert await agent.changed_paths(sandbox) == ["/opt/file"]
+    await write(agent, sandbox, "text", "/opt/later")
+    await control_plane.halt(sandbox, grace_s=0)
+    assert await agent.changed_paths(sandbox) == ["/opt/file", "/opt/later"]
 
 
 async def test_forks_have_their_own_names(
@@ -221,6 +219,6 @@ async def test_readers_that_map_a_database_see_later_writes_in_a_copy(
     assert (await agent.run(sandbox, ["python3", "-Bc", _MAKE_DATABASES])).code == 0
     saved = await save(agent, sandbox, "databases", without_memory=True)
     await control_plane.create(copy := f"{sandbox}a", spec=saved.spec)
-    assert saved.is_machine or await agent.changed_paths(copy) == []
+    assert await agent.changed_paths(copy) == []
     assert (await agent.run(copy, ["python3", "-Bc", _READ_WHILE_WRITING])).stdout == b"new new\n"
     await remove(agent, "databases")

@@ -12,7 +12,8 @@ import struct
 import subprocess
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -21,27 +22,27 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import GUEST_HEADER, Disks
-from prism_agent.data.images import transfers as storing
-from prism_agent.data.images.errors import ImageError
+from prism_agent.data.snapshots.layers import SnapshotLayers
+from prism_agent.data.workers.seat import TURNS_MAX
 from prism_agent.errors import StartError
 from prism_agent.guest.files.base import FileAccess, Files
+from prism_agent.linux import guest_calls
 from prism_agent.linux.cgroups import CgroupUsage
+from prism_agent.linux.guest_calls import ROOT_DESCRIPTOR, GuestSystem
 from prism_agent.linux.seccomp import build_ioctl_filter
 from prism_agent.runtime.namespaces.sandbox_directory import listen
 from prism_agent.runtime.registry import AUTO, candidates, vm_settings
 from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.runtime.vm import guest as vm_guest
-from prism_agent.runtime.vm import own_disk, sizes, system_calls
+from prism_agent.runtime.vm import sizes
 from prism_agent.runtime.vm.kernel import load_kernel
 from prism_agent.runtime.vm.qemu import IOCTL_KINDS
 from prism_agent.runtime.vm.runtime import VmRuntime
-from prism_agent.runtime.vm.system_calls import ROOT_DESCRIPTOR, GuestSystem
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.usage import count_end
 from prism_agent.storage.record import Record
-from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
+from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.limits import MIB
-from prism_formats.archive.system import system
 
 ROOT = Path(__file__).parents[4]
 
@@ -173,10 +174,9 @@ class _EndlessGuest(socket.socket):
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """The clocks of the calls in a guest. Set `cpu_s` and `wall_s`."""
-    fake = Mock(cpu_s=0, wall_s=0, thread_time=lambda: fake.cpu_s, monotonic=lambda: fake.wall_s)
-    monkeypatch.setattr(system_calls, "time", fake)
-    monkeypatch.setattr(own_disk, "time", fake)
+    """The clocks of the calls in a guest. Set `cpu_s`."""
+    fake = Mock(cpu_s=0, thread_time=lambda: fake.cpu_s)
+    monkeypatch.setattr(guest_calls, "time", fake)
     return fake
 
 
@@ -207,52 +207,10 @@ async def test_a_file_call_ends_although_the_guest_lists_files_without_end(
         await files.end()
 
 
-def _names() -> Generator[bytes, None, None]:
-    with system.scandir(ROOT_DESCRIPTOR) as entries:
-        yield from (os.fsencode(each.name) for each in entries)
-
-
-def test_a_commit_ends_with_its_sandbox_although_the_guest_lists_files_without_end() -> None:
-    stream = _EndlessGuest(b"file")
-    with pytest.raises(SandboxGoneError):
-        list(own_disk.read_own_disk(stream, _names(), lambda: stream.listings > 2, 0))
-    assert system.getpid() == os.getpid(), "this thread works on the node again"
-
-
-@pytest.mark.parametrize(("stored_mib", "minutes"), [(0, 5), (600, 15), (2**20, 60)])
-def test_the_time_for_a_commit_depends_on_the_data_that_the_node_sees(
-    clock: Mock, stored_mib: int, minutes: int
-) -> None:
-    stream = _EndlessGuest(b"file", lambda: setattr(clock, "wall_s", clock.wall_s + 60))
-    with pytest.raises(WrongStateError, match="takes too long"):
-        list(own_disk.read_own_disk(stream, _names(), lambda: False, stored_mib * MIB))
-    assert stream.listings == minutes
-
-
-async def test_machines_that_stall_their_commits_delay_no_other_work_on_images(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def stall(*_: object) -> None:
-        loop.call_soon_threadsafe(has_begun.set)
-        release.wait()
-        raise ImageError("too slow")
-
-    async def commit(project: str) -> None:
-        transfer = storing.Transfer(Mock(owner=project), 0, Mock(spaces={}))
-        with contextlib.suppress(ImageError):
-            await transfers.store(transfer, Mock(), is_of_guest=True)
-
-    monkeypatch.setattr(storing, "Draft", Mock())
-    monkeypatch.setattr(storing, "index_layer", stall)
-    loop, has_begun, release = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
-    transfers = storing.Transfers(Mock(), Mock(), Mock())
-    commits = asyncio.gather(*map(commit, "abcdefghijklmnop"))
-    try:
-        await has_begun.wait()
-        await asyncio.wait_for(transfers.workers.run("other", lambda: None), 30)
-    finally:
-        release.set()
-        await commits
+async def test_machines_that_stall_delay_no_read_of_another_sandbox() -> None:
+    layers, release = Mock(), threading.Event()  # so a turn or a shared thread would fail
+    read = partial(SnapshotLayers.run_save, layers, "project", source=Mock(is_of_guest=True))
+    await asyncio.gather(*(read(release.wait) for _ in range(TURNS_MAX)), read(release.set))
 
 
 def test_file_calls_make_no_system_call_that_a_guest_would_not_get() -> None:
@@ -261,7 +219,7 @@ def test_file_calls_make_no_system_call_that_a_guest_would_not_get() -> None:
     files = [ROOT / f"prism_formats/archive/{name}.py" for name in archive]
     files += [ROOT / f"prism_agent/linux/{name}.py" for name in ("inotify", "open_inside")]
     files += (ROOT / "prism_agent/runtime/node_files").glob("*.py")
-    files.append(ROOT / "prism_agent/data/images/changes.py")
+    files += [ROOT / f"prism_agent/data/snapshots/{name}.py" for name in ("reading", "digests")]
     harmless = {"DirEntry", "fsdecode", "fsencode", "strerror", "stat_result", "geteuid"}
     for path in files:
         for node in ast.walk(ast.parse(path.read_text())):

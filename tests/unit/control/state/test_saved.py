@@ -485,7 +485,7 @@ def test_a_sandbox_that_is_restored_leaves_a_spot_machine_at_its_notice() -> Non
     assert DrainPlanner().due(driver.machine, driver.now_ms) == c.MoveSandboxes("n1", ("s1",))
 
 
-def test_a_machine_cannot_be_restored_from_steps_and_is_told_so() -> None:
+def test_a_runtime_without_files_in_its_steps_gets_no_restorable_sandbox() -> None:
     driver = Driver()
     driver.run(node("n1"), create(on_node_loss=OnNodeLoss.RESTORE, history_ms=1000))
     schedule(driver)

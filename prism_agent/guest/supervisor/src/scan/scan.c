@@ -44,14 +44,14 @@ static off_t printed_bytes;
 static _Noreturn void fail(const char *reason)
 {
     fprintf(stderr, "%s\n", reason);
-    exit(1);
+    _exit(1);
 }
 
 /* Fail because of the sandbox's files, and not because of a problem of the node. */
 static _Noreturn void refuse(const char *reason)
 {
     fprintf(stderr, "%s\n", reason);
-    exit(4);
+    _exit(4);
 }
 
 /* Fail, unless the error only means that a program has changed the directory. */
@@ -169,10 +169,10 @@ static void scan_directory(int directory, const char *name, uint32_t depth, size
     for (uint32_t i = 0; i < header.count && weight <= weight_max; i++, child += strlen(child) + 1) {
         if (((struct scanned_file *)files.data)[i].mode != S_IFDIR)
             continue;
-        /* Skip the unfinished files that overlayfs keeps in N/work/work, and the files that fsck
-         * puts in lost+found. */
+        /* Skip the unfinished files that overlayfs keeps in N/work/work, the files that fsck
+         * puts in lost+found, and the storage of container engines in a machine (../vm/linux.c). */
         if (!lists_all && ((depth == 2 && strcmp(name, "work") == 0 && strcmp(child, "work") == 0) ||
-                           (depth == 0 && strcmp(child, "lost+found") == 0)))
+                           (depth == 0 && (strcmp(child, "lost+found") == 0 || strncmp(child, "storage-", 8) == 0))))
             continue;
         int opened = openat(directory, child, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
         if (opened < 0) {

@@ -1,6 +1,6 @@
 /* `prism-supervisor scan` runs on the node, and recursively lists the directory that is its
  * standard input. It follows no links. The scan runs for each snapshot, and would take four times
- * as long in Python.
+ * as long in Python. A virtual machine runs the same code for its own disk (../vm/agent.h).
  *
  * For each directory, the output has a `struct scanned_directory`, the directory's name, a `struct
  * scanned_file` for each entry, and the NUL-terminated names of the entries. Its subdirectories

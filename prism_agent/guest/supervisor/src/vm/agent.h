@@ -13,11 +13,15 @@
  * or an errno. */
 #define STREAM_FOR_CALLS 0
 /* Like STREAM_FOR_CALLS, but relative paths start at the top of the sandbox's disk. If the stream
- * breaks, the guest thaws that disk. */
+ * ends while its process has frozen that disk, the guest thaws the disk. */
 #define STREAM_FOR_DISK 65536
 
 /* Memory for the arguments and the result of a system call. */
 #define CALL_BYTES_MAX (1024 * 1024 + 64 * 1024)
+
+/* In place of the number of a system call: run ../scan/scan.h. The arguments are the descriptors of
+ * a directory and of a file for the output, and the option. The result is the exit status. */
+#define CALL_SCAN 65536
 
 /* A system call for the guest to make. It is followed by `in_bytes` of data, which are copied to
  * the start of the call's memory. The response is an int64_t with the result or -errno and, on

@@ -12,12 +12,14 @@
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #include "../connection.h"
 #include "../epoll.h"
 #include "../forward.h"
 #include "../requests.h"
+#include "../scan/scan.h"
 #include "../shared_directory.h"
 #include "../start.h"
 #include "agent.h"
@@ -29,8 +31,7 @@
 
 /* The spec of the next exec; -1 if no part of it has arrived. */
 static int spec_fd = -1;
-/* Set in a process for STREAM_FOR_DISK. It thaws the disk when the stream ends, because the agent
- * may have frozen the disk and then died. */
+/* Set in a process that has frozen the disk. It thaws the disk when its stream ends. */
 static bool thaws_disk;
 
 /* ── file calls ───────────────────────────────────────────────────────────────────────────── */
@@ -48,10 +49,25 @@ static void transfer_all(void *data, size_t bytes, bool is_write)
     }
 }
 
+static int64_t run_scan(int directory, int output, const char *option)
+{
+    int status;
+    pid_t pid = fork();
+    if (pid == 0) {
+        if (dup2(directory, 0) != 0 || dup2(output, 1) != 1)
+            _exit(1);
+        close(2);
+        _exit(scan(option));
+    }
+    if (pid < 0 || waitpid(pid, &status, 0) != pid || lseek(output, 0, SEEK_SET) != 0)
+        return -1;
+    return WIFEXITED(status) ? WEXITSTATUS(status) : 1;
+}
+
 /* In a child: make the system calls that the agent asks for on a socket. */
 static _Noreturn void serve_calls(int fd, uint32_t purpose)
 {
-    if ((thaws_disk = purpose == STREAM_FOR_DISK) && fchdir(own_disk_fd) != 0)
+    if (purpose == STREAM_FOR_DISK && fchdir(own_disk_fd) != 0)
         _exit(1);
     /* The result comes right before the data, so that one write sends both. */
     char *memory = (char *)calloc(1, sizeof(int64_t) + CALL_BYTES_MAX) + sizeof(int64_t);
@@ -69,7 +85,10 @@ static _Noreturn void serve_calls(int fd, uint32_t purpose)
         int64_t *a = call.arguments;
         for (int i = 0; i < 6; i++)
             a[i] += call.pointers >> i & 1 ? (int64_t)(intptr_t)memory : 0;
-        int64_t result = syscall(call.number, a[0], a[1], a[2], a[3], a[4], a[5]);
+        int64_t result = call.number == CALL_SCAN ? run_scan((int)a[0], (int)a[1], (char *)(intptr_t)a[2])
+                                                  : syscall(call.number, a[0], a[1], a[2], a[3], a[4], a[5]);
+        if (call.number == SYS_ioctl && result == 0)
+            thaws_disk = (unsigned)a[1] == (unsigned)FIFREEZE;
         size_t bytes = result < 0 ? 0 : call.is_counted && result < call.out_bytes ? (size_t)result : call.out_bytes;
         result = result < 0 ? -errno : result;
         char *answer = memcpy(memory + call.out_offset - sizeof result, &result, sizeof result);

@@ -3,13 +3,35 @@
 import io
 import os
 import tarfile
+import threading
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from blake3 import blake3
 
-from prism_agent.data.images.changes import read_changes
-from prism_agent.data.images.errors import ImageError
+from prism_agent.api.commits import _read_layers
+from prism_agent.data.images.image import Image
+from prism_agent.data.snapshots.saving import DiskAccess, DiskReader
+from prism_agent.data.snapshots.snapshot import SourceDisk
 from tests.integration.agent.steps import open_files
+
+
+def read_changes(
+    disk: Path, layers: Sequence[Path], exclude: Sequence[str] = ()
+) -> Iterator[bytes]:
+    """Return the layer that a commit makes of a directory, on top of other directories."""
+
+    def store(data: bytes) -> bytes:
+        chunks[digest := blake3(data).digest()] = data
+        return digest
+
+    source, chunks = SourceDisk(disk, None, threading.Event()), dict[bytes, bytes]()
+    with DiskReader("", {}).reading(source, DiskAccess(source, disk), store) as tree:
+        levels = Mock(tree=lambda _: tree)
+    levels.read = lambda _, it: chunks[it.chunk][it.start : it.start + it.size]
+    return _read_layers(levels, (), source, Image("", "", tuple(layers)), exclude)
 
 
 def test_files_that_each_sandbox_gets_anew_are_left_out(tmp_path: Path) -> None:
@@ -22,7 +44,7 @@ def test_files_that_each_sandbox_gets_anew_are_left_out(tmp_path: Path) -> None:
         assert archive.getnames() == ["etc", "etc/motd"]
 
 
-def test_error_names_the_file_that_cannot_be_read(
+def test_a_file_that_cannot_be_read_fails_the_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     upper, open_file = tmp_path / "0/upper", os.open
@@ -30,13 +52,13 @@ def test_error_names_the_file_that_cannot_be_read(
     for number in range(300):
         (upper / str(number)).write_text(str(number))
 
-    def refuse(path: str, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
-        if path == "250":
+    def refuse(path: bytes, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
+        if path == b"250":
             raise OSError(5, "Input/output error")
         return open_file(path, flags, mode, dir_fd=dir_fd)
 
     monkeypatch.setattr(os, "open", refuse)
-    with pytest.raises(ImageError, match="file '/250' cannot be copied: Input/output error"):
+    with pytest.raises(OSError, match="Input/output error"):
         list(read_changes(tmp_path, ()))
     assert not [each for each in open_files() if each.startswith(f"{upper}/")], (
         "files are still open"

@@ -12,9 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.data.images.changes import read_changes
-from prism_agent.data.images.errors import ImageError
 from prism_agent.linux.mounts import unmount
+from tests.unit.agent.data.images.test_layer import read_changes
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root has redirects")
 
@@ -104,7 +103,7 @@ def commit_with(tmp_path: Path, attribute: str, value: bytes) -> list[str]:
 
 @pytest.mark.parametrize("old", [b"/../node", b"..", b"//etc", b"/", b"closed\0"])
 def test_invalid_redirect_is_refused(tmp_path: Path, old: bytes) -> None:
-    with pytest.raises(ImageError, match="invalid path"):
+    with pytest.raises(OSError, match="invalid path"):
         commit_with(tmp_path, "trusted.overlay.redirect", old)
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from prism_agent.data.disks.disk import Disks
 from prism_agent.data.snapshots.budget import Budget
-from prism_agent.data.snapshots.scan import Listing, Scanner
+from prism_agent.data.snapshots.scan import Listing, OpenDisk, Scanner
 from prism_agent.linux.libc import libc
 from prism_contract.limits import MIB
 
@@ -37,7 +37,7 @@ def scan(scanner: Scanner, disk: int) -> dict[bytes, Listing]:
     """Scan without waiting for the next tick of the clock, so that times repeat."""
     libc.syncfs(disk)
     began_ns = time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)
-    listings, is_whole = scanner.scan(disk, began_ns, Budget(lambda: None))
+    listings, is_whole = scanner.scan(OpenDisk(disk), began_ns, Budget(lambda: None))
     found = dict[bytes, Listing]()
     for each in listings:
         assert not each.path or each.path.rpartition(b"/")[0] in found

@@ -21,8 +21,7 @@ from dataclasses import dataclass
 from typing import AnyStr, Final
 
 from prism_agent.linux.kernel import OPEN_HOW, OPENAT2, Kernel
-from prism_agent.runtime.guest import User
-from prism_contract.errors import SandboxGoneError, WrongStateError
+from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.limits import KIB, MIB
 
 #: Added to the number of a descriptor in the guest.
@@ -47,10 +46,10 @@ _STATUS: Final = struct.Struct("=QQQIII4xQq8xq6q24x")
 #: `struct linux_dirent64` up to the name: its size, and the type of the file.
 _ENTRY: Final = struct.Struct("=16xHB")
 _AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_REMOVEDIR, _AT_SYMLINK_FOLLOW = -100, 0x100, 0x200, 0x400
-#: The numbers of the calls on x86-64.
+#: The numbers of the calls on x86-64, and CALL_SCAN.
 _SYSCALL_NUMBERS: Final = {
     "read": 0, "write": 1, "close": 3, "fstat": 5, "poll": 7, "lseek": 8, "ioctl": 16, "pread": 17,
-    "pwrite": 18, "access": 21, "dup": 32, "sendfile": 40, "exit": 60, "ftruncate": 77,
+    "pwrite": 18, "access": 21, "dup": 32, "sendfile": 40, "ftruncate": 77,
     "fchmod": 91, "fchown": 93, "setgroups": 116, "setresuid": 117, "setresgid": 119,
     "fstatfs": 138, "sync": 162, "setxattr": 188, "lsetxattr": 189, "fsetxattr": 190,
     "getxattr": 191, "lgetxattr": 192, "fgetxattr": 193, "listxattr": 194, "llistxattr": 195,
@@ -58,6 +57,7 @@ _SYSCALL_NUMBERS: Final = {
     "inotify_rm_watch": 255, "openat": 257, "mkdirat": 258, "fchownat": 260, "fstatat": 262,
     "unlinkat": 263, "renameat": 264, "linkat": 265, "symlinkat": 266, "readlinkat": 267,
     "fchmodat": 268, "utimensat": 280, "inotify_init": 294, "openat2": OPENAT2,
+    "clock_gettime": 228, "syncfs": 306, "memfd_create": 319, "scan": 65_536,
 }  # fmt: skip
 
 _Name = str | bytes
@@ -85,6 +85,17 @@ def _path(path: _Name) -> bytes:
     if len(encoded := _c_string(path)) > _PATH_BYTES_MAX:
         raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
     return _PROC_FD_NUMBER.sub(lambda found: b"%d" % (int(found[0]) % _DESCRIPTOR_OFFSET), encoded)
+
+
+def _reported(code: int) -> OSError:
+    error = OSError(code, os.strerror(code))
+    vars(error)["is_of_guest"] = True  # no subclass: callers catch FileNotFoundError and the like
+    return error
+
+
+def is_of_guest(error: OSError) -> bool:
+    """Return whether a guest has reported an error."""
+    return "is_of_guest" in vars(error)
 
 
 def _to_status(data: bytes) -> os.stat_result:
@@ -127,11 +138,11 @@ class GuestSystem(Kernel):
         """
         self._send(purpose.to_bytes(4, "little"))
         if code := self._receive(1)[0]:
-            raise OSError(code, os.strerror(code))
+            raise _reported(code)
         if self.open("/", os.O_PATH) != ROOT_DESCRIPTOR:
             raise self._broken()
 
-    def _broken(self) -> SandboxGoneError:
+    def _broken(self) -> PrismError:
         with contextlib.suppress(OSError):
             self._connection.shutdown(socket.SHUT_RDWR)
         return _BrokenError("the sandbox ended, or does not answer")
@@ -183,7 +194,7 @@ class GuestSystem(Kernel):
         (result,) = _RESULT.unpack(self._receive(_RESULT.size))
         if result < 0:
             code = -result if -result in errno.errorcode else errno.EIO
-            raise OSError(code, os.strerror(code))
+            raise _reported(code)
         return result, self._receive(min(result, out.size) if out.size_is_result else out.size)
 
     def _call(self, name: str, *arguments: int | bytes) -> int:
@@ -195,16 +206,28 @@ class GuestSystem(Kernel):
 
     # ── the process ──
 
-    def become(self, user: User) -> None:
+    def become(self, uid: int, gid: int, groups: Sequence[int]) -> None:
         """Make all further calls as a user."""
-        groups = struct.pack(f"={len(user.groups)}I", *user.groups)
-        self._call("setgroups", len(user.groups), groups)
-        self._call("setresgid", user.gid, user.gid, user.gid)
-        self._call("setresuid", user.uid, user.uid, user.uid)
+        self._call("setgroups", len(groups), struct.pack(f"={len(groups)}I", *groups))
+        self._call("setresgid", gid, gid, gid)
+        self._call("setresuid", uid, uid, uid)
 
     def sync(self) -> None:
         """Write all data to the disks."""
         self._call("sync")
+
+    def syncfs(self, descriptor: int) -> None:
+        self._call("syncfs", _fd(descriptor))
+
+    def clock_gettime_ns(self, clock: int) -> int:
+        answer = self._exchange("clock_gettime", clock, _Out(16, False))[1]
+        seconds, nanoseconds = memoryview(answer).cast("q")
+        return seconds * 10**9 + nanoseconds
+
+    def scan(self, directory: int, option: str) -> tuple[int, int]:
+        """Run `scan/scan.h`. Return a descriptor of its output, and its exit status."""
+        output = self._call_for_descriptor("memfd_create", _c_string("scan"), 0)
+        return output, self._call("scan", _fd(directory), _fd(output), _c_string(option))
 
     # ── descriptors ──
 
@@ -233,9 +256,6 @@ class GuestSystem(Kernel):
     def pwrite(self, descriptor: int, data: memoryview, offset: int) -> int:
         part = bytes(data[:_DATA_BYTES_MAX])
         return min(self._call("pwrite", _fd(descriptor), part, len(part), offset), len(part))
-
-    def posix_fadvise(self, *_: int) -> None:
-        """Do nothing: a round trip to the guest takes longer than the advice would save."""
 
     def ioctl(self, descriptor: int, request: int) -> None:
         self._call("ioctl", _fd(descriptor), request, 0)

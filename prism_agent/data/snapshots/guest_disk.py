@@ -1,0 +1,180 @@
+"""Reads the disk of a virtual machine with system calls in its guest (docs/adr/0245).
+
+Root in the guest can make up each answer. So the answers have limits in bytes, entries and time,
+and their result must be a tree that an honest sandbox could have too.
+"""
+
+import contextlib
+import errno
+import os
+import socket
+import struct
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from prism_agent.data.disks.block_map import map_of
+from prism_agent.data.disks.disk_copy import disk_data_bytes
+from prism_agent.data.snapshots.budget import Budget
+from prism_agent.data.snapshots.scan import CHANGED, CUT, Listing, OpenDisk, parse_listings
+from prism_agent.data.snapshots.snapshot import SourceDisk
+from prism_agent.data.snapshots.tree import UPPERS, Tree, check_tree, file_bytes_of
+from prism_agent.data.workers.allowance import need
+from prism_agent.linux.guest_calls import GuestSystem, is_of_guest
+from prism_agent.linux.kernel import calling
+from prism_contract.errors import WrongStateError
+from prism_contract.limits import MIB
+
+#: STREAM_FOR_DISK in `guest/supervisor/src/vm/agent.h`.
+_DISK_STREAM_TYPE: Final = 65_536
+_FREEZE, _THAW = 0xC004_5877, 0xC004_5878
+#: Timeout for one answer, which may need a scan or a sync of the whole disk.
+_SILENCE_S: Final = 120.0
+#: Total timeout: this time plus a second for each MiB that the disk takes, up to the maximum.
+_TIMEOUT_S, _TIMEOUT_S_MAX = 300.0, 3600.0
+#: How often a wait checks for a stop request or a timeout.
+_POLL_INTERVAL_S: Final = 0.2
+#: Limits of one scan. The first is FILES_MAX in `scan/scan.c`.
+_FILES_MAX, _LISTING_BYTES_MAX = 1_500_000, 256 * MIB
+
+
+class ChangesRefusedError(WrongStateError):
+    """A machine does not tell its changes, or its answer is impossible."""
+
+    reason = "CHANGES_REFUSED"
+
+
+def _refused(why: object) -> ChangesRefusedError:
+    return ChangesRefusedError(f"the virtual machine does not tell its changes properly: {why}")
+
+
+class _LimitedSystem(GuestSystem):
+    """Makes system calls in a guest until a deadline, or until `check_stop` raises an error."""
+
+    def __init__(
+        self, connection: socket.socket, check_stop: Callable[[], None], timeout_s: float
+    ) -> None:
+        super().__init__(connection, self._check_time)
+        connection.settimeout(_POLL_INTERVAL_S)
+        self._check_stop, self._heard_s = check_stop, time.monotonic()
+        self._end_s = self._heard_s + timeout_s
+        #: How much more data of files the guest may send.
+        self.left_bytes = 0
+
+    def _check_time(self) -> bool:
+        self._check_stop()
+        if time.monotonic() >= min(self._end_s, self._heard_s + _SILENCE_S):
+            self._end_s = 0  # the stream is in the middle of an answer
+            raise _refused("it takes too long")
+        return True
+
+    def _transfer(self, move: Callable[[memoryview], int], view: memoryview) -> int:
+        self._heard_s = time.monotonic()
+        self._check_time()
+        return super()._transfer(move, view)
+
+    def _broken(self) -> ChangesRefusedError:
+        return _refused("its answer breaks off")
+
+    def pread(self, descriptor: int, size: int, offset: int) -> bytes:
+        self.left_bytes -= len(data := super().pread(descriptor, size, offset))
+        if self.left_bytes < 0:
+            raise _refused("it sends more data than its disk can hold")
+        return data
+
+
+class GuestDisk(OpenDisk):
+    """The disk of a running machine. `system` must be redirected to the machine."""
+
+    is_on_node = False
+
+    def __init__(self, guest: _LimitedSystem, size_bytes: int, may_omit: bool) -> None:
+        super().__init__(guest.open(".", os.O_RDONLY | os.O_DIRECTORY), self._frozen)
+        self._guest, self._size_bytes, self._may_omit = guest, size_bytes, may_omit
+
+    def time_ns(self, clock: int = time.CLOCK_REALTIME) -> int:
+        """Read a clock of the guest."""
+        return self._guest.clock_gettime_ns(clock)
+
+    def sync(self) -> None:
+        """Let the guest flush its dirty pages."""
+        self._guest.syncfs(self.top)
+
+    def list_all(self, budget: Budget, option: str) -> tuple[list[Listing], int]:
+        """Run the scanner in the guest. Each pass begins with this, and may read the disk once."""
+        guest, data = self._guest, bytearray()
+        guest.left_bytes = self._size_bytes
+        output, status = guest.scan(self.top, option)
+        if status & ~CUT not in (0, CHANGED):
+            raise _refused("it has too many files, or too little memory to list them")
+        while part := guest.read(output, MIB):
+            budget.charge(len(part))
+            data += part
+            if len(data) > _LISTING_BYTES_MAX:
+                raise _refused("its list of files is too long")
+        guest.close(output)
+        listings, count = [], 0
+        for each in parse_listings(bytes(data), budget):
+            if max(count := count + each.length, len(listings)) > _FILES_MAX:
+                raise _refused("it lists too many files")
+            listings.append(each)
+        return listings, status
+
+    def check(self, tree: Tree, earlier: Tree) -> None:
+        """Refuse a tree that no disk of this size can have."""
+        check_tree(tree, earlier)
+        if file_bytes_of(tree) > self._size_bytes:
+            raise _refused("it has more data than its disk can hold")
+        if UPPERS[0] not in tree or tree[UPPERS[0]].is_omitted:
+            raise _refused("it has no root directory")
+        if not self._may_omit and any(each.is_omitted for each in tree.values()):
+            raise _refused("it leaves out a directory")
+
+    @contextlib.contextmanager
+    def _frozen(self) -> Iterator[None]:
+        self._guest.ioctl(self.top, _FREEZE)
+        yield  # after an error, the guest thaws the disk when the stream ends
+        self._guest.ioctl(self.top, _THAW)
+
+
+@contextlib.contextmanager
+def open_in_guest(
+    source: SourceDisk, connect: Callable[[], int], check_stop: Callable[[], None]
+) -> Iterator[GuestDisk]:
+    """Open the disk of a running machine. `connect` is its `Guest.open_changes`."""
+    need(2**62)  # so a worker of the project parses the answers, and never the agent
+    stored_bytes = size_bytes = source.path.stat().st_size
+    if not map_of(source.path).exists():  # a base snapshot may have data in any block
+        stored_bytes = disk_data_bytes(source.path)
+    with (
+        socket.socket(fileno=connect()) as stream,
+        read_through(stream, check_stop, size_bytes, stored_bytes, source.may_omit) as disk,
+    ):
+        yield disk
+
+
+@contextlib.contextmanager
+def read_through(
+    stream: socket.socket,
+    check_stop: Callable[[], None],
+    size_bytes: int,
+    stored_bytes: int,
+    may_omit: bool,
+) -> Iterator[GuestDisk]:
+    """Send this thread's `system` calls to a guest during the block.
+
+    Raises:
+        ChangesRefusedError: For each error of the block that the guest can have made up. With
+            ENOSPC, for example, it could otherwise blame the node.
+    """
+    guest = _LimitedSystem(stream, check_stop, min(_TIMEOUT_S + stored_bytes / MIB, _TIMEOUT_S_MAX))
+    try:
+        with calling(guest, guest):
+            guest.begin(_DISK_STREAM_TYPE)
+            yield GuestDisk(guest, size_bytes, may_omit)
+    except (ValueError, struct.error) as error:
+        raise _refused(error) from None
+    except OSError as error:
+        if is_of_guest(error) or error.errno in (errno.EINVAL, errno.ENAMETOOLONG):
+            raise _refused(error.strerror) from None
+        raise
