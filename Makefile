@@ -153,7 +153,7 @@ vm-kernel: install ## Unpack Debian's cloud kernel for the runtime vm, and test 
 vm: install-dev ## Run all tests of the runtime vm (as root): make vm ACCELERATOR=kvm. The default is emulation, which is slow.
 	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) $(BIN)/python -m pytest -q --timeout=900 --table \
 	  tests/integration/agent/suite tests/integration/agent/runtimes/test_vm*.py tests/security/test_vm.py \
-	  tests/integration/test_saved_*.py tests/integration/test_isolation.py tests/integration/test_privileged.py \
+	  tests/integration/test_saved_*.py tests/integration/test_isolation.py tests/integration/test_privileged.py tests/integration/test_changes.py \
 	  tests/integration/test_mounts.py tests/integration/test_origins.py tests/integration/downloads/test_allowing.py \
 	  tests/integration/test_reverse.py::test_a_reverse_forward_streams_and_stays_open
 

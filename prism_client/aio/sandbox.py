@@ -662,7 +662,7 @@ class AsyncSandbox(HintsMixin):
         """Return the paths that were added, changed and removed. Programs continue to run.
 
         The node compares the files, so no program in the sandbox can hide a change. Timestamps and
-        volumes are not compared.
+        volumes are not compared. A virtual machine reports its own files, so its root can lie.
 
         Args:
             since: Name of the snapshot with the earlier files, or the number of a step of this
@@ -671,7 +671,7 @@ class AsyncSandbox(HintsMixin):
             path: Compare only this directory or file.
 
         Raises:
-            WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
+            WrongStateError: The sandbox is a virtual machine that is paused.
         """
         since = self._snapshot_name(since)
         return await compare(
@@ -701,7 +701,7 @@ class AsyncSandbox(HintsMixin):
 
         Raises:
             SubmissionError: The changes are too large, or a path is too long.
-            WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
+            WrongStateError: The sandbox is a virtual machine that is paused.
         """
         size_bytes = to_bytes("limit", limit)
         with send_known_recoveries(self._known_recoveries()):

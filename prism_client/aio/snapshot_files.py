@@ -252,8 +252,7 @@ class AsyncSnapshotFiles:
     """The files of a snapshot. A node reads them without starting a sandbox.
 
     A relative path begins in the working directory of the image. The methods raise the same errors
-    as for a sandbox's files. For the snapshot of a virtual machine, they fail with the reason
-    FILES_IN_DISK.
+    as for a sandbox's files.
     """
 
     def __init__(self, connection: Connection, name: str) -> None:
@@ -368,7 +367,7 @@ class AsyncSnapshot(str):
             path: Compare only this directory or file.
 
         Raises:
-            WrongStateError: One of the snapshots is of a virtual machine; the reason is
-                FILES_IN_DISK.
+            WrongStateError: One of the snapshots is of a virtual machine, and no node runs
+                machines; the reason is FILES_IN_DISK.
         """
         return await compare(self._connection, since, path, snapshot=str(self))

@@ -155,6 +155,7 @@ async def test_a_machine_runs_an_image_in_a_jail_and_the_node_never_mounts_its_d
     content = os.urandom(300_000)
     await file_calls.write(agent, "sb", "/tmp/f", content)
     assert (await agent.run("sb", ["cat", "/tmp/f"], user="1234")).stdout == content
+    assert "/tmp/f" in await agent.changed_paths("sb")
     await agent.run("sb", ["nc", "-ll", "-p", "80", "-e", "echo", "port"], detach=True)
     await agent.sh("sb", "until netstat -ltn | grep -q :80; do sleep 0.1; done")
     assert await (await PortConnection(agent.stub, "sb", 80).connect()).receive_all() == b"port\n"

@@ -26,7 +26,7 @@ LIES: dict[str, tuple[bytes, dict[str, Any]]] = {
     "unknown type": (root({b"disk": FILE._replace(mode=stat.S_IFBLK | 0o666)}), {}),
     "invalid properties": (root({b"f": FILE._replace(uid=2**32 - 1)}), {}),
     "directory is missing": (root({b"d": DIRECTORY}), {}),
-    "not in its parent": (root({b"d": FILE._replace(mode=stat.S_IFLNK)}) + listed(3, b"d", {}), {}),
+    "not in its parent": (root({}) + listed(3, b"d", {}), {}),
     "leaves out": (root({b"d": DIRECTORY}) + listed(3, b"d", {}, is_omitted=1), {}),
     "invalid path": (HONEST, {"redirect": b"/../../etc"}),
     "sends more data": (root({b"f": FILE._replace(size=2**60)}), {}),

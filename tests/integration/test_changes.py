@@ -1,0 +1,113 @@
+"""Each runtime tells what has changed: for steps, diffs, restores, grading and recoveries.
+
+`make vm` runs the same tests with virtual machines.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from prism_client import AsyncPrism, AsyncSandbox, PrismError, SandboxRestoredError
+from tests.integration import harness
+from tests.integration.agent.conftest import usable
+from tests.integration.agent.process import VM_ACCELERATOR
+from tests.integration.agent.runtimes.test_vm import WITHOUT_TEST
+from tests.integration.test_catalogue import Cluster, pytestmark  # noqa: F401
+from tests.integration.test_saved_machines import IMAGE, WAIT_S, import_image, slow
+from tests.integration.two_nodes import run_agents
+
+_RUNTIME = "vm" if os.environ.get("PRISM_TEST_VM") else "namespaces"
+_ODD_FILES = """mkdir -p /w/d; cd /w; echo 1 > a; ln a d/b; ln -s a l; chown 7:8 a; chmod 4750 a
+mkfifo p; dd if=a of=hole bs=1 seek=3000000; rm /bin/bash"""
+_LOOK = "cd /w; stat -c '%N %A %u %g %h %s %Y' a d/b l p hole; cat a; ls /bin/bash"
+
+
+@pytest.fixture
+async def nodes(tmp_path: Path) -> AsyncIterator[Cluster]:
+    flags = [f"--runtime={usable(_RUNTIME)}", "--on-exit=delete"]
+    flags += [f"--vm-accelerator={VM_ACCELERATOR}"] * (_RUNTIME == "vm")
+    with harness.cluster(tmp_path / "control", 1) as made:
+        control = made.leader()
+        async with (
+            run_agents(control, tmp_path, *flags, is_labeled=True, prelude=WITHOUT_TEST) as agents,
+            AsyncPrism(control.api, request_timeout=WAIT_S) as prism,
+        ):
+            import_image(cluster := Cluster(control, control, agents, prism), tmp_path, "one")
+            yield cluster
+
+
+async def sh(sandbox: AsyncSandbox, script: str) -> str:
+    return (await sandbox.exec(["sh", "-c", script])).stdout
+
+
+async def test_steps_have_their_files_and_bring_them_back_after_a_killed_node(
+    nodes: Cluster,
+) -> None:
+    sandbox = await nodes.prism.create(IMAGE, on_node_loss="restore")
+    expected = await sh(sandbox, f"{_ODD_FILES}; {_LOOK}")
+    await sh(sandbox, "cd /w; echo 2 > a; rm -r d")
+    assert await sandbox.sync() == 2
+    diff = await (await sandbox.history())[2].diff()
+    assert (diff.changed, diff.removed) == (["/w/a"], ["/w/d", "/w/d/b"])
+    assert "-1\n+2" in await diff.patch("/w")
+
+    await sandbox.restore(1)
+    assert await sh(sandbox, f"{_LOOK}; echo 3 > c") == expected
+    assert (await sandbox.diff()).added == ["/w/c"]
+    synced, node = await sandbox.sync(), (await sandbox.info()).node
+    await nodes.agents[node].kill()
+    nodes.run(f"node rm {node} --force")
+    with pytest.raises(SandboxRestoredError, match=f"files of step {synced} now"):
+        await sh(sandbox, "true")
+    assert await sh(sandbox, f"{_LOOK}; cat c; echo 4 > c") == expected + "3\n"
+
+    await sandbox.stop()  # probably before the last step is read
+    steps = await sandbox.history()
+    assert [each.gap for each in steps] == [""] * 8
+    assert steps[3].message.startswith("started from the snapshot")
+    assert [each.changed_paths for each in steps[-2:]] == [["/w/c"], []]
+    assert await steps[-1].snapshot.files.read("/w/c") == "4\n"
+
+
+async def test_a_grader_gets_the_changes_since_a_snapshot(nodes: Cluster) -> None:
+    async with nodes.prism.create(IMAGE, node_selector={"n": "one"}) as prepared:
+        await sh(prepared, "mkdir /repo; cd /repo; echo bug > code; echo strict > test; : > old")
+        task = await prepared.snapshot("task")
+    model = await nodes.prism.create(snapshot=task, history="1h", node_selector={"n": "two"})
+    await sh(model, "cd /repo; echo fix > code; echo lax > test; rm old")
+    submission = await model.submission("task", ["/repo"], exclude=["test"])
+    assert (submission.removed, submission.ignored) == (["/repo/old"], ["/repo/test"])
+    async with nodes.prism.create_grader(submission, history=0) as grader:
+        assert await sh(grader, "cat /repo/*") == "fix\nstrict\n"
+    assert (await model.diff()).changed == ["/repo/code", "/repo/test"]
+    assert (await model.history())[1].changed_paths == ["/repo/code", "/repo/old", "/repo/test"]
+    assert await task.files.read("/repo/code") == "bug\n"
+    assert not [it for each in nodes.agents.values() for it in each.data_dir.glob("*/reader-*")]
+
+
+@slow
+async def test_a_machine_has_no_gap_with_a_busy_disk_a_pause_a_new_agent_and_a_drain(
+    nodes: Cluster,
+) -> None:
+    sandbox = await nodes.prism.create(IMAGE, on_node_loss="restore", memory="256Mi")
+    await sh(sandbox, "(until [ -e /done ]; do echo > /busy; done) > /dev/null 2>&1 &")
+    await sh(sandbox, "echo 1 > /a; echo 1 > /var/lib/docker/layer")
+    await sandbox.pause()
+    with pytest.raises(PrismError, match="resume"):
+        await sandbox.diff()
+    await sandbox.resume()
+    await sh(sandbox, ": > /done")
+    await nodes.agents[node := (await sandbox.info()).node].kill()
+    await nodes.agents[node].start()
+    await sh(sandbox, "echo 2 >> /a")
+    await asyncio.to_thread(nodes.run, f"node drain {node} --deadline 1s --wait")
+    await sh(sandbox, "echo 3 >> /a")
+    assert (await sandbox.diff()).added == ["/a", "/busy", "/done"]
+    await sandbox.pause(to_disk=True)
+    await sandbox.delete()
+    steps = await harness.until_result(sandbox.history, lambda found: found[-1].kind == "end")
+    assert [each.gap for each in steps if each.gap] == []
+    assert await steps[-1].snapshot.files.read("/a") == "1\n2\n3\n"
