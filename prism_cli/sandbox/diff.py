@@ -75,7 +75,7 @@ def diff(
     """List the paths that a sandbox has added (A), changed (C) and deleted (D) since its start.
 
     Its node compares the files, so no program in the sandbox can hide a change. Timestamps and
-    volumes are not compared.
+    volumes are not compared. A virtual machine reports its own files, so its root can lie.
     """
     write_diff(
         settings, {"sandbox": name, "since": since, "path": path}, patch, text, tar, with_ignored

@@ -469,7 +469,7 @@ class Sandbox(HintsMixin):
         """Return the paths that were added, changed and removed. Programs continue to run.
 
         The node compares the files, so no program in the sandbox can hide a change. Timestamps and
-        volumes are not compared.
+        volumes are not compared. A virtual machine reports its own files, so its root can lie.
 
         Args:
             since: Name of the snapshot with the earlier files, or the number of a step of this
@@ -478,7 +478,7 @@ class Sandbox(HintsMixin):
             path: Compare only this directory or file.
 
         Raises:
-            WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
+            WrongStateError: The sandbox is a virtual machine that is paused.
         """
         return Diff(run(self._async.diff(since, path=path)))
 
@@ -505,7 +505,7 @@ class Sandbox(HintsMixin):
 
         Raises:
             SubmissionError: The changes are too large, or a path is too long.
-            WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
+            WrongStateError: The sandbox is a virtual machine that is paused.
         """
         return run(self._async.submission(since, paths, exclude=exclude, limit=limit))
 

@@ -91,8 +91,7 @@ class SnapshotFiles:
     """The files of a snapshot. A node reads them without starting a sandbox.
 
     A relative path begins in the working directory of the image. The methods raise the same errors
-    as for a sandbox's files. For the snapshot of a virtual machine, they fail with the reason
-    FILES_IN_DISK.
+    as for a sandbox's files.
     """
 
     def __init__(self, asynchronous: AsyncSnapshotFiles) -> None:
@@ -177,7 +176,7 @@ class Snapshot(str):
             path: Compare only this directory or file.
 
         Raises:
-            WrongStateError: One of the snapshots is of a virtual machine; the reason is
-                FILES_IN_DISK.
+            WrongStateError: One of the snapshots is of a virtual machine, and no node runs
+                machines; the reason is FILES_IN_DISK.
         """
         return Diff(run(self._async.diff(since, path=path)))

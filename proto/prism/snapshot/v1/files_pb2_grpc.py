@@ -8,8 +8,8 @@ from prism.snapshot.v1 import files_pb2 as prism_dot_snapshot_dot_v1_dot_files__
 
 
 class SnapshotFileServiceStub(object):
-    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
-    its snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. The snapshot of a virtual
+    machine needs a node with the runtime "vm"; otherwise calls fail with the reason FILES_IN_DISK.
     """
 
     def __init__(self, channel):
@@ -51,8 +51,8 @@ class SnapshotFileServiceStub(object):
 
 
 class SnapshotFileServiceServicer(object):
-    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
-    its snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. The snapshot of a virtual
+    machine needs a node with the runtime "vm"; otherwise calls fail with the reason FILES_IN_DISK.
     """
 
     def ListChanges(self, request, context):
@@ -141,8 +141,8 @@ def add_SnapshotFileServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SnapshotFileService(object):
-    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
-    its snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. The snapshot of a virtual
+    machine needs a node with the runtime "vm"; otherwise calls fail with the reason FILES_IN_DISK.
     """
 
     @staticmethod

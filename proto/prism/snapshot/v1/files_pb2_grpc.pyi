@@ -33,8 +33,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class SnapshotFileServiceStub:
-    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
-    its snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. The snapshot of a virtual
+    machine needs a node with the runtime "vm"; otherwise calls fail with the reason FILES_IN_DISK.
     """
 
     @_typing.overload
@@ -59,8 +59,8 @@ class SnapshotFileServiceStub:
 
 @_typing.type_check_only
 class SnapshotFileServiceAsyncStub(SnapshotFileServiceStub):
-    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
-    its snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. The snapshot of a virtual
+    machine needs a node with the runtime "vm"; otherwise calls fail with the reason FILES_IN_DISK.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -81,8 +81,8 @@ class SnapshotFileServiceAsyncStub(SnapshotFileServiceStub):
     """Reads a file or a directory of a snapshot as a tar archive, without sockets, pipes and devices."""
 
 class SnapshotFileServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
-    its snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. The snapshot of a virtual
+    machine needs a node with the runtime "vm"; otherwise calls fail with the reason FILES_IN_DISK.
     """
 
     @_abc_1.abstractmethod

@@ -23,6 +23,7 @@ from prism_control.scheduler.moves import MovePlanner
 from prism_control.scheduler.saved_copies import COPY_AFTER_MS, needing_copy
 from prism_control.scheduler.views import NodeView, shape_of
 from prism_control.state import commands as c
+from prism_control.state.histories import ResumeHistory
 from prism_control.state.model import DesiredState
 from prism_control.state.model import ObservedState as O
 from prism_control.state.model import SandboxState as S
@@ -60,7 +61,7 @@ FAILURE = {"reason": "PAUSE_FAILED", "message": "no space"}
 
 
 def node(node_id: str, kind: str = "k", **changes) -> c.RegisterNode:
-    runtimes = (RuntimeRow("vm", True, capabilities=("volumes",), memory_format=kind),)
+    runtimes = (RuntimeRow("vm", True, capabilities=("volumes", "step-files"), memory_format=kind),)
     capacity = ResourceAmounts(4000, 2048 * MIB, 4096 * MIB, 1)
     labels = ((PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, ""))
     return register(node_id, runtimes=runtimes, capacity=capacity, labels=labels, **changes)
@@ -91,7 +92,7 @@ def saved(other_kind: str = "k", *, with_copy: bool = False) -> Driver:
 def put_copy(driver: Driver, start_count: int = 1) -> Any:
     save = driver.begin_save(COPY, of="s1", base="sha256:1", kind=Kind.PAUSED)
     driver.hold("n2", save.rows[0].reference)
-    return driver.run_one(PutCopy("s1", 1, start_count, save))
+    return driver.run_one(PutCopy("s1", driver.sandbox().generation, start_count, save))
 
 
 def preempt(driver: Driver) -> None:
@@ -384,6 +385,28 @@ def test_a_saved_sandbox_outlives_its_node_if_it_has_a_copy() -> None:
     assert list(driver.machine.catalogue.rows) == [copy.parent], "it still reads its image"
 
 
+def test_resuming_from_a_copy_is_no_second_recovery() -> None:
+    def go_on() -> None:
+        driver.run(ResumeHistory("s1", driver.sandbox().generation, ()))
+
+    driver = running(on_node_loss=OnNodeLoss.RESTORE, history_ms=1000)
+    lose(driver)
+    driver.run(node("n1"))
+    driver.place()
+    go_on()
+    tell(driver, O.READY)
+    driver.run(PAUSE)
+    tell(driver, O.SAVED)
+    put_copy(driver)
+    lose(driver)
+    driver.run(RESUME, node("n1"))
+    driver.place()
+    go_on()
+    sent = assignment_proto(driver.sandbox())
+    assert not driver.sandbox().awaits_history
+    assert (sent.spec.image, sent.resumes, sent.recovery.count) == (COPY, True, 1)
+
+
 def test_without_a_copy_it_is_lost_until_its_node_returns() -> None:
     driver = saved()
     lose(driver)
@@ -487,7 +510,8 @@ def test_a_sandbox_that_is_restored_leaves_a_spot_machine_at_its_notice() -> Non
 
 def test_a_runtime_without_files_in_its_steps_gets_no_restorable_sandbox() -> None:
     driver = Driver()
-    driver.run(node("n1"), create(on_node_loss=OnNodeLoss.RESTORE, history_ms=1000))
+    driver.run(register("n1", runtimes=(RuntimeRow("vm", True, capabilities=("volumes",)),)))
+    driver.run(create(on_node_loss=OnNodeLoss.RESTORE, history_ms=1000))
     schedule(driver)
     assert driver.sandbox().state is S.PENDING
     view = NodeView(driver.machine.find_node("n1"), NO_RESOURCES, "")
