@@ -108,6 +108,7 @@ async def test_a_machine_has_no_gap_with_a_busy_disk_a_pause_a_new_agent_and_a_d
     assert (await sandbox.diff()).added == ["/a", "/busy", "/done"]
     await sandbox.pause(to_disk=True)
     await sandbox.delete()
-    steps = await harness.until_result(sandbox.history, lambda found: found[-1].kind == "end")
+    await harness.until_result(sandbox.history, lambda found: found[-1].kind == "end")
+    steps = await sandbox.history()
     assert [each.gap for each in steps if each.gap] == []
     assert await steps[-1].snapshot.files.read("/a") == "1\n2\n3\n"
