@@ -16,6 +16,7 @@ from prism_agent.data.images.worker.process import configure
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.snapshots.tree import UPPERS
 from prism_agent.data.views.archives import rechunk, write_layer
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
@@ -128,10 +129,12 @@ def _read_layers(
         if disk.stop.is_set():
             raise SandboxGoneError("the sandbox was stopped meanwhile")
 
+    if UPPERS[0] not in (tree := levels.tree(blobs)):
+        raise ImageError("the sandbox's disk is damaged: it has no root directory")
     excluded = [os.fsencode(path.strip("/")) for path in (*exclude, TRUST_DIRECTORY)]
     with contextlib.closing(ImageFiles()) as files:
         read = partial(levels.read, blobs)
-        view = View(files, base, levels.tree(blobs), read, Layout(), check_stop)
+        view = View(files, base, tree, read, Layout(), check_stop)
         try:
             yield from rechunk(write_layer(view, excluded))
         except OSError as error:

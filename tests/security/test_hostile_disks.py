@@ -120,7 +120,7 @@ async def test_a_commit_follows_no_link_on_a_disk(
     with _mounted(disk) as top:
         _replace(top / "0", of_node)
     request = image_pb2.CommitSandboxRequest(sandbox="sb-1", image="stolen:1")
-    assert "symbolic links" in (await failure(agent.images.CommitSandbox(request))).message
+    assert "disk is damaged" in (await failure(agent.images.CommitSandbox(request))).message
 
 
 async def test_special_files_and_overlay_attributes_give_nothing_of_the_node(

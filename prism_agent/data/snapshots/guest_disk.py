@@ -113,7 +113,7 @@ class GuestDisk(OpenDisk):
             if len(data) > _LISTING_BYTES_MAX:
                 raise _refused("its list of files is too long")
         guest.close(output)
-        listings, count = [], 0
+        listings, count = list[Listing](), 0
         for each in parse_listings(bytes(data), budget):
             if max(count := count + each.length, len(listings)) > _FILES_MAX:
                 raise _refused("it lists too many files")

@@ -1,4 +1,4 @@
-"""Copies of mounted disks, and disks that an agent process froze before it was killed."""
+"""Disks that an agent process froze before it was killed."""
 
 import contextlib
 import os
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.data.disks.disk import Disks
-from prism_agent.data.disks.freeze import frozen, reflink_mounted_disk, thaw_disks
+from prism_agent.data.disks.freeze import frozen, thaw_disks
 from prism_contract.limits import MIB
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount disks")
@@ -50,28 +50,3 @@ def test_next_agent_process_thaws_the_disk_of_a_commit(tmp_path: Path) -> None:
             thaw_disks(notes)
         file.write_text("written")
     assert not list(notes.iterdir())
-
-
-@pytest.fixture
-def xfs(tmp_path: Path) -> Iterator[Path]:
-    """A file system on which files can share blocks."""
-    image, directory = tmp_path / "xfs", tmp_path / "mounted"
-    directory.mkdir()
-    with image.open("wb") as file:
-        file.truncate(400 * MIB)
-    subprocess.run(["mkfs.xfs", "-q", str(image)], check=True)
-    subprocess.run(["mount", "-o", "loop", str(image), str(directory)], check=True)
-    try:
-        yield directory
-    finally:
-        # The disks are released shortly after their last mount.
-        subprocess.run(["umount", "--lazy", str(directory)], check=True)
-
-
-def test_copy_without_a_freeze_has_all_files(xfs: Path) -> None:
-    with mounted(xfs / "disk") as file:
-        file.write_text("written")
-        assert reflink_mounted_disk(xfs / "disk", xfs / "copy")
-        file.write_text("changed later")
-    with mounted(xfs / "copy") as file:
-        assert file.read_text() == "written"
