@@ -8,17 +8,16 @@ import asyncio
 import contextlib
 import threading
 from collections import deque
-from prism_agent.data.content import database
-from prism_agent.data.content.kind import Kind
-from prism_agent.data.snapshots.saving import Saved
 from collections.abc import AsyncIterator, Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.content import database
+from prism_agent.data.content.kind import Kind
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.saved_machine import ticket_of
 from prism_agent.data.disks.snapshot_disk import copy_for_sandbox
@@ -26,6 +25,7 @@ from prism_agent.data.images.image import Image
 from prism_agent.data.snapshots import machines
 from prism_agent.data.snapshots.guest_disk import ChangesRefusedError
 from prism_agent.data.snapshots.layers import SnapshotLayers
+from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import SnapshotError, SourceDisk
 from prism_agent.errors import StartError
 from prism_agent.linux.devices.pool import NO_EDITS

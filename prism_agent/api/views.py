@@ -143,12 +143,12 @@ class ViewReader:
             raise SnapshotNotFoundError(f"snapshot {plain_name(name)} was removed")
         state = self._pin(image, snapshot.blobs, snapshot.spec)
         await views.snapshots.fetch_missing_chunks(snapshot)
-        return await self._files_of_machine(state) if snapshot.is_machine else state
+        return await self._files_of_machine(state, snapshot.owner) if snapshot.is_machine else state
 
-    async def _files_of_machine(self, state: FileState) -> FileState:
+    async def _files_of_machine(self, state: FileState, owner: str) -> FileState:
         """Replace the blob of a machine with layers that have its files."""
         machines, blob_id = self._views.machines, state.blobs[0]
-        blobs = await machines.layers_of(self._owner, state.image, blob_id, self._hold)
+        blobs = await machines.layers_of(owner, state.image, blob_id, self._hold)
         return replace(state, blobs=blobs)
 
     async def with_data(
@@ -184,7 +184,7 @@ class ViewReader:
             return FileState(state.image, record.layers, state.spec)
         if record.layers:
             below = self._pin(state.image, record.layers, record.wanted.spec)
-            return await self._files_of_machine(below)
+            return await self._files_of_machine(below, split_owner(state.spec.image)[0])
         reference = record.wanted.pin or state.spec.image
         if self._views.snapshots.find(key_of(reference)) is None:
             raise WrongStateError(
