@@ -59,7 +59,7 @@ from tests.sim.data.disk import MemoryPath
 from tests.sim.data.mounts import fetch_mounts, read_mounts
 from tests.sim.data.outside import Bucket, config_of
 from tests.sim.data.processes import Process, delay, running_loop
-from tests.sim.data.recording import Exec, Recording
+from tests.sim.data.recording import Exec, Recording, is_machine
 
 #: The only file that a node keeps when it has no data.
 LOG_KEY = "/steps/key"
@@ -314,7 +314,7 @@ class Agent(Process):
             state: Any = fake(
                 handles={key: fake(record=sandbox, spec=parse_spec(sandbox.wanted.spec))},
                 batch=fake(group=group), journal=fake(directory=lambda _: MemoryPath("", {})),
-                reconciler=reconciler, perform=failure.extend,
+                reconciler=reconciler, perform=failure.extend, is_machine=is_machine,
             )  # fmt: skip
             mounted = fake(pull=lambda *_: fetch_mounts(self._mounted, sandbox))
             PullHandler(state, fake(images=self._images, mounted=mounted)).pull(key)

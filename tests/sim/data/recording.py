@@ -23,7 +23,7 @@ _RUNNING = Fake(guest=Fake(usage=Usage))
 _WAIT_S = 9.0
 
 
-async def _is_machine(_handle: object) -> bool:
+async def is_machine(_handle: object) -> bool:
     return False
 
 
@@ -56,7 +56,7 @@ class Recording:
         state: Any = Fake(
             journal=Fake(directory=self._directory),
             reconciler=Fake(sandboxes=sandboxes),
-            is_machine=_is_machine,
+            is_machine=is_machine,
         )
         self.histories = Histories(state, layers, logs, images, SecretStore(), None)
 
