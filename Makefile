@@ -161,7 +161,7 @@ vm-programs: install-dev ## Save and restore a machine with PostgreSQL, Jupyter,
 	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) PRISM_TEST_TRIPS=$(TRIPS) $(BIN)/python -m pytest -q -s \
 	  tests/integration/test_saved_programs.py
 
-cgroup2: install-dev ## Run the sandbox tests in a virtual machine with cgroup v2 (15 minutes).
+cgroup2: install-dev ## Run the sandbox tests in a virtual machine with cgroup v2 (15 minutes), or a few with KERNEL=debian12 or debian13.
 	tests/vm/run.sh $(TESTS)
 
 arm64: install-dev ## Cross-compile for ARM64, and run the tests of the C code and of sandboxes on an emulated machine.

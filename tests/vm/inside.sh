@@ -58,6 +58,7 @@ while IFS= read -r argument; do
   set -- "$@" "$argument"
 done </mnt/arguments
 cd "$repository" || exit
+echo "vm: Linux $(uname -r)"
 # System calls are several times slower here, so tests get more time.
 TMPDIR=/data python -m pytest -p no:cacheprovider -o timeout=600 "$@"
 echo $? >/mnt/status

@@ -7,8 +7,9 @@
 #
 # Environment variables:
 #   KERNEL     uml: Debian's user-mode Linux, five times as fast (the default);
-#              emulated: Debian's standard kernel in QEMU, needed for gVisor;
-#              arm64: the same on an emulated ARM64 machine. Its files are those of arm64_root.sh.
+#              debian12, debian13: the standard kernel of that release in QEMU, which gVisor needs.
+#                It is kept in build/KERNEL. The programs are still this machine's;
+#              arm64: Debian's kernel on an emulated ARM64 machine. Its files are those of arm64_root.sh.
 #   ARM64      the directory that keeps these files for the next run (build/arm64).
 #   TIMEOUT_S  seconds for the whole run (3600).
 #   MEMORY     memory of the kernel (4G, or 6G if emulated), kept in a file in TMPDIR or /dev/shm.
@@ -20,13 +21,13 @@ kernel=${KERNEL:-uml}
 
 case $kernel in
   uml) needed="linux.uml:user-mode-linux modprobe:kmod" ;;
-  emulated) needed="qemu-system-x86_64:qemu-system-x86 modprobe:kmod cpio:cpio" ;;
+  debian12 | debian13) needed="xz:xz-utils qemu-system-x86_64:qemu-system-x86 modprobe:kmod cpio:cpio" ;;
   arm64)
-    needed="qemu-system-aarch64:qemu-system-arm aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu"
+    needed="xz:xz-utils qemu-system-aarch64:qemu-system-arm aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu"
     needed="$needed /usr/aarch64-linux-gnu/lib/ld-linux-aarch64.so.1:libc6-dev-arm64-cross modprobe:kmod cpio:cpio"
     ;;
   *)
-    echo "vm: KERNEL must be uml, emulated or arm64, not $kernel" >&2
+    echo "vm: KERNEL must be uml, debian12, debian13 or arm64, not $kernel" >&2
     exit 2
     ;;
 esac
@@ -44,7 +45,7 @@ elif [ $# -eq 0 ] && [ "$kernel" = arm64 ]; then
     tests/unit/agent/guest/supervisor/test_supervisor.py tests/unit/agent/network/test_relay.py \
     tests/unit/agent/linux/test_seccomp.py
 elif [ $# -eq 0 ]; then
-  set -- -k gvisor tests/integration/agent/suite/test_sandboxes.py tests/security/test_gvisor.py
+  set -- tests/integration/test_kernel.py
 fi
 
 [ "${SYSTEM:-}" = none ] || needed="$needed mkfs.erofs:erofs-utils"
@@ -87,7 +88,7 @@ if [ "$system" = none ]; then
   truncate -s 1M "$system"
 elif [ ! -e "$system" ]; then
   mkfs.erofs --quiet "$system.new" "${root%/}/usr" --exclude-regex="^share/(doc|locale|man)$" \
-    --exclude-regex="^(lib|local)/(cuda[^/]*|debug|google-cloud-sdk|jvm|llvm[^/]*|modules)$"
+    --exclude-regex="^(lib|local)/(chromium|cuda[^/]*|debug|google-cloud-sdk|jvm|llvm[^/]*|modules)$"
   mv "$system.new" "$system"
 fi
 
@@ -101,13 +102,20 @@ if [ "$kernel" = uml ]; then
 else
   if [ "$kernel" = arm64 ]; then
     tests/vm/unpack_kernel.sh "$scratch" "$root"
-    machine="qemu-system-aarch64 -M virt -cpu neoverse-n1" console=ttyAMA0
+    machine="qemu-system-aarch64 -M virt -cpu neoverse-n1 -smp 2" console=ttyAMA0
   else
-    tests/vm/unpack_kernel.sh "$scratch"
-    machine="qemu-system-x86_64 -cpu max" console=ttyS0
+    [ "$kernel" = debian12 ] && suite=bookworm || suite=trixie
+    if [ ! -e "build/$kernel/initrd" ]; then
+      rm -rf "build/$kernel"
+      mkdir -p "build/$kernel"
+      tests/vm/unpack_kernel.sh "build/$kernel" "$suite"
+    fi
+    cp -a "build/$kernel/." "$scratch"
+    # The machine's clock counts instructions, so slow emulation does not make time limits expire.
+    machine="qemu-system-x86_64 -cpu max -icount shift=0" console=ttyS0
   fi
   # shellcheck disable=SC2086
-  set -- $machine -accel tcg,thread=multi,tb-size=1024 -smp 2 -m "${MEMORY:-6G}" \
+  set -- $machine -accel tcg,tb-size=1024 -m "${MEMORY:-6G}" \
     -kernel "$scratch/vmlinuz" -initrd "$scratch/initrd" -append "console=$console panic=-1 $*" \
     -virtfs "local,path=$root",mount_tag=root,security_model=none,readonly=on,multidevs=remap \
     -drive "file=$system,format=raw,if=virtio,readonly=on" \

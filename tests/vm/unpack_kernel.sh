@@ -1,30 +1,31 @@
 #!/bin/sh
 # Downloads Debian's standard kernel into a directory, without installing it:
-# tests/vm/unpack_kernel.sh DIRECTORY [ROOT]
+# tests/vm/unpack_kernel.sh DIRECTORY SUITE|ROOT
 #
-# With ROOT, the kernel and BusyBox are copied from the system in that directory.
+# SUITE is a release, such as trixie. With an absolute path ROOT,
+# the kernel and BusyBox are copied from the system in that directory.
 # The directory then has vmlinuz, its modules in lib/modules, and an initrd that mounts this machine's
 # files as the root, by 9P, and runs inside.sh.
 set -eu
+repository=$(realpath "$(dirname "$0")/../..")
 cd "$1"
 
-if [ $# -gt 1 ]; then
+if [ -d "$2" ]; then
   mkdir bin lib
   cp -a "$2/boot" .
   cp -a "$2/lib/modules" lib/
   cp "$2/bin/busybox" bin/
 else
-  package=$(apt-cache depends linux-image-amd64 | sed -n 's/.*Depends: \(linux-image-[^ ]*\)$/\1/p' | head -n 1)
-  apt-get download -q -o APT::Sandbox::User=root "$package" busybox-static >/dev/null
-  for file in ./*.deb; do
-    dpkg-deb -x "$file" .
-    rm "$file"
-  done
+  "$repository/deploy/unpack_debian.sh" "$2" . busybox-static \
+    '?reverse-depends(?exact-name(linux-image-amd64))'
+  # From Debian 13 on, packages have these directories in /usr.
+  [ -d lib ] || mv usr/lib usr/bin .
 fi
 mv boot/vmlinuz-* vmlinuz
 version=$(ls lib/modules)
-echo "vm: Linux $version"
 PATH="$PATH:/sbin:/usr/sbin"
+# depmod would decompress thousands of drivers for hardware that the machine does not have.
+(cd "lib/modules/$version/kernel" && rm -rf sound drivers/gpu drivers/media drivers/net/*/)
 depmod -b "$PWD" "$version"
 
 mkdir -p initrd.files/bin initrd.files/modules initrd.files/root
@@ -34,7 +35,7 @@ for module in virtio_pci 9pnet_virtio 9p overlay; do
   modprobe -d "$PWD" -S "$version" --show-depends "$module"
 done | awk '$1 == "insmod" && !seen[$2]++ { print $2 }' | while read -r file; do
   # The numbers keep the order in which the modules must be loaded.
-  cp "$file" "initrd.files/modules/$number"
+  xz -dcf "$file" >"initrd.files/modules/$number"
   number=$((number + 1))
 done
 cat >initrd.files/init <<'EOF'
