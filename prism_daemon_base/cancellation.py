@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeVar
 
 Result = TypeVar("Result")
@@ -48,6 +49,8 @@ async def join_thread(
     except asyncio.CancelledError:
         if stop is not None:
             stop()
-        await asyncio.wait({work})
+        while not work.done():
+            with suppress(asyncio.CancelledError):  # a server that stops cancels its calls again
+                await asyncio.wait({work})
         work.exception()  # otherwise asyncio would log it
         raise

@@ -63,6 +63,7 @@ KINDS: Final = (
     Kind("test", 20),
     Kind("test-full", 60),
     Kind("chaos", 60, needs_root=True),
+    Kind("soak", 20, needs_root=True),
     Kind("regions", 20, needs_root=True),
     Kind("nemesis", 20, ("SECONDS=20",), needs_root=True),
     Kind("kills", 20, ("KILLS=50", "RUNTIME=both"), needs_root=True),

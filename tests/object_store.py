@@ -2,9 +2,11 @@
 
 import contextlib
 import functools
+import io
 import logging
 import os
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -23,7 +25,7 @@ class ObjectStore:
         url: For --object-store.
         fault: What happens to the reads of packs: "", "breaks", "hangs" or "lies". With "refuses",
             writes and removals fail instead. With "holds", the record of a folder waits for `go`.
-            With "away", all requests get the status 503.
+            With "away", all requests get the status 503. With "slow", each takes 1.5 s longer.
         fault_at: If set, only reads with these bytes fail, and exactly there.
         requests: Number of all requests.
         written_bytes: Size of all objects that were written.
@@ -39,6 +41,8 @@ class ObjectStore:
         self.fault_at = b""
         self.requests = self.written_bytes = 0
         self.go = threading.Event()
+        #: A list of moto fails if another thread removes an object meanwhile.
+        self._lock = threading.Lock()
 
     def bucket(self) -> Bucket:
         return Bucket(parse_location(self.url, "url"))
@@ -52,6 +56,14 @@ class ObjectStore:
         """Return the sizes of all objects, by FOLDER/NAME."""
         return self._whole_bucket.sizes("prism")
 
+    def sizes(self) -> dict[str, int]:
+        """Return the sizes of all objects without a request, so also during a fault."""
+        from moto.core import DEFAULT_ACCOUNT_ID
+        from moto.s3.models import s3_backends
+
+        keys = s3_backends[DEFAULT_ACCOUNT_ID]["aws"].buckets[self._name].keys
+        return {name: sum(it.size for it in versions) for name, versions in [*dict.items(keys)]}
+
     def folders(self) -> set[str]:
         return {key.partition("/")[0] for key in self.objects()}
 
@@ -61,6 +73,8 @@ class ObjectStore:
     def __call__(self, request: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         method, fault = request["REQUEST_METHOD"], self.fault
         self.requests += 1
+        if fault == "slow":
+            time.sleep(1.5)
         if fault == "away":
             request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
             start("503 Service Unavailable", [])
@@ -73,8 +87,11 @@ class ObjectStore:
             return
         if fault == "holds" and method == "PUT" and request["PATH_INFO"].endswith(".json"):
             self.go.wait()
-        self.written_bytes += int(request.get("CONTENT_LENGTH") or 0)
-        with contextlib.closing(self._app(request, start)) as parts:
+        size = int(request.get("CONTENT_LENGTH") or 0)
+        self.written_bytes += size
+        if size:  # a client that is frozen must not hold the lock
+            request["wsgi.input"] = io.BytesIO(request["wsgi.input"].read(size))
+        with self._lock, contextlib.closing(self._app(request, start)) as parts:
             data = b"".join(parts)
         if method != "GET" or "HTTP_RANGE" not in request or self.fault_at not in data:
             yield data
@@ -90,14 +107,14 @@ class ObjectStore:
 
 
 @contextlib.contextmanager
-def run_object_store() -> Iterator[ObjectStore]:
-    """Serve a new bucket on the loopback interface. Agents that start meanwhile may use it."""
+def run_object_store(host: str = "127.0.0.1") -> Iterator[ObjectStore]:
+    """Serve a new bucket. Agents that start meanwhile may use it."""
     from werkzeug.serving import make_server
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
     store = ObjectStore()
-    server = make_server("127.0.0.1", 0, store, threaded=True)
-    store.listen(f"127.0.0.1:{server.port}")
+    server = make_server(host, 0, store, threaded=True)
+    store.listen(f"{host}:{server.port}")
     thread = threading.Thread(target=server.serve_forever, args=(0.02,))
     thread.start()
     try:

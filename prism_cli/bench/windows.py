@@ -66,6 +66,7 @@ class Windows:
             "episodes_per_s": tally.graded / took_s,
             "commands_per_s": len(tally.latencies_s.get("command", ())) / took_s,
             "restored": tally.restored,
+            "regraded": tally.regraded,
             "wrong": len(tally.wrong),
         }
         for operation, values in tally.latencies_s.items():
@@ -94,7 +95,7 @@ def _describe(window: Round, tally: Tally, usage: Mapping[str, Usage]) -> str:
         f"{shown['elapsed_s']} s: {shown['episodes_per_s']} episodes/s, "
         f"{shown['commands_per_s']} commands/s, {tally.restored} restored, "
         f"{tally.errors.total()} errors, {len(tally.wrong)} wrong",
-        *(f"error: {count} {reason}" for reason, count in tally.errors.items()),
+        *(f"error: {count} {key}: {tally.messages[key]}" for key, count in tally.errors.items()),
         *(f"wrong: {text}" for text in tally.wrong),
         *(
             f"{name:{width}}  p50 {shown[f'{name}_p50_ms']} ms, p99 {shown[f'{name}_p99_ms']} ms"

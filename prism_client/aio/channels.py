@@ -22,6 +22,9 @@ from prism_contract.rpc.channels import (
 from prism_contract.rpc.trust import Authorities, UntrustedError, fetch_authority
 
 _HEAD_START_S: Final = 0.25
+#: A channel without calls closes its connection after this time, and opens one when it is needed.
+#: Tracebacks keep a discarded channel alive until Python collects cycles, which can take hours.
+IDLE_TIMEOUT_MS: Final = 20_000
 #: A client leaves a silent node early, because a control node can take its calls: after 2 s without
 #: TCP's acknowledgements, or 14 s without an answer, which is before the node counts as lost.
 _NODE_OPTIONS: Final[dict[str, Any]] = dict(CHANNEL_OPTIONS) | {
@@ -148,6 +151,7 @@ def open_channel(
     """Return a channel that adds metadata to its calls. It uses TLS if authorities are given."""
     # With its own subchannel pool, a new channel does not reuse an old one's broken connection.
     options: tuple[tuple[str, Any], ...] = (*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1))
+    options += (("grpc.client_idle_timeout_ms", IDLE_TIMEOUT_MS),)
     is_socket = address.startswith(SOCKET_PREFIX)
     if authorities is None or is_socket:
         channel = grpc.aio.insecure_channel(address, options=options)

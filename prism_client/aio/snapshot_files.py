@@ -16,7 +16,8 @@ from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
 from prism_client.aio.options import check_text
 from prism_client.errors import ClientError
-from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_client.failures import Deadline
+from prism_contract.errors import DeadlineError, InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.limits import MIB
 
 Format = Literal["tar", "patch", "text-patch"]
@@ -40,6 +41,7 @@ async def _stream(
 ) -> AsyncGenerator[Any, None]:
     """Yield the responses of a call. The call is retried only before its first response."""
     reconnection, has_begun = Reconnection(connection), False
+    deadline = Deadline(connection.timeout_s)
     while True:
         # The node may first have to scan a sandbox, or to fetch a snapshot.
         responses: Any = connection.stream(method, request, idle_timeout_s=_timeout_s(connection))
@@ -52,7 +54,9 @@ async def _stream(
         except PrismError as error:
             if has_begun:
                 raise
-            await reconnection.wait(error)
+            # The call has no deadline, so a control node waits only a minute for a recovery.
+            if not (isinstance(error, DeadlineError) and error.cause and deadline.left_s):
+                await reconnection.wait(error)
 
 
 def _timeout_s(connection: Connection) -> float:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import Any, Final
+from weakref import WeakSet
 
 import grpc
 import grpc.aio
@@ -12,6 +13,8 @@ from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
 from prism_contract.rpc.trust import Authorities
 
+#: Ends the connection of a replaced channel that a traceback keeps alive.
+_POOL_IDLE_TIMEOUT: Final = ("grpc.client_idle_timeout_ms", 60_000)
 #: Options of every channel.
 CHANNEL_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.max_receive_message_length", limits.MESSAGE_BYTES_MAX),
@@ -145,12 +148,12 @@ class ChannelPool:
         self, role: PeerRole = PeerRole.CONTROL, options: Sequence[tuple[str, Any]] = ()
     ) -> None:
         self._role = role
-        self._options = (*CHANNEL_OPTIONS, *options)
+        self._options = tuple(dict((*CHANNEL_OPTIONS, _POOL_IDLE_TIMEOUT, *options)).items())
         self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
         #: The certificate that these channels use. After it has expired, they cannot reconnect.
         self._certificate = tls.current_certificate()
-        #: Channels that use previous certificates. Calls may still be in progress on them.
-        self._old_channels: list[grpc.aio.Channel] = []
+        #: Channels that use previous certificates. gRPC closes each when its last user is gone.
+        self._old_channels: WeakSet[grpc.aio.Channel] = WeakSet()
 
     def get(self, address: str, node: str = "") -> grpc.aio.Channel:
         """Return the channel to an address, and open it at first use.
@@ -161,7 +164,7 @@ class ChannelPool:
         """
         certificate = tls.current_certificate()
         if certificate is not self._certificate:
-            self._old_channels += self._channels.values()
+            self._old_channels.update(self._channels.values())
             self._certificate, self._channels = certificate, {}
         channel = self._channels.get((address, node))
         if channel is None:
@@ -172,6 +175,6 @@ class ChannelPool:
     async def close(self) -> None:
         """Close all channels. Calls in progress are cancelled."""
         channels = [*self._old_channels, *self._channels.values()]
-        self._old_channels, self._channels = [], {}
+        self._old_channels, self._channels = WeakSet(), {}
         for channel in channels:
             await channel.close()

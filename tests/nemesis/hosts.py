@@ -40,6 +40,7 @@ class Host(Machine):
         self.flags: tuple[str, ...] = ("--insecure",)
         self.module = "prism_control.main"
         self.log = directory / f"{self.name}.log"
+        self.disk_bytes = DISK_BYTES
         self._disk = directory / self.name
         self.data = self._disk / "data"
         self._ballast = self._disk / "ballast"
@@ -49,7 +50,7 @@ class Host(Machine):
     def build(self) -> None:
         """Create the disk, and the namespace with its link to the bridge."""
         self._disk.mkdir()
-        size = f"size={DISK_BYTES},mode=700"
+        size = f"size={self.disk_bytes},mode=700"
         run("mount", "-t", "tmpfs", "-o", size, "prism-nemesis", str(self._disk))
         super().build()
 
@@ -87,6 +88,13 @@ class Host(Machine):
             self._process.wait()
             self._process = None
 
+    def stop(self) -> int:
+        """End the node with SIGTERM, and return its exit status."""
+        process, self._process = self._process, None
+        assert process is not None
+        process.terminate()
+        return process.wait(START_TIMEOUT_S)
+
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the node.
 
@@ -94,6 +102,11 @@ class Host(Machine):
         """
         if self._process is not None:
             self._process.send_signal(number)
+
+    @property
+    def pid(self) -> int | None:
+        """The id of the process; None after `kill`."""
+        return self._process.pid if self._process else None
 
     @property
     def is_running(self) -> bool:

@@ -1,11 +1,14 @@
 """RestoreSandbox: gives a sandbox the files of a snapshot."""
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_contract.errors import WrongStateError
+from prism_contract.errors import DeadlineError, NodeUnreachableError, PrismError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, add_owner
 from prism_contract.names import validate_name
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, row_of
@@ -25,8 +28,12 @@ from prism_control.data.histories.protection import raise_if_recovered
 from prism_control.data.histories.steps import save_step
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.state.commands import RestoreSandbox
+from prism_control.state.history_handlers import HISTORY_UNREACHABLE
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow, is_recovering_from_history
+
+#: The errors of a node or an object store that is away.
+_OUTAGES: Final = (DeadlineError.reason, HISTORY_UNREACHABLE, "OBJECT_STORE_FAILED")
 
 
 def check_restore(request: pb.RestoreSandboxRequest) -> None:
@@ -52,7 +59,8 @@ async def restore(
         row = find_exact_sandbox(machine, request.sandbox)
         row = await _check_recovery(api, row, deadline_s)
         name = add_owner(image_owner(machine), SNAPSHOT + request.snapshot)
-        await save_step(api, name, copies.pulling)
+        with _retry_outages(row):
+            await save_step(api, name, copies.pulling)
         pin = _find_snapshot(api.machine(), request.snapshot, row)
         await waiter.wait_if_starting(row, time_left_s(context))
         if (api.machine().sandbox_by_id(row.id) or row).generation != row.generation:
@@ -85,8 +93,21 @@ async def _check_recovery(api: ApiContext, row: SandboxRow, deadline_s: float) -
     row = api.machine().sandbox_by_id(row.id) or row
     if is_recovering_from_history(row):
         row = await SandboxWaiter(api).wait_ready(row.id, deadline_s)
-    await raise_if_recovered(api, row)
+    with _retry_outages(row):
+        await raise_if_recovered(api, row)
     return row
+
+
+@contextmanager
+def _retry_outages(row: SandboxRow) -> Iterator[None]:
+    """Make the client retry. A restore completes a recovery, so a second fault must not end it."""
+    try:
+        yield
+    except PrismError as error:
+        if row.recovery is None or error.reason not in _OUTAGES:
+            raise
+        text = f"sandbox {row.name} cannot be restored yet: {error.message}"
+        raise NodeUnreachableError(text, retry_after_s=1.0) from None
 
 
 def _find_snapshot(machine: Machine, name: str, row: SandboxRow) -> str:

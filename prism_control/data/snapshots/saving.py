@@ -1,5 +1,7 @@
 """Lets a node save the disk of a sandbox, for a snapshot or for forks."""
 
+import asyncio
+
 from msgspec.structs import replace
 from prism.snapshot.v1 import snapshot_pb2 as pb
 
@@ -15,7 +17,7 @@ from prism_control.data import records
 from prism_control.data.snapshots.messages import snapshots_of
 from prism_control.encoding.rows import assignment_proto
 from prism_control.state.machine import Machine
-from prism_control.state.model import SandboxRow, SandboxState
+from prism_control.state.model import SandboxRow, SandboxState, is_recovering_from_history
 from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import FinishSave
 from prism_daemon_base.objects import known_as, object_reference
@@ -31,6 +33,9 @@ async def find_source_sandbox(
         WrongStateError: It has no disk.
     """
     sandbox = find_exact_sandbox(machine, reference)
+    if is_recovering_from_history(sandbox):  # its next node reports the recovery
+        deadline_s = asyncio.get_running_loop().time() + left_s
+        sandbox = await SandboxWaiter(api).wait_ready(sandbox.id, deadline_s)
     sandbox = await SandboxWaiter(api).wait_if_starting(sandbox, left_s)
     node = machine.node(sandbox.node_id)
     if node is None or sandbox.state in (SandboxState.LOST, SandboxState.DELETED):

@@ -1,0 +1,83 @@
+"""A client waits for a long recovery, and keeps no connections that it has given up."""
+
+import asyncio
+import gc
+import weakref
+from collections.abc import AsyncIterator
+from contextlib import nullcontext
+from unittest.mock import AsyncMock, Mock
+
+import grpc.aio
+import pytest
+from prism.snapshot.v1 import files_pb2
+
+from prism_client.aio import channels
+from prism_client.aio.snapshot_files import list_changes
+from prism_client.failures import to_typed
+from prism_contract.causes import Condition
+from prism_contract.errors import DeadlineError
+from prism_contract.rpc import tls
+from prism_contract.rpc.channels import ChannelPool
+from prism_contract.rpc.status import RemoteError, to_status
+
+
+@pytest.mark.parametrize("timeout_s", [0, 600])
+async def test_a_diff_waits_for_a_recovery_until_the_timeout_of_its_client(timeout_s: int) -> None:
+    late = Condition("a", "SCHEDULED", "NODE_LOST").explain(DeadlineError("a minute has passed"))
+    errors = [to_typed(RemoteError(to_status(late)))]
+
+    async def stream(*_: object, **__: object) -> AsyncIterator[files_pb2.ListChangesResponse]:
+        if errors:
+            raise errors.pop()
+        yield files_pb2.ListChangesResponse()
+
+    with nullcontext() if timeout_s else pytest.raises(DeadlineError):
+        await list_changes(Mock(stream=stream, timeout_s=timeout_s), files_pb2.ListChangesRequest())
+
+
+async def test_a_channel_without_calls_closes_its_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(channels, "IDLE_TIMEOUT_MS", 1000)
+    server = grpc.aio.server()
+    channel = channels.open_channel(
+        f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}", None, ()
+    )
+    await server.start()
+    try:
+        with pytest.raises(grpc.RpcError, match="UNIMPLEMENTED"):
+            await channel.unary_unary("/a/b")(b"", wait_for_ready=True)
+        async with asyncio.timeout(60):
+            while channel.get_state() is not grpc.ChannelConnectivity.IDLE:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+    finally:
+        await channel.close()
+        await server.stop(None)
+
+
+async def test_a_pool_drops_the_channel_of_an_old_certificate_and_its_calls_go_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def echo(requests: AsyncIterator[bytes], _: object) -> AsyncIterator[bytes]:
+        async for request in requests:
+            yield request
+
+    methods = {"b": grpc.stream_stream_rpc_method_handler(echo)}
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("a", methods)])
+    address, pool = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}", ChannelPool()
+    await server.start()
+    try:
+        old = weakref.ref(pool.get(address))
+        call = pool.get(address).stream_stream("/a/b")(wait_for_ready=True)
+        await call.write(b"before")
+        monkeypatch.setattr(tls, "current_certificate", Mock)
+        monkeypatch.setattr("prism_contract.rpc.channels.open_channel", lambda *_: AsyncMock())
+        pool.get(address)
+        gc.collect()
+        assert old() is None
+        await call.write(b"after")
+        await call.done_writing()
+        assert [it async for it in call] == [b"before", b"after"]
+    finally:
+        await pool.close()
+        await server.stop(None)

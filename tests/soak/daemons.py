@@ -1,0 +1,86 @@
+"""Starts the real daemons with shorter retention times, and with a planted bug if one is wanted.
+
+Leases, elections and timeouts keep their real values. As a program, this module runs prismd.
+"""
+
+import asyncio
+import os
+from datetime import timedelta
+from typing import Any, Final
+from unittest import mock
+
+#: Environment variables: the seconds that stand for an hour of retention, and the planted bug.
+HOUR, PLANT = "SOAK_HOUR_S", "SOAK_PLANT"
+#: How long a certificate is valid, and its age at the renewal.
+CERTIFICATE_S, RENEWAL_S = 600, 60
+#: Longer than a call may take, because its retries need their request id.
+_REQUESTS_MS: Final = 240_000
+
+
+def _replace(module: str, **values: object) -> None:
+    """Replace attributes before other modules import them. Fails if one does not exist."""
+    mock.patch.multiple(module, **values).start()  # type: ignore[call-overload]
+
+
+def _shorten_certificates() -> None:
+    from prism_daemon_base.certificates import CLOCK_SKEW, Validity
+
+    _replace(
+        "prism_daemon_base.certificates",
+        DEFAULT_VALIDITY=Validity(timedelta(seconds=CERTIFICATE_S), CLOCK_SKEW),
+        RENEW_S=CERTIFICATE_S - RENEWAL_S,
+    )
+
+
+def run_control_node() -> None:
+    _shorten_certificates()
+    _replace("prism_control.state.logs", OPEN_MS=500 * int(os.environ[HOUR]))
+    _replace("prism_control.state.requests", REQUEST_KEPT_MS=_REQUESTS_MS)
+    _replace("prism_control.state.tables", TOMBSTONE_KEPT_MS=_REQUESTS_MS)
+    _replace("prism_control.node.own_authority", _RENEWAL_CHECK_INTERVAL_S=5)
+    _replace("prism_control.data.histories.steps", _STEP_SNAPSHOT_TTL_MS=60_000)
+    if "loss" in os.environ[PLANT]:  # `sync` does not wait for the replica
+        _replace("prism_control.data.histories.protection", _has_segments=lambda *_: True)
+    from prism_control.main import main
+
+    main()
+
+
+def run_agent() -> None:
+    _shorten_certificates()
+    if "leak" in os.environ[PLANT]:
+        _leak_with_each_call()
+    if "loss" in os.environ[PLANT]:
+        _send_steps_late()
+    from prism_agent.main import main
+
+    main()
+
+
+def _leak_with_each_call() -> None:
+    from prism_agent.sandboxes.history.recorder import Recorder
+
+    original, leaked = Recorder.raise_if_recovered, []
+
+    def leak(*arguments: Any) -> None:
+        leaked.append((os.open(os.devnull, os.O_RDONLY), os.urandom(64 * 1024)))
+        original(*arguments)
+
+    mock.patch.object(Recorder, "raise_if_recovered", leak).start()
+
+
+def _send_steps_late() -> None:
+    """Alone this is no bug. It lets a short run meet the moment in which steps have one replica."""
+    from prism_agent.data.logs.sending import Sender
+
+    original = vars(Sender)["_send_next"]
+
+    async def send(sender: Sender) -> None:
+        await asyncio.sleep(10)
+        await original(sender)
+
+    mock.patch.object(Sender, "_send_next", send).start()
+
+
+if __name__ == "__main__":
+    run_control_node()

@@ -1,0 +1,156 @@
+"""The work of a run: `prismctl bench episodes` for each project, and checks of old histories."""
+
+import asyncio
+import json
+import secrets
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from prism.project.v1 import project_pb2
+
+from prism_client import AsyncPrism, NotFoundError, PrismError
+from tests.soak.cluster import SoakCluster
+from tests.soak.journal import Journal
+
+#: A call hangs if it takes longer. It may have to wait for several faults in a row.
+HANG_S: Final = 200
+_Result = TypeVar("_Result")
+
+
+class Trainer:
+    """One process of `prismctl bench episodes`, for the whole run."""
+
+    def __init__(self, name: str, journal: Journal, *flags: str) -> None:
+        self.name, self._journal, self._flags = name, journal, flags
+        self.project = "hostile" if name == "hostile" else "honest"
+        self._file = journal.directory / f"{name}.json"
+        self._is_stopping = False
+
+    async def start(self, cluster: SoakCluster) -> None:
+        request = project_pb2.CreateProjectRequest(name=self.project, request_id=self.project)
+        await cluster.call(lambda it: it.projects.CreateProject, request)
+        with self._file.with_suffix(".log").open("a") as log:
+            self._process = await asyncio.create_subprocess_exec(
+                sys.executable, "-um", "tests.soak.trainer", f"--request-timeout={2 * HANG_S}s",
+                "bench", "episodes", "--seconds=30d", f"--hang-after={HANG_S}s",
+                f"--json={self._file}", *self._flags,
+                env=cluster.environment | {"PRISM_PROJECT": self.project},
+                stdin=asyncio.subprocess.PIPE, stdout=log, stderr=asyncio.subprocess.PIPE,
+            )  # fmt: skip
+
+    async def watch(self) -> None:
+        """Report errors and wrong results until the process ends."""
+        journal = self._journal
+        assert self._process.stderr
+        with self._file.with_suffix(".log").open("ab", buffering=0) as log:
+            async for raw in self._process.stderr:
+                log.write(raw)
+                line = raw.decode(errors="replace")
+                if line.startswith(("  wrong:", "Traceback", "error:")):
+                    journal.fail(f"{self.name}: {line.strip()}")
+                elif line.startswith("  error:"):
+                    journal.note(f"{self.name}: {line.strip()}")
+                    if self.project == "honest":
+                        journal.wants_evidence.set()
+        await self._process.wait()
+        assert self._is_stopping, f"prismctl has ended early: see {log.name}"
+
+    def stop(self) -> None:
+        """Start no more episodes."""
+        assert self._process.stdin
+        self._is_stopping = True
+        self._process.stdin.close()
+
+    def totals(self) -> dict[str, float]:
+        """Return the numbers up to the last window."""
+        whole: Any = {"figures": {}, "errors": {}}
+        with suppress(FileNotFoundError, IndexError):
+            whole = json.loads(self._file.read_text())["workloads"][0]["rounds"][0]
+        names = ("graded", "restored", "regraded", "wrong")
+        totals = {it: whole["figures"].get(it, 0) for it in names}
+        return totals | {"errors": sum(whole["errors"].values())}
+
+
+def has_too_many_errors(*totals: dict[str, float]) -> bool:
+    errors, graded = (sum(it[name] for it in totals) for name in ("errors", "graded"))
+    return 1000 * errors > graded + errors
+
+
+class Auditor:
+    """Checks that finished histories keep their synced steps, and that they expire.
+
+    They share logs with episodes that expire earlier, so they are archived and copied meanwhile.
+    """
+
+    def __init__(self, prism: AsyncPrism, journal: Journal, hour_s: int) -> None:
+        self._prism, self._journal, self._hour_s = prism, journal, hour_s
+        self.kept = self.expired = 0
+        self.is_stopping = False
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            while not self.is_stopping:
+                group.create_task(self._report(self._check_kept))
+                group.create_task(self._report(self._check_expiry))
+                await asyncio.sleep(self._hour_s)
+
+    async def _report(self, check: Callable[[str], Awaitable[None]]) -> None:
+        name = f"audit-{secrets.token_hex(4)}"
+        try:
+            await check(name)
+        except (PrismError, AssertionError, TimeoutError) as error:
+            self._journal.fail(f"the history {name}: {check.__name__}: {error!r}")
+
+    async def _record(self, text: str, history_s: int) -> tuple[str, int]:
+        """Return the id of a deleted sandbox, and a synced step whose file `a` has the text."""
+        # Without `async with`: after Ctrl-C, the delete would wait for a cluster that has ended.
+        sandbox = await self._prism.create(name=text, on_node_loss="restore", history=history_s)
+
+        async def write() -> int:
+            await sandbox.files.write("a", text)
+            return await sandbox.sync()
+
+        number = await _despite_faults(write)
+        await sandbox.delete()
+        return sandbox.id, number
+
+    async def _check_kept(self, text: str) -> None:
+        key, number = await self._record(text, 86_400)
+        await asyncio.sleep(3 * self._hour_s)
+
+        async def read() -> str:
+            steps = await self._prism.history(key, first=number)
+            if not steps or steps[0].number != number:  # a list leaves out unreachable streams
+                raise PrismError(f"{key}: the synced step {number} is lost")
+            return await steps[0].snapshot.files.read("a")
+
+        assert await _despite_faults(read) == text, f"{key}: step {number} has wrong files"
+        self.kept += 1
+        with suppress(NotFoundError):  # a retry, after the leader has died
+            await _despite_faults(lambda: self._prism.histories.delete(key), "WRONG_STATE")
+
+    async def _check_expiry(self, text: str) -> None:
+        key, _ = await self._record(text, self._hour_s)
+        end_s = time.monotonic() + self._hour_s + HANG_S
+        with suppress(NotFoundError):
+            while True:
+                await asyncio.sleep(self._hour_s)
+                await _despite_faults(lambda: self._prism.histories.get(key))
+                assert time.monotonic() < end_s, f"{key} does not expire"
+        self.expired += 1
+
+
+async def _despite_faults(call: Callable[[], Awaitable[_Result]], *reasons: str) -> _Result:
+    """Repeat a call after errors of the cluster and those with `reasons`, for `HANG_S` at most."""
+    end_s = time.monotonic() + HANG_S
+    while True:
+        try:
+            return await asyncio.wait_for(call(), HANG_S)
+        except PrismError as error:
+            is_temporary = error.origin == "cluster" or error.reason in reasons
+            if not is_temporary or time.monotonic() > end_s:
+                raise
+        await asyncio.sleep(2)

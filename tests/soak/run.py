@@ -1,0 +1,252 @@
+"""Runs episodes on a real cluster under overlapping faults (docs/soak.md). Needs root."""
+
+import argparse
+import asyncio
+import json
+import logging
+import math
+import os
+import random
+import signal
+import sys
+import time
+import traceback
+from collections import deque
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+from prism_client import AsyncPrism
+from tests.integration.harness import ROOT
+from tests.nemesis.network import enter_namespaces
+from tests.soak import daemons, plots
+from tests.soak.alerts import Alerts, run_prometheus
+from tests.soak.cluster import soak_cluster
+from tests.soak.faults import plan_round, run_lane
+from tests.soak.journal import Journal
+from tests.soak.load import HANG_S, Auditor, Trainer, has_too_many_errors
+from tests.soak.resources import COST, Meter, Sample, find_growth, limits_of
+
+#: From this length on, a run has longer rounds and retention times.
+_LONG_MINUTES: Final = 15
+#: How long the cluster may need to clean up. A leak stays, however long the test waits.
+_SETTLE_S: Final = 150
+#: The mean of `make_script`. Commands are counted, because episodes end in bursts.
+_COMMANDS_PER_EPISODE: Final = 51
+#: How often the state of the cluster is saved at most, and the pause after each time.
+_EVIDENCE_MAX, _EVIDENCE_PAUSE_S = 20, 60
+
+
+class Soak:
+    """A run: a quiet period, rounds of faults with a calm period after each, and the cleanup."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options, self._is_long = options, options.minutes >= _LONG_MINUTES
+        #: The time that stands for an hour of retention, between samples, and of a calm period.
+        self._hour_s, self._sample_s, self._calm_s = (20, 5, 90) if self._is_long else (8, 3, 24)
+        self.journal = journal = Journal(options.directory)
+        self._alerts = Alerts(journal)
+        self._samples: list[Sample] = []
+        self._limits: Sample = {}
+        #: The cost of an episode is measured only under full load, and without faults.
+        self._calm_since_s = math.inf
+        flags = [f"--seed={options.seed}", f"--history={self._hour_s}s"]
+        flags += (f"--time-scale={options.time_scale}", f"--window={2 * self._sample_s}s")
+        # Episodes that sync stand still while the store is away, so they get slots of their own.
+        many, some, few = (f"--concurrency={options.concurrency // it or 1}" for it in (1, 2, 4))
+        self._trainers = (
+            Trainer("honest", journal, *flags, many),
+            Trainer("syncing", journal, *flags, some, "--sync-every=5"),
+            Trainer("hostile", journal, *flags, few),
+        )
+
+    async def run(self) -> None:
+        options = self._options
+        async with soak_cluster(options.directory, options.store == "yes", self._hour_s) as cluster:
+            self._cluster, self._meter = cluster, Meter(cluster)
+            try:
+                with run_prometheus(cluster):
+                    async with asyncio.TaskGroup() as group:
+                        watchers = self._alerts.watch(), self._sample(), self._save_evidence()
+                        tasks = [group.create_task(it) for it in watchers]
+                        await self._run_load()
+                        await self._require_none("left at the end", self._find_leftovers)
+                        for task in tasks:
+                            task.cancel()
+            except Exception:  # noqa: BLE001
+                self.journal.fail(f"the run cannot go on:\n{traceback.format_exc()}")
+            if self.journal.failures:
+                await cluster.save_evidence(options.directory / "evidence-end")
+
+    def _connect(self, project: str) -> AsyncPrism:
+        api, token = self._cluster.api, self._cluster.token
+        return AsyncPrism(api, token=token, project=project, request_timeout=HANG_S)
+
+    async def _run_load(self) -> None:
+        journal = self.journal
+        async with (
+            self._connect("honest") as prism,
+            asyncio.timeout(None) as deadline,
+            asyncio.TaskGroup() as group,
+        ):
+            for trainer in self._trainers:
+                await trainer.start(self._cluster)
+                group.create_task(trainer.watch())
+            auditor = Auditor(prism, journal, self._hour_s)
+            group.create_task(auditor.run())
+            await self._run_rounds()
+            journal.note("the last episodes end")
+            self._calm_since_s = math.inf
+            deadline.reschedule(asyncio.get_running_loop().time() + 2 * HANG_S)
+            auditor.is_stopping = True
+            for trainer in self._trainers:
+                trainer.stop()
+        journal.note(f"audited histories: {auditor.kept} kept, {auditor.expired} expired")
+        honest, syncing, hostile = (it.totals() for it in self._trainers)
+        if has_too_many_errors(honest, syncing):
+            journal.fail("more than 1 in 1,000 honest episodes have ended with an error")
+        graded = (it["graded"] for it in (honest, syncing, hostile))
+        if not all((*graded, auditor.kept, auditor.expired)):
+            journal.fail("a part of the load has never succeeded")
+
+    async def _run_rounds(self) -> None:
+        options, journal, cluster = self._options, self.journal, self._cluster
+        source, end_s = random.Random(options.seed), journal.now_s + 60 * options.minutes
+        journal.note("the warm-up begins")
+        self._calm_since_s = journal.now_s
+        await asyncio.sleep(2 * self._calm_s)
+        self._limits = limits_of(self._calm_samples(), is_first=True)
+        rounds, round_s = 0, 0.0
+        while not rounds or journal.now_s + round_s < end_s:
+            rounds, begin_s = rounds + 1, journal.now_s
+            if options.faults == "yes":
+                self._alerts.is_quiet, self._calm_since_s = False, math.inf
+                async with asyncio.TaskGroup() as group:
+                    for lane in plan_round(source, bool(cluster.store), self._is_long):
+                        group.create_task(run_lane(lane, cluster, self._alerts, journal))
+                self._calm_since_s = journal.now_s
+            await asyncio.sleep(self._calm_s)
+            await self._require_none(f"after round {rounds}", self._find_growth)
+            if rounds == 1 and self._is_long:
+                await asyncio.sleep(self._calm_s)  # the reference must have no backlog of faults
+                self._limits = limits_of(self._calm_samples(), is_first=False)
+            self.report(f"round {rounds} has ended")
+            round_s = journal.now_s - begin_s
+        if journal.now_s < end_s:
+            await asyncio.sleep(end_s - journal.now_s)
+            await self._require_none("at the end", self._find_growth)
+
+    async def _require_none(self, when: str, find: Callable[[], Awaitable[list[str]]]) -> None:
+        end_s = self.journal.now_s + _SETTLE_S
+        if problems := await find():
+            self.journal.note(f"{when}, waits for: {'; '.join(it[:80] for it in problems)}")
+        while problems and self.journal.now_s < end_s:
+            await asyncio.sleep(self._sample_s)
+            problems = await find()
+        for problem in problems:
+            self.journal.fail(f"{when}: {problem}")
+
+    def _calm_samples(self) -> list[Sample]:
+        begin_s = self._samples[-1]["time_s"] - self._calm_s
+        return [it for it in self._samples if it["time_s"] > begin_s]
+
+    async def _find_growth(self) -> list[str]:
+        problems = find_growth(self._calm_samples(), self._limits)
+        if self._samples[-1]["oldest certificate, s"] > 2 * daemons.RENEWAL_S:
+            problems.append("a certificate is not renewed")
+        return problems
+
+    async def _find_leftovers(self) -> list[str]:
+        found = await asyncio.to_thread(self._meter.find_leftovers)
+        for project in ("honest", "hostile"):
+            async with self._connect(project) as prism:
+                for listing in (prism.sandboxes, prism.snapshots.list, prism.histories.list):
+                    found += map(repr, (await listing())[:3])
+        return found + [f"the alert {name} {address}" for name, address in self._alerts.firing]
+
+    async def _sample(self) -> None:
+        journal, values = self.journal, self._alerts.values
+        #: The time, and the CPU time since the entry before, for about 15 s.
+        recent: deque[tuple[float, float]] = deque(maxlen=1 + 15 // self._sample_s)
+        while True:
+            assert not (crashed := self._cluster.crashed()), f"{crashed} have crashed"
+            sample = await asyncio.to_thread(self._meter.measure) | {"time_s": journal.now_s}
+            recent.append((journal.now_s, sample["CPU s"]))
+            rate = sum(await values("rate(prism_agent_exec_total[15s])"))
+            sample["commands a second"] = rate
+            if rate and len(recent) > 1 and journal.now_s > self._calm_since_s + 15:
+                cores = sum(it for _, it in [*recent][1:]) / (recent[-1][0] - recent[0][0])
+                sample[COST] = 1000 * cores / rate * _COMMANDS_PER_EPISODE
+            left_s = min(await values("prism_tls_certificate_expiry_seconds"), default=0)
+            sample["oldest certificate, s"] = daemons.CERTIFICATE_S - left_s
+            for trainer in self._trainers:
+                sample |= {f"{trainer.name}: {k}": v for k, v in trainer.totals().items()}
+            self._samples.append(sample)
+            with (journal.directory / "samples.jsonl").open("a") as file:
+                print(json.dumps(sample | {"load": os.getloadavg()[0]}), file=file)
+            await asyncio.sleep(self._sample_s)
+
+    async def _save_evidence(self) -> None:
+        journal = self.journal
+        for _ in range(_EVIDENCE_MAX):
+            await journal.wants_evidence.wait()
+            journal.wants_evidence.clear()
+            await self._cluster.save_evidence(journal.directory / f"evidence-{journal.now_s:.0f}")
+            await asyncio.sleep(_EVIDENCE_PAUSE_S)
+
+    def report(self, state: str) -> None:
+        """Print the results so far, and draw the page."""
+        journal, options = self.journal, self._options
+        lines = [
+            f"make soak MINUTES={options.minutes:g} SEED={options.seed} STORE={options.store} "
+            f"FAULTS={options.faults}{f' PLANT={options.plant}' if options.plant else ''}: {state}"
+        ]
+        for trainer in self._trainers:
+            totals = ", ".join(f"{count:,.0f} {name}" for name, count in trainer.totals().items())
+            lines.append(f"{trainer.name} episodes: {totals}")
+        lines += (f"failure: {it[:200]}" for it in journal.failures[:10])
+        journal.note("\n    ".join(lines))
+        page = plots.draw(lines, journal, self._samples, self._limits)
+        (journal.directory / "plots.svg").write_text(page)
+
+
+def _parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=3, help="how long episodes start")
+    parser.add_argument("--seed", type=int, default=1, help="for the episodes and the faults")
+    parser.add_argument("--store", choices=("yes", "no"), default="yes")
+    parser.add_argument("--faults", choices=("yes", "no"), default="yes")
+    parser.add_argument(
+        "--plant", choices=("leak", "loss", "leak,loss"), help="a bug that must fail the run"
+    )
+    parser.add_argument("--concurrency", type=int, default=8, help="of honest episodes")
+    parser.add_argument("--time-scale", type=float, default=0.05, help="factor for their pauses")
+    default = ROOT / "build/soak" / time.strftime("%Y%m%d-%H%M%S")
+    parser.add_argument("--directory", type=lambda it: Path(it).resolve(), default=default)
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Run the command line. Return the exit status."""
+    options = _parse_options()
+    enter_namespaces("tests.soak.run")
+    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+    options.directory.mkdir(parents=True)
+    for name in [*os.environ]:
+        if name.startswith("PRISM_") or name.lower().endswith("_proxy"):
+            del os.environ[name]
+    os.environ[daemons.PLANT] = options.plant or ""
+    os.environ["XDG_CACHE_HOME"] = os.environ["XDG_CONFIG_HOME"] = str(options.directory / "client")
+    logging.basicConfig(filename=options.directory / "run.log", format="%(asctime)s %(message)s")
+    soak = Soak(options)
+    soak.journal.note(f"the logs and the plots are in {options.directory}")
+    try:
+        asyncio.run(soak.run())
+    except (Exception, KeyboardInterrupt):  # noqa: BLE001
+        soak.journal.fail(f"the run has stopped:\n{traceback.format_exc()}")
+    soak.report("FAILED" if soak.journal.failures else "passed")
+    return 1 if soak.journal.failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,82 @@
+"""The checks of the soak test find what they should. These tests need no cluster."""
+
+import asyncio
+import random
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from prism_cli.bench.episodes import Episodes, Tally, make_script
+from prism_client import PrismError
+from prism_contract.causes import restored
+from tests.soak import faults
+from tests.soak.alerts import shorten
+from tests.soak.load import has_too_many_errors
+from tests.soak.resources import TOLERANCES, find_growth, limits_of
+
+
+@pytest.mark.parametrize("name", TOLERANCES)
+def test_lasting_growth_is_found_and_a_peak_is_not(name: str) -> None:
+    usual, high = {name: 1000.0}, {name: 1300.0}
+    limits = limits_of([usual] * 17 + [high], is_first=False)
+    assert not find_growth([usual, high, usual], limits)
+    assert find_growth([usual, high, high], limits)
+    assert find_growth([{}], limits)
+
+
+def test_one_error_in_a_thousand_episodes_is_allowed() -> None:
+    assert not has_too_many_errors({"graded": 999, "errors": 1})
+    assert has_too_many_errors({"graded": 998, "errors": 1})
+
+
+def test_a_seed_decides_the_faults_and_no_round_destroys_two_disks() -> None:
+    first, again, other = (faults.plan_round(random.Random(it), True, True) for it in (1, 1, 2))
+    assert first == again != other
+    assert [it.fault for lane in first for it in lane].count(faults.node_replaced) == 1
+
+
+def test_rules_get_shorter_times_and_keep_their_thresholds() -> None:
+    assert shorten("rate(a[10m]) > 60\nfor: 5m") == "rate(a[30s]) > 60\nfor: 15s"
+
+
+def fake_cluster() -> tuple[Any, Any]:
+    """Return a client whose graders are always lost, and its only sandbox."""
+    sandbox = AsyncMock(id="sb")
+    sandbox.exec.return_value.step = sandbox.sync.return_value = 1
+    prism = Mock(create_many=AsyncMock(return_value=[sandbox]))
+    prism.create_grader.side_effect = PrismError("lost", reason="NODE_LOST")
+    return prism, sandbox
+
+
+async def run_one(load: Episodes) -> Tally:
+    await load.run([make_script(1, 0, time_scale=0, length=1, sync_every=1)], concurrency=1)
+    return load.take_tally()
+
+
+@pytest.mark.parametrize(("step", "wrong"), [(0, 1), (1, 0)])
+async def test_a_recovery_before_the_synced_step_is_wrong(step: int, wrong: int) -> None:
+    prism, sandbox = fake_cluster()
+    sandbox.submission.side_effect = [restored("sb", "sb", step, "NODE_LOST", "", 1), Mock()]
+    assert len((await run_one(Episodes(prism, "task", {}))).wrong) == wrong
+
+
+@pytest.mark.parametrize(("reason", "regraded"), [("NODE_LOST", 2), ("OUT_OF_MEMORY", 0)])
+async def test_only_a_fault_of_the_cluster_repeats_a_grader(reason: str, regraded: int) -> None:
+    prism, _ = fake_cluster()
+    prism.create_grader.side_effect = PrismError("it has ended", reason=reason)
+    tally = await run_one(Episodes(prism, "task", {}))
+    assert (tally.regraded, tally.errors) == (regraded, {reason: 1})
+
+
+async def test_a_call_that_hangs_is_reported_before_it_ends() -> None:
+    prism, sandbox = fake_cluster()
+    load = Episodes(prism, "task", {}, hang_s=0.01)
+
+    async def hang() -> None:
+        while "sb: a delete hangs for 0.01 s" not in load.take_tally().wrong:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    sandbox.delete.side_effect = hang
+    await run_one(load)
+    sandbox.delete.assert_awaited_once()

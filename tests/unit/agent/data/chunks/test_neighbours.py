@@ -1,0 +1,19 @@
+"""The channels to other nodes."""
+
+from contextlib import closing
+
+import pytest
+
+from prism_agent.data.chunks.neighbours import Channels
+from prism_contract.rpc import tls
+
+
+def test_a_new_certificate_with_the_id_of_an_old_one_gets_a_new_channel(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    peer = "127.0.0.1:1", tls.PeerRole.AGENT, "one"
+    with closing(Channels()) as channels:
+        old = channels.get(*peer)
+        assert channels.get(*peer) is old
+        monkeypatch.setattr(tls, "expire_time_s", lambda: 1.0)
+        assert channels.get(*peer) is not old

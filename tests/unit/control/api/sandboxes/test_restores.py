@@ -1,0 +1,47 @@
+"""Calls wait for a recovery, also if it meets a second fault."""
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_contract.errors import NodeUnreachableError, PrismError
+from prism_control.api.sandboxes import restores
+from prism_control.calls.waiter import SandboxWaiter
+from prism_control.data.snapshots import saving
+from prism_control.state.model import SandboxState
+
+
+@pytest.mark.parametrize(
+    ("call", "reason", "is_retried"),
+    [
+        ("raise_if_recovered", "DEADLINE_EXCEEDED", True),
+        ("raise_if_recovered", "SANDBOX_RESTORED", False),
+        ("save_step", "HISTORY_UNREACHABLE", True),
+        ("save_step", "OBJECT_STORE_FAILED", True),
+        ("save_step", "STEP_HAS_GAP", False),
+    ],
+)
+async def test_the_client_retries_while_a_node_or_the_store_is_away(
+    monkeypatch: pytest.MonkeyPatch, call: str, reason: str, is_retried: bool
+) -> None:
+    fakes = {
+        "latest_machine": AsyncMock(return_value=Mock(is_answered=lambda *_: False)),
+        "find_exact_sandbox": Mock(),
+        "image_owner": Mock(return_value=""),
+        "raise_if_recovered": AsyncMock(),
+        call: AsyncMock(side_effect=PrismError("why", reason=reason)),
+    }
+    for name, fake in fakes.items():
+        monkeypatch.setattr(restores, name, fake)
+    request, context = sandbox_pb2.RestoreSandboxRequest(), Mock(time_remaining=lambda: 600)
+    with pytest.raises(PrismError, match="why") as raised:
+        await restores.restore(Mock(), Mock(), request, context)
+    assert isinstance(raised.value, NodeUnreachableError) == is_retried
+
+
+async def test_a_diff_waits_for_a_recovery_without_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    waiting, ready = Mock(state=SandboxState.PENDING, start_count=1), Mock(state=SandboxState.READY)
+    monkeypatch.setattr(saving, "find_exact_sandbox", Mock(return_value=waiting))
+    monkeypatch.setattr(SandboxWaiter, "wait_ready", AsyncMock(return_value=ready))
+    assert (await saving.find_source_sandbox(Mock(), Mock(), "a", 60))[0] is ready
