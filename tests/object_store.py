@@ -74,7 +74,7 @@ class ObjectStore:
         method, fault = request["REQUEST_METHOD"], self.fault
         self.requests += 1
         if fault == "slow":
-            time.sleep(1.5)
+            time.sleep(1.5)  # the fault
         if fault == "away":
             request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
             start("503 Service Unavailable", [])

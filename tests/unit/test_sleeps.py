@@ -6,7 +6,7 @@ from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
 #: Their time is virtual, or they keep a real cluster in a fault for some time.
-_EXEMPT = {"sim", "chaos", "nemesis", "regions"}
+_EXEMPT = {"sim", "chaos", "nemesis", "regions", "soak"}
 
 
 def _fixed_sleeps(node: ast.AST) -> Iterator[ast.Call]:

@@ -335,9 +335,11 @@ class ResponseCache:
         if answer.is_for_recording or self._latest.get(answer.name) is answer:
             body = msgspec.json.encode((answer.label, head))
             cached_bytes = None if answer.is_for_recording else head.size + len(body)
-            fields = body, (answer.blob_id,), answer.owner, cached_bytes, time.time()
+            kind, name = answer.record
+            blobs = (answer.blob_id,)
+            record = Record(kind, name, body, blobs, answer.owner, cached_bytes, time.time())
             with _as_no_room():
-                self._records.put(Record(*answer.record, *fields), sync_in_s=None)
+                self._records.put(record, sync_in_s=None)
                 await self._records.commit()
         answer.head, answer.draft, answer.chunk_names, answer.tail = head, None, [], bytearray()
         answer.is_complete = True

@@ -41,7 +41,7 @@ def test_every_cgroup_above_the_agent_limits_its_memory(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("disk_free", "memory_free", "expected"),
     [
-        (6, 20, ""),
+        (6, 20, None),
         (4, 20, "has 4.0 GiB of disk space left, less than its reserve of 5.0 GiB"),
         (6, 15, "has 15.0 GiB of memory left, less than its reserve of 19.0 GiB"),
     ],
@@ -51,7 +51,7 @@ def test_node_takes_no_new_sandboxes_if_disk_or_memory_are_nearly_full(
     monkeypatch: pytest.MonkeyPatch,
     disk_free: int,
     memory_free: int,
-    expected: str,
+    expected: str | None,
 ) -> None:
     disk = SimpleNamespace(free=disk_free * GIB, total=1000 * GIB)
     memory = SimpleNamespace(available=memory_free * GIB, total=100 * GIB)
