@@ -90,7 +90,8 @@ class ChunkStore:
         """Remove the temporary files of an earlier agent process. Call this first."""
         for name in os.listdir(self._tmp):
             self.remove(f"{self._tmp}/{name}")
-        self._used_bytes = 0
+        # That has changed the ctime of shared chunks, which `measure` must still count.
+        self._used_bytes, self._began_s = 0, time.time()
 
     def measure(self) -> None:
         """Measure the data stored by earlier agent processes, and remove unreferenced chunks."""
@@ -292,10 +293,15 @@ class ChunkStore:
             if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
                 raise
             # This node has the blob, but perhaps not all of it.
-            with contextlib.suppress(FileNotFoundError):
-                self.open(blob_id).remove_damaged()
-            self.count(-_index_bytes(target))
-            for name in {INDEX, *os.listdir(directory)} - (set(os.listdir(target)) - {INDEX}):
+            # Good files stay: they may be synced, and a power failure could empty the new ones.
+            try:
+                blob = Blob(target)
+            except (OSError, ValueError):
+                self.count(-_index_bytes(target))
+                os.rename(f"{directory}/{INDEX}", f"{target}/{INDEX}")
+                blob = Blob(target)
+            blob.remove_damaged()
+            for name in {*os.listdir(directory)}.difference(os.listdir(target)):
                 os.rename(f"{directory}/{name}", f"{target}/{name}")
                 self._remove_damaged(target, name)
             self.remove(directory)

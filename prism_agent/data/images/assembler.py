@@ -184,7 +184,9 @@ class ImageAssembler:
         self._table.name(record, name.reference, is_kept)
         try:
             with self.keep(record.digest):
-                if record.is_saved:
+                if is_kept and transfer.indexed:  # a known image may have got lost chunks back
+                    await self._records.sync()
+                elif record.is_saved:
                     await self._records.persist(IMAGE, record.digest)
                 else:
                     await self._records.commit()

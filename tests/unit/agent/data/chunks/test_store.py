@@ -70,3 +70,26 @@ def test_reads_without_a_sandbox_repair_chunks_too(tmp_path: Path, work_bytes: i
     store.repair = lambda _: store.add_chunk(blob, 0, b"data")
     piece = Piece(0, 4, bytes.fromhex(name), 4)
     assert Seat("").call(read, Levels(store), blob.id, piece, work_bytes) == b"data"
+
+
+def test_an_unsynced_index_replaces_only_a_damaged_one(tmp_path: Path) -> None:
+    index = Path(add(store := ChunkStore(tmp_path), b"data").path, "index")
+    before = index.stat().st_ino, store.used_bytes
+    add(store, b"data")
+    assert (index.stat().st_ino, store.used_bytes) == before
+    damage(index)
+    assert Blob(add(store, b"data").path).read(0) == b"data"
+    assert store.used_bytes == before[1]
+
+
+def test_chunks_that_an_interrupted_draft_has_shared_count_after_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add(old := ChunkStore(tmp_path), b"data")
+    Draft(old).add(b"data")
+    with monkeypatch.context() as patch:
+        patch.setattr("time.time", lambda: 0.0)  # the times of files are too coarse
+        new = ChunkStore(tmp_path)
+    new.recover()
+    new.measure()
+    assert new.used_bytes == old.used_bytes

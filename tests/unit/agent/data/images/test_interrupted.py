@@ -168,3 +168,16 @@ async def test_damaged_record_costs_only_its_image(tmp_path: Path) -> None:
     query(tmp_path / "images", "UPDATE records SET body = '[{' WHERE name = ?", last.image.digest)
     async with open_images(tmp_path / "images", ImageSettings()) as store:
         assert store.references() == ["localhost/a:1"]
+
+
+async def test_an_import_is_synced_although_the_node_knows_the_image(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may have replaced lost chunks."""
+    layout, syncs = small_image(tmp_path / "layout"), list[Path]()
+    monkeypatch.setattr("prism_agent.data.content.records.sync_path", syncs.append)
+    monkeypatch.setattr("prism_agent.data.content.records._WRITE_INTERVAL_S", 600.0)
+    async with open_images(tmp_path / "images", ImageSettings()) as store:
+        for name in ("red.1//app:1", "blue.2//app:1"):
+            await import_layout(store, layout, name)
+    assert len(syncs) == 2
