@@ -126,8 +126,7 @@ class Accounts:
         if {it.key for it in new} <= {it.key for it in charges if it.owner in (owner, SHARED)}:
             return
         shared = {each.key for each in charges if each.owner == SHARED}
-        for lease in self._leases.all():
-            charges += _to_charges(lease.owner, lease.spaces)
+        charges += self._leased()
         own = [it for it in (*charges, *new) if it.owner == owner and it.key not in shared]
         others = [each for each in charges if each.owner != owner]
         if self._total(own) > project_limit(self.limit_bytes, self._total(others)):
@@ -143,7 +142,7 @@ class Accounts:
         now_s, cpu_s = time.monotonic(), time.thread_time()
         if now_s < self._use_until_s:
             return self._use
-        charges, sizes = set(self._charges()), Counter[str]()
+        charges, sizes = {*self._charges(), *self._leased()}, Counter[str]()
         shared = {it.key for it in charges if it.owner == SHARED}
         limited = [it for it in charges if not (it.owner in _UNLIMITED_OWNERS or it.key in shared)]
         for each in limited:
@@ -160,6 +159,9 @@ class Accounts:
 
     def _charges(self) -> list[Charge]:
         return [charge for kind in self._kinds for charge in kind.charges()]
+
+    def _leased(self) -> list[Charge]:
+        return [charge for it in self._leases.all() for charge in _to_charges(it.owner, it.spaces)]
 
     def _total(self, charges: Collection[Charge]) -> int:
         """Return an upper bound for the space of some data when all of it is here."""

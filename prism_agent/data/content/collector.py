@@ -24,7 +24,8 @@ _INTERVAL_S: Final = 1.0
 #: Maximum number of cache records. Each also takes inodes, and space in the database.
 _CACHES_MAX: Final = 50_000
 #: Caches leave this fraction of the limit free, so that a snapshot rarely waits for an eviction.
-_HEADROOM_FRACTION: Final = 1 / 64
+#: They leave as much above the disk's reserve, at which steps, diffs and moves fail.
+_HEADROOM_FRACTION, _HEADROOM_BYTES_MAX = 1 / 64, 4 << 30
 #: A cache that was used within this time is evicted only if a caller needs its space.
 _RECENT_S: Final = 60.0
 #: An eviction of chunks frees this fraction of the limit, because it scans all chunks.
@@ -67,17 +68,17 @@ class Collector:
                 for kind in self._kinds.values() if self.is_enabled else ():
                     kind.expire()
                 await self.collect()
-                while await self._trim():
+                while await self.trim():
                     pass
             except OSError as error:
                 logger.warning("cannot remove unused data", extra={"error": str(error)})
 
-    async def _trim(self) -> bool:
+    async def trim(self) -> bool:
         """Evict ahead of need, and before a full disk makes the node stop sandboxes."""
         accounts = self._accounts
-        headroom_bytes = int(accounts.limit_bytes * _HEADROOM_FRACTION)
+        headroom_bytes = min(int(accounts.limit_bytes * _HEADROOM_FRACTION), _HEADROOM_BYTES_MAX)
         async with self._lock:
-            size_bytes = max(accounts.over_limit(headroom_bytes), accounts.over_reserve(0))
+            size_bytes = accounts.shortage(headroom_bytes)
             is_full = size_bytes > 0 or self._records.cache_count > _CACHES_MAX
             return is_full and await self._evict_records(size_bytes, time.time() - _RECENT_S)
 
@@ -116,6 +117,8 @@ class Collector:
             waiting = self._without_used(waiting)
             while batch := {*itertools.islice(waiting, _BATCH)}:
                 if garbage := self._records.unreferenced(batch):
+                    # A database that the disk has damaged since the start can miss a record.
+                    garbage.difference_update(*(it.complete_blobs() for it in self._kinds.values()))
                     # Otherwise a power failure could bring back a record without its data.
                     await self._records.flush()
                     await self._remove(self._without_used(self._records.unreferenced(garbage)))
@@ -158,13 +161,16 @@ class Collector:
     # ── eviction ──
 
     async def make_room(self, more_bytes: int) -> None:
-        """Remove garbage, then caches, and last chunks of data sets, until more data fits."""
+        """Remove garbage, caches, chunks of data sets and bases of saves, until more data fits."""
         if not self._accounts.shortage(more_bytes):
             return
         async with self._lock:
             await self._collect()
             while size_bytes := self._accounts.shortage(more_bytes):
                 if not await self._evict_records(size_bytes) and not await self._evict_chunks():
+                    for kind in self._kinds.values():
+                        kind.release_optional()
+                    await self._collect()
                     self._accounts.check_room(more_bytes)
 
     async def _evict_records(self, size_bytes: int, used_before_s: float = math.inf) -> bool:

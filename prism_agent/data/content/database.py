@@ -16,7 +16,7 @@ from prism_daemon_base.files import sync_directory
 Key: TypeAlias = tuple[str, str]
 
 _VERSION: Final = 1
-#: `boot_id` is set while the data of a record is not synced.
+#: `boot_id` is set while the data of a record is not synced. `writes` counts the transactions.
 _SCHEMA: Final = f"""
 BEGIN;
 CREATE TABLE records (
@@ -29,6 +29,7 @@ CREATE TABLE refs (
 CREATE INDEX by_blob ON refs (blob);
 CREATE INDEX unsynced ON records (boot_id) WHERE boot_id IS NOT NULL;
 CREATE INDEX caches ON records (owner, used_s, cached_bytes) WHERE cached_bytes IS NOT NULL;
+CREATE TABLE writes AS SELECT 0 AS count;
 PRAGMA user_version = {_VERSION};
 COMMIT;
 """
@@ -75,7 +76,8 @@ class Record(NamedTuple):
 class Database:
     """Methods block, and raise an OSError. A read never waits for a write or for an fsync.
 
-    Opening deletes the records whose data was not synced before the last reboot.
+    Opening deletes the records whose data was not synced before the last reboot. It fails if
+    the database is damaged, because the data of a lost record would look like garbage.
 
     Args:
         path: The file.
@@ -84,6 +86,8 @@ class Database:
 
     def __init__(self, path: Path, *, may_create: bool) -> None:
         self._log, self._read_lock = f"{path}-wal", threading.Lock()
+        #: Has a number of writes that are on the disk. It may lag, so it needs no fsync.
+        self._flushed = Path(f"{path}-flushed")
         with _as_os_error(), contextlib.ExitStack() as undo:
             self._writer = writer = sqlite3.connect(path, check_same_thread=False)
             undo.callback(writer.close)
@@ -93,6 +97,9 @@ class Database:
                 writer.executescript(_SCHEMA)
             elif version != _VERSION:
                 raise OSError(errno.EIO, "its database is missing, or is of another release")
+            self._writes: int = writer.execute("SELECT max(count) FROM writes").fetchone()[0] or 0
+            if not may_create:
+                self._check()
             with writer:
                 writer.execute("DELETE FROM records WHERE boot_id != ?", (boot_id(),))
             with contextlib.suppress(OSError), open(self._log, "r+b") as log:
@@ -102,6 +109,13 @@ class Database:
             address = f"{path.absolute().as_uri()}?mode=ro"
             self._reader = sqlite3.connect(address, uri=True, check_same_thread=False)
             undo.pop_all()
+
+    def _check(self) -> None:
+        if self._writer.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
+            raise OSError(errno.EIO, "its database is damaged")
+        # SQLite ignores the log from the first damaged byte on, and reports no error.
+        if self._flushed.exists() and int.from_bytes(self._flushed.read_bytes()) > self._writes:
+            raise OSError(errno.EIO, "its database has lost records")
 
     def close(self) -> None:
         """Close the reader last. It cannot delete the log, whose space so stays allocated."""
@@ -135,8 +149,11 @@ class Database:
 
     def flush(self) -> None:
         """Let all finished writes survive a crash of the machine. Writes go on meanwhile."""
+        writes, flags = self._writes, os.O_WRONLY | os.O_CREAT
         with open(self._log, "rb", buffering=0) as log:
             os.fdatasync(log.fileno())
+        with contextlib.suppress(OSError), open(os.open(self._flushed, flags, 0o600), "wb") as file:
+            file.write(writes.to_bytes(8))
 
     # ── only for one thread at a time ──
 
@@ -159,6 +176,8 @@ class Database:
                     row = execute("INSERT INTO records VALUES (NULL, ?, ?, ?, ?, ?, ?, ?)", values)
                     refs = [(row.lastrowid, each) for each in {*new.blobs}]
                     self._writer.executemany("INSERT INTO refs VALUES (?, ?)", refs)
+            execute("UPDATE writes SET count = count + 1")
+        self._writes += 1
         return released
 
     def write_uses(self, uses: Mapping[Key, float]) -> None:

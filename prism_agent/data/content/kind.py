@@ -42,6 +42,9 @@ class Kind:
         """Return the blobs that sandboxes keep without a record."""
         return ()
 
+    def release_optional(self) -> None:
+        """Give up those `blobs_in_use` that only make later work faster: the store is full."""
+
     def on_evicted(self, name: str) -> None:
         """Forget a record that the collector has deleted."""
 

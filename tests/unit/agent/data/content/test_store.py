@@ -12,11 +12,13 @@ from prism_agent.data.chunks.store import Draft
 from prism_agent.data.content import collector
 from prism_agent.data.content.accounts import Accounts
 from prism_agent.data.content.database import Record
-from prism_agent.data.content.kind import Charge
+from prism_agent.data.content.kind import Charge, Kind
 from prism_agent.data.content.store import ContentStore
 from prism_agent.linux.mounts import mount_tmpfs, unmount_below
 from prism_contract.errors import StartupError
 from prism_contract.limits import KIB, MIB
+from tests.stores import query
+from tests.unit.agent.data.chunks.test_store import damage
 
 
 @contextlib.asynccontextmanager
@@ -81,7 +83,7 @@ async def test_a_share_does_not_tell_what_another_project_has(
 
 def test_the_gauge_of_the_store_shows_the_share_of_its_largest_project(tmp_path: Path) -> None:
     kind = Mock(charges=lambda: [Charge("a.1", "x", 540), Charge("", "y", 200)] * 2)
-    accounts = Accounts(Mock(directory=tmp_path, used_bytes=0), Mock(), [kind], 1000)
+    accounts = Accounts(Mock(directory=tmp_path, used_bytes=0), Mock(all=list), [kind], 1000)
     assert accounts.limit_use() == ("store", 540, 600, "a")
 
 
@@ -114,3 +116,56 @@ async def test_without_its_database_the_store_refuses_to_open_and_keeps_the_data
         with pytest.raises(StartupError, match="its database"):
             await ContentStore(tmp_path).__aenter__()
     assert os.listdir(tmp_path / "chunks/blobs")
+
+
+@pytest.mark.parametrize("fault", ["lost", "damaged"])
+async def test_records_that_the_log_has_lost_do_not_make_their_data_garbage(
+    tmp_path: Path, fault: str
+) -> None:
+    async with opened(tmp_path) as store:
+        query(tmp_path, "PRAGMA wal_checkpoint(TRUNCATE)")
+        await add(store, "a1", is_cache=False)
+        await store.records.flush()
+    (Path.unlink if fault == "lost" else damage)(tmp_path / "records.db-wal")
+    for _ in range(2):
+        with pytest.raises(StartupError, match="has lost records"):
+            async with opened(tmp_path):
+                pass
+    (tmp_path / "records.db-flushed").unlink()  # the operator accepts the loss
+    async with opened(tmp_path) as store:
+        await store.collector.collect()
+        assert not store.chunks.ids()
+
+
+async def test_a_damaged_index_of_the_database_does_not_make_data_garbage(tmp_path: Path) -> None:
+    async with opened(tmp_path) as store:
+        await add(store, "a1", is_cache=False)
+        query(tmp_path, "PRAGMA wal_checkpoint(TRUNCATE)")
+        ((page,),) = query(tmp_path, "SELECT rootpage FROM sqlite_master WHERE name = 'by_blob'")
+        with (tmp_path / "records.db").open("r+b") as file:
+            os.pwrite(file.fileno(), bytes(2), (page - 1) * 4096 + 3)  # the number of its entries
+        blobs = store.chunks.ids()
+        assert store.records.unreferenced(blobs)
+        store.kinds["test"] = Mock(wraps=Kind(), complete_blobs=lambda: blobs)
+        await store.collector.collect()
+        assert store.chunks.ids() == blobs
+    with pytest.raises(StartupError, match="its database"):
+        async with opened(tmp_path):
+            pass
+
+
+async def test_caches_leave_room_above_the_reserve_of_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Steps, diffs and moves evict nothing, and fail at the reserve."""
+    async with opened(tmp_path) as store:
+        await add(store, "a1")
+        monkeypatch.setattr("prism_agent.data.content.accounts.bytes_above_reserve", lambda _: 1)
+        await store.collector.trim()
+        assert not store.chunks.ids()
+
+
+async def test_the_gauge_of_a_share_counts_leases_as_its_check_does(tmp_path: Path) -> None:
+    async with opened(tmp_path) as store:
+        await store.grow(store.lease(owner="a.1"), 700 * KIB)
+        assert store.accounts.limit_use() == ("store", 700 * KIB, 750 * KIB, "a")
