@@ -1,5 +1,6 @@
 """Commits sandboxes: creates container images from their disks."""
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -100,8 +101,10 @@ class Committer:
                 )
                 transfer.size_bytes_max, transfer.is_cache = size_bytes_max, is_cache
                 layers = self._snapshots.layers
-                hold = stack.enter_context(layers.content.lease()).hold
-                saved = await layers.save(disk, record.wanted.project, hold)
+                lease = stack.enter_context(layers.content.lease(owner=name.owner))
+                grow = partial(layers.content.grow_from_thread, asyncio.get_running_loop(), lease)
+                saved = await layers.save(disk, record.wanted.project, lease.hold, grow)
+                lease.spaces.clear()  # the transfer pays for the same files
                 blobs = [blob_id for blob_id, _ in saved.layers]
                 seat = layers.seat_near(disk, name.owner)
                 read = partial(self._archive_from_layers, blobs, disk, base, exclude, seat)

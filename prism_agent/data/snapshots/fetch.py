@@ -134,9 +134,8 @@ class SnapshotFetcher:
             self._store.content.on_change()
 
     def _admit(self, snapshot: Snapshot, lease: Lease) -> None:
-        """Charge a project for the layers that its snapshots here lack. Raises an OSError."""
-        own = (each for each in self._store.all() if each.owner == snapshot.owner)
-        known, accounts = {it for each in own for it in each.blobs}, self._store.content.accounts
+        """Charge a project for the layers that it does not have here. Raises an OSError."""
+        known, accounts = self._store.paid_layers(snapshot.owner), self._store.content.accounts
         if accounts.charge(lease, sum(size for it, size in snapshot.layers if it not in known)):
             accounts.check_share(snapshot.owner, lease.spaces)
 

@@ -79,12 +79,20 @@ class SnapshotLayers:
         for key, saver in reversed([*self._savers.items()]):
             costs_space = False
             if now_s - saver.used_s > _SAVER_IDLE_TIMEOUT_S:
-                own = {*saver.blobs}.difference(disks.get(key, ()))
-                costs_space, saver.used_s = bool(self.content.records.unreferenced(own)), now_s
+                costs_space, saver.used_s = self._costs_space(key, disks), now_s
             if key not in disks or costs_space or size > _CACHE_BYTES_MAX:
                 del self._savers[key]
             else:
                 size += saver.memory_bytes
+
+    def release_bases(self, disks: Mapping[str, Sequence[str]]) -> None:
+        """Forget the savers with layers that nothing else keeps, and for which no project pays."""
+        for key in [key for key in self._savers if self._costs_space(key, disks)]:
+            del self._savers[key]
+
+    def _costs_space(self, key: str, disks: Mapping[str, Sequence[str]]) -> bool:
+        own = {*self._savers[key].blobs}.difference(disks.get(key, ()))
+        return bool(self.content.records.unreferenced(own))
 
     # ── use ──
 

@@ -44,6 +44,8 @@ class _Measurement:
     data: _Data | None = None
     sizes: dict[str, int] = field(default_factory=dict)
     contents: set[str] = field(default_factory=set)
+    #: What paused sandboxes add to that. It counts for the share of the store, but for no quota.
+    paused: dict[str, int] = field(default_factory=dict)
 
 
 class SnapshotMeter:
@@ -58,7 +60,7 @@ class SnapshotMeter:
         self, store: SnapshotStore, used: Callable[[], Iterable[tuple[str, _Stack]]]
     ) -> None:
         self._store, self._used = store, used
-        store.sizes = self.sizes
+        store.sizes, store.stacks = self._sizes_with_paused, used
         self._by_owner = defaultdict[str, _Measurement](_Measurement)
 
     def sizes(self) -> dict[str, int]:
@@ -68,12 +70,22 @@ class SnapshotMeter:
         size, because later snapshots may have its chunks.
         """
         for snapshot in self._snapshots():
-            if snapshot.reference not in (known := self._by_owner[snapshot.owner]).sizes:
+            known, is_paused = self._by_owner[snapshot.owner], snapshot.kind == SNAPSHOT_KIND_PAUSED
+            if snapshot.reference not in (sizes := known.paused if is_paused else known.sizes):
                 has_base = snapshot.added_to in known.contents and not snapshot.is_copy
+                # Many sandboxes can pause at once. High estimates would refuse the last ones.
+                has_base |= is_paused and bool(snapshot.added_to)
                 size_bytes = snapshot.added_bytes if has_base else snapshot.data_bytes
-                known.data, known.sizes[snapshot.reference] = None, size_bytes
-                known.contents.add(layers_digest(snapshot.blobs))
+                known.data, sizes[snapshot.reference] = None, size_bytes
+                if not is_paused:
+                    known.contents.add(layers_digest(snapshot.blobs))
         return {key: size for it in self._by_owner.values() for key, size in it.sizes.items()}
+
+    def _sizes_with_paused(self) -> dict[str, int]:
+        sizes = self.sizes()
+        for each in self._by_owner.values():
+            sizes |= each.paused
+        return sizes
 
     async def run(self) -> None:
         """Measure after each change, until cancelled."""
@@ -107,19 +119,23 @@ class SnapshotMeter:
         return cpu_s
 
     def _snapshots(self) -> list[Snapshot]:
-        return [it for it in reversed(self._store.all()) if it.kind != SNAPSHOT_KIND_PAUSED]
+        return self._store.all()[::-1]
 
 
 def _measure(chunks: ChunkStore, owner: str, data: _Data) -> tuple[_Measurement, float]:
-    began_s = time.thread_time()
-    sizes, counted = dict[str, int](), set[str]()
-    for each in data.snapshots:
-        size_bytes = _new_bytes(chunks, each.blobs, counted)
-        sizes[each.reference] = size_bytes if counted >= {*each.blobs} else each.data_bytes
+    began_s, counted = time.thread_time(), set[str]()
+
+    def count(snapshot: Snapshot) -> int:
+        size_bytes = _new_bytes(chunks, snapshot.blobs, counted)
+        return size_bytes if counted >= {*snapshot.blobs} else snapshot.data_bytes
+
+    for_quota = [it for it in data.snapshots if it.kind != SNAPSHOT_KIND_PAUSED]
+    sizes = {it.reference: count(it) for it in for_quota}
     if kept_bytes := sum(_new_bytes(chunks, stack, counted) for stack in data.stacks):
         sizes[add_owner(owner, SNAPSHOT)] = kept_bytes
-    contents = {*map(layers_digest, (*data.stacks, *(it.blobs for it in data.snapshots)))}
-    return _Measurement(data, sizes, contents), time.thread_time() - began_s
+    contents = {*map(layers_digest, (*data.stacks, *(it.blobs for it in for_quota)))}
+    paused = {it.reference: count(it) for it in data.snapshots if it.kind == SNAPSHOT_KIND_PAUSED}
+    return _Measurement(data, sizes, contents, paused), time.thread_time() - began_s
 
 
 def _new_bytes(chunks: ChunkStore, blobs: Iterable[str], counted: set[str]) -> int:

@@ -7,15 +7,17 @@ from functools import partial
 from typing import Final
 
 import msgspec
-from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK, SNAPSHOT_KIND_PAUSED
+from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Source
 from prism_agent.data.content.database import Record
 from prism_agent.data.content.kind import Charge, Kind
+from prism_agent.data.content.leases import Lease
 from prism_agent.data.content.progress import OnProgress
 from prism_agent.data.disks.user import GuestMemory
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.machines import SavedBlob
+from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import (
     Snapshot,
     SnapshotError,
@@ -53,6 +55,8 @@ class SnapshotStore(Kind):
         self.find_sources: Callable[[str], Iterable[Source]] = lambda _: ()
         #: Returns what each snapshot adds to those of its owner. A `SnapshotMeter` sets this.
         self.sizes: Callable[[], Mapping[str, int]] = dict
+        #: Returns the owner and the layers of each sandbox. A `SnapshotMeter` sets this too.
+        self.stacks: Callable[[], Iterable[tuple[str, Sequence[str]]]] = tuple
         #: By name. A new snapshot enters when its record is written.
         self._snapshots: dict[str, Snapshot] = {}
         self._names_in_progress: set[str] = set()
@@ -80,6 +84,11 @@ class SnapshotStore(Kind):
     def image_uses(self) -> set[tuple[str, str]]:
         """Return the digest of the image of each snapshot, and the snapshot's reference."""
         return {(each.image_digest, each.reference) for each in self._snapshots.copy().values()}
+
+    def paid_layers(self, owner: str) -> set[str]:
+        """Return the layers of a project's snapshots and sandboxes."""
+        stacks = *self.stacks(), *((it.owner, it.blobs) for it in self._snapshots.values())
+        return {it for payer, blobs in stacks if payer == owner for it in blobs}
 
     # ── add ──
 
@@ -152,6 +161,7 @@ class SnapshotStore(Kind):
                 saved = await self.layers.save(source, snapshot.owner, lease.hold, check)
                 size_bytes = source.path.stat().st_size if source.path.is_file() else 0
                 snapshot = msgspec.structs.replace(snapshot, disk_bytes=size_bytes)
+                self._charge_for_base(lease, saved, source)
             snapshot = msgspec.structs.replace(
                 snapshot,
                 data_bytes=saved.data_bytes,
@@ -164,6 +174,15 @@ class SnapshotStore(Kind):
             )
             await self.put(snapshot, waits_for_disk=snapshot.kind != SNAPSHOT_KIND_FORK)
         return snapshot
+
+    def _charge_for_base(self, lease: Lease, saved: Saved, source: SourceDisk) -> None:
+        """Check the share for data that a diff, a commit or a refused save has stored earlier."""
+        if not lease.owner or saved.added_to == source.layers:
+            return
+        paid, accounts = self.paid_layers(lease.owner), self.content.accounts
+        size_bytes = sum(size for it, size in saved.layers if it not in paid)
+        if not paid.issuperset(saved.added_to) and accounts.charge(lease, size_bytes):
+            accounts.check_share(lease.owner, lease.spaces)
 
     def _last_of_machine(self, sandbox_id: str) -> tuple[str, ...]:
         """Return the blob of the last snapshot that this node has taken of a machine, if any."""
@@ -263,14 +282,14 @@ class SnapshotStore(Kind):
         users = self.users()
         return {*self.layers.bases(users)}.union(*users.values())
 
+    def release_optional(self) -> None:
+        """Give up the bases of the next saves."""
+        self.layers.release_bases(self.users())
+
     def charges(self) -> Iterator[Charge]:
         """Yield all snapshots, and the layers that only sandboxes keep."""
         for reference, size_bytes in self.sizes().items():
             yield Charge(split_owner(reference)[0], reference, size_bytes)
-        for each in self._snapshots.values():
-            if each.kind == SNAPSHOT_KIND_PAUSED:  # quotas, and so the meter, leave them out
-                size_bytes = each.added_bytes if each.added_to else each.data_bytes
-                yield Charge(each.owner, each.reference, size_bytes, not each.is_partial)
 
     def sources(self, blob_id: str) -> Iterable[Source]:
         """Return the nodes and the object store with a layer."""

@@ -5,14 +5,16 @@ import os
 import threading
 from contextlib import nullcontext
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
-from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
+from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK, SNAPSHOT_KIND_PAUSED
 
+from prism_agent.api import commits
 from prism_agent.data.snapshots.meter import SnapshotMeter
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError, SourceDisk
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.snapshots.tree import UPPERS
 from prism_contract.errors import AlreadyExistsError, SandboxGoneError
 from prism_contract.limits import MIB
 from tests.stores import data_in, query, records_in
@@ -81,3 +83,67 @@ async def test_machines_that_stall_snapshots_without_memory_delay_no_other_copy(
         for each in range(together.parties):
             tasks.create_task(store.save(snapshot(f"s{each}", each), source, with_memory=False))
     assert len(store.all()) == together.parties
+
+
+def disk_with_2_mib(path: Path) -> SourceDisk:
+    (upper := path / os.fsdecode(UPPERS[0])).mkdir(parents=True)
+    (upper / "file").write_bytes(os.urandom(2 * MIB))
+    return SourceDisk(path, None, threading.Event(), False, key="sb-1")
+
+
+async def test_a_commit_ends_at_the_share_while_it_reads_the_disk(
+    store: SnapshotStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held = Mock(wanted=Mock(project="greedy")), disk_with_2_mib(tmp_path / "files")
+    monkeypatch.setattr(commits, "hold_files", lambda *_, **__: nullcontext(held))
+    store.content.accounts.limit_bytes = 2 * MIB
+    committer = commits.Committer(MagicMock(workers=AsyncMock()), store, Mock())
+    with pytest.raises(OSError, match="its share"):
+        await committer.commit("sb-1", "greedy.1//app:1")
+    assert not store.layers.chunks.ids()
+
+
+async def after_a_diff(store: SnapshotStore, path: Path) -> SourceDisk:
+    """Return a disk whose files are in the store, although no snapshot has them."""
+    source = disk_with_2_mib(path)
+    store.users = lambda: {"sb-1": ()}
+    with store.content.lease() as lease:
+        await store.layers.save(source, "greedy", lease.hold)
+    return source
+
+
+async def test_the_base_of_a_next_save_gives_way_to_other_projects(
+    store: SnapshotStore, disk: SourceDisk, tmp_path: Path
+) -> None:
+    source = await after_a_diff(store, tmp_path / "files")
+    store.content.accounts.limit_bytes = 2 * MIB
+    other = await store.save(snapshot("other.2/a"), disk)
+    assert store.layers.chunks.ids() == {*other.blobs}
+    store.content.accounts.limit_bytes = 8 * MIB
+    assert (await store.save(snapshot("greedy.1/a"), source)).added_bytes > 2 * MIB
+
+
+async def test_a_snapshot_pays_for_the_layers_that_it_takes_from_a_diff(
+    store: SnapshotStore, tmp_path: Path
+) -> None:
+    SnapshotMeter(store, tuple)
+    source = await after_a_diff(store, tmp_path / "files")
+    store.content.accounts.limit_bytes = 5 * MIB // 2
+    with pytest.raises(SnapshotDiskFullError, match="its share"):
+        await store.save(snapshot("greedy.1/a"), source)
+    store.content.accounts.limit_bytes = 3 * MIB
+    for name in ("greedy.1/a", "greedy.1/b"):  # it pays only once
+        await store.save(snapshot(name), source)
+
+
+async def test_a_paused_sandbox_pays_for_the_data_of_a_removed_snapshot(
+    store: SnapshotStore, disk: SourceDisk
+) -> None:
+    meter, first = SnapshotMeter(store, tuple), await store.save(snapshot("a.1/first"), disk)
+    await store.save(snapshot("a.1/paused", 2, kind=SNAPSHOT_KIND_PAUSED), disk)
+    assert sum(it.size_bytes for it in store.charges()) == first.data_bytes
+    assert [*meter.sizes()] == [first.reference]
+    await store.delete(first)
+    await meter.measure()
+    assert sum(it.size_bytes for it in store.charges()) == pytest.approx(first.data_bytes, rel=0.01)
+    assert not meter.sizes()
