@@ -37,8 +37,7 @@ class Channels:
 
     def get(self, address: str, role: PeerRole, node: str) -> grpc.Channel:
         """Return a channel. The arguments are the same as for `open_channel`."""
-        # A new certificate can get the id of an old one, which has expired.
-        key = (address, role, node, id(tls.current_certificate()), tls.expire_time_s())
+        key = (address, role, node, tls.current_certificate())
         with self._lock:
             channel = self._channels.pop(key, None) or _open(address, role, node)
             self._channels[key] = channel

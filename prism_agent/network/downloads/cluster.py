@@ -97,8 +97,7 @@ class Cluster:
         return stubs.DownloadServiceStub(await self._channel(address, PeerRole.CONTROL, ""))
 
     async def _channel(self, address: str, role: PeerRole, node: str) -> grpc.aio.Channel:
-        # A new certificate can get the id of an old one, which has expired.
-        key = (address, role, node, id(tls.current_certificate()), tls.expire_time_s())
+        key = (address, role, node, tls.current_certificate())
         cached = self._channels.pop(key, None)
         # A failed channel would back off before it reconnects, although the peer may be back.
         is_broken = cached and cached.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE

@@ -15,5 +15,6 @@ def test_a_new_certificate_with_the_id_of_an_old_one_gets_a_new_channel(
     with closing(Channels()) as channels:
         old = channels.get(*peer)
         assert channels.get(*peer) is old
-        monkeypatch.setattr(tls, "expire_time_s", lambda: 1.0)
-        assert channels.get(*peer) is not old
+        monkeypatch.setattr(tls, "channel_credentials", lambda _: None)
+        monkeypatch.setattr(tls, "current_certificate", object)  # each can reuse the last one's id
+        assert len({old, *(channels.get(*peer) for _ in range(5))}) == 6
