@@ -70,8 +70,8 @@ async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
     async with contextlib.AsyncExitStack() as stack:
         for node_id in ("n1", "n2"):
             directory = tmp_path / node_id
-            store = open_images(directory, open_registries(registry.address), lambda: in_use)
-            stores.append(await stack.enter_async_context(store))
+            images = open_images(directory, open_registries(registry.address), lambda: in_use)
+            stores.append(store := await stack.enter_async_context(images))
             service = ImageService(store, (node_id, f"name-{node_id}"), cast("Committer", None))
             address = str((await stack.enter_async_context(serving(add, service))).address)
             leader.run(register(node_id, address=address, labels=((PULLS_IMAGES_LABEL, ""),)))
