@@ -145,7 +145,7 @@ async def test_archive_is_imported_on_one_node_and_an_invalid_one_leaves_nothing
     archive.write_bytes(b"x" * 2**20)
     response = await cluster.import_file(archive, image="a")
     assert [each.reason for each in response.failures] == ["IMAGE_INVALID"]
-    assert {each.name for each in (tmp_path / "n1").iterdir() if each.is_file()} <= {"boot"}
+    assert not [it for store in cluster.stores for it in store.scratch.iterdir()]
 
 
 async def test_image_is_exported_and_pushed_by_a_node_that_has_it(
