@@ -7,6 +7,14 @@ class StartError(Exception):
     reason = "START_FAILED"
 
 
+class BootEndedError(StartError):
+    """A virtual machine has ended during its boot."""
+
+
+class BootTimeoutError(StartError):
+    """A virtual machine has not booted in time."""
+
+
 def first_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the first exception of an exception group, which may contain other groups."""
     first = group.exceptions[0]

@@ -26,6 +26,7 @@ from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.names import HOST_IMAGE, shorten
+from prism_contract.origins import BY_SANDBOX
 from prism_daemon_base.capabilities import Capability
 
 #: Programs cannot open longer paths, so Docker could not unpack such an image.
@@ -152,6 +153,7 @@ def _not_copied(path: bytes, error: OSError) -> ImageError:
     if error.errno == errno.ENAMETOOLONG:
         return ImageError(
             f"the sandbox's file {shown} has a path of {len(path)} bytes, and an "
-            f"image can have at most {_PATH_BYTES_MAX}: remove the file, or move it"
+            f"image can have at most {_PATH_BYTES_MAX}: remove the file, or move it",
+            metadata=BY_SANDBOX,
         )
     return ImageError(f"the sandbox's file {shown} cannot be copied: {error.strerror}")

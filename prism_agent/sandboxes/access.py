@@ -10,6 +10,7 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import DISK
+from prism_agent.data.snapshots.guest_disk import ChangesRefusedError
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.ports.forward import PortForward, port_closed_error
@@ -41,6 +42,7 @@ from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.storage.record import Record
+from prism_contract.causes import Condition
 from prism_contract.errors import (
     DiskFullError,
     NotFoundError,
@@ -319,7 +321,13 @@ class SandboxAccess:
                 # The disk of a machine has all its changes. Its layer is a blob of blocks.
                 layers, key = () if for_files and is_guest_disk else record.layers, record.disk_key
                 image = self.histories.images.load(record.image, owner) if layers else None
-                yield record, SourceDisk(path, guest, stop, is_guest_disk, layers, key, image)
+                try:
+                    yield record, SourceDisk(path, guest, stop, is_guest_disk, layers, key, image)
+                except ChangesRefusedError as error:
+                    if handle.end_reason is not None:  # the node has killed the machine
+                        name = record.wanted.name or sandbox_id
+                        Condition(name, "STOPPED", handle.end_reason[0]).explain(error)
+                    raise
 
     @contextlib.asynccontextmanager
     async def hold_stopped(self, sandbox_id: str) -> AsyncIterator[tuple[Record, Path]]:

@@ -36,7 +36,7 @@ class SandboxMonitor:
     async def _watch(self, handle: SandboxHandle, running: RunningSandbox) -> None:
         record = handle.record
         await self._stay_connected(handle, running)
-        end_reason, handle.end_reason = handle.end_reason, None
+        end_reason = handle.end_reason
         out_of_memory = end_reason is None and handle.execs.ran_out_of_memory()
         async with handle.disk, handle.guest_lock:
             handle.execs.mark_ended(out_of_memory)
@@ -44,7 +44,7 @@ class SandboxMonitor:
             usage.count_end(self._state, handle)
             await kill(self._state.runtimes[record.runtime], handle)
             running.guest.close()
-            handle.running = None
+            handle.running = handle.end_reason = None
             reason, message = "SUPERVISOR_DIED", "the sandbox's first process ended"
             if out_of_memory:
                 reason, message = "OUT_OF_MEMORY", "the sandbox used up its memory"

@@ -6,7 +6,11 @@ from typing import Final
 
 from prism_agent.data.content.progress import PullProgress
 from prism_agent.data.disks.disk import DISK
-from prism_agent.data.disks.snapshot_disk import check_files_fit, copy_for_sandbox
+from prism_agent.data.disks.snapshot_disk import (
+    FilesExceedDiskError,
+    check_files_fit,
+    copy_for_sandbox,
+)
 from prism_agent.data.images.image import Image
 from prism_agent.errors import StartError
 from prism_agent.sandboxes.start_dependencies import StartDependencies
@@ -62,7 +66,7 @@ class PullHandler:
                 await asyncio.sleep(_REPORT_INTERVAL_S)
                 state.perform(state.reconciler.pull_progressed(sandbox_id, _describe(latest)))
 
-        reason, message = None, ""
+        reason, message, fills_disk = None, "", False
         handle = state.handles[sandbox_id]
         is_recovering = handle.record.wanted.is_recovering
         async with asyncio.TaskGroup() as tasks:
@@ -71,8 +75,8 @@ class PullHandler:
                 if not self._waits_only_for_mounts(sandbox_id):
                     with tracing.sandbox_span("pull image", sandbox_id), known_as(image):
                         pulled = await self._images.pull(pin or image, record)
-                        if fills_disk := pulled.make_guest_disk and await state.is_machine(handle):
-                            pulled = pulled.for_machine()
+                        if pulled.make_guest_disk and await state.is_machine(handle):
+                            pulled, fills_disk = pulled.for_machine(), True
                         if is_recovering or fills_disk:
                             await self._images.complete(pulled, record)
                     if pulled.make_disk:
@@ -89,7 +93,9 @@ class PullHandler:
                 )
             finally:
                 reporter.cancel()
-        if reason and is_recovering and pin:
+        # A machine needs all files on its disk, so no other node could do better.
+        is_final = fills_disk and reason == FilesExceedDiskError.reason
+        if reason and not is_final and is_recovering and pin:
             reason = DATA_UNAVAILABLE
             state.perform(state.reconciler.pull_progressed(sandbox_id, f"{message}; trying again"))
             await asyncio.sleep(_RECOVERY_RETRY_S)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import DISK
-from prism_agent.errors import StartError
+from prism_agent.errors import BootEndedError, BootTimeoutError, StartError
 from prism_agent.linux.devices.pool import NO_EDITS
 from prism_agent.reconciler.model import Phase
 from prism_agent.runtime.base import Runtime, SandboxDisks
@@ -24,6 +24,7 @@ from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, split_owner
+from prism_contract.origins import CLUSTER_FAULTS
 from prism_daemon_base.objects import is_object
 
 
@@ -34,6 +35,13 @@ class _Opened:
     running: asyncio.Future[RunningSandbox]
     calls: int = 0
     unused: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+def _origin_of(error: Exception, stop_reason: str) -> str:
+    """Return who has caused a failed start. Root in a machine can destroy its file system."""
+    if isinstance(error, BootEndedError) and stop_reason not in CLUSTER_FAULTS:
+        return "sandbox"
+    return "cluster" if isinstance(error, BootEndedError | BootTimeoutError) else "caller"
 
 
 class StoppedFiles:
@@ -127,7 +135,8 @@ class StoppedFiles:
                 running = await self._start(handle, runtime)
             except (StartError, PrismError, OSError) as error:
                 message = f"the files of the stopped sandbox cannot be read: {error}"
-                raise WrongStateError(message) from None
+                origin = _origin_of(error, handle.record.reason)
+                raise WrongStateError(message, metadata={"origin": origin}) from None
             with contextlib.closing(running.guest):
                 yield running
         finally:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncPrism, AsyncSandbox, PrismError, SandboxRestoredError
+from prism_client import AsyncPrism, AsyncSandbox, PrismError, SandboxRestoredError, SubmissionError
 from tests.integration import harness
 from tests.integration.agent.conftest import usable
 from tests.integration.agent.process import VM_ACCELERATOR
@@ -86,6 +86,33 @@ async def test_a_grader_gets_the_changes_since_a_snapshot(nodes: Cluster) -> Non
     assert (await model.history())[1].changed_paths == ["/repo/code", "/repo/old", "/repo/test"]
     assert await task.files.read("/repo/code") == "bug\n"
     assert not [it for each in nodes.agents.values() for it in each.data_dir.glob("*/reader-*")]
+
+
+async def test_a_step_that_no_node_could_restore_does_not_count_as_synced(nodes: Cluster) -> None:
+    sandbox = await nodes.prism.create(IMAGE, on_node_loss="restore")
+    await sh(sandbox, "for it in /a /b; do dd if=/dev/null of=$it bs=1M seek=15000000; done")
+    with pytest.raises(PrismError, match="TiB"):
+        await sandbox.sync()
+    with pytest.raises(PrismError, match="TiB") as raised:
+        await sandbox.commit("huge:1")
+    assert raised.value.origin == "sandbox"
+    await sh(sandbox, "rm /a")
+    await sh(sandbox, "dd if=/dev/null of=/b bs=1M seek=14000000")
+    await sandbox.restore(await sandbox.sync())
+
+
+@slow
+async def test_a_machine_that_destroys_its_disk_has_no_submission(nodes: Cluster) -> None:
+    sandbox = await nodes.prism.create(IMAGE, history="1h", memory="256Mi")
+    task = (await sandbox.history())[0].snapshot
+    script = """mount -o remount,ro /; echo u > /proc/sysrq-trigger
+    until grep -qx ro /proc/fs/ext4/vda/options; do :; done
+    dd if=/dev/zero of=/dev/vda bs=4k count=64 conv=fsync; echo c > /proc/sysrq-trigger"""
+    with pytest.raises(PrismError):
+        await sh(sandbox, script)
+    await sandbox.stop()
+    with pytest.raises(SubmissionError, match="ended during its start"):
+        await sandbox.submission(task, ["/repo"])
 
 
 @slow

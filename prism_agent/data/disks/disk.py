@@ -261,6 +261,7 @@ def _journal_options(size_bytes: int) -> tuple[str, str]:
     The journal makes the disk consistent after a crash of the machine. It is small, because the
     kernel writes to all of it. A very small disk has none.
     """
+    size_bytes += len(GUEST_HEADER)  # `new_guest_disk` makes a disk that is smaller by its header
     if size_bytes < 64 * MIB:
         return ("-O", "^has_journal")
     return ("-J", f"size={16 if size_bytes >= 1024 * MIB else 4}")

@@ -2,6 +2,7 @@
 
 import errno
 import threading
+import time
 from collections.abc import Callable
 from typing import Final, Self
 
@@ -13,7 +14,8 @@ MEMORY_BYTES_MAX: Final = 512 * MIB
 #: In each worker, only one save at a time may take more than this: enough for 100,000 files.
 _LARGE_BYTES: Final = 64 * MIB
 _POLL_INTERVAL_S: Final = 0.1
-_large_save_lock: Final = threading.Lock()
+#: Machines have their own turn, because a guest can keep it for as long as its report may take.
+_large_save_lock, _large_report_lock = threading.Lock(), threading.Lock()
 
 
 class Budget:
@@ -21,10 +23,14 @@ class Budget:
 
     Args:
         on_wait: Called periodically while another large save runs. If it raises, the wait ends.
+        is_of_guest: Whether a virtual machine reports the files.
     """
 
-    def __init__(self, on_wait: Callable[[], None]) -> None:
+    def __init__(self, on_wait: Callable[[], None], *, is_of_guest: bool = False) -> None:
         self._on_wait = on_wait
+        self._lock = _large_report_lock if is_of_guest else _large_save_lock
+        #: How long it has waited for other large saves.
+        self.waited_s = 0.0
         self._is_large = False
         self.used_bytes = 0
 
@@ -33,7 +39,7 @@ class Budget:
 
     def __exit__(self, *_: object) -> None:
         if self._is_large:
-            _large_save_lock.release()
+            self._lock.release()
 
     def charge(self, size_bytes: int) -> None:
         """Charge more memory. Blocking. Raises an OSError if the limit is exceeded."""
@@ -46,5 +52,7 @@ class Budget:
                 "remove some, or put some into another volume",
             )
         while self.used_bytes > _LARGE_BYTES and not self._is_large:
+            began_s = time.monotonic()
             self._on_wait()
-            self._is_large = _large_save_lock.acquire(timeout=_POLL_INTERVAL_S)
+            self._is_large = self._lock.acquire(timeout=_POLL_INTERVAL_S)
+            self.waited_s += time.monotonic() - began_s

@@ -8,6 +8,7 @@ import contextlib
 import errno
 import os
 import socket
+import stat
 import struct
 import time
 from collections.abc import Callable, Iterator
@@ -18,11 +19,11 @@ from prism_agent.data.disks.disk_copy import disk_data_bytes
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.scan import CHANGED, CUT, Listing, OpenDisk, parse_listings
 from prism_agent.data.snapshots.snapshot import SourceDisk
-from prism_agent.data.snapshots.tree import UPPERS, Tree, check_tree, file_bytes_of
+from prism_agent.data.snapshots.tree import UPPERS, File, Tree, check_tree, file_bytes_of
 from prism_agent.data.workers.allowance import need
 from prism_agent.linux.guest_calls import GuestSystem, is_of_guest
 from prism_agent.linux.kernel import calling
-from prism_contract.errors import WrongStateError
+from prism_contract.errors import QueueFullError, SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB
 
 #: STREAM_FOR_DISK in `guest/supervisor/src/vm/agent.h`.
@@ -36,6 +37,8 @@ _TIMEOUT_S, _TIMEOUT_S_MAX = 300.0, 3600.0
 _POLL_INTERVAL_S: Final = 0.2
 #: Limits of one scan. The first is FILES_MAX in `scan/scan.c`.
 _FILES_MAX, _LISTING_BYTES_MAX = 1_500_000, 256 * MIB
+#: ext4 has one block for the target of a link. Attributes have a block too, but ACLs are packed.
+_TARGET_BYTES_MAX, _ATTRIBUTES_BYTES_MAX, _ATTRIBUTE_NAME_BYTES_MAX = 4095, 16_384, 255
 
 
 class ChangesRefusedError(WrongStateError):
@@ -60,10 +63,12 @@ class _LimitedSystem(GuestSystem):
         self._end_s = self._heard_s + timeout_s
         #: How much more data of files the guest may send.
         self.left_bytes = 0
+        #: Its waits for other machines extend the deadline.
+        self.budget = Budget(check_stop)
 
     def _check_time(self) -> bool:
         self._check_stop()
-        if time.monotonic() >= min(self._end_s, self._heard_s + _SILENCE_S):
+        if time.monotonic() >= min(self._end_s + self.budget.waited_s, self._heard_s + _SILENCE_S):
             self._end_s = 0  # the stream is in the middle of an answer
             raise _refused("it takes too long")
         return True
@@ -103,7 +108,7 @@ class GuestDisk(OpenDisk):
     def list_all(self, budget: Budget, option: str) -> tuple[list[Listing], int]:
         """Run the scanner in the guest. Each pass begins with this, and may read the disk once."""
         guest, data = self._guest, bytearray()
-        guest.left_bytes = self._size_bytes
+        guest.left_bytes, guest.budget = self._size_bytes, budget
         output, status = guest.scan(self.top, option)
         if status & ~CUT not in (0, CHANGED):
             raise _refused("it has too many files, or too little memory to list them")
@@ -123,6 +128,7 @@ class GuestDisk(OpenDisk):
     def check(self, tree: Tree, earlier: Tree) -> None:
         """Refuse a tree that no disk of this size can have."""
         check_tree(tree, earlier)
+        _check_files(tree, earlier)
         if file_bytes_of(tree) > self._size_bytes:
             raise _refused("it has more data than its disk can hold")
         if UPPERS[0] not in tree or tree[UPPERS[0]].is_omitted:
@@ -137,6 +143,25 @@ class GuestDisk(OpenDisk):
         self._guest.ioctl(self.top, _THAW)
 
 
+def _check_files(tree: Tree, checked: Tree) -> None:
+    """Refuse files that ext4 cannot have. No layer or disk could be made of them later."""
+    linked = dict[int, File]()
+    for path, directory in tree.items():
+        if directory is checked.get(path) and not directory.links:
+            continue
+        for file in (directory.properties, *directory.files.values()):
+            first = linked.setdefault(file.link, file) if file.link else file
+            if (first.mode, first.size) != (file.mode, file.size):
+                raise _refused("the hard links of a file differ")
+            if stat.S_ISLNK(file.mode) and not 0 < len(file.target) <= _TARGET_BYTES_MAX:
+                raise _refused("a symbolic link is empty or too long")
+            size_bytes = 0
+            for name, value in file.attributes:
+                size_bytes += len(name) + len(value)
+                if size_bytes > _ATTRIBUTES_BYTES_MAX or len(name) > _ATTRIBUTE_NAME_BYTES_MAX:
+                    raise _refused("the attributes of a file are too large")
+
+
 @contextlib.contextmanager
 def open_in_guest(
     source: SourceDisk, connect: Callable[[], int], check_stop: Callable[[], None]
@@ -146,8 +171,13 @@ def open_in_guest(
     stored_bytes = size_bytes = source.path.stat().st_size
     if not map_of(source.path).exists():  # a base snapshot may have data in any block
         stored_bytes = disk_data_bytes(source.path)
+    try:
+        stream = socket.socket(fileno=connect())
+    except (SandboxGoneError, QueueFullError) as error:  # it can power off, or accept no streams
+        check_stop()
+        raise _refused(error) from None
     with (
-        socket.socket(fileno=connect()) as stream,
+        stream,
         read_through(stream, check_stop, size_bytes, stored_bytes, source.may_omit) as disk,
     ):
         yield disk

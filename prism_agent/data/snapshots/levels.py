@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from prism_agent.data.chunks.blob import read_chunk
 from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError
 from prism_agent.data.snapshots.filling import files_needed_on_disk, fill
 from prism_agent.data.snapshots.saving import (
     DiskAccess,
@@ -24,8 +25,13 @@ from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
 from prism_agent.data.workers import channel
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, stay
 from prism_agent.data.workers.seat import Seat
+from prism_agent.linux.user_namespace import has_root
 from prism_contract.limits import MIB
 
+#: With these errors, a new disk refuses files: they are too many, too large or invalid.
+_REFUSED_ERRNOS: Final = frozenset(
+    {errno.ENOSPC, errno.EFBIG, errno.EMLINK, errno.EINVAL, errno.ERANGE, errno.EACCES}
+)
 #: Layers whose trees stay in memory for the next forks and diffs.
 _LEVELS_MAX: Final = 32
 #: Memory limit for the cached trees of one process. Eviction is LRU.
@@ -106,17 +112,25 @@ class Levels:
         """Write files to a new disk. `check` gets their size so far, and can raise."""
         tree = self.tree(blobs) if needs_all else files_needed_on_disk(self.tree(blobs))
         stay(sum(each.data_bytes for each in tree.values()) // DATA_DISCOUNT)
-        done_bytes = 0
+        done_bytes, is_writing = 0, True
 
         def read(piece: Piece) -> bytes:
-            nonlocal done_bytes
+            nonlocal done_bytes, is_writing
+            is_writing = False
             if (done_bytes := done_bytes + piece.size) % MIB <= piece.size:
                 check(done_bytes)
-            return self.read(blobs, piece)
+            data, is_writing = self.read(blobs, piece), True
+            return data
 
         disk = open_disk()
         try:
             fill(disk, tree, read)
+        except OSError as error:
+            # Without root, the files go to the node's own disk.
+            if is_writing and has_root() and error.errno in _REFUSED_ERRNOS:
+                text = f"the files of the snapshot do not fit on its disk: {error.strerror}"
+                raise FilesExceedDiskError(text) from None
+            raise
         finally:
             os.close(disk)
 

@@ -243,7 +243,7 @@ class ScanPass:
                 read.directories.add(name)
             elif stat.S_ISCHR(status.mode) and not status.is_device:
                 read.files[name] = WHITEOUT
-            elif not status.is_device:  # no sandbox can create or open a device
+            elif not (status.is_device or stat.S_ISBLK(status.mode)):  # devices are left out
                 unread.append((name, status))
         if self._deduplicates:
             unread.sort()

@@ -54,6 +54,8 @@ _QUIET_WAIT_S, _QUIET_PASSES = 5.0, 5
 _GROWTH, _WEIGHT_MIN = 4, 64
 #: All layers are merged if their data exceeds twice the size of the files plus this amount.
 _GARBAGE_BYTES: Final = 16 * MIB
+#: A layer has 16 TiB, including holes. The rest is for its metadata and for padding.
+_LAYER_BYTES_MAX: Final = 14 << 40
 
 
 class Level(NamedTuple):
@@ -299,11 +301,13 @@ class DiskReader:
         self._is_current = False
         self._scanner.may_cut = self._deduplicates or source.needed is not None
         self._scanner.may_omit = source.may_omit
-        with Budget(check_stop) as budget:
+        with Budget(check_stop, is_of_guest=source.is_of_guest) as budget:
             with _open_disk(source, access, check_stop) as disk:
                 known = self._read(source, disk, store, check_stop, budget)
                 disk.check(tree := build_tree(known, self._base, budget), self._tree)
                 self._tree = tree
+            if self._deduplicates and not source.may_omit:  # a recovery makes a layer of this step
+                _check_layer_size(tree)
             yield with_image_links(tree, known, source.image, budget)
         self._known, self._is_current, self.memory_bytes = known, True, budget.used_bytes
 
@@ -418,6 +422,11 @@ def _plan(levels: Sequence[Level], tree: Tree) -> tuple[list[Level], list[Change
             return kept_levels, changes
         kept_levels.pop()
     return [], changes_between({}, tree) or []
+
+
+def _check_layer_size(tree: Tree) -> None:
+    if sum(each.data_bytes + each.hole_bytes for each in tree.values()) > _LAYER_BYTES_MAX:
+        raise OSError(errno.EFBIG, f"they have more than {_LAYER_BYTES_MAX >> 40} TiB with holes")
 
 
 def _is_exact(tree: Tree) -> bool:

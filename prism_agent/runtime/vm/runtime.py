@@ -31,7 +31,7 @@ from prism_agent.data.disks.saved_machine import (
     ticket_of,
 )
 from prism_agent.data.images.image import Image, MountedLayer
-from prism_agent.errors import StartError
+from prism_agent.errors import BootEndedError, BootTimeoutError, StartError
 from prism_agent.limits import START_TIMEOUT_S
 from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import Cgroups
@@ -408,11 +408,12 @@ class VmRuntime(CgroupRuntime):
             async with asyncio.timeout(timeout_s):
                 while read_status(directory) is None:
                     if bridge.has_ended():
-                        raise self._ended_early(record)
+                        raise BootEndedError(str(self._ended_early(record)))
                     await asyncio.sleep(_POLL_INTERVAL_S)
         except TimeoutError:
             log = self.read_start_log(record)
-            raise StartError(f"the machine did not boot within {timeout_s:g} s: {log}") from None
+            text = f"the machine did not boot within {timeout_s:g} s: {log}"
+            raise BootTimeoutError(text) from None
 
     def _ended_early(self, record: Record) -> StartError:
         return StartError(f"the machine ended during its start: {self.read_start_log(record)}")

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import threading
 from collections.abc import AsyncIterator, Sequence
 from itertools import takewhile
@@ -97,13 +98,15 @@ class RecordedDisk:
     async def _machine(self, guest: Guest | None, stop: threading.Event) -> AsyncIterator[Guest]:
         """Yield a running machine. One that has ended is booted without its programs."""
         async with contextlib.AsyncExitStack() as stack:
-            was_running = guest is not None
+            loop, end_s = asyncio.get_running_loop(), math.inf
             if guest is None:
-                stack.callback(asyncio.get_running_loop().call_later(_BOOTED_S, stop.set).cancel)
+                # The timer fires a little after the deadline, because the loop may round it down.
+                end_s = loop.time() + _BOOTED_S
+                stack.callback(loop.call_at(end_s + _POLL_INTERVAL_S, stop.set).cancel)
                 guest = (await stack.enter_async_context(self._stopped.started(self._handle))).guest
             try:
                 yield guest
             except SandboxGoneError:
-                if was_running and stop.is_set():
+                if stop.is_set() and loop.time() < end_s:
                     raise  # the caller repeats the read after the stop
                 raise WrongStateError("the machine has not told its changes in time") from None

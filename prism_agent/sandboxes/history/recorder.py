@@ -417,6 +417,8 @@ class Recorder:
         try:
             log = self._open_log()
             self._check_quota(1)
+            # They also share a failure. Otherwise a broken machine would boot for each of them.
+            ended = self._unread[: max(1, self._count_steps_sharing_files(ended[0]))]
             async with self._disk.hold(ended[0]) as source:
                 ended = self._unread[: max(1, self._count_steps_sharing_files(ended[0]))]
                 self.gap = await self._store_with_files(log, ended, source)

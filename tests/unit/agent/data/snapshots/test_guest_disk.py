@@ -5,25 +5,30 @@ import itertools
 import os
 import stat
 import threading
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from prism_agent.data.snapshots import guest_disk
+from prism_agent.data.snapshots import budget, guest_disk
 from prism_agent.data.snapshots.guest_disk import ChangesRefusedError
-from prism_contract.errors import SandboxGoneError
+from prism_contract.errors import QueueFullError, SandboxGoneError
 from prism_contract.limits import MIB
 from prism_formats.archive.system import system
 from tests.fuzz.targets.guest_changes import DIRECTORY, FILE, LyingGuest, listed, read, root
 
+LINK = FILE._replace(mode=stat.S_IFLNK | 0o777)
 HONEST = root({b"f": FILE, b"d": DIRECTORY}) + listed(3, b"d", {})
 LIES: dict[str, tuple[bytes, dict[str, Any]]] = {
     "no root": (b"", {}),
     "list of files is invalid": (HONEST + listed(9, b"deep", {}), {}),
     "invalid name": (root({b"..": FILE}), {}),
     "a file has an invalid name": (root({b"../../etc/passwd": FILE}), {}),
-    "unknown type": (root({b"disk": FILE._replace(mode=stat.S_IFBLK | 0o666)}), {}),
+    "unknown type": (root({b"disk": FILE._replace(mode=0o666)}), {}),
+    "hard links": (root({b"a": LINK._replace(links=2), b"b": FILE._replace(links=2)}), {}),
+    "link is empty": (root({b"l": LINK}), {"readlinkat": lambda: b""}),
+    "attributes": (HONEST, {"flistxattr": lambda: b"user." + 300 * b"x", "redirect": b"x"}),
     "invalid properties": (root({b"f": FILE._replace(uid=2**32 - 1)}), {}),
     "directory is missing": (root({b"d": DIRECTORY}), {}),
     "not in its parent": (root({}) + listed(3, b"d", {}), {}),
@@ -75,6 +80,40 @@ def test_the_time_for_a_read_depends_on_the_data_that_the_node_sees(
     with pytest.raises(ChangesRefusedError, match="takes too long"):
         read(LyingGuest(HONEST, read=answer), stored_bytes=stored_mib * MIB)
     assert answer.call_count == minutes
+
+
+def test_a_block_device_without_a_number_is_left_out() -> None:
+    tree = read(LyingGuest(root({b"disk": FILE._replace(mode=stat.S_IFBLK)})))
+    assert tree[b"0/upper"].files == {}
+
+
+@pytest.mark.parametrize("error", [SandboxGoneError("off"), QueueFullError("", retry_after_s=1)])
+def test_a_machine_that_takes_no_stream_cannot_blame_the_cluster(
+    error: Exception, tmp_path: Path
+) -> None:
+    with pytest.raises(ChangesRefusedError):
+        guest_disk.open_in_guest(Mock(path=tmp_path), Mock(side_effect=error), Mock()).__enter__()
+
+
+def test_a_large_report_delays_no_other_runtime(monkeypatch: pytest.MonkeyPatch) -> None:
+    def answer() -> bytes:
+        with budget.Budget(Mock(side_effect=[None, AssertionError("it waits")])) as other:
+            other.charge(1)
+        return b"data"
+
+    guest = LyingGuest(HONEST, pread=answer)
+    monkeypatch.setattr(budget, "_LARGE_BYTES", 0)
+    assert read(guest)
+
+
+def test_a_machine_is_not_blamed_for_its_wait_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    guest, lock = LyingGuest(HONEST), Mock()
+    for module in (budget, guest_disk):
+        monkeypatch.setattr(module, "time", Mock(monotonic=lambda: 3600 * lock.acquire.call_count))
+    monkeypatch.setattr(budget, "_LARGE_BYTES", 0)
+    monkeypatch.setattr(budget, "_large_report_lock", lock)
+    assert read(guest)
+    assert lock.acquire.called
 
 
 def test_a_silent_guest_has_two_minutes(monkeypatch: pytest.MonkeyPatch) -> None:
