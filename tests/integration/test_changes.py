@@ -130,7 +130,8 @@ async def test_a_machine_has_no_gap_with_a_busy_disk_a_pause_a_new_agent_and_a_d
     await nodes.agents[node := (await sandbox.info()).node].kill()
     await nodes.agents[node].start()
     await sh(sandbox, "echo 2 >> /a")
-    await asyncio.to_thread(nodes.run, f"node drain {node} --deadline 1s --wait")
+    drain = f"node drain {node} --deadline 1s --wait --request-timeout {WAIT_S:.0f}s"
+    await asyncio.to_thread(nodes.run, drain)
     await sh(sandbox, "echo 3 >> /a")
     assert (await sandbox.diff()).added == ["/a", "/busy", "/done"]
     await sandbox.pause(to_disk=True)

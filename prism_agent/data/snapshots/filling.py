@@ -35,6 +35,10 @@ VOLUME: Final = b"."
 _COPIES_HOLES_SINCE: Final = (6, 13)
 _CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+#: With these errors, a new disk refuses files: they are too many, too large or invalid.
+_REFUSED_ERRNOS: Final = frozenset(
+    {errno.ENOSPC, errno.EFBIG, errno.EMLINK, errno.EINVAL, errno.ERANGE, errno.EACCES}
+)
 
 
 class Placed(NamedTuple):
@@ -120,6 +124,11 @@ def fill(disk: int, tree: Tree, read: Callable[[Piece], bytes]) -> None:
         OSError: They cannot be written.
     """
     set_properties(disk, create_files(disk, tree, read))
+
+
+def is_refused_by_disk(error: OSError) -> bool:
+    """Return whether the files have caused a failed write of `fill`, and not the node."""
+    return has_root() and error.errno in _REFUSED_ERRNOS  # without root, the disk is the node's
 
 
 def create_files(

@@ -10,7 +10,7 @@ from typing import Any, Final
 from prism_agent.data.chunks.blob import read_chunk
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError
-from prism_agent.data.snapshots.filling import files_needed_on_disk, fill
+from prism_agent.data.snapshots.filling import files_needed_on_disk, fill, is_refused_by_disk
 from prism_agent.data.snapshots.saving import (
     DiskAccess,
     Level,
@@ -25,13 +25,8 @@ from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
 from prism_agent.data.workers import channel
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, stay
 from prism_agent.data.workers.seat import Seat
-from prism_agent.linux.user_namespace import has_root
 from prism_contract.limits import MIB
 
-#: With these errors, a new disk refuses files: they are too many, too large or invalid.
-_REFUSED_ERRNOS: Final = frozenset(
-    {errno.ENOSPC, errno.EFBIG, errno.EMLINK, errno.EINVAL, errno.ERANGE, errno.EACCES}
-)
 #: Layers whose trees stay in memory for the next forks and diffs.
 _LEVELS_MAX: Final = 32
 #: Memory limit for the cached trees of one process. Eviction is LRU.
@@ -126,8 +121,7 @@ class Levels:
         try:
             fill(disk, tree, read)
         except OSError as error:
-            # Without root, the files go to the node's own disk.
-            if is_writing and has_root() and error.errno in _REFUSED_ERRNOS:
+            if is_writing and is_refused_by_disk(error):
                 text = f"the files of the snapshot do not fit on its disk: {error.strerror}"
                 raise FilesExceedDiskError(text) from None
             raise
