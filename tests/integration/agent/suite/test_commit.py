@@ -127,3 +127,18 @@ async def test_renamed_directories_of_the_image_keep_their_files(
     assert made.size_bytes - unchanged.size_bytes < 1_500_000
     await start(control_plane, "sb-made", "moved:1")
     assert await agent.sh("sb-made", look) == expected
+
+
+@needs(Capability.FILE_ATTRIBUTES)
+async def test_an_image_has_the_extended_attributes(
+    control_plane: FakeControlPlane, agent: AgentProcess, registry: Registry, tmp_path: Path
+) -> None:
+    marked = file("srv/marked")
+    marked.info.pax_headers = {"SCHILY.xattr.user.note": "kept"}
+    layout = busybox_image(tmp_path / "base", layers=[layer([directory("srv"), marked])])
+    await start(control_plane, "sb-marked", registry.push(layout, "commit/marked:1"))
+    assert await agent.sh("sb-marked", "mv /srv/marked /moved") == ""
+    await commit(agent, "sb-marked", "marked:2")
+    await start(control_plane, "sb-kept", "marked:2")
+    request = sandbox_pb2.ReadArchiveRequest(sandbox="sb-kept", path=b"/moved", name=b"moved")
+    assert b"user.note=kept" in b"".join([it.data async for it in agent.stub.ReadArchive(request)])
