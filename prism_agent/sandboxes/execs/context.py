@@ -103,4 +103,4 @@ async def _find_group(guest: Guest, name: str) -> int:
         return (await guest.find_user(f"0:{name}")).gid
     except InvalidArgumentError as error:
         message = error.message.replace("start.user", "start.groups", 1)
-        raise InvalidArgumentError(message, field="start.groups") from None
+        raise InvalidArgumentError(message, field="start.groups", metadata=error.metadata) from None
