@@ -2,7 +2,10 @@
 
 import asyncio
 import logging
-from typing import Final
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeVar
 
 from prism_agent.data.content.progress import PullProgress
 from prism_agent.data.disks.disk import DISK
@@ -16,18 +19,23 @@ from prism_agent.errors import StartError
 from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.causes import DATA_UNAVAILABLE
-from prism_contract.errors import PrismError
+from prism_contract.errors import REPEAT, PrismError
 from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_contract.names import HOST_IMAGE
 from prism_daemon_base import tracing
 from prism_daemon_base.objects import known_as
 
 logger = logging.getLogger(__name__)
+_Result = TypeVar("_Result")
 
 #: Time between two reports about a pull. Each is an entry in the log of the control plane.
 _REPORT_INTERVAL_S: Final = 2.0
-#: Pause before a sandbox reports that it cannot get its step, and is then placed again.
-_RECOVERY_RETRY_S: Final = 2.0
+#: Pause before the next attempt. A sandbox that cannot get its step is placed again for that.
+_RETRY_S: Final = 2.0
+#: How long other sandboxes wait for a leader or a replica. An election or a restart takes less.
+_OUTAGE_S: Final = 60.0
+#: Outages outside the cluster can last much longer, so the caller hears of them at once.
+_OUTSIDE: Final = ("REGISTRY_UNREACHABLE", "REGISTRY_BUSY", "REGION_UNREACHABLE")
 
 
 class PullHandler:
@@ -55,16 +63,30 @@ class PullHandler:
 
     async def _pull(self, sandbox_id: str, image: str, pin: str) -> None:
         state = self._state
-        latest = PullProgress(0, 0)
+        latest = _describe(PullProgress(0, 0))
 
         def record(progress: PullProgress) -> None:
             nonlocal latest
-            latest = progress
+            latest = _describe(progress)
+
+        async def despite_outages(pull: Callable[[], Awaitable[_Result]]) -> _Result:
+            nonlocal latest
+            clock, end_s = asyncio.get_running_loop().time, math.inf
+            while True:
+                try:
+                    return await pull()
+                except PrismError as error:
+                    end_s = min(end_s, clock() + _OUTAGE_S)
+                    is_outage = error.retry == REPEAT and error.reason not in _OUTSIDE
+                    if is_recovering or not is_outage or clock() >= end_s:
+                        raise
+                    latest = f"{error.message}; trying again"
+                await asyncio.sleep(_RETRY_S)
 
         async def report() -> None:
             while True:
                 await asyncio.sleep(_REPORT_INTERVAL_S)
-                state.perform(state.reconciler.pull_progressed(sandbox_id, _describe(latest)))
+                state.perform(state.reconciler.pull_progressed(sandbox_id, latest))
 
         reason, message, fills_disk = None, "", False
         handle = state.handles[sandbox_id]
@@ -74,14 +96,15 @@ class PullHandler:
             try:
                 if not self._waits_only_for_mounts(sandbox_id):
                     with tracing.sandbox_span("pull image", sandbox_id), known_as(image):
-                        pulled = await self._images.pull(pin or image, record)
+                        pull = partial(self._images.pull, pin or image, record)
+                        pulled = await despite_outages(pull)
                         if pulled.make_guest_disk and await state.is_machine(handle):
                             pulled, fills_disk = pulled.for_machine(), True
                         if is_recovering or fills_disk:
                             await self._images.complete(pulled, record)
                     if pulled.make_disk:
                         await self._copy_disk(sandbox_id, pulled)
-                await self._mounted.pull(state.handles[sandbox_id], record)
+                await despite_outages(lambda: self._mounted.pull(state.handles[sandbox_id], record))
             except PrismError as error:
                 reason, message = error.reason, error.message
             except StartError as error:
@@ -98,7 +121,7 @@ class PullHandler:
         if reason and not is_final and is_recovering and pin:
             reason = DATA_UNAVAILABLE
             state.perform(state.reconciler.pull_progressed(sandbox_id, f"{message}; trying again"))
-            await asyncio.sleep(_RECOVERY_RETRY_S)
+            await asyncio.sleep(_RETRY_S)
         handle.has_all_data = is_recovering and not reason
         self._tasks.pop(sandbox_id, None)
         if reason:

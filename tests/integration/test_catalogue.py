@@ -368,6 +368,21 @@ async def test_no_registry_replaces_an_image_whose_nodes_are_away(
             await cluster.version(image, "two")
 
 
+async def test_a_start_waits_for_a_replica_whose_agent_restarts(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+        cluster.run(f"image import {archive(tmp_path, 'v1')} app --node one")
+        await cluster.agents["one"].kill()
+
+        def has_tried() -> bool:
+            return "trying again" in str(cluster.control.call("ListSandboxes"))
+
+        async with asyncio.TaskGroup() as tasks:
+            starting = tasks.create_task(cluster.version("app", "two"))
+            await asyncio.to_thread(wait_for, "the first attempt has failed", has_tried)
+            await cluster.agents["one"].start()
+        assert starting.result() == "v1"
+
+
 async def test_a_neighbour_replaces_a_registry_that_has_lost_an_image(
     tmp_path: Path, registry: Registry
 ) -> None:

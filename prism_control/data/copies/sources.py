@@ -29,7 +29,7 @@ from prism_control.calls.context import ApiContext
 from prism_control.calls.forward import Context
 from prism_control.data import records
 from prism_control.state.machine import Machine
-from prism_control.state.nodes import NodeRow, object_store_of
+from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 from prism_control.state.objects import Kind, SavedRow
 
 #: The description of an image or a snapshot, and a node that can send it.
@@ -275,14 +275,17 @@ class ChunkRelay:
 def unreachable(machine: Machine, row: SavedRow) -> PrismError:
     """Return the error for an object that no reachable node has."""
     name, why = shorten(row.plain_name), records.why_unreachable(machine, row)
+    may_return = any(it.state is not NodeState.LOST for it in records.holders(machine, row))
+    retry_after_s = 1.0 if may_return else None
     if row.is_snapshot:
         name = row.plain_name
         text = f"snapshot {name}: {why}; `prismctl snapshot rm {name}` removes it"
-        return WrongStateError(text, reason="SNAPSHOT_UNKNOWN")
+        return WrongStateError(text, reason="SNAPSHOT_UNKNOWN", retry_after_s=retry_after_s)
     return WrongStateError(
         f"image {name}: {why}; `prismctl image import` stores it again, and `prismctl image rm` "
         "removes it",
         reason="IMAGE_NODE_LOST",
+        retry_after_s=retry_after_s,
     )
 
 
