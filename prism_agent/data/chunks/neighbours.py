@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final
+from weakref import WeakSet
 
 import grpc
 import zstandard
@@ -34,11 +35,17 @@ class Channels:
         self._lock = threading.Lock()
         #: The most recently used last.
         self._channels: dict[tuple[object, ...], grpc.Channel] = {}
+        self._certificate = tls.current_certificate()
+        #: Channels that use previous certificates. gRPC closes each when its last user is gone.
+        self._old_channels: WeakSet[grpc.Channel] = WeakSet()
 
     def get(self, address: str, role: PeerRole, node: str) -> grpc.Channel:
         """Return a channel. The arguments are the same as for `open_channel`."""
-        key = (address, role, node, tls.current_certificate())
+        key = (address, role, node)
         with self._lock:
+            if (certificate := tls.current_certificate()) is not self._certificate:
+                self._old_channels.update(self._channels.values())
+                self._certificate, self._channels = certificate, {}
             channel = self._channels.pop(key, None) or _open(address, role, node)
             self._channels[key] = channel
             if len(self._channels) > _CHANNELS_MAX:
@@ -49,6 +56,8 @@ class Channels:
     def close(self) -> None:
         """End all calls."""
         with self._lock:
+            for channel in [*self._old_channels]:
+                channel.close()
             while self._channels:
                 self._channels.popitem()[1].close()
 

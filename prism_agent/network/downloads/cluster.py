@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Final
+from weakref import WeakSet
 
 import grpc.aio
 from prism.agent.v1 import downloads_pb2 as pb
@@ -38,6 +39,9 @@ class Cluster:
         self._control = control
         #: An LRU cache: the most recently used channel is last.
         self._channels: dict[tuple[object, ...], grpc.aio.Channel] = {}
+        self._certificate = tls.current_certificate()
+        #: Channels that use previous certificates. gRPC closes each when its last user is gone.
+        self._old_channels: WeakSet[grpc.aio.Channel] = WeakSet()
 
     async def find(
         self, sandbox_id: str, key: str = "", ticket: str = "", failed_ticket: str = ""
@@ -97,7 +101,10 @@ class Cluster:
         return stubs.DownloadServiceStub(await self._channel(address, PeerRole.CONTROL, ""))
 
     async def _channel(self, address: str, role: PeerRole, node: str) -> grpc.aio.Channel:
-        key = (address, role, node, tls.current_certificate())
+        key = (address, role, node)
+        if (certificate := tls.current_certificate()) is not self._certificate:
+            self._old_channels.update(self._channels.values())
+            self._certificate, self._channels = certificate, {}
         cached = self._channels.pop(key, None)
         # A failed channel would back off before it reconnects, although the peer may be back.
         is_broken = cached and cached.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
@@ -109,5 +116,7 @@ class Cluster:
 
     async def close(self) -> None:
         """End all calls."""
+        for channel in [*self._old_channels]:
+            await channel.close()
         while self._channels:
             await self._channels.popitem()[1].close()
