@@ -6,6 +6,7 @@ Leases, elections and timeouts keep their real values. As a program, this module
 import asyncio
 import os
 from datetime import timedelta
+from functools import lru_cache, partial
 from typing import Any, Final
 from unittest import mock
 
@@ -32,6 +33,23 @@ def _shorten_certificates() -> None:
     )
 
 
+def _shrink_control_caches() -> None:
+    """Let caches that are made for thousands of sandboxes fill up before the reference is taken."""
+    from prism_control.encoding import row_bytes
+    from prism_control.state.events import EventRing
+
+    times = lru_cache(256)(vars(row_bytes)["_times"].__wrapped__)
+    _replace(row_bytes.__name__, _times=times)
+    _replace(
+        "prism_control.state.tables", EventRing=partial(EventRing, capacity=1024), _SPECS_MAX=128
+    )
+    _shrink_header_cache()
+
+
+def _shrink_header_cache() -> None:
+    _replace("prism_daemon_base.grpc_server.connection", _CACHED_HEADERS_MAX=128)
+
+
 def run_control_node() -> None:
     _shorten_certificates()
     _replace("prism_control.state.logs", OPEN_MS=500 * int(os.environ[HOUR]))
@@ -39,6 +57,7 @@ def run_control_node() -> None:
     _replace("prism_control.state.tables", TOMBSTONE_KEPT_MS=_REQUESTS_MS)
     _replace("prism_control.node.own_authority", _RENEWAL_CHECK_INTERVAL_S=5)
     _replace("prism_control.data.histories.steps", _STEP_SNAPSHOT_TTL_MS=60_000)
+    _shrink_control_caches()
     if "loss" in os.environ[PLANT]:  # `sync` does not wait for the replica
         _replace("prism_control.data.histories.protection", _has_segments=lambda *_: True)
     from prism_control.main import main
@@ -48,6 +67,7 @@ def run_control_node() -> None:
 
 def run_agent() -> None:
     _shorten_certificates()
+    _shrink_header_cache()
     if "leak" in os.environ[PLANT]:
         _leak_with_each_call()
     if "loss" in os.environ[PLANT]:
