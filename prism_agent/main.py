@@ -1,7 +1,6 @@
 """The command `prism-agent`: its flags, and how they become `Settings`."""
 
 import asyncio
-import gc
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -38,7 +37,7 @@ from prism_contract.addresses import parse_address
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.names import validate_name
 from prism_contract.rpc.tls import PeerRole
-from prism_daemon_base import listening, log, process, settings, tracing
+from prism_daemon_base import listening, log, memory, process, settings, tracing
 
 _HELP = """Run sandboxes on this machine for a Prism control plane.
 
@@ -392,7 +391,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
         return 0 if asyncio.run(selftest(agent_settings.runtime, agent_settings.vm)) else 1
     if not should_purge:
         tracing.configure(traces, "prism-agent")
-    gc.set_threshold(*_GC_THRESHOLDS)
+    memory.configure(_GC_THRESHOLDS)
     asyncio.run(purge(agent_settings.data_dir) if should_purge else Agent(agent_settings).run())
     return 0
 

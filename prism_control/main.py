@@ -1,6 +1,5 @@
 """The command `prismd`: flags, warnings, and the subcommands `restore` and `recover`."""
 
-import gc
 import logging
 import shlex
 from pathlib import Path
@@ -23,7 +22,7 @@ from prism_control.node.settings import (
     make_settings,
 )
 from prism_control.raft.membership.configuration import VOTERS_MAX
-from prism_daemon_base import listening, log, process, settings, tracing
+from prism_daemon_base import listening, log, memory, process, settings, tracing
 
 logger = logging.getLogger(__name__)
 
@@ -272,9 +271,7 @@ def command(
     _warn(node_settings)
     listening.warn_if_expiring()
     process.raise_priority()
-    gc.set_threshold(*_GC_THRESHOLDS)
-    # Modules and generated code are never freed, so the collector need not scan them.
-    gc.freeze()
+    memory.configure(_GC_THRESHOLDS)
     return uvloop.run(ControlNode(node_settings).run())
 
 

@@ -25,7 +25,7 @@ from prism_agent.storage.directory import DataDirectory, NetworkDirectory
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import StartupError
 from prism_contract.rpc import tls
-from prism_daemon_base import tracing
+from prism_daemon_base import memory, tracing
 from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.listening import own_host
@@ -146,6 +146,7 @@ class Agent:
             await server.set_serving(True)
             notify_ready()
             tasks = [group.create_task(run()) for run in built.background]
+            tasks.append(group.create_task(memory.release_periodically()))
             await self._stop.wait()
             logger.info("stopping", extra={"sandboxes": settings.on_exit})
             for task in tasks:

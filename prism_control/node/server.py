@@ -58,7 +58,7 @@ from prism_control.storage.log import LogStore
 from prism_control.storage.snapshots import SnapshotStore, encode_records
 from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX
 from prism_control.transport.service import RaftServicer
-from prism_daemon_base import tracing
+from prism_daemon_base import memory, tracing
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.metrics_server import MetricsServer
 from prism_daemon_base.notifier import Notifier
@@ -274,6 +274,7 @@ class ControlNode:
                     tasks.create_task(authority.last_uses.save_periodically()),
                     tasks.create_task(security.run(member.cluster_id)),
                     tasks.create_task(tokens.run()),
+                    tasks.create_task(memory.release_periodically()),
                     *(tasks.create_task(each.run()) for each in duties),
                 )
                 agent_task = agent and tasks.create_task(agent.run(tokens.are_stored))
