@@ -68,6 +68,7 @@ def run_control_node() -> None:
 def run_agent() -> None:
     _shorten_certificates()
     _shrink_header_cache()
+    _replace("prism_agent.storage.journal", _TRANSACTIONS_MAX=128)
     if "leak" in os.environ[PLANT]:
         _leak_with_each_call()
     if "loss" in os.environ[PLANT]:

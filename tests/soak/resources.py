@@ -17,6 +17,8 @@ from tests.soak.cluster import Node, SoakCluster, processes_of
 
 Sample = Mapping[str, float]
 COST: Final = "CPU ms for an episode"
+#: DuckDB empties its write-ahead log at this size. Only what is beyond it counts.
+_INDEX_LOG_BYTES: Final = 16 * 2**20
 #: What a node without any work has in its data directory.
 _PERMANENT: Final = re.compile(
     r"(image|tls|next)/.*|steps/key|store/(records\.db.*|tmp|unpacked(/[^/]+)?)"
@@ -116,6 +118,8 @@ class Meter:
                 used_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
                 with suppress(FileNotFoundError):
                     used_bytes -= path.with_name("ballast").stat().st_size
+                for log in path.glob("history-index/*.wal"):
+                    used_bytes -= min(log.stat().st_size, _INDEX_LOG_BYTES)
                 sample[f"disks of {kind}, MiB"] += max(0, used_bytes) / 2**20
                 sample["inodes"] += disk.f_files - disk.f_ffree
         if cluster.store:
