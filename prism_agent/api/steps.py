@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import grpc.aio
@@ -46,6 +46,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         opener: Reads the files of steps.
         store: Stores the snapshots of steps.
         images: The images of this node.
+        term: Returns the highest term of a leader that this node has seen.
     """
 
     def __init__(
@@ -54,8 +55,9 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         opener: StepOpener,
         store: SnapshotStore,
         images: ImagesAndSnapshots,
+        term: Callable[[], int],
     ) -> None:
-        self._histories, self._logs = histories, histories.logs
+        self._histories, self._logs, self._term = histories, histories.logs, term
         self._opener, self._store, self._images = opener, store, images
         #: By the kind of replica, so that an object store that hangs delays no local read.
         self._turns = defaultdict[type, SharedSlots](lambda: SharedSlots(READERS_MAX))
@@ -64,6 +66,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         self, request: steps_pb2.UpdateLogsRequest, context: _Context
     ) -> steps_pb2.UpdateLogsResponse:
         """Carry out the orders of the leader."""
+        if request.term < self._term():
+            raise WrongStateError("it has a newer leader")
         self._histories.set_quota_left(request.room_bytes)
         self._logs.set_orders(request.orders)
         logs = {it.log.id: self._logs.status(it.log.id) for it in request.orders}

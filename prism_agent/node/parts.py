@@ -355,7 +355,9 @@ class AgentParts:
             ImageService(store, id_and_name, committer, images),
             SnapshotService(snapshots, sandboxes, images, id_and_name),
             SnapshotFileService(Views(snapshots, sandboxes, images, store, steps, machines)),
-            StepService(sandboxes.histories, steps, snapshots, images),
+            StepService(
+                sandboxes.histories, steps, snapshots, images, lambda: sandboxes.reconciler.term
+            ),
             SegmentService(sandboxes.histories.logs),
             transfers,
             ObjectStoreService(self._bucket, store, snapshots),

@@ -56,6 +56,7 @@ class ApiContext:
         cipher: Encrypts secrets for the log.
         index: Searches histories.
         region: Returns the name of this region; empty if this cluster is not a region.
+        leader_term: Returns the term in which this member leads; 0 if it does not lead.
         admission: Admission control, which makes creates wait when there are too many.
         copies_wanted: How many nodes should have a new snapshot or saved image.
         memory: The leader's in-memory state about images and snapshots.
@@ -74,6 +75,7 @@ class ApiContext:
     cipher: SecretCipher
     index: Index
     region: Callable[[], str] = str
+    leader_term: Callable[[], int] = int
     admission: AdmissionControl = field(default_factory=AdmissionControl)
     copies_wanted: int = 2
     memory: LeaderMemory = field(default_factory=LeaderMemory)

@@ -385,6 +385,7 @@ class ControlNode:
             cipher=self._cipher,
             index=Index(self._settings.data_dir / "history-index"),
             region=self._region,
+            leader_term=self._leader_term,
             admission=self._admission,
             copies_wanted=self._settings.copies,
         )
@@ -452,6 +453,10 @@ class ControlNode:
     def _expect_image(self, node_id: str, reference: str) -> None:
         if self._member is not None:
             self._member.leader_duties.expect_image(node_id, reference)
+
+    def _leader_term(self) -> int:
+        member = self._member
+        return member.driver.core.term if member and member.driver.is_ready_leader else 0
 
     def _wake_driver(self) -> None:
         if self._member is not None:

@@ -295,7 +295,8 @@ class LogKeeper:
     async def _deliver(
         self, node: NodeRow, orders: _Orders, room: dict[str, int], summary: object
     ) -> None:
-        machine, request = self._api.machine(), steps_pb2.UpdateLogsRequest(room_bytes=room)
+        machine = self._api.machine()
+        request = steps_pb2.UpdateLogsRequest(room_bytes=room, term=self._api.leader_term())
         request.orders.extend(map(_order, orders.received))
         for log in orders.sent:
             request.orders.append(_order(log))

@@ -192,7 +192,7 @@ class Agent(Process):
             self.services = {
                 "ImageService": _ImageService(store, me, committer, self._images),
                 "SnapshotService": SnapshotService(snapshots, self, self._images, me),
-                "StepService": StepService(histories, opener, snapshots, self._images),
+                "StepService": StepService(histories, opener, snapshots, self._images, int),
                 "SegmentService": SegmentService(self.logs),
                 "ObjectStoreService": ObjectStoreService(node.bucket, store, snapshots),
                 "ImageTransferService": transfers,

@@ -258,6 +258,9 @@ class UpdateLogsRequest(_message.Message):
     ORDERS_FIELD_NUMBER: _builtins.int
     REMOVALS_FIELD_NUMBER: _builtins.int
     ROOM_BYTES_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    term: _builtins.int
+    """Term of the leader. The agent refuses the call if it has seen a higher term."""
     @_builtins.property
     def orders(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogOrder]:
         """All logs that the node must receive or send now."""
@@ -278,10 +281,11 @@ class UpdateLogsRequest(_message.Message):
         orders: _abc.Iterable[Global___LogOrder] | None = ...,
         removals: _abc.Iterable[Global___LogOrder] | None = ...,
         room_bytes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["orders", b"orders", "removals", b"removals", "room_bytes", b"room_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["orders", b"orders", "removals", b"removals", "room_bytes", b"room_bytes", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
