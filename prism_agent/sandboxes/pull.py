@@ -38,6 +38,22 @@ _OUTAGE_S: Final = 60.0
 _OUTSIDE: Final = ("REGISTRY_UNREACHABLE", "REGISTRY_BUSY", "REGION_UNREACHABLE")
 
 
+async def despite_outages(
+    pull: Callable[[], Awaitable[_Result]], on_outage: Callable[[PrismError], None] = lambda _: None
+) -> _Result:
+    """Repeat a pull for a minute while no leader or no replica answers. Raises its last error."""
+    clock, end_s = asyncio.get_running_loop().time, math.inf
+    while True:
+        try:
+            return await pull()
+        except PrismError as error:
+            end_s = min(end_s, clock() + _OUTAGE_S)
+            if error.retry != REPEAT or error.reason in _OUTSIDE or clock() >= end_s:
+                raise
+            on_outage(error)
+        await asyncio.sleep(_RETRY_S)
+
+
 class PullHandler:
     """Performs `PullImage` and `CancelPull` actions."""
 
@@ -69,19 +85,11 @@ class PullHandler:
             nonlocal latest
             latest = _describe(progress)
 
-        async def despite_outages(pull: Callable[[], Awaitable[_Result]]) -> _Result:
+        def on_outage(error: PrismError) -> None:
             nonlocal latest
-            clock, end_s = asyncio.get_running_loop().time, math.inf
-            while True:
-                try:
-                    return await pull()
-                except PrismError as error:
-                    end_s = min(end_s, clock() + _OUTAGE_S)
-                    is_outage = error.retry == REPEAT and error.reason not in _OUTSIDE
-                    if is_recovering or not is_outage or clock() >= end_s:
-                        raise
-                    latest = f"{error.message}; trying again"
-                await asyncio.sleep(_RETRY_S)
+            if is_recovering:
+                raise error
+            latest = f"{error.message}; trying again"
 
         async def report() -> None:
             while True:
@@ -97,14 +105,15 @@ class PullHandler:
                 if not self._waits_only_for_mounts(sandbox_id):
                     with tracing.sandbox_span("pull image", sandbox_id), known_as(image):
                         pull = partial(self._images.pull, pin or image, record)
-                        pulled = await despite_outages(pull)
+                        pulled = await despite_outages(pull, on_outage)
                         if pulled.make_guest_disk and await state.is_machine(handle):
                             pulled, fills_disk = pulled.for_machine(), True
                         if is_recovering or fills_disk:
                             await self._images.complete(pulled, record)
                     if pulled.make_disk:
                         await self._copy_disk(sandbox_id, pulled)
-                await despite_outages(lambda: self._mounted.pull(state.handles[sandbox_id], record))
+                mounts = partial(self._mounted.pull, state.handles[sandbox_id], record)
+                await despite_outages(mounts, on_outage)
             except PrismError as error:
                 reason, message = error.reason, error.message
             except StartError as error:

@@ -12,6 +12,7 @@ import contextlib
 import logging
 import os
 import threading
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +32,7 @@ from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.handle import SandboxHandle, parse_spec
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.monitor import kill
+from prism_agent.sandboxes.pull import despite_outages
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError
@@ -76,7 +78,8 @@ class RestoreHandler:
         try:
             name = parse_spec(action.restore.spec).image
             with tracing.sandbox_span("get snapshot", sandbox_id), known_as(name):
-                image = self._images.find(pin) or await self._images.pull(pin, lambda _: None)
+                pull = partial(self._images.pull, pin, lambda _: None)
+                image = self._images.find(pin) or await despite_outages(pull)
                 if self._histories.find(sandbox_id) is not None:
                     # Otherwise the sandbox would depend on the node that has the snapshot.
                     await self._histories.layers.loader.complete(

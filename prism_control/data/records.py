@@ -240,6 +240,12 @@ def holders(machine: Machine, row: SavedRow) -> list[NodeRow]:
     return sorted((node for node in nodes if node is not None), key=lambda node: node.name)
 
 
+def expected_holders(machine: Machine, row: SavedRow) -> list[NodeRow]:
+    """Return `holders`, or the node that has made a new object and has not reported it yet."""
+    maker = machine.node(row.node_id) if row.reference in machine.catalogue.awaited else None
+    return holders(machine, row) or ([maker] if maker else [])
+
+
 def redundancy(machine: Machine, row: SavedRow) -> image_pb2.Redundancy:
     """Return how many replicas an object should have, and how many are reachable."""
     reachable = sum(node.state is NodeState.READY for node in holders(machine, row))
@@ -288,7 +294,7 @@ async def ask_for_copy(
 
 def why_unreachable(machine: Machine, row: SavedRow) -> str:
     """Explain to users where the replicas of an unreachable object are, and what to do."""
-    nodes = holders(machine, row)
+    nodes = expected_holders(machine, row)
     if machine.catalogue.store_of(row):
         return "no node can read its copy in the object store: check --object-store, and the store"
     if not nodes:

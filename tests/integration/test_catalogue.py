@@ -37,6 +37,8 @@ QUICK_RETRIES = """
 from prism_agent.data.chunks import fetcher
 from prism_agent.data.replicas import cluster_images
 from prism_agent.data.snapshots import fetch
+from prism_agent.sandboxes import pull
+pull._OUTAGE_S /= 30
 cluster_images._RETRY_S /= 10
 fetch._RETRY_S /= 10
 fetcher._FAIL_FAST_S /= 10
@@ -361,7 +363,9 @@ async def test_no_registry_replaces_an_image_whose_nodes_are_away(
     tmp_path: Path, registry: Registry
 ) -> None:
     image = registry.push(busybox_image(tmp_path / "unrelated"), "catalogue/taken:1")
-    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+    async with start(
+        tmp_path, "one", "two", flags=("--copies=1",), prelude=QUICK_RETRIES
+    ) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {image} --node one")
         await cluster.agents["one"].kill()
         with pytest.raises(PrismError, match="IMAGE_NODE_LOST"):

@@ -87,6 +87,18 @@ async def test_a_restore_does_not_write_the_old_files_to_the_disk(tmp_path: Path
             assert (os.fstat(old.fileno()).st_blocks - before) * 512 < 32 << 20
 
 
+async def test_a_restore_waits_for_a_replica_whose_agent_restarts(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+        web = await cluster.prism.create(node_selector={"n": "one"})
+        step = await saved_step(await cluster.prism.create(node_selector={"n": "two"}))
+        await cluster.agents["two"].kill()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(web.restore(step))
+            await asyncio.sleep(5)  # the length of the fault
+            await cluster.agents["two"].start()
+        assert await is_restored(web)
+
+
 async def test_a_snapshot_of_another_node_and_image_replaces_the_files_or_nothing(
     tmp_path: Path,
 ) -> None:

@@ -275,8 +275,8 @@ class ChunkRelay:
 def unreachable(machine: Machine, row: SavedRow) -> PrismError:
     """Return the error for an object that no reachable node has."""
     name, why = shorten(row.plain_name), records.why_unreachable(machine, row)
-    may_return = any(it.state is not NodeState.LOST for it in records.holders(machine, row))
-    retry_after_s = 1.0 if may_return else None
+    nodes = records.expected_holders(machine, row)
+    retry_after_s = 1.0 if any(it.state is not NodeState.LOST for it in nodes) else None
     if row.is_snapshot:
         name = row.plain_name
         text = f"snapshot {name}: {why}; `prismctl snapshot rm {name}` removes it"

@@ -31,7 +31,7 @@ def store() -> Iterator[ObjectStore]:
 
 
 def write(store: ObjectStore, folder: str, blob: DiskBlob, *bases: str) -> list[str]:
-    record = Record(reference="snapshot://ready", disk=blob.id)
+    record = Record(reference="snapshot://ready", layers=[(blob.id, 0)])
     return write_folder(store.bucket(), folder, record, [blob], bases, NEVER)
 
 
