@@ -15,9 +15,11 @@ from prism_agent.data.disks.disk import Disks
 from prism_agent.data.disks.disk_copy import check_reserve, run_copy
 from prism_agent.data.images.layer_files import LayerFiles, StoredLayer
 from prism_agent.data.snapshots.filling import new_disk, new_guest_disk
+from prism_agent.data.snapshots.inodes import Tables
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.machines import SavedBlob, save_machine
 from prism_agent.data.snapshots.saving import DiskAccess, Saved
+from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.workers.channel import Descriptor
 from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
@@ -39,6 +41,8 @@ class _Saver:
     blobs: list[str]
     memory_bytes: int = 0
     used_s: float = 0.0
+    #: If the last save was exact: the disk's inodes then, and the result of saving them again.
+    unchanged: tuple[Tables, Saved] | None = None
 
 
 class SnapshotLayers:
@@ -169,12 +173,18 @@ class SnapshotLayers:
         saver = last or _Saver(Seat(owner), [*source.layers])
 
         def save() -> Saved:
-            saved, saver.memory_bytes = saver.seat.call(
+            # Further forks of the same files need no worker.
+            if source.guest and saver.unchanged and is_unchanged(source.path, saver.unchanged[0]):
+                return saver.unchanged[1]
+            saver.unchanged = None
+            saved, saver.memory_bytes, tables = saver.seat.call(
                 Levels.save_disk, self.levels, saver.seat, source, saver.blobs,
                 DiskAccess(source, self.marker_directory), hold,
                 partial(self._check_space, source, check),
             )  # fmt: skip
             saver.blobs = [blob_id for blob_id, _ in saved.layers]
+            if source.needed is None and not source.may_omit:
+                saver.unchanged = tables, saved._replace(added_bytes=0, added_to=(*saver.blobs,))
             return saved
 
         for blob_id in (*source.layers, *saver.blobs):

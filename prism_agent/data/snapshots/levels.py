@@ -11,6 +11,7 @@ from prism_agent.data.chunks.blob import read_chunk
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError
 from prism_agent.data.snapshots.filling import files_needed_on_disk, fill, is_refused_by_disk
+from prism_agent.data.snapshots.inodes import Tables, count_inodes
 from prism_agent.data.snapshots.saving import (
     DiskAccess,
     Level,
@@ -27,6 +28,8 @@ from prism_agent.data.workers.allowance import DATA_DISCOUNT, stay
 from prism_agent.data.workers.seat import Seat
 from prism_contract.limits import MIB
 
+#: With more inodes, the check for an unchanged disk would slow down the saves of a changed one.
+_INODES_MAX: Final = 4096
 #: Layers whose trees stay in memory for the next forks and diffs.
 _LEVELS_MAX: Final = 32
 #: Memory limit for the cached trees of one process. Eviction is LRU.
@@ -136,13 +139,18 @@ class Levels:
         access: DiskAccess,
         hold: Callable[[str], None],
         check: Callable[[int], None],
-    ) -> tuple[Saved, int]:
-        """Run `Saver.save` after the save with the layers `last`. Also return the cache's size."""
+    ) -> tuple[Saved, int, Tables]:
+        """Run `Saver.save` after the save with the layers `last`.
+
+        Also return the size of its cache, and `DiskReader.tables` unless they are large.
+        """
         if seat.state is None or seat.state.blobs != [*last]:
             seat.state = Saver(self.chunks, source.key, self.each(source.layers), self.each(last))
         saved = seat.state.save(source, access, hold, check)
         self._cache_all(seat.state.levels)
-        return saved, seat.state.reader.memory_bytes
+        reader = seat.state.reader
+        tables = reader.tables if count_inodes(reader.tables) <= _INODES_MAX else {}
+        return saved, reader.memory_bytes, tables
 
     def save_tree(
         self,
