@@ -289,8 +289,12 @@ async def test_the_same_image_again_keeps_its_replicas_or_repairs_them(tmp_path:
         for node in ("one", "two"):
             cluster.run(f"image import {path} {APP} --node {node}")
         assert cluster.having(APP) == ["one", "two"]
-        for node in ("one", "two"):
-            await cluster.agents[node].kill()
+        cluster.run(f"image rm {APP} --node two")
+        wait_for("one replica", lambda: cluster.having(APP) == ["one"])
+        cluster.run(f"image import {path} {APP} --node two")
+        await cluster.agents["one"].kill()
+        assert "only reachable replica" in cluster.run(f"image rm {APP} --node two", status=1)
+        await cluster.agents["two"].kill()
         cluster.run(f"image import {path} {APP} --node three")
         assert await cluster.version(APP, "three") == "v1"
         # The first name has no owner, and the complete form of the second one is too long.

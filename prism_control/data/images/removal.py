@@ -9,7 +9,14 @@ from prism.image.v1 import image_pb2
 
 from prism_contract.errors import NotFoundError, WrongStateError
 from prism_contract.image_names import SHARED, add_owner
-from prism_control.calls.agent_calls import ask_nodes, ask_some, call_agent, call_options, find_node
+from prism_control.calls.agent_calls import (
+    AGENT_TIMEOUT_S,
+    ask_nodes,
+    ask_some,
+    call_agent,
+    call_options,
+    find_node,
+)
 from prism_control.calls.context import ApiContext
 from prism_control.calls.forward import Context, time_left_s
 from prism_control.data import records
@@ -104,9 +111,33 @@ class RemovalHandler:
                 if catalogue.holders(row) == [node.id] and not catalogue.store_of(row):
                     await records.remove_names(self._api, [row])
                 else:
+                    await self._check_other_replica(row, node)
                     await records.drop_copy(self._api, node, row.reference)
                     await records.wait_for_report(self._api, partial(_has_no_replica, node, row))
         return [node.name] if rows else None
+
+    async def _check_other_replica(self, row: SavedRow, node: NodeRow) -> None:
+        """Raise a WrongStateError if the removal of a node's replica could lose the image.
+
+        The catalogue cannot tell: it also lists the replicas of nodes that may never return, and
+        removed replicas until their nodes have reported again.
+        """
+
+        async def ask(other: NodeRow) -> None:
+            request = image_pb2.GetImageRequest(image=row.reference)
+            call = agent_of(self._api, other).GetImage(request, **call_options(AGENT_TIMEOUT_S))
+            await call_agent(call, other.name)
+
+        machine = self._api.machine()
+        if machine.catalogue.store_of(row) or node.id not in machine.catalogue.holders(row):
+            return
+        others = [each for each in records.holders(machine, row) if each.id != node.id]
+        answers, _ = await ask_some(others, ask)
+        if not answers:
+            raise WrongStateError(
+                f"node {node.name} has the only reachable replica of this image: try again later, "
+                "or remove the image from all nodes"
+            )
 
 
 def _has_no_replica(node: NodeRow, row: SavedRow, machine: Machine) -> bool:

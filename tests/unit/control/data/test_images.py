@@ -23,8 +23,10 @@ from prism_control.api.images.transfers import ImageTransferServicer
 from prism_control.api.regions.exports import RegionTransferServicer
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.calls.agent_answers import WrongAnswerError
+from prism_control.data import records
 from prism_control.data.copies.regions import PROJECT_ID
 from prism_control.data.copies.sources import digest_of
+from prism_control.data.images.removal import RemovalHandler
 from prism_control.state import commands as c
 from prism_control.state.catalogue import Status
 from prism_control.state.model import ObservedState, SandboxState
@@ -35,6 +37,7 @@ from prism_control.state.objects import (
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionRow
 from prism_daemon_base import caller, tokens
+from prism_daemon_base.objects import object_reference
 from tests.unit.control.leader import CALL, Leader
 from tests.unit.control.state.builders import register
 from tests.unit.control.state.test_moves import moving
@@ -340,3 +343,44 @@ async def test_a_removal_that_has_waited_removes_what_has_the_name_by_then(leade
     service = ImageServicer(leader.api, leader.quota, leader.copies)
     await service.DeleteImage(pb.DeleteImageRequest(image="app:1"), CALL)
     assert not leader.machine.catalogue.rows
+
+
+async def test_a_late_report_does_not_let_the_last_replica_be_removed(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def get_image(node: str, _request: object) -> pb.Image:
+        if node not in having:
+            raise NotFoundError("no such image")
+        return pb.Image()
+
+    def delete_image(node: str, _request: object) -> pb.DeleteImageResponse:
+        having.remove(node)
+        return pb.DeleteImageResponse()
+
+    async def remove(node: str) -> None:
+        request = pb.DeleteImageRequest(image="localhost/app:1", node=node)
+        await RemovalHandler(leader.api).serve(request, "", CALL)
+
+    monkeypatch.setattr(records, "_REPORT_TIMEOUT_S", 0)
+    leader.save("localhost/app:1", *(having := ["n1", "n2"]))
+    leader.agents = {"GetImage": get_image, "DeleteImage": delete_image}
+    await remove("n1")
+    with pytest.raises(WrongStateError, match="only reachable replica"):
+        await remove("n2")
+    assert having == ["n2"]
+
+
+async def test_a_snapshot_that_only_a_node_knows_is_shown_only_to_its_owner(leader: Leader) -> None:
+    own, foreign = (
+        object_reference(owner, "ffffffffffff-1", part, is_snapshot=True)
+        for part, owner in enumerate(("", "b.2"))
+    )
+    leader.hold("n1", own, foreign)
+    stored = [{"name": it.removeprefix("snapshot://"), "parent": "old"} for it in (own, foreign)]
+    leader.agents["ListSnapshots"] = lambda *_: snapshot_pb2.ListSnapshotsResponse(snapshots=stored)
+    service = SnapshotServicer(leader.api, Mock(), Mock())
+    (listed,) = (await service.ListSnapshots(snapshot_pb2.ListSnapshotsRequest(), CALL)).snapshots
+    assert (listed.name, listed.parent) == ("unknown-ffffffffffff-1-0", "")
+    found = await service.GetSnapshot(snapshot_pb2.GetSnapshotRequest(name=listed.name), CALL)
+    assert found.spec.image == f"snapshot://{listed.name}"
+    assert [*found.spec.node_selector.values()] == ["n1"]
