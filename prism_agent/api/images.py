@@ -11,6 +11,7 @@ import grpc.aio
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
 from prism_agent.api.commits import Committer
+from prism_agent.api.pages import cut_page
 from prism_agent.data.content.progress import OnProgress, PullProgress
 from prism_agent.data.images import data_sets, imports, sending
 from prism_agent.data.images.errors import ImageDiskFullError, RegistryError
@@ -34,9 +35,6 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 
 #: Time between two messages about the progress of a pull.
 _PROGRESS_INTERVAL_S: Final = 0.5
-#: Maximum images in a list, so that it fits into one message. The most recently used ones are
-#: listed.
-_LISTED_MAX: Final = 2000
 #: The free disk space is checked each time that this much of an archive has arrived.
 _SPACE_CHECK_INTERVAL_BYTES: Final = 64 * MIB
 #: Limits for the instructions and the excluded paths of a commit, and for all its texts together.
@@ -151,12 +149,13 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     async def ListImages(
         self, request: image_pb2.ListImagesRequest, context: _Context
     ) -> image_pb2.ListImagesResponse:
-        """Return all images of this node in one page."""
+        """Return a page of the images of this node, the most recently used first."""
         self._check_node(request.node)
-        images = [self._to_proto(each) for each in self._store.list()[:_LISTED_MAX]]
+        page, token = cut_page(self._store.list(), request.page_token)
+        images = [self._to_proto(each) for each in page]
         for image in images:
             image.ClearField("config")
-        return image_pb2.ListImagesResponse(images=images)
+        return image_pb2.ListImagesResponse(images=images, next_page_token=token)
 
     async def GetImage(
         self, request: image_pb2.GetImageRequest, context: _Context

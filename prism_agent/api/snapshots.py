@@ -3,11 +3,12 @@
 import contextlib
 import time
 from collections.abc import AsyncIterator
-from typing import Any, Final
+from typing import Any
 
 import grpc.aio
 from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 
+from prism_agent.api.pages import cut_page
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import (
@@ -27,8 +28,6 @@ from prism_contract.image_names import add_owner, split_owner
 from prism_contract.names import HOST_IMAGE, generate_id, shorten
 
 _Context = grpc.aio.ServicerContext[Any, Any]
-#: Maximum snapshots in a list, so that it fits into one message. The newest ones are listed.
-_LISTED_MAX: Final = 2000
 
 
 @contextlib.asynccontextmanager
@@ -129,11 +128,12 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
     async def ListSnapshots(
         self, request: snapshot_pb2.ListSnapshotsRequest, context: _Context
     ) -> snapshot_pb2.ListSnapshotsResponse:
-        """Return all snapshots of this node in one page."""
-        snapshots = [self._to_proto(each) for each in self._store.all()[:_LISTED_MAX]]
+        """Return a page of the snapshots of this node, the newest first."""
+        page, token = cut_page(self._store.all(), request.page_token)
+        snapshots = [self._to_proto(each) for each in page]
         for snapshot in snapshots:
             snapshot.ClearField("spec")
-        return snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots)
+        return snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots, next_page_token=token)
 
     async def GetSnapshot(
         self, request: snapshot_pb2.GetSnapshotRequest, context: _Context

@@ -152,19 +152,24 @@ class Collector:
 
     async def _sweep_unlisted(self) -> None:
         """Look for garbage on the nodes that have more objects than fit into their inventories."""
+        #: By node id: the tokens of the next pages of images and of snapshots. A page is much work
+        #: for a node, so each pass reads only one. After the last page, the first one follows.
+        tokens: dict[str, tuple[str, str]] = {}
 
         async def sweep(node: NodeRow) -> None:
             options = call_options(AGENT_TIMEOUT_S)
-            images = agent_of(self._api, node).ListImages(ListImagesRequest(), **options)
-            references = [
-                it
-                for each in (await call_agent(images, node.name)).images
-                for it in each.references
-            ]
-            disks = snapshots_of(self._api, node).ListSnapshots(ListSnapshotsRequest(), **options)
-            references += (
-                SNAPSHOT + it.name for it in (await call_agent(disks, node.name)).snapshots
+            image_token, snapshot_token = tokens.get(node.id, ("", ""))
+            image_call = agent_of(self._api, node).ListImages(
+                ListImagesRequest(page_token=image_token), **options
             )
+            images = await call_agent(image_call, node.name)
+            snapshot_call = snapshots_of(self._api, node).ListSnapshots(
+                ListSnapshotsRequest(page_token=snapshot_token), **options
+            )
+            snapshots = await call_agent(snapshot_call, node.name)
+            tokens[node.id] = images.next_page_token, snapshots.next_page_token
+            references = [it for each in images.images for it in each.references]
+            references += (SNAPSHOT + it.name for it in snapshots.snapshots)
             status = self._api.machine().catalogue.status
             await self._delete(node, [it for it in references if status(it) is Status.TOMBSTONE])
 
@@ -174,6 +179,7 @@ class Collector:
             incomplete = [
                 node for node in ready_nodes(machine) if machine.catalogue.unlisted(node.id)
             ]
+            tokens = {node.id: tokens[node.id] for node in incomplete if node.id in tokens}
             await ask_some(incomplete, sweep)
 
     async def _delete(self, node: NodeRow, references: list[str]) -> None:

@@ -7,10 +7,16 @@ from unittest.mock import Mock
 
 import pytest
 from prism.agent.v1 import agent_pb2
+from prism.image.v1.image_pb2 import Image
+from prism.snapshot.v1.snapshot_pb2 import Snapshot
 
+from prism_agent.api import pages
+from prism_agent.api.images import ImageService
+from prism_agent.api.snapshots import SnapshotService
 from prism_contract.errors import WrongStateError
 from prism_control.data import collector, records
-from prism_control.state.nodes import OBJECT_STORE_LABEL
+from prism_control.state.commands import SetNodeImages
+from prism_control.state.nodes import OBJECT_STORE_LABEL, Inventory
 from prism_control.state.objects import Kind
 from prism_daemon_base.objects import object_reference
 from tests.integration.agent.steps import wait_until
@@ -20,7 +26,7 @@ from tests.unit.control.state.builders import register
 
 @pytest.fixture
 async def leader(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Leader]:
-    for name in ("_INTERVAL_S", "_AGAIN_S", "_NAMES_S", "_STORE_MIN_S"):
+    for name in ("_INTERVAL_S", "_AGAIN_S", "_NAMES_S", "_STORE_MIN_S", "_FULL_LISTING_INTERVAL_S"):
         monkeypatch.setattr(collector, name, 0.001)
     made, labels = Leader(), ((OBJECT_STORE_LABEL, "s"),)
     made.run(*(register(key, address=key, labels=labels) for key in ("n1", "n2")))
@@ -69,3 +75,29 @@ async def test_a_folder_is_forgotten_only_after_a_node_has_removed_it(leader: Le
     leader.remove(row)
     await wait_until(lambda: not leader.machine.catalogue.stored.garbage)
     assert [call.args[1].folder for call in remove.call_args_list] == ["old:1"] * 2
+
+
+async def test_garbage_outside_of_the_inventory_is_found_on_each_page(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pages, "_LISTED_MAX", 1)
+    images = [leader.save(f"app:{it}") for it in "abc"]
+    snapshots = [leader.save(f"snapshot://{it}") for it in "ab"]
+    names = [it.reference.removeprefix("snapshot://") for it in snapshots]
+    store = Mock(
+        list=lambda: [Image(references=[it.reference]) for it in images],
+        all=lambda: [Snapshot(name=it) for it in names],
+    )
+    agent, deleted = Mock(_store=store, _to_proto=lambda it: it), set[str]()
+    start = asyncio.get_running_loop().create_task
+    leader.agents = {
+        "ListImages": lambda _, it: start(ImageService.ListImages(agent, it, Mock())),
+        "ListSnapshots": lambda _, it: start(SnapshotService.ListSnapshots(agent, it, Mock())),
+        "DeleteImage": lambda _, it: deleted.add(it.image),
+        "DeleteSnapshot": lambda _, it: deleted.add(it.name),
+    }
+    leader.run(SetNodeImages("n1", "i1", (), Inventory(unlisted=5)))
+    leader.remove(images[-1])
+    leader.remove(snapshots[-1])
+    await wait_until(lambda: len(deleted) >= 2)
+    assert deleted == {images[-1].reference, names[-1]}
