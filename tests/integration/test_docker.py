@@ -75,6 +75,8 @@ def client(
     directory = tmp_path_factory.mktemp("engine")
     reference = registry.push(busybox_image(directory / "image"), "docker/box:1")
     path = directory / "socket"
+    with socket.socket(socket.AF_UNIX) as of_killed_engine:
+        of_killed_engine.bind(str(path))
     with start_engine(cluster, "serve", f"--socket={path}", "--memory=256Mi") as engine:
         try:
             assert f"DOCKER_HOST=unix://{path} " in engine.stdout.readline()
@@ -197,6 +199,59 @@ def test_execs_signals_ports_and_health_of_a_server(client: docker.DockerClient)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", int(place["HostPort"])))
     box.remove()
+
+
+def test_a_restart_policy_can_be_set_later(client: docker.DockerClient) -> None:
+    policy = {"Name": "on-failure", "MaximumRetryCount": 1}
+    box = client.containers.create(IMAGE, ["sh", "-c", "echo run; exit 1"])
+    box.update(restart_policy=policy)
+    # Docker's CLI sends an empty policy with each update.
+    box.update(mem_limit="64m", restart_policy={"Name": "", "MaximumRetryCount": 0})
+    box.start()
+    wait_for("the last run", lambda: box.reload() or box.status == "exited")
+    with tarfile.open(fileobj=io.BytesIO(b"".join(box.export()))) as tar:
+        assert "etc/group" in map(os.path.normpath, tar.getnames())
+    assert (box.logs(), box.attrs["HostConfig"]["RestartPolicy"]) == (b"run\n" * 2, policy)
+    box.remove()
+
+
+def test_a_container_with_rm_survives_a_restart_but_gets_no_policy(
+    client: docker.DockerClient,
+) -> None:
+    box = client.containers.run(IMAGE, FOREVER, detach=True, auto_remove=True)
+    shell(box, "echo kept > /file")
+    box.restart(timeout=0)
+    assert shell(box, "cat /file") == "kept\n"
+    assert next(box.stats(decode=True))["id"] == box.id
+    assert status_of(box.update, restart_policy={"Name": "always"})[0] == 409
+    box.remove(force=True)
+
+
+def test_clients_resize_terminals_and_detach_from_them(client: docker.DockerClient) -> None:
+    command, api = ["sh", "-c", "while read _; do busybox stty size; done"], client.api
+    box = client.containers.run(IMAGE, command, detach=True, tty=True, stdin_open=True)
+    key = api.exec_create(box.id, command, stdin=True, tty=True, detach_keys="q")["Id"]
+    attached = box.attach_socket(params={"stdin": 1, "stdout": 1, "stream": 1, "detachKeys": "q"})
+    started = api.exec_start(key, tty=True, socket=True)
+    box.resize(33, 77)
+    api.exec_resize(key, 33, 77)
+    for stream in (attached, started):
+        os.write(stream.fileno(), b"\n")
+        assert b"33 77\r\n" in stream
+        os.write(stream.fileno(), b"q")
+        assert stream.read() == b""
+    assert api.exec_inspect(key)["Running"]
+    box.remove(force=True)
+
+
+def test_an_image_is_saved_and_pushed(client: docker.DockerClient, registry: Registry) -> None:
+    image, name = client.images.get(IMAGE), f"{registry.address}/docker/pushed"
+    with tarfile.open(fileobj=io.BytesIO(b"".join(image.save()))) as tar:
+        assert "manifest.json" in tar.getnames()
+    image.tag(name, "1")
+    assert '"Pushed"' in client.images.push(name, "1")
+    client.images.remove(f"{name}:1")
+    assert client.api.prune_builds()["SpaceReclaimed"] == 0
 
 
 def test_diff_lists_the_changes_with_their_directories_and_without_mounts(

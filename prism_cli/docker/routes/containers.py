@@ -237,6 +237,8 @@ async def update(engine: Engine, call: Call, name: str) -> Any:
     container, body = engine.container(name), Fields(await call.json())
     settings, limits, policy = container.settings, read_limits(body), read_restart_policy(body)
     warnings = check_unread(body)
+    if settings.is_auto_removed and policy[0] != "no":
+        raise DockerError(409, "Restart policy cannot be updated because AutoRemove is enabled")
     if container.box is not None and limits.ByteSize():
         request = pb.UpdateSandboxRequest(request_id=new_request_id(), limits=limits)
         await container.box.call("UpdateSandbox", request)
