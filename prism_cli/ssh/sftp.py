@@ -330,6 +330,7 @@ class SandboxFiles(asyncssh.SFTPServer):
 
     async def link(self, oldpath: bytes, newpath: bytes) -> None:
         """Create a second name for a file."""
+        await self._check_free(newpath)  # `ln` would put the link into a directory
         await self._calls.run("ln", self._absolute(oldpath), self._absolute(newpath))
 
     def statvfs(self, path: bytes) -> asyncssh.SFTPVFSAttrs:

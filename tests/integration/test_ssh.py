@@ -13,6 +13,7 @@ import termios
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import asyncssh
 import pytest
 import pytest_asyncio
 
@@ -119,6 +120,19 @@ async def test_a_terminal_passes_keys_and_its_size(ssh: Ssh, sandbox: AsyncSandb
     os.close(terminal)
 
 
+async def test_a_command_gets_a_signal(ssh: Ssh, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in ssh.environment.items():
+        monkeypatch.setenv(name, value)
+    # OpenSSH's client cannot send signals.
+    async with asyncssh.connect("web.prism", config=[ssh.config], known_hosts=None) as client:
+        process = await client.create_process(
+            "trap 'exit 7' TERM; echo; while :; do sleep 0.1; done"
+        )
+        await process.stdout.readline()
+        process.terminate()
+        assert (await process.wait()).exit_status == 7
+
+
 async def test_a_command_ends_with_its_client(ssh: Ssh, sandbox: AsyncSandbox) -> None:
     pipe = asyncio.subprocess.PIPE
     script = "nohup sleep 4001 >/dev/null 2>&1 & echo started; sleep 4002"
@@ -211,6 +225,17 @@ async def test_names_change_over_sftp(ssh: Ssh, sandbox: AsyncSandbox) -> None:
     command = "stat -c '%U %N' /tmp/e/link /tmp/owned"
     found = await ssh.run("ssh", "web.prism", command)
     assert found == (0, "nobody '/tmp/e/link' -> 'b'\nnobody '/tmp/owned'\n", "")
+
+
+async def test_sftp_replaces_and_removes_only_what_it_is_asked_to(
+    ssh: Ssh, sandbox: AsyncSandbox
+) -> None:
+    await sandbox.exec("mkdir -p /tmp/n/empty /tmp/n/full; cd /tmp/n; touch a full/b", check=True)
+    refused = "-rmdir full\n-rmdir a\n-rename -l a full/b\n-ln a full\n"
+    batch = f"{refused}rmdir empty\nln a c\nrename -l c d".encode()
+    status, _, errors = await ssh.run("sftp", "-b", "-", "web.prism:/tmp/n", stdin=batch)
+    found = (await sandbox.exec("cd /tmp/n; echo * */*; stat -c %h a")).stdout
+    assert (status, found) == (0, "a d full full/b\n2\n"), errors
 
 
 async def test_a_copy_that_cannot_begin_says_why(
