@@ -11,6 +11,7 @@ import errno
 import os
 import signal
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -256,7 +257,7 @@ def read_needed_memory(usage: Path, prefix: str = "") -> int:
     return max(0, read_number(usage) - sum(int(size) for name, size in counters if name in caches))
 
 
-class CgroupsBase:
+class CgroupsBase(ABC):
     """Common code of both versions: each sandbox has one directory below each root.
 
     Args:
@@ -273,9 +274,9 @@ class CgroupsBase:
         #: OOM kills in cgroups that were removed.
         self._oom_kills_removed = 0
 
+    @abstractmethod
     def oom_kills(self, name: str) -> int:
         """Return the number of processes in a cgroup that the kernel killed for lack of memory."""
-        raise NotImplementedError
 
     def _paths(self, name: str) -> list[str]:
         return [f"{root}/{name}" for root in self._roots]
@@ -336,15 +337,17 @@ class CgroupsBase:
                 for descriptor in pidfds.values():
                     os.close(descriptor)
 
+    @abstractmethod
     def _prevent_forks(self, name: str) -> None:
-        raise NotImplementedError
+        """Let the processes of a cgroup start no further ones."""
 
+    @abstractmethod
     def _freezer(self, name: str) -> Path | None:
         """Return the file that freezes and thaws a cgroup; None without a freezer."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _is_frozen(self, name: str) -> bool:
-        raise NotImplementedError
+        """Return whether all processes of a cgroup are frozen."""
 
     def freeze(self, name: str) -> None:
         """Freeze all processes in a cgroup, and wait until they are frozen."""

@@ -417,11 +417,6 @@ class Core:
         return self._state.term
 
     @property
-    def vote(self) -> MemberId:
-        """The member that has the vote of this one in `term`."""
-        return self._state.vote
-
-    @property
     def role(self) -> Role:
         """The role in `term`."""
         return self._state.role

@@ -218,10 +218,6 @@ class Dispatch:
         if self._agents.get(agent.node_id) is agent:
             del self._agents[agent.node_id]
 
-    def agent(self, node_id: str) -> AgentDispatch | None:
-        """Return the session of a node, or None."""
-        return self._agents.get(node_id)
-
     def observe(self, events: Sequence[Event]) -> list[str]:
         """Process committed changes; return the nodes whose sessions have something to send.
 

@@ -53,10 +53,6 @@ class DiskBlob(Blob):
         if len(self.offsets) != self.index.count:
             raise ValueError("the index is not that of a disk")
 
-    def has(self, number: int) -> bool:
-        """Return True: a disk is complete."""
-        return True
-
     def first_reads(self) -> list[int]:
         """Return an empty list: a disk is always fetched completely, so nothing is prefetched."""
         return []

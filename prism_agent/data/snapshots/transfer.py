@@ -88,10 +88,6 @@ class FilesBlob(Blob):
         """The approximate memory that the blob uses in the agent."""
         return 2 * len(self.index.data) + sum(map(len, self._parts))
 
-    def has(self, number: int) -> bool:
-        """Return True: a disk is complete."""
-        return True
-
     def first_reads(self) -> list[int]:
         """Return an empty list: the blob is always fetched completely, so nothing is prefetched."""
         return []

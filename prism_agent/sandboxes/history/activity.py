@@ -12,9 +12,6 @@ class RunningCalls:
         #: For each command or file call: whether another one ran at the same time.
         self._overlaps: dict[object, bool] = {}
 
-    def __bool__(self) -> bool:
-        return bool(self._overlaps)
-
     def begin(self, key: object) -> None:
         """Record that a command or a file call begins."""
         self._overlaps = dict.fromkeys((*self._overlaps, key), bool(self._overlaps))
