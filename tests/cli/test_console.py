@@ -1,6 +1,8 @@
 """`prismctl console` gives a link only to a gateway that answers."""
 
-from tests.cli.conftest import Run, WebServer
+from pathlib import Path
+
+from tests.cli.conftest import Run, StartTerminal, WebServer
 
 
 def test_link_has_the_token_and_the_project(inline: Run, web_server: WebServer) -> None:
@@ -25,3 +27,20 @@ def test_only_a_gateway_gets_a_link(inline: Run, web_server: WebServer) -> None:
         result = inline("console", env={"PRISM_GATEWAY": url, "PRISM_TOKEN": "prism_x"})
         assert (result.returncode, result.stdout) == (1, b"")
         assert error in result.stderr
+
+
+def test_the_browser_gets_the_token_in_a_private_file_and_not_as_an_argument(
+    start_terminal: StartTerminal,
+    environment: dict[str, str],
+    web_server: WebServer,
+    tmp_path: Path,
+) -> None:
+    environment.update(
+        PRISM_GATEWAY=web_server.url, PRISM_TOKEN="prism_x", DISPLAY=":9", BROWSER="echo open %s"
+    )
+    session = start_terminal("console")
+    session.wait_for_output(b"open file://")
+    assert session.wait_for_exit() == 0
+    (page,) = tmp_path.rglob("*.html")
+    assert "#token=prism_x" in page.read_text()
+    assert page.stat().st_mode & 0o077 == 0

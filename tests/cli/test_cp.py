@@ -352,3 +352,12 @@ def test_a_signal_stops_a_copy_without_a_partial_file(
     # On a busy machine the copy takes seconds, and then lines with its progress appear.
     lines = process.stderr.read().splitlines()
     assert [line for line in lines if not line.startswith(b"copying ")] == []
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_download_can_keep_the_owners(inline: Run, fake: FakePrism, tmp_path: Path) -> None:
+    fake.put("web")
+    fake.inside("owned").touch()
+    os.chown(fake.inside("owned"), 7, 8)
+    assert inline("cp", "-a", "web:owned", str(copy := tmp_path / "copy")).returncode == 0
+    assert (copy.stat().st_uid, copy.stat().st_gid) == (7, 8)

@@ -24,3 +24,13 @@ def test_only_the_links_of_this_cluster_are_deleted(
     cluster.write_settings({"base": None})
     cluster.delete_files()
     assert not operator_file.config_directory().exists()
+
+
+def test_the_daemon_of_another_user_is_not_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "agent1.json").touch()
+    monkeypatch.setattr(cluster, "RUN", tmp_path)
+    monkeypatch.setattr("os.geteuid", lambda: tmp_path.stat().st_uid + 1)
+    with pytest.raises(cluster.ClusterError, match="run this as "):
+        cluster.stop("agent1")

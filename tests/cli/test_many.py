@@ -64,6 +64,8 @@ def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> 
         (b'{"priority": 1' + b"0" * 5000 + b"}", b"has a number with too many digits"),
         (b"a: [\n", b"is not YAML"),
         (b"name: a\nname: b\n", b"line 2: 'name' is given twice"),
+        (b'{"name": "a", "name": "b"}', b"'name' is given twice"),
+        (b"public_ports: [80, 0]", b"is not a list of ports"),
         (b"snapshot: a\nimage: b\n", b"snapshot: cannot be combined with image"),
         (b"", b"describes no sandbox"),
     ],

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Mapping
 from types import FunctionType, MappingProxyType
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import asyncssh
 import pytest
@@ -202,3 +203,24 @@ def test_no_request_works_on_files_of_this_machine() -> None:
     harmless = {"convert_attrs", "_to_sftpname", "format_longname", "map_path", "reverse_map_path",
                 "open56", "lock", "unlock"}  # fmt: skip
     assert inherited == harmless
+
+
+async def test_an_upload_that_loses_its_client_does_not_replace_the_file() -> None:
+    calls: Any = Calls()
+    calls.cancel, file = Mock(), writer(calls)
+    await file.write(0, bytes(4 << 20))
+    await SandboxFiles(Mock(is_closing=lambda: True), calls, "/", {}).close(file)
+    assert (calls.cancel.called, calls.is_finished) == (True, False)
+
+
+def test_a_client_does_not_get_the_free_space_of_this_machine() -> None:
+    with pytest.raises(asyncssh.SFTPOpUnsupported):
+        files(Calls()).fstatvfs(object())
+
+
+async def test_only_a_link_has_a_target() -> None:
+    link = pb.FileInfo(type=pb.FILE_TYPE_SYMLINK, link_target="../a")
+    server = files(Mock(stat=AsyncMock(side_effect=[link, pb.FileInfo()])))
+    assert await server.readlink(b"/link") == b"../a"
+    with pytest.raises(asyncssh.SFTPFailure, match="not a link"):
+        await server.readlink(b"/file")

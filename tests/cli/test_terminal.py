@@ -115,3 +115,18 @@ def test_the_option_t_needs_a_terminal(cli: Run, fake: FakePrism) -> None:
         assert result.returncode == 125
         assert b"standard input is not a terminal" in result.stderr
     assert fake.calls == []
+
+
+@pytest.mark.parametrize(
+    ("line", "shown"),
+    [
+        ("ls --watch", b"READY"),
+        ("sandbox info web", b"\x1b[32mREADY"),
+        ("node top --watch", b"MEMORY"),
+        ("create --count 200 --no-wait", b"200/200"),
+    ],
+)
+def test_views_that_only_a_terminal_gets(
+    start_terminal: StartTerminal, line: str, shown: bytes
+) -> None:
+    start_terminal(*line.split()).wait_for_output(shown)

@@ -36,6 +36,8 @@ def test_top_shows_usage_and_what_it_cannot_measure(
         ["api", "READY", "nd-2", "450m/500m", "64Mi/256Mi", "-", "0/99", "4", "-"],
         ["web", "READY", "nd-1", "250m/500m", "3Mi/256Mi", "1Mi/128Mi", "2/99", "-", "-"],
     ]
+    (one,) = json.loads(inline("sandbox", "top", "api", "-o", "json").stdout)
+    assert (one["usage"]["processes"], one["usage"]["disk_bytes"]) == (0, None)
     fake.put("web", usage=web)
     assert b"2.0s of CPU time, memory 3Mi/256Mi" in inline("sandbox", "info", "web").stdout
     fake.fail("MeasureSandboxes", *[errors.NodeUnreachableError("nd-1 does not answer")] * 2)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 import click
 import pytest
 from click.testing import CliRunner
+from prism.project.v1.project_pb2 import ListProjectsResponse
 
 from prism_cli.app import app
 from prism_cli.terminal import quantities
@@ -58,12 +59,14 @@ def test_only_the_needed_modules_are_loaded(
         ("cp web : s", "src/a.py\nsrc/b.py"),
         ("sandbox sn", "snapshot"),
         ("--api 127.0.0.1:1 sandbox info w", ""),
+        ("--project ev", "evals"),
     ],
 )
 def test_arguments_are_completed(
     inline: Run, fake: FakePrism, environment: dict[str, str], line: str, expected: str
 ) -> None:
     fake.put("web")
+    fake.answers["ListProjects"] = ListProjectsResponse(projects=[{"name": "evals"}])
     inline("exec", "web", "exit", "0")
     for name in ("a.py", "b.py"):
         fake.inside(f"src/{name}").parent.mkdir(exist_ok=True)
@@ -112,3 +115,8 @@ def test_a_table_on_a_terminal_has_colors_fits_and_is_sorted_as_people_count(
     assert re.search(rb"w-2 .*\x1b\[32mREADY.*\[red]x\[/].*w-10 ", session.output, re.DOTALL)
     assert b"\x1b[2J" not in session.output
     assert b"RUNTIME" not in session.output
+
+
+def test_each_shell_gets_a_completion_script(inline: Run) -> None:
+    for shell in ("bash", "zsh", "fish"):
+        assert b"_PRISMCTL_COMPLETE" in inline("completion", shell).stdout

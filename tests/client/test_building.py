@@ -158,6 +158,9 @@ def test_tar_files_are_unpacked_with_their_holes_and_links(root: Path) -> None:
         assert found["sparse"][1] == bytes(1 << 20) + b"end"
         assert (found["a.py"][1], found["link"][0].kind) == (b"a.py", Kind.SYMLINK)
     assert not is_tarball(root / "a.py")
+    with tarfile.open(root / "x.tbz", "w:bz2") as tar:
+        tar.add(root / "a.py", "a.py")
+    assert Entries(list(unpack(root / "x.tbz"))).found["a.py"][1] == b"a.py"
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,8 @@
 import asyncio
 import json
 import os
+import re
+import subprocess
 import tarfile
 import tempfile
 from functools import partial
@@ -226,17 +228,24 @@ async def test_caches_keep_their_files_for_later_builds(
 ) -> None:
     async def run(sharing: str, command: str) -> list[str]:
         dockerfile = (
-            "FROM busybox:1\n"
+            "FROM flock:1\n"
             f"RUN --mount=type=cache,target=/root/.cache/x,sharing={sharing} {command}\n"
             "RUN test ! -e /root/.cache/x\n"
         )
         own = Path(tempfile.mkdtemp(dir=directory))
         return await run_build(prism, own, dockerfile, cache=False)
 
+    # Without `flock` in the image, a command with `locked` would get an empty cache of its own.
+    libraries = re.findall(r"/\S+", await asyncio.to_thread(subprocess.getoutput, "ldd /bin/flock"))
+    with tarfile.open(directory / "flock.tar", "w", dereference=True) as tar:
+        for path in ("/bin/flock", *libraries):
+            tar.add(path)
+    (directory / "Dockerfile").write_text("FROM busybox:1\nADD flock.tar /\n")
+    await prism.build(directory, "flock:1")
     await run("shared", "echo kept > /root/.cache/x/a")
     assert await run("shared", "cat /root/.cache/x/a") == ["kept"]
     # With `locked`, one command waits for the other, so each finds no trace of the other.
-    alone = "cd /root/.cache/x && mkdir busy && sleep 0.3 && rmdir busy"
+    alone = "cd /root/.cache/x && test -e a && mkdir busy && sleep 0.3 && rmdir busy"
     await asyncio.gather(run("locked", alone), run("locked", alone))
     # The sandboxes of the builds are still being deleted.
     await harness.until_result(

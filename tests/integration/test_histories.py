@@ -407,3 +407,31 @@ async def test_episodes_end_with_the_same_files_after_the_loss_of_a_node_and_the
         assert restored
         waits_s = sorted(round(each.went_on_s - lost_s, 2) for each in restored)
         print(f"repeated steps: {[it.repeated for it in restored]}; seconds until: {waits_s}")
+
+
+#: Each disk counts as large, and the command `refused` does not reach the supervisor.
+_LARGE_DISKS_AND_A_REFUSAL = """
+from prism_agent.sandboxes.execs import manager
+from prism_agent.sandboxes.history import tracking
+tracking._INODES_MAX, launch = -1, manager.launch
+def refuse(exec_, start, *arguments):
+    if "refused" in start.argv:
+        from prism_contract.errors import InvalidArgumentError
+        raise InvalidArgumentError("refused")
+    launch(exec_, start, *arguments)
+manager.launch = refuse
+"""
+
+
+async def test_steps_are_exact_on_a_large_disk_and_after_a_command_that_never_ran(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one", prelude=_LARGE_DISKS_AND_A_REFUSAL) as cluster:
+        sandbox = await cluster.prism.create(history="1h")
+        with pytest.raises(PrismError, match="refused"):
+            await sandbox.exec(["refused"])
+        for command in ("echo 1 >/a", "true", "true", "echo 2 1<>/a"):
+            await sandbox.exec(command)
+        steps = (await sandbox.history())[1:]
+        assert [each.changed_paths for each in steps] == [["/a"], [], [], ["/a"]]
+        assert not any(each.overlaps for each in steps)

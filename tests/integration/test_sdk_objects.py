@@ -54,6 +54,25 @@ async def test_a_copy_gets_the_options_that_were_asked_for_or_fails(cluster: Clu
         cluster.run(f"create --snapshot {name} --on-node-loss lost --history 0")
 
 
+async def test_objects_describe_themselves(cluster: Cluster) -> None:
+    prism = cluster.prism
+    await prism.secrets.create("KEY", "hidden")
+    assert [each.name for each in await prism.secrets.list()] == ["KEY"]
+    for name in ("histories", "images", "recordings", "secrets", "snapshots", "volumes"):
+        assert repr(getattr(prism, name)) == f"<Async{name.title()}>"
+    async with prism.create(history="1h") as sandbox:
+        async with sandbox.start_exec(argv := ["mkdir", "-v", "/new"]) as process:
+            assert "/new" in "".join([each.text async for each in process])
+        step = (await sandbox.history())[1]
+        assert (step.argv, sandbox.region) == (argv, "")
+        assert step.start_time <= step.end_time
+        assert repr(step) == "<AsyncStep 1: 'mkdir -v /new'>"
+        assert repr(await step.diff()) == "<AsyncDiff: 1 added, 0 changed, 0 removed>"
+        assert repr(process) == f"<AsyncExec {process.id}>"
+        assert sandbox.id in repr(sandbox.files)
+        assert "SnapshotFiles of " in repr((await sandbox.snapshot()).files)
+
+
 async def test_restore_takes_the_number_of_a_step(cluster: Cluster) -> None:
     async with cluster.prism.create(history="1h") as sandbox:
         for number in (1, 2):

@@ -4,6 +4,7 @@ import base64
 import hashlib
 import http.client
 import json
+import struct
 import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -128,6 +129,42 @@ def test_the_pid_of_a_command_is_that_of_its_process(sandbox: E2BSandbox) -> Non
         assert sandbox.run(f"kill -TERM {pid}") == (0, "")
     first, last, _ = start.result()
     assert (first["event"]["start"]["pid"], last["event"]["end"]["status"]) == (pid, "signal: 15")
+
+
+def test_a_command_gets_a_stream_of_input_and_a_signal(sandbox: E2BSandbox) -> None:
+    events = sandbox.follow("process.Process/Start", process={"cmd": "/bin/cat"}, stdin=True)
+    process = {"pid": next(events)["event"]["start"]["pid"]}
+    messages = {"start": {"process": process}}, {"data": {"input": {"stdin": "YQ=="}}}
+    body = b"".join(
+        struct.pack(">BI", 0, len(it)) + it.encode() for it in map(json.dumps, messages)
+    )
+    headers = {**sandbox.headers(), "Content-Type": "application/connect+json"}
+    answer = sandbox.gateway.request("POST", "/process.Process/StreamInput", body, headers)
+    assert answer.body == b"\0\0\0\0\2{}\2\0\0\0\2{}"
+    assert {"event": {"data": {"stdout": "YQ=="}}} in events
+    sandbox.call("process.Process/SendSignal", process=process, signal="SIGNAL_SIGKILL")
+    assert [*events][-2]["event"]["end"]["status"] == "signal: 9"
+
+
+def test_stat_follows_links_and_remove_does_not(sandbox: E2BSandbox) -> None:
+    sandbox.run("mkdir -p /tmp/l/d/kept; cd /tmp/l; ln -s d a; ln -s a b; ln -s c c; ln -s no e")
+    for name, target in (("b", "d"), ("c", "c"), ("e", "no")):
+        entry = sandbox.call("filesystem.Filesystem/Stat", path=f"/tmp/l/{name}").json["entry"]
+        assert entry["symlinkTarget"] == f"/tmp/l/{target}"
+    for name in ("b/", "a", "c", "e", "missing"):
+        assert sandbox.call("filesystem.Filesystem/Remove", path=f"/tmp/l/{name}").status == 200
+    assert sandbox.run("cd /tmp/l && echo * */*") == (0, "d d/kept\n")
+
+
+def test_pages_metrics_and_unknown_routes(gateway: GatewayClient, sandbox: E2BSandbox) -> None:
+    newest = gateway.create()
+    first = gateway.api("GET", "/v2/sandboxes?limit=1")
+    rest = gateway.api("GET", f"/v2/sandboxes?nextToken={first.headers['x-next-token']}")
+    assert [each["sandboxID"] for each in first.json] == [newest.id]
+    assert {each["sandboxID"] for each in rest.json} & {newest.id, sandbox.id} == {sandbox.id}
+    assert gateway.api("DELETE", f"/sandboxes/{newest.id}").status == 204
+    assert gateway.request("GET", "/metrics", headers=sandbox.headers()).json["mem_total"] > 0
+    assert gateway.api("GET", f"/sandboxes/{sandbox.id}/later").status == 501
 
 
 #: Deletes the first of the forks before the gateway looks at it.

@@ -4,6 +4,8 @@ import asyncio
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.data.images.credentials import Login
+from prism_agent.network.proxy.control_channel import Connected, PutSecret, Serve
 from prism_agent.secret_store import SecretStore
 
 SPEC = sandbox_pb2.SandboxSpec(
@@ -34,3 +36,14 @@ async def test_sandboxes_get_only_a_placeholder_of_secrets_for_hosts() -> None:
     store.put("evals/KEY", "value", "X-Key: {}")
     assert store.environment(spec) == {"TOKEN": "prism-secret-KEY"}
     assert store.header_secret("evals/KEY") == ("value", "X-Key: {}")
+
+
+def test_objects_with_secrets_can_be_logged() -> None:
+    for each in (
+        Login("shown", "hidden"),
+        PutSecret("shown", "hidden"),
+        Serve("shown", b"hidden", {}),
+        Connected(1, "shown", b"hidden"),
+    ):
+        assert "shown" in repr(each)
+        assert "hidden" not in f"{each} {each!r}"

@@ -137,6 +137,16 @@ async def test_a_client_that_receives_nothing_loses_its_connection(
     assert await ended.get() == "websocket.disconnect"
 
 
+async def test_a_client_gets_more_than_the_buffers_take(server: Server) -> None:
+    async def answer(scope: Any, receive: Any, send: Any) -> None:
+        await send(START)
+        await send({"type": "http.response.body", "body": bytes(16 * MIB), "more_body": True})
+        await send({"type": "http.response.body", "body": b"the end"})
+
+    server.application = answer
+    assert b"the end" in (await server.exchange(REQUEST))[-20:]
+
+
 async def fill_buffer(receive: Any, send: Any) -> None:
     """Accept a WebSocket, and send more than the system's buffers take."""
     await receive()

@@ -4,6 +4,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 from prism.image.v1 import image_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
@@ -142,3 +143,15 @@ async def test_an_image_has_the_extended_attributes(
     await start(control_plane, "sb-kept", "marked:2")
     request = sandbox_pb2.ReadArchiveRequest(sandbox="sb-kept", path=b"/moved", name=b"moved")
     assert b"user.note=kept" in b"".join([it.data async for it in agent.stub.ReadArchive(request)])
+
+
+@one_runtime_or_vm
+async def test_a_path_that_is_too_long_for_an_image_is_named(
+    control_plane: FakeControlPlane, agent: AgentProcess, base: str
+) -> None:
+    await start(control_plane, "sb-deep", base)
+    half = "/".join(["d" * 200] * 11)
+    script = f"cd /srv && mkdir -p a/{half} b/{half} && mv b a/{half}"
+    assert (await agent.run("sb-deep", ["sh", "-c", script])).code == 0
+    with pytest.raises(grpc.aio.AioRpcError, match="remove the file, or move it"):
+        await commit(agent, "sb-deep", "deep:1")

@@ -53,6 +53,15 @@ def test_assignments_that_are_repeated_or_old_are_ignored() -> None:
         assert reconciler.assign(term, [assignment("a", Desired.DELETED, generation)], False) == []
 
 
+def test_a_failed_resume_is_reported_and_not_repeated() -> None:
+    reconciler = ready()
+    reconciler.assign(1, [assignment(desired=Desired.PAUSED)], False)
+    reconciler.paused("a")
+    reconciler.assign(1, [assignment()], False)
+    assert reconciler.resume_failed("a", "no") == [Report("a")]
+    assert reconciler.sandboxes["a"].phase is Phase.PAUSED
+
+
 def test_an_expired_sandbox_is_not_started_again() -> None:
     reconciler = ready()
     assert reconciler.expired("a", "TTL_EXPIRED", "over") == [Delete("a", 5.0)]

@@ -70,3 +70,10 @@ async def test_invalid_arguments_end_the_launcher(
     launcher = Launcher(SUPERVISOR, FIRST_ID)
     launcher.launch(arguments, descriptors)
     await wait_until(launcher.has_ended)
+
+
+async def test_a_launcher_can_be_killed_before_it_has_a_program() -> None:
+    launcher = Launcher(SUPERVISOR, FIRST_ID)
+    launcher.kill()
+    await wait_until(launcher.has_ended)
+    launcher.stop()

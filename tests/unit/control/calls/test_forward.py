@@ -14,6 +14,7 @@ from prism_contract.errors import (
     DeadlineError,
     DiskFullError,
     NoLeaderError,
+    NotFoundError,
     NotLeaderError,
     OutcomeUnknownError,
     PrismError,
@@ -213,3 +214,9 @@ async def test_one_project_leaves_room_for_others_on_the_connection_to_the_leade
     for call in calls:
         call.cancel()
     await asyncio.wait(calls)
+
+
+def test_a_repeated_delete_accepts_only_that_the_object_is_gone() -> None:
+    assert forward.accept_missing(NotFoundError("gone")) == b""
+    with pytest.raises(DiskFullError):
+        forward.accept_missing(DiskFullError("full"))

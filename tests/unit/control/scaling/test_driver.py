@@ -17,7 +17,9 @@ from prism_control.state.node_groups import (
     InstanceState,
     NodeGroupRow,
     PutNodeGroup,
+    RemoveNodeGroup,
 )
+from prism_control.state.results import RefusalKind
 from prism_control.state.saved_copies import DistrustCopies
 from tests.unit.control.state.builders import Driver, register
 
@@ -114,3 +116,8 @@ async def test_a_provider_starts_a_machine_as_soon_as_the_plan_is_committed(
         running = tasks.create_task(groups.run())
         await started.wait()
         running.cancel()
+
+
+def test_a_missing_group_is_neither_changed_nor_removed() -> None:
+    for command in (PutNodeGroup(GROUP, is_new=False), RemoveNodeGroup(GROUP.name)):
+        assert Driver().run_one(command).kind is RefusalKind.NOT_FOUND

@@ -230,3 +230,11 @@ def _walk(seed: int) -> int:
             unchanged.clear()
         assert all(row.node_id == machine.volume("data").node_id for row in placed), seed
     return finished
+
+
+@pytest.mark.parametrize("state", [S.STOPPING_TO_QUEUE, S.STOPPING_TO_RESCHEDULE])
+def test_a_sandbox_that_leaves_its_node_keeps_the_reason(state: S):
+    driver = Driver()
+    reason = driver.create_in_state(state).reason
+    driver.report(ObservedState.STOPPING, runtime="gvisor")  # the report has some news
+    assert (driver.sandbox().state, driver.sandbox().reason) == (state, reason)

@@ -72,3 +72,7 @@ def test_a_removed_project_takes_only_its_own_tokens_with_it() -> None:
             table.put(PutToken(TokenRow(name, name, role, project, name.encode())), 0)
     table.remove_project("a")
     assert list(table.rows) == ["tk-root", "b1", "b2", "b3"]
+
+
+def test_a_token_is_logged_without_its_digest() -> None:
+    assert "hidden" not in repr(TokenRow("tk-1", "ci", 1, "", b"hidden"))

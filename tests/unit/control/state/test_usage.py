@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from prism.project.v1.project_pb2 import ListUsageRequest
+
+from prism_control.api.projects.usage import list_usage
 from prism_control.state import commands as c
 from prism_control.state import usage
 from prism_control.state.machine import Machine
@@ -58,3 +61,13 @@ def test_a_node_with_many_ledgers_has_one_row_and_overflows_no_sum():
         bench.record(100, ("n1", "p", usage.USED_MAX - 1), ledger=str(number))
     assert list(restored(bench.machine).usage.totals) == [("n1", "p")]
     assert bench.days() == {(100, "p"): usage.USED_MAX}
+
+
+def test_usage_is_listed_in_pages_and_by_project():
+    bench = Bench()
+    bench.record(1, ("n1", "", 1500), ("n1", "a", 500))
+    first = list_usage(bench.machine, ListUsageRequest(page_size=1), None)
+    rest = list_usage(bench.machine, ListUsageRequest(page_token=first.next_page_token), None)
+    found = [(it.day, it.project, it.cpu_seconds) for it in (*first.days, *rest.days)]
+    assert found == [("1970-01-02", "default", 1.5), ("1970-01-02", "a", 0.5)]
+    assert list_usage(bench.machine, ListUsageRequest(), "a") == rest

@@ -167,3 +167,8 @@ async def test_reflection_finds_methods(connection: Connection) -> None:
     request = reflection_pb2.ServerReflectionRequest(file_containing_symbol=f"{SERVICE}.GetCluster")
     [answer] = [each async for each in stub.ServerReflectionInfo(iter([request]), timeout=20)]
     assert b"cluster.proto" in answer.file_descriptor_response.file_descriptor_proto[0]
+    request = reflection_pb2.ServerReflectionRequest(
+        file_by_filename="prism/cluster/v1/cluster.proto"
+    )
+    [by_name] = [each async for each in stub.ServerReflectionInfo(iter([request]), timeout=20)]
+    assert by_name.file_descriptor_response == answer.file_descriptor_response

@@ -38,6 +38,7 @@ def test_a_copy_is_like_the_original_in_both_directions(tree: Path, tmp_path: Pa
     assert unpack(tmp_path, uploaded, b"up").problems == []
     downloaded = unpack_portably(tmp_path, [part.data for part in pack(tree)], b"down")
     assert (downloaded.files, downloaded.problems) == (4, [])
+    assert portable.data_bytes((tree / "big").stat()) == 2 * CHUNK_BYTES_MAX + 77
     expected = without_times_of_directories(tree)
     assert without_times_of_directories(tmp_path / "up") == expected
     assert without_times_of_directories(tmp_path / "down") == expected

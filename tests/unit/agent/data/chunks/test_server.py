@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.data.chunks import server
-from prism_agent.data.chunks.blob import Blob, Index, blake3_digest
+from prism_agent.data.chunks.blob import Blob, Index, blake3_digest, read_failure
 from prism_agent.data.chunks.store import ChunkStore
 
 _LOOKUP, _READ = 1, 15
@@ -30,9 +30,11 @@ def add_blob(store: ChunkStore, byte: bytes, count: int = 1) -> Blob:
 
 
 @pytest.fixture
-def kernel(tmp_path: Path) -> Iterator[socket.socket]:
+def kernel(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[socket.socket]:
     own, device = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    command = [sys.executable, "-m", server.__name__, str(device.fileno()), str(tmp_path)]
+    wait_s = getattr(request, "param", server.WAIT_S)
+    program = f"import {server.__name__} as server; server.WAIT_S = {wait_s}; server.main()"
+    command = [sys.executable, "-c", program, str(device.fileno()), str(tmp_path)]
     with (
         own,
         device,
@@ -85,3 +87,15 @@ def test_a_large_index_takes_no_memory_of_the_process(tmp_path: Path) -> None:
     finally:
         tracemalloc.stop()
     assert blob.index.name(49_999) == blake3_digest(b"a")
+
+
+@pytest.mark.parametrize("kernel", [0], indirect=True)
+def test_a_read_whose_chunk_never_comes_fails_with_a_reason(
+    kernel: socket.socket, tmp_path: Path
+) -> None:
+    blob = add_blob(ChunkStore(tmp_path), b"a")
+    kernel.send(struct.pack("<IIQQ16x", 40 + len(blob.id), _LOOKUP, 1, 1) + blob.id.encode())
+    file = int.from_bytes(kernel.recv(4096)[16:24], "little")
+    kernel.send(struct.pack("<IIQQ16xQQI", 60, _READ, file, file, 0, 0, 1))
+    assert kernel.recv(4096) == struct.pack("<IiQ", 16, -errno.EIO, file)
+    assert read_failure(blob.path)[1]

@@ -6,11 +6,13 @@ from pathlib import Path
 import pytest
 
 from prism_agent.data.chunks.blob import Blob
+from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.tree import Piece
 from prism_agent.data.workers.allowance import need
 from prism_agent.data.workers.seat import Seat
+from tests.unit.agent.data.chunks.test_disks import Sender
 from tests.unit.agent.data.test_seats import _end_workers  # noqa: F401
 
 
@@ -67,7 +69,8 @@ def read(levels: Levels, blob_id: str, piece: Piece, work_bytes: int) -> bytes:
 def test_reads_without_a_sandbox_repair_chunks_too(tmp_path: Path, work_bytes: int) -> None:
     blob = add(store := ChunkStore(tmp_path), b"data")
     damage(Path(blob.path, name := blob.index.name(0)))
-    store.repair = lambda _: store.add_chunk(blob, 0, b"data")
+    replica = add(ChunkStore(tmp_path / "other"), b"data")
+    Fetcher(store, lambda _: [Sender(replica, 0, lies=True), Sender(replica)])
     piece = Piece(0, 4, bytes.fromhex(name), 4)
     assert Seat("").call(read, Levels(store), blob.id, piece, work_bytes) == b"data"
 

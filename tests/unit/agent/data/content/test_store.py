@@ -14,6 +14,8 @@ from prism_agent.data.content.accounts import Accounts
 from prism_agent.data.content.database import Record
 from prism_agent.data.content.kind import Charge, Kind
 from prism_agent.data.content.store import ContentStore
+from prism_agent.data.images.records import Layer
+from prism_agent.data.images.retention import SpareLayers
 from prism_agent.linux.mounts import mount_tmpfs, unmount_below
 from prism_contract.errors import StartupError
 from prism_contract.limits import KIB, MIB
@@ -169,3 +171,15 @@ async def test_the_gauge_of_a_share_counts_leases_as_its_check_does(tmp_path: Pa
     async with opened(tmp_path) as store:
         await store.grow(store.lease(owner="a.1"), 700 * KIB)
         assert store.accounts.limit_use() == ("store", 700 * KIB, 750 * KIB, "a")
+
+
+async def test_no_pull_finds_a_spare_layer_that_was_evicted(tmp_path: Path) -> None:
+    async with opened(tmp_path) as store:
+        spare, draft = SpareLayers(store), Draft(store.chunks)
+        draft.add(b"x" * (size := 200 * KIB))
+        with store.lease([blob_id := draft.finish(size)]):
+            store.chunks.keep(draft.directory, blob_id)
+            await spare.add("a", layer := Layer("sha256:1", blob_id, size, size))
+        assert (spare.find("a", layer.digest), spare.find("b", layer.digest)) == (layer, None)
+        await store.collector.make_room(850 * KIB)
+        assert spare.find("a", layer.digest) is None

@@ -4,12 +4,16 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from prism.agent.v1.agent_pb2 import VolumeList
 
+from prism_agent.cluster.rescue import Rescue, save_state
 from prism_agent.data.disks import network_volumes
 from prism_agent.data.disks.network_volumes import NetworkVolumes, open_directory
-from prism_agent.storage.directory import NetworkDirectory
+from prism_agent.storage.directory import DataDirectory, NetworkDirectory
+from tests.integration.agent.steps import wait_until
 
 SIZE = 4 << 20
 
@@ -171,3 +175,14 @@ def test_file_server_that_hangs_keeps_no_thread(
     identity.write_bytes(content)
     monkeypatch.undo()
     node.open(1)
+
+
+async def test_a_volume_that_the_leader_may_have_forgotten_is_set_aside(tmp_path: Path) -> None:
+    node, data = Node(tmp_path, "one"), DataDirectory(tmp_path / "data")
+    write(disk := node.open(1), b"old")
+    save_state(data, must_rescue_network_volumes=True)
+    Rescue(data, Mock(), Mock(network=node.volumes)).apply_volume_list(VolumeList())
+    await wait_until(lambda: not data.state.must_rescue_network_volumes)
+    data.close()
+    assert not disk.exists()
+    assert [read(each) for each in disk.parents[1].rglob(disk.name)] == [b"old"]

@@ -85,6 +85,18 @@ async def test_unsent_requests_to_a_supervisor_that_does_not_read_are_limited(
     assert not client.connected
 
 
+async def test_unsent_requests_arrive_when_the_supervisor_reads_again(
+    hostile: _HostileSupervisor,
+) -> None:
+    client = SupervisorClient(lambda _: None, lambda: None)
+    await asyncio.gather(client.connect(hostile.path), hostile.hello())
+    for number in range(limits.SUPERVISOR_UNSENT_MAX):
+        client.send(Message(Request.FORGET, number))
+    for _ in range(limits.SUPERVISOR_UNSENT_MAX):
+        await hostile.wait_for_request(Request.FORGET)
+    client.close()
+
+
 async def test_false_reports_about_ended_execs_do_not_count_as_use(
     hostile: _HostileSupervisor, tmp_path: Path
 ) -> None:

@@ -1,18 +1,18 @@
 """Killing the programs of a sandbox from outside."""
 
-import asyncio
 import signal
 import subprocess
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
 from prism_agent.guest.supervisor import processes
-from prism_agent.guest.supervisor.processes import kill_programs
 from prism_agent.guest.supervisor.protocol import State
 from prism_agent.linux.process import Process
 from prism_agent.paths import SUPERVISOR
+from prism_agent.runtime.namespaces.guest import NamespaceGuest
 from tests.integration.agent.steps import wait_until
 from tests.unit.agent.guest.supervisor.supervised import ISOLATED, Supervised
 
@@ -25,7 +25,7 @@ async def test_programs_are_killed_although_the_supervisor_does_nothing(tmp_path
     await wait_until(lambda: len(supervisor.children(recursive=True)) >= 4)
     supervisor.suspend()
     process = Process(supervisor.pid)
-    await asyncio.to_thread(kill_programs, process)
+    await NamespaceGuest.kill_programs(Mock(_process=process))
     process.close()
     await wait_until(lambda: all(each.status() == "zombie" for each in supervisor.children()))
     supervisor.resume()

@@ -11,6 +11,7 @@ import struct
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
@@ -272,3 +273,9 @@ def test_a_watch_remembers_a_limited_number_of_found_files(
     for name in "abc":
         (watched.path / "d" / name).touch()
     assert watched.short() == [(OVERFLOW, "/w")]
+
+
+def test_a_limit_of_the_kernel_is_named(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inotify, "Inotify", Mock(side_effect=OSError(errno.EMFILE, "")))
+    with pytest.raises(QueueFullError, match="max_user_instances"):
+        DirectoryWatch(watched.files, "/w", False, Mock())
