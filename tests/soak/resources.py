@@ -31,7 +31,7 @@ class Tolerance(NamedTuple):
 
     share: float
     amount: float
-    #: The amount in the first round, whose faults load code, start threads and open connections.
+    #: The amount during the warm-up, whose faults load code, start threads and open connections.
     first_amount: float
 
 

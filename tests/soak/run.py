@@ -29,6 +29,8 @@ from tests.soak.resources import COST, Meter, Sample, find_growth, limits_of
 
 #: From this length on, a run has longer rounds and retention times.
 _LONG_MINUTES: Final = 15
+#: This part of a long run is its warm-up, in which faults fill thread pools and fragment the heaps.
+_WARM_UP_SHARE: Final = 0.2
 #: How long the cluster may need to clean up. A leak stays, however long the test waits.
 _SETTLE_S: Final = 150
 #: The mean of `make_script`. Commands are counted, because episodes end in bursts.
@@ -117,6 +119,7 @@ class Soak:
         await asyncio.sleep(2 * self._calm_s)
         self._limits = limits_of(self._calm_samples(), is_first=True)
         rounds, round_s = 0, 0.0
+        warm_s = 60 * options.minutes * _WARM_UP_SHARE if self._is_long else math.inf
         while not rounds or journal.now_s + round_s < end_s:
             rounds, begin_s = rounds + 1, journal.now_s
             if options.faults == "yes":
@@ -127,7 +130,8 @@ class Soak:
                 self._calm_since_s = journal.now_s
             await asyncio.sleep(self._calm_s)
             await self._require_none(f"after round {rounds}", self._find_growth)
-            if rounds == 1 and self._is_long:
+            if journal.now_s > warm_s:
+                warm_s = math.inf
                 await asyncio.sleep(self._calm_s)  # the reference must have no backlog of faults
                 self._limits = limits_of(self._calm_samples(), is_first=False)
             self.report(f"round {rounds} has ended")
