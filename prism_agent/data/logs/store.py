@@ -45,6 +45,8 @@ _ID: Final = re.compile("log-[0-9a-f]{24}")
 _COMMIT_INTERVAL_S, _URGENT_INTERVAL_S = 1.0, 0.02
 #: How long a ticket is valid: as long as the leader waits for the snapshot of a step.
 _TICKET_S: Final = 600.0
+#: How long the result of a removal waits for the leader, which may have asked another node instead.
+_RESULT_KEPT_S: Final = 30.0
 #: Number of logs without an order whose indexes stay in memory.
 _CACHED_MAX: Final = 16
 #: Threads that read logs. The lists and searches of one project get half of them.
@@ -302,8 +304,13 @@ class LogStore:
                 found.log.close()
             (self._replica(*key) if found is None else found.replica).remove()
 
-        threads = STORE_THREADS if store else None
-        self._removals[key] = asyncio.get_running_loop().run_in_executor(threads, remove)
+        def forget(done: asyncio.Future[None]) -> None:
+            if self._removals.get(key) is done:
+                self._removals.pop(key).exception()
+
+        loop, threads = asyncio.get_running_loop(), STORE_THREADS if store else None
+        self._removals[key] = removal = loop.run_in_executor(threads, remove)
+        removal.add_done_callback(partial(loop.call_later, _RESULT_KEPT_S, forget))
         return False
 
     async def write_draft(self, log_id: str, write: Callable[[LogWriter], None]) -> None:

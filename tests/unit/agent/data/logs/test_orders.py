@@ -1,12 +1,15 @@
-"""A node obeys only the latest leader."""
+"""How a node follows the orders of the leader."""
 
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from prism.agent.v1.steps_pb2 import LogOrder, UpdateLogsRequest
+from prism.agent.v1.steps_pb2 import Log, LogOrder, UpdateLogsRequest
 
 from prism_agent.api.steps import StepService
+from prism_agent.data.logs import store
 from prism_contract.errors import WrongStateError
+from tests.chaos.waiting import wait_until
 
 
 async def test_an_old_leader_neither_makes_nor_removes_replicas() -> None:
@@ -17,3 +20,16 @@ async def test_an_old_leader_neither_makes_nor_removes_replicas() -> None:
     assert not histories.mock_calls
     answer = await service.UpdateLogs(UpdateLogsRequest(removals=[LogOrder()], term=7), Mock())
     assert answer.removed == [0]
+
+
+async def test_a_failed_removal_is_forgotten_if_the_leader_never_asks_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "_RESULT_KEPT_S", 0)
+    logs = store.LogStore(tmp_path, None)
+    assert not logs.remove(LogOrder(log=Log(id=f"log-{'0' * 24}", store="away")))
+
+    async def is_forgotten() -> bool:
+        return not vars(logs)["_removals"]
+
+    await wait_until("it is forgotten", is_forgotten, 30)
