@@ -104,7 +104,13 @@ class Committer:
                 layers = self._snapshots.layers
                 lease = stack.enter_context(layers.content.lease(owner=name.owner))
                 grow = partial(layers.content.grow_from_thread, asyncio.get_running_loop(), lease)
-                saved = await layers.save(disk, record.wanted.project, lease.hold, grow)
+                try:
+                    saved = await layers.save(disk, record.wanted.project, lease.hold, grow)
+                except OSError as error:
+                    if error.errno not in (errno.E2BIG, errno.EFBIG):
+                        raise
+                    text = f"the sandbox cannot be committed: {error.strerror}"
+                    raise ImageError(text, metadata=BY_SANDBOX) from None
                 lease.spaces.clear()  # the transfer pays for the same files
                 blobs = [blob_id for blob_id, _ in saved.layers]
                 seat = layers.seat_near(disk, name.owner)
