@@ -79,7 +79,8 @@ class RestoreHandler:
             name = parse_spec(action.restore.spec).image
             with tracing.sandbox_span("get snapshot", sandbox_id), known_as(name):
                 pull = partial(self._images.pull, pin, lambda _: None)
-                image = self._images.find(pin) or await despite_outages(pull)
+                found = self._images.find(pin)
+                image: Image = await despite_outages(pull) if found is None else found
                 if self._histories.find(sandbox_id) is not None:
                     # Otherwise the sandbox would depend on the node that has the snapshot.
                     await self._histories.layers.loader.complete(

@@ -241,8 +241,9 @@ def holders(machine: Machine, row: SavedRow) -> list[NodeRow]:
 
 
 def expected_holders(machine: Machine, row: SavedRow) -> list[NodeRow]:
-    """Return `holders`, or the node that has made a new object and has not reported it yet."""
-    maker = machine.node(row.node_id) if row.reference in machine.catalogue.awaited else None
+    """Return `holders`, or the node that has made a snapshot and has not reported it yet."""
+    is_new = row.is_snapshot and row.reference in machine.catalogue.awaited
+    maker = machine.node(row.node_id) if is_new else None
     return holders(machine, row) or ([maker] if maker else [])
 
 

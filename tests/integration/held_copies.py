@@ -82,5 +82,6 @@ def install() -> None:
             super().keep(directory, blob_id)
 
     vars(layers)["DiskAccess"], vars(store)["ChunkStore"] = HeldAccess, HeldChunks
+    vars(layers)["is_unchanged"] = lambda *_: False
     vars(tracking)["DiskAccess"] = HeldAccess
     vars(moves)["receive_files"] = receive

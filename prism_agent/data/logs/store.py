@@ -310,7 +310,7 @@ class LogStore:
 
         loop, threads = asyncio.get_running_loop(), STORE_THREADS if store else None
         self._removals[key] = removal = loop.run_in_executor(threads, remove)
-        removal.add_done_callback(partial(loop.call_later, _RESULT_KEPT_S, forget))
+        removal.add_done_callback(lambda done: loop.call_later(_RESULT_KEPT_S, forget, done))
         return False
 
     async def write_draft(self, log_id: str, write: Callable[[LogWriter], None]) -> None:

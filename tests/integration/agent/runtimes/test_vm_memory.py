@@ -122,7 +122,7 @@ async def base(
     connection = await PortConnection(agent.stub, "base", 80).connect()
     saved = await save(agent, "base", "base")
     assert (saved.disk_bytes, saved.why_no_memory) == (64 * MIB, "")
-    assert saved.memory_format.endswith("/1")
+    assert saved.memory_format.endswith("/2")
 
     # The original goes on, with its connections. What it does now is not in the snapshot.
     await connection.send(b"still")
