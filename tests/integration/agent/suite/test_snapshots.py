@@ -75,11 +75,14 @@ async def test_copies_start_with_the_files_and_change_only_their_own(
 async def test_a_diff_has_only_what_programs_have_changed(
     control_plane: FakeControlPlane, agent: AgentProcess, sandbox: str
 ) -> None:
+    # A machine with the image `host` makes this mount point (docs/virtual-machines.md).
+    own = await agent.changed_paths(sandbox)
+    assert all(it.startswith("/usr/lib/modules") for it in own)
     await write(agent, sandbox, "text")
-    assert await agent.changed_paths(sandbox) == ["/opt/file"]
+    assert await agent.changed_paths(sandbox) == ["/opt/file", *own]
     await write(agent, sandbox, "text", "/opt/later")
     await control_plane.halt(sandbox, grace_s=0)
-    assert await agent.changed_paths(sandbox) == ["/opt/file", "/opt/later"]
+    assert await agent.changed_paths(sandbox) == ["/opt/file", "/opt/later", *own]
 
 
 async def test_forks_have_their_own_names(
