@@ -240,7 +240,7 @@ class Levels(levels.Levels):
 class Saver:
     """Replaces `Saver`. All that a sandbox has written is one layer, on top of those it had."""
 
-    reader, levels = SimpleNamespace(memory_bytes=1), ()
+    reader, levels = SimpleNamespace(memory_bytes=1, tables={}), ()
 
     def __init__(self, chunks: Chunks, key: str, base: list[Any], last: list[Any]) -> None:
         self._chunks = chunks
