@@ -41,7 +41,8 @@ _RETRY_MIN_S, _RETRY_MAX_S = 1.0, 60.0
 _ROWS_BYTES_MAX: Final = 8 * MIB
 #: Maximum streams of these rows. Each has a summary of up to 14 kB.
 _STREAMS_MAX: Final = 2 * PART_HISTORIES_MAX
-#: Failed reads before a history is archived without its steps. A late score brings an old one back.
+#: Failed reads before a history is archived without its steps, or an expired part goes unread.
+#: Age is not enough: a late score brings an old history back, and a new leader finds old parts.
 _READS_MIN: Final = 10
 #: Jobs of each kind that run at the same time, of which an owner gets half; and that may wait.
 _JOBS_MAX, _WAITING_MAX = 8, 256
@@ -73,7 +74,7 @@ class Archiver:
         self._waiting_since_s: dict[str, float] = {}
         #: By id: the loop time until which a history stays, because its steps cannot be read.
         self._postponed: dict[str, float] = {}
-        #: By id: how often that has happened.
+        #: By the id of a history or of an expired part: how often it could not be read.
         self._failed_reads: dict[str, int] = {}
 
     async def run(self) -> None:
@@ -170,8 +171,11 @@ class Archiver:
             for (kind, key), it in self._pauses_s.items()
             if key in logs or key in histories.finished
         }
-        for key in [it for it in self._failed_reads if it not in histories.rows]:
-            del self._failed_reads[key]
+        self._failed_reads = {
+            key: count
+            for key, count in self._failed_reads.items()
+            if key in histories.rows or key in archive.parts
+        }
         expired = (it for it in archive.parts.values() if it.next_expire_ms <= now_ms)
         due = (
             it for it in expired if it.next_expire_ms < before_ms or logs[it.id].expire_ms <= now_ms
@@ -190,7 +194,7 @@ class Archiver:
             it.id
             for it in logs.values()
             if it.expire_ms < before_ms and histories.may_release(it, before_ms)
-            if it.id not in archive.parts or ("expire", it.id) in self._pauses_s
+            if it.id not in archive.parts or self._failed_reads.get(it.id, 0) >= _READS_MIN
             if it.id not in self._drafts.active
         )
         command = commands.ExpireArchive(before_ms, tuple(islice(unneeded, _ITEMS_MAX)))
@@ -214,8 +218,13 @@ class Archiver:
         return (is_short and not is_expiring) or log.garbage_ms + self._cleanup_ms < now_ms
 
     async def _expire(self, part: PartRow) -> None:
-        data = await readers.read_part(self._api, part.id, part.digest)
-        remaining = await asyncio.to_thread(_remaining, part, data)
+        try:
+            data = await readers.read_part(self._api, part.id, part.digest)
+            remaining = await asyncio.to_thread(_remaining, part, data)
+        except PrismError:
+            self._failed_reads[part.id] = self._failed_reads.get(part.id, 0) + 1
+            raise
+        self._failed_reads.pop(part.id, None)
         now_ms = time.time_ns() // 1_000_000
         expired = [it for it in remaining if it.row.expire_ms <= now_ms]
         for start in range(0, len(expired) or 1, _ITEMS_MAX):

@@ -27,6 +27,7 @@ from prism_control.state.histories import HistoryRow, Stream
 from tests.unit.control.archive.test_index import NOW_MS, episode, part
 from tests.unit.control.leader import Leader
 from tests.unit.control.state.builders import register
+from tests.unit.control.state.test_archive import World
 from tests.unit.control.state.test_histories import delete, start
 
 
@@ -166,3 +167,23 @@ async def test_unreadable_parts_do_not_keep_later_ones_from_expiring(
     own._pauses_s["expire", "log-0"] = 1
     own._clean_up(2 * NOW_MS)
     assert ("expire", "log-1") in [it.args[:2] for it in begin.call_args_list]
+
+
+async def test_an_expired_part_outlasts_a_short_outage_so_that_its_steps_are_freed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    (world := World()).finish()
+    world.commit(world.archive())
+    (row,) = world.machine.histories.archive.parts.values()
+    own = archiver.Archiver(
+        Mock(machine=lambda: world.machine), tuple, archiver.ArchiveDelays(0, 1)
+    )
+    monkeypatch.setattr(readers, "read_part", AsyncMock(side_effect=WrongStateError("no answer")))
+    monkeypatch.setattr(archiver, "commit", commit := AsyncMock())
+    monkeypatch.setattr(archiver, "_RETRY_MAX_S", 0)
+    is_released = []
+    for _ in range(20):
+        async with asyncio.TaskGroup() as own._group:
+            own._clean_up(2 * NOW_MS)
+        is_released.append(row.id in commit.call_args.args[1].log_ids)
+    assert (any(is_released[:5]), is_released[-1]) == (False, True)
