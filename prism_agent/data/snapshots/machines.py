@@ -226,6 +226,8 @@ def make_disk(
         DataUnavailableError: No source has the blob's metadata chunks.
     """
     blob = fetcher.open_for_mount(blob_id)
+    metadata = range(blob.index.content_chunks, blob.index.count)
+    fetcher.fetch(blob, [it for it in metadata if blob.read(it) is None])  # damaged on this disk
     (disk_bytes, machine), ticket = _read_header(blob), saved_machine.ticket_of(path)
     memory_bytes = machine.memory_bytes if machine else 0
     if not len(GUEST_HEADER) <= disk_bytes <= size_bytes or memory_bytes > DISK_BYTES_MAX:

@@ -344,6 +344,16 @@ def waits_for_copy() -> bool:
     return any(line.endswith("/copies") and line.split()[5] == "02" for line in lines)
 
 
+async def test_a_start_repairs_a_damaged_state_from_another_copy(
+    agent: AgentProcess, control_plane: FakeControlPlane, base: Base
+) -> None:
+    await control_plane.create("source", spec=base.spec())
+    damaged = await save(agent, "source", "damaged")
+    damage_state(blob_of(agent, damaged))
+    await control_plane.create("repaired", spec=damaged.spec)
+    await add(agent, "repaired", base.adder, 1, 6)
+
+
 async def test_what_cannot_go_on_is_refused_or_saved_without_memory(
     agent: AgentProcess, control_plane: FakeControlPlane, base: Base
 ) -> None:
@@ -355,11 +365,6 @@ async def test_what_cannot_go_on_is_refused_or_saved_without_memory(
         assert text in (await control_plane.wait_for(name, FAILED)).message
 
     await control_plane.create("sb", spec=base.spec())
-    damaged = await save(agent, "sb", "damaged")
-    damage_state(blob_of(agent, damaged))
-    control_plane.assign("damaged", spec=damaged.spec)
-    assert "does not resume" in (await control_plane.wait_for("damaged", FAILED)).message
-
     files = await save(agent, "sb", "files", without_memory=True)
     assert (files.memory_format, blob_of(agent, files).index.device_bytes) == ("", 64 * MIB)
     with_volume.image = files.spec.image
