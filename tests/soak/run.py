@@ -240,6 +240,8 @@ def main() -> int:
         if name.startswith("PRISM_") or name.lower().endswith("_proxy"):
             del os.environ[name]
     os.environ[daemons.PLANT] = options.plant or ""
+    # glibc keeps up to 240 kB of freed memory for each thread, which takes hours to fill.
+    os.environ["GLIBC_TUNABLES"] = "glibc.malloc.tcache_count=0"
     os.environ["XDG_CACHE_HOME"] = os.environ["XDG_CONFIG_HOME"] = str(options.directory / "client")
     logging.basicConfig(filename=options.directory / "run.log", format="%(asctime)s %(message)s")
     soak = Soak(options)
