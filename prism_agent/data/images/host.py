@@ -82,6 +82,7 @@ _DIRECTORIES: Final = {
 }
 #: Name prefix of the copies of the system directories.
 _COPY_PREFIX: Final = "system-"
+_ROOT_PREFIX: Final = "host-"
 #: A password in a URL.
 _URL_PASSWORD: Final = re.compile(rb"://[^/\s]*@")
 _LINKS: Final = {"etc/mtab": "/proc/mounts", "var/run": "/run", "var/lock": "/run/lock"}
@@ -115,7 +116,8 @@ def load_host_image(cache: Path) -> Image:
     layout = (directories, links, owner_in_sandboxes(0))
     digest = _digest(sources, generated, layout)
     root = _build_once(
-        cache / f"host-{digest}", lambda draft: _fill(draft, sources, generated, directories, links)
+        cache / f"{_ROOT_PREFIX}{digest}",
+        lambda draft: _fill(draft, sources, generated, directories, links),
     )
     config = ImageConfig(environment={"LANG": "C.UTF-8"}, working_directory="/workspace")
     return Image(HOST_IMAGE, "", (root,), config, directories)
@@ -144,16 +146,17 @@ def _copy_directories(directories: Mapping[str, Path], cache: Path) -> dict[str,
 
 
 def remove_old_copies(image: Image, cache: Path) -> None:
-    """Remove the copies of system directories that an earlier version of a container has left.
+    """Remove the copies of /etc and of system directories from before the node was updated.
 
-    Each takes as much space as /usr. Call this only while no sandbox uses the image.
+    Call this only while no sandbox uses the image.
 
     Args:
         image: The image `host`.
         cache: The directory of `load_host_image`.
     """
-    for copy in cache.glob(f"{_COPY_PREFIX}*"):
-        if not any(path.is_relative_to(copy) for path in image.directories.values()):
+    used = (*image.layers, *image.directories.values())
+    for copy in (*cache.glob(f"{_COPY_PREFIX}*"), *cache.glob(f"{_ROOT_PREFIX}*")):
+        if not any(path.is_relative_to(copy) for path in used):
             shutil.rmtree(copy, ignore_errors=True)
 
 

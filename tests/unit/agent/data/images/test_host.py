@@ -78,4 +78,5 @@ def test_directories_of_a_container_are_copied_once_for_each_version(
     assert copy.exists()
     remove_old_copies(image, cache)
     assert not copy.exists()
+    assert [*cache.glob("host-*")] == [*image.layers]
     assert (image.directories[str(usr)] / "program").read_text() == "later"
