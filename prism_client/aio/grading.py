@@ -286,9 +286,15 @@ class _FileReader:
             path=top,
             format=pb.CHANGES_FORMAT_TAR,
         )
-        reader = ArchiveReader(self)
+        reader, files, size = ArchiveReader(self), dict(self.files), self._size
+
+        def reset() -> None:
+            nonlocal reader
+            reader, self.files, self._size = ArchiveReader(self), dict(files), size
+            self._files_by_name, self._data = {}, bytearray()
+
         try:
-            async with aclosing(read_changes(connection, request)) as responses:
+            async with aclosing(read_changes(connection, request, reset)) as responses:
                 async for response in responses:
                     reader.feed(response.data)
                     if reader.position > self._limit + _HEADERS_BYTES_MAX:

@@ -4,6 +4,7 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Final, Literal
 
 from prism.snapshot.v1 import files_pb2 as pb
@@ -34,12 +35,14 @@ LETTERS: Final = {
 }
 #: Size limit for a list of changes or a patch in memory, because a sandbox controls their size.
 DIFF_BYTES_MAX: Final = 256 * MIB
+#: Discards the responses so far, so that a broken stream can begin again.
+Reset = Callable[[], None] | None
 
 
 async def _stream(
-    connection: Connection, method: Callable[[Stubs], Any], request: Any
+    connection: Connection, method: Callable[[Stubs], Any], request: Any, reset: Reset = None
 ) -> AsyncGenerator[Any, None]:
-    """Yield the responses of a call. The call is retried only before its first response."""
+    """Yield the responses of a call. Without `reset`, it is retried only before the first one."""
     reconnection, has_begun = Reconnection(connection), False
     deadline = Deadline(connection.timeout_s)
     while True:
@@ -52,11 +55,13 @@ async def _stream(
                     yield response
             return
         except PrismError as error:
-            if has_begun:
+            if has_begun and reset is None:
                 raise
             # The call has no deadline, so a control node waits only a minute for a recovery.
             if not (isinstance(error, DeadlineError) and error.cause and deadline.left_s):
                 await reconnection.wait(error)
+            if reset is not None:
+                reset()
 
 
 def _timeout_s(connection: Connection) -> float:
@@ -72,7 +77,12 @@ async def list_changes(
         ClientError: The list is larger than `limit` bytes; the reason is DIFF_TOO_LARGE.
     """
     merged, size = pb.ListChangesResponse(), 0
-    stream = _stream(connection, lambda stubs: stubs.snapshot_files.ListChanges, request)
+
+    def reset() -> None:
+        nonlocal merged, size
+        merged, size = pb.ListChangesResponse(), 0
+
+    stream = _stream(connection, lambda stubs: stubs.snapshot_files.ListChanges, request, reset)
     async with aclosing(stream):
         async for response in stream:
             if (size := size + response.ByteSize()) > limit:
@@ -83,24 +93,28 @@ async def list_changes(
 
 
 def read_changes(
-    connection: Connection, request: pb.ReadChangesRequest
+    connection: Connection, request: pb.ReadChangesRequest, reset: Reset = None
 ) -> AsyncGenerator[pb.ReadChangesResponse, None]:
     """Yield a patch or an archive in parts."""
-    return _stream(connection, lambda stubs: stubs.snapshot_files.ReadChanges, request)
+    return _stream(connection, lambda stubs: stubs.snapshot_files.ReadChanges, request, reset)
 
 
 async def read_patch(
     connection: Connection, request: pb.ReadChangesRequest, limit: int | None
 ) -> str:
     """Return a patch as text. Raises the same errors as `list_changes`."""
-    data = await _join(read_changes(connection, request), limit, "the patch", "DIFF_TOO_LARGE")
+    data = await _join(
+        partial(read_changes, connection, request), limit, "the patch", "DIFF_TOO_LARGE"
+    )
     return data.decode(errors="replace")
 
 
-def read_snapshot_file(connection: Connection, name: str, path: str) -> AsyncGenerator[Any, None]:
+def read_snapshot_file(
+    connection: Connection, name: str, path: str, reset: Reset = None
+) -> AsyncGenerator[Any, None]:
     """Yield the responses with the data of a file in a snapshot."""
     request = pb.ReadSnapshotFileRequest(snapshot=name, path=check_text("path", path))
-    return _stream(connection, lambda stubs: stubs.snapshot_files.ReadSnapshotFile, request)
+    return _stream(connection, lambda stubs: stubs.snapshot_files.ReadSnapshotFile, request, reset)
 
 
 def path_of(change: pb.Change) -> str:
@@ -109,16 +123,15 @@ def path_of(change: pb.Change) -> str:
 
 
 async def _join(
-    responses: AsyncGenerator[Any, None], limit: int | None, subject: str, reason: str
+    read: Callable[[Reset], AsyncGenerator[Any, None]], limit: int | None, subject: str, reason: str
 ) -> bytes:
-    parts, size = list[bytes](), 0
-    async with aclosing(responses):
+    data = bytearray()
+    async with aclosing(read(data.clear)) as responses:
         async for response in responses:
-            parts.append(response.data)
-            size += len(response.data)
-            if limit is not None and size > limit:
+            data.extend(response.data)
+            if limit is not None and len(data) > limit:
                 raise ClientError(f"{subject} is larger than {limit} bytes", reason=reason)
-    return b"".join(parts)
+    return bytes(data)
 
 
 async def compare(
@@ -289,8 +302,8 @@ class AsyncSnapshotFiles:
         Raises:
             ClientError: The file is larger than `limit`; the reason is FILE_TOO_LARGE.
         """
-        responses = read_snapshot_file(self._connection, self._name, path)
-        return await _join(responses, limit, path, "FILE_TOO_LARGE")
+        read = partial(read_snapshot_file, self._connection, self._name, path)
+        return await _join(read, limit, path, "FILE_TOO_LARGE")
 
     async def list(self, path: str) -> list[FileInfo]:
         """Return the entries of a directory, in order of their names; at most 10,000."""

@@ -2,6 +2,9 @@
 
 import asyncio
 import gc
+import io
+import itertools
+import tarfile
 import weakref
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
@@ -9,13 +12,14 @@ from unittest.mock import AsyncMock, Mock
 
 import grpc.aio
 import pytest
-from prism.snapshot.v1 import files_pb2
+from prism.snapshot.v1 import files_pb2, snapshot_pb2
 
 from prism_client.aio import channels
-from prism_client.aio.snapshot_files import list_changes
+from prism_client.aio.grading import take_submission
+from prism_client.aio.snapshot_files import AsyncSnapshotFiles, list_changes
 from prism_client.failures import to_typed
 from prism_contract.causes import Condition
-from prism_contract.errors import DeadlineError
+from prism_contract.errors import DeadlineError, NodeUnreachableError
 from prism_contract.rpc import tls
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.status import RemoteError, to_status
@@ -33,6 +37,28 @@ async def test_a_diff_waits_for_a_recovery_until_the_timeout_of_its_client(timeo
 
     with nullcontext() if timeout_s else pytest.raises(DeadlineError):
         await list_changes(Mock(stream=stream, timeout_s=timeout_s), files_pb2.ListChangesRequest())
+
+
+async def test_a_submission_and_a_file_are_read_again_if_their_stream_breaks_midway() -> None:
+    with tarfile.open(fileobj=(archive := io.BytesIO()), mode="w") as writer:
+        (entry := tarfile.TarInfo("a")).size = len(content := bytes(range(256)) * 8)
+        writer.addfile(entry, io.BytesIO(content))
+    data, breaks = archive.getvalue(), itertools.cycle((True, False))
+    added = files_pb2.Change(path="/w/a", type="CHANGE_TYPE_ADDED", file_type="FILE_TYPE_REGULAR")
+
+    async def stream(_: object, request: object, **__: object) -> AsyncIterator[object]:
+        is_broken = next(breaks)
+        if isinstance(request, files_pb2.ListChangesRequest):
+            yield files_pb2.ListChangesResponse(changes=[added, files_pb2.Change(path="/other")])
+        else:
+            yield files_pb2.ReadChangesResponse(data=data[:1000] if is_broken else data)
+        if is_broken:
+            raise to_typed(RemoteError(to_status(NodeUnreachableError("the agent restarts"))))
+
+    connection, task = Mock(stream=stream, timeout_s=600), snapshot_pb2.Snapshot(name="task")
+    taken = await take_submission(connection, "sb", "task", ["/w"], [], len(content), task)
+    assert (taken.files["/w/a"].data, taken.ignored) == (content, ["/other"])
+    assert await AsyncSnapshotFiles(connection, "task").read_bytes("/file") == data
 
 
 async def test_a_channel_without_calls_closes_its_connection(
