@@ -109,6 +109,8 @@ class _Sync:
         log = log_of(machine, stream)
         if not _has_segments(log, answer.status, self._request.segments):
             if obstacle := LogPlanner(machine).obstacle(log):
+                if any(it.state is NodeState.SUSPECT for it in machine.nodes()):
+                    return obstacle  # soon that node answers again, or is lost
                 raise _not_replicated(row, obstacle)
             return next((it.problem[:200] for it in answer.status.targets.values()), "")
         earlier = (
