@@ -113,12 +113,13 @@ async def test_a_recording_says_that_a_part_is_lost_and_gets_it_back(world: Worl
     def get() -> Awaitable[RecordingInfo]:
         return world.prism.recordings.get("parts")
 
-    await record("two", "safe")
-    await until_result(get, lambda it: it.copies >= 2)
-    # No other node takes a copy of the next version.
-    others = [name for name in world.agents if name not in ("one", "three")]
+    # Node one gets the copy of the first version, and no node gets one of the second.
+    others = [name for name in world.agents if name not in ("one", "two", "three")]
     for name in others:
         await world.agents[name].kill()
+    await record("two", "safe")
+    await until_result(get, lambda it: it.copies >= 2)
+    await world.agents["two"].kill()
     await record("one", "away")
     await world.agents["one"].kill()
     await world.agents["two"].start()
@@ -127,7 +128,7 @@ async def test_a_recording_says_that_a_part_is_lost_and_gets_it_back(world: Worl
         assert await curl(sandbox, f"{MADE}/safe") == "1"
         assert "on a lost node" in await curl(sandbox, f"{MADE}/away")
     await record("two", "meanwhile")
-    for name in {"one", *others} - {"two"}:
+    for name in ("one", *others):
         await world.agents[name].start()
     await until_result(get, lambda it: "several parts" in it.problem)
     await record("two", "joined")

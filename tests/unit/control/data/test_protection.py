@@ -19,7 +19,8 @@ async def test_sync_waits_for_a_suspect_node() -> None:
     leader.agents["SyncStream"] = lambda *_: SyncStreamResponse(segments=1)
     leader.run(register("n1"))
     start(leader, "sb-1")
-    assert (row := leader.machine.sandbox_by_id("sb-1"))
+    row = leader.machine.sandbox_by_id("sb-1")
+    assert row
     with pytest.raises(WrongStateError, match="no other node"):
         await sync(leader.api, row, loop.time() + 60)
     leader.run(register("n2"), SuspectNode("n2", "i1", 0))
