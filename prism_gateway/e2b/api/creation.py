@@ -103,14 +103,16 @@ async def create(
         request.spec.network.CopyFrom(network)
     _write_labels(request.spec, record, program)
     prepared = prepared_name(program, request.spec)
-    if prepared and (resumed := await _start_from_prepared_snapshot(connection, request, prepared)):
-        return resumed
-    _, sandbox = await start_sandbox(connection, request)
+    resumed = prepared and await _start_from_prepared_snapshot(connection, request, prepared)
+    sandbox = resumed or (await start_sandbox(connection, request))[1]
     connection = connection.to(sandbox)
     try:
-        await _set_up(connection, sandbox, program, volumes.values(), prepared)
-        if record.template == INTERPRETER_TEMPLATE:
-            await prestart_interpreter(connection, sandbox.id)
+        if not resumed:
+            await _set_up(connection, sandbox, program, volumes.values(), prepared)
+            if record.template == INTERPRETER_TEMPLATE:
+                await prestart_interpreter(connection, sandbox.id)
+        # The node takes commands before it has reported the start. This waits for the report.
+        await AsyncSandbox(connection, sandbox).info()
     except BaseException:
         await complete(lambda: delete_sandbox(connection, sandbox.id))
         raise

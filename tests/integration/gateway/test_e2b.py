@@ -167,6 +167,23 @@ def test_pages_metrics_and_unknown_routes(gateway: GatewayClient, sandbox: E2BSa
     assert gateway.api("GET", f"/sandboxes/{sandbox.id}/later").status == 501
 
 
+#: Lets the commands that set up a sandbox end before its node has reported the start.
+_QUICK_SET_UP = """
+from prism_gateway.e2b.api import creation
+async def set_up(*arguments):
+    pass
+creation._set_up = set_up
+"""
+
+
+def test_a_new_sandbox_counts_as_running_at_once(cluster: harness.Cluster) -> None:
+    with run_gateway(cluster.nodes[0].api, prelude=_QUICK_SET_UP) as gateway:
+        for _ in range(3):
+            key = gateway.create().id
+            assert key in [each["sandboxID"] for each in gateway.api("GET", "/v2/sandboxes").json]
+            assert gateway.api("DELETE", f"/sandboxes/{key}").status == 204
+
+
 #: Deletes the first of the forks before the gateway looks at it.
 _LOSE_A_FORK = """
 from prism_gateway.e2b.api import service
