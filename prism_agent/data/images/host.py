@@ -154,7 +154,7 @@ def remove_old_copies(image: Image, cache: Path) -> None:
         image: The image `host`.
         cache: The directory of `load_host_image`.
     """
-    used = (*image.layers, *image.directories.values())
+    used = [it for it in (*image.layers, *image.directories.values()) if isinstance(it, Path)]
     for copy in (*cache.glob(f"{_COPY_PREFIX}*"), *cache.glob(f"{_ROOT_PREFIX}*")):
         if not any(path.is_relative_to(copy) for path in used):
             shutil.rmtree(copy, ignore_errors=True)
