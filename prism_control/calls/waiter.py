@@ -29,6 +29,7 @@ from prism_control.state.model import (
     is_saved_or_saving,
     is_waiting,
 )
+from prism_control.state.specs import OnNodeLoss
 
 #: A call is answered this long before its deadline, so that the client gets a reason instead of a
 #: plain timeout.
@@ -178,8 +179,13 @@ class SandboxWaiter:
             deadline_s = asyncio.get_running_loop().time() + _REPORT_WAIT_S
             with contextlib.suppress(DeadlineError):
                 row = await self._wait_until(before.id, is_known, deadline_s)
-            if row is None or not is_known(row):
+            if row is None:
                 return error
+            if not is_known(row):
+                # A node whose lease has expired cannot report, and its sandbox may still come back.
+                text = f"the node of sandbox {row.name} has not reported why it has ended"
+                is_restorable = row.spec.on_node_loss is OnNodeLoss.RESTORE
+                return SandboxSavedError(f"{text}: repeat the call") if is_restorable else error
             has_moved = row.generation == before.generation and row.node_id != before.node_id
             if is_saved_or_saving(row) or (has_moved and row.memory_format and row.state in _READY):
                 return SandboxSavedError(f"sandbox {row.name} was saved during the call: repeat it")

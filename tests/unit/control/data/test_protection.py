@@ -1,12 +1,12 @@
-"""`sync` gives up only if no node can take a replica soon."""
+"""Calls to a restorable sandbox do not fail for good while a node is only silent."""
 
 import asyncio
 
 import pytest
 from prism.agent.v1.steps_pb2 import SyncStreamResponse
 
-from prism_contract.errors import DeadlineError, WrongStateError
-from prism_control.calls.waiter import DEADLINE_MARGIN_S
+from prism_contract.errors import DeadlineError, SandboxSavedError, WrongStateError
+from prism_control.calls.waiter import DEADLINE_MARGIN_S, SandboxWaiter
 from prism_control.data.histories.protection import sync
 from prism_control.state.commands import SuspectNode
 from tests.unit.control.leader import Leader
@@ -26,3 +26,15 @@ async def test_sync_waits_for_a_suspect_node() -> None:
     leader.run(register("n2"), SuspectNode("n2", "i1", 0))
     with pytest.raises(DeadlineError):
         await sync(leader.api, row, loop.time() + DEADLINE_MARGIN_S + 0.2)
+
+
+async def test_a_call_is_repeated_until_the_node_has_reported_the_end_of_its_sandbox(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("prism_control.calls.waiter._REPORT_WAIT_S", 0)
+    (leader := Leader()).run(register("n1"))
+    start(leader, "sb-1")
+    row = leader.machine.sandbox_by_id("sb-1")
+    assert row
+    error = WrongStateError("its lease has expired", metadata={"ended": "true"})
+    assert isinstance(await SandboxWaiter(leader.api).find_cause(row, error), SandboxSavedError)
