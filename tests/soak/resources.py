@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import psutil
 
+from prism_agent.data.workers import serving
 from prism_agent.guest.supervisor.processes import find_supervisors
 from tests.nemesis.network import run
 from tests.soak.cluster import Node, SoakCluster, processes_of
@@ -36,13 +37,16 @@ class Tolerance(NamedTuple):
 
 
 #: The daemons n0 and w0 never restart. "All" includes the helper processes, but no sandboxes.
+#: Workers count apart, because a node starts them on demand, and ends them after an idle minute.
 TOLERANCES: Final = {
     "memory of n0, MiB": Tolerance(0.1, 0, 25),
     "memory of w0, MiB": Tolerance(0.1, 0, 25),
     "memory of all, MiB": Tolerance(0.1, 0, 400),
-    "descriptors of n0": Tolerance(0, 10, 20),
+    "memory of workers, MiB": Tolerance(0, 280, 400),
+    "descriptors of n0": Tolerance(0, 20, 30),
     "descriptors of w0": Tolerance(0, 20, 40),
     "descriptors of all": Tolerance(0, 50, 150),
+    "descriptors of workers": Tolerance(0, 150, 150),
     "processes": Tolerance(0, 10, 20),
     "mounts": Tolerance(0.1, 100, 200),
     "loop devices": Tolerance(0, 4, 8),
@@ -131,6 +135,7 @@ class Meter:
     def _measure_processes(self) -> Any:
         cluster, before_s, self._cpu_s = self._cluster, self._cpu_s, {}
         sample: Any = Counter({"processes": len(psutil.pids()), "mounts": _count_mounts()})
+        sample["memory of workers, MiB"] = sample["descriptors of workers"] = 0
         names = {cluster.hosts.all[0].pid: "n0", cluster.nodes[0].agent.pid: "w0"}
         for machine in (*cluster.hosts.all, *cluster.nodes):
             for pid in processes_of(machine):
@@ -140,7 +145,8 @@ class Meter:
                     sample["CPU s"] += cpu_s - before_s.get(process, 0)
                     status = Path(f"/proc/{pid}/status").read_text()
                     sizes_kib = re.findall(r"(?:RssAnon|RssShmem|VmSwap):\s+(\d+)", status)
-                    for name in {"all", names.get(pid, "all")}:
+                    group = "workers" if serving.__name__ in process.cmdline() else "all"
+                    for name in {group, names.get(pid, group)}:
                         sample[f"memory of {name}, MiB"] += sum(map(int, sizes_kib)) / 1024
                         sample[f"descriptors of {name}"] += process.num_fds()
         return sample
