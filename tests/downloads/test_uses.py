@@ -109,6 +109,7 @@ async def test_a_recording_says_that_a_part_is_lost_and_gets_it_back(world: Worl
         assert await curl(sandbox, f"{MADE}/{path}") == "1"
         await sandbox.stop()
         await sandbox.delete()
+        await get()  # waits for the deletion: a node that returns with the sandbox joins the parts
 
     def get() -> Awaitable[RecordingInfo]:
         return world.prism.recordings.get("parts")
