@@ -82,6 +82,7 @@ _DIRECTORIES: Final = {
 }
 #: Name prefix of the copies of the system directories.
 _COPY_PREFIX: Final = "system-"
+#: Name prefix of the directories with the copies of /etc.
 _ROOT_PREFIX: Final = "host-"
 #: A password in a URL.
 _URL_PASSWORD: Final = re.compile(rb"://[^/\s]*@")

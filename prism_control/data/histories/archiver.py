@@ -41,7 +41,7 @@ _RETRY_MIN_S, _RETRY_MAX_S = 1.0, 60.0
 _ROWS_BYTES_MAX: Final = 8 * MIB
 #: Maximum streams of these rows. Each has a summary of up to 14 kB.
 _STREAMS_MAX: Final = 2 * PART_HISTORIES_MAX
-#: Failed reads before a history is archived without its steps, or an expired part goes unread.
+#: Failed reads before a history is archived without its steps, or an expired part is removed.
 #: Age is not enough: a late score brings an old history back, and a new leader finds old parts.
 _READS_MIN: Final = 10
 #: Jobs of each kind that run at the same time, of which an owner gets half; and that may wait.

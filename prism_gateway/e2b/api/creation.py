@@ -14,6 +14,7 @@ from prism_client.aio.lifecycle import delete_sandbox, start_sandbox
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.regions import list_regions
 from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.watching import wait_for_start
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.limits import TTL_S_MAX
@@ -112,7 +113,7 @@ async def create(
             if record.template == INTERPRETER_TEMPLATE:
                 await prestart_interpreter(connection, sandbox.id)
         # The node takes commands before it has reported the start. This waits for the report.
-        await AsyncSandbox(connection, sandbox).info()
+        await wait_for_start(connection, sandbox)
     except BaseException:
         await complete(lambda: delete_sandbox(connection, sandbox.id))
         raise
