@@ -92,7 +92,7 @@ lint: ## Check style, types, imports, protos and generated code.
 	deploy/check_protos.sh
 	deploy/check_compatibility.sh
 
-test-full: install-dev ## Run the tests that `make test` leaves out. CI runs lint, test and test-full.
+test-full: install-dev ## Run the tests that `make test` leaves out. CI runs lint, test, test-full and soak.
 	@$(BIN)/python -m tests.prepare
 	$(PYTEST) --part=full
 

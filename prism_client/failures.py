@@ -222,6 +222,20 @@ def needs_cause(error: RemoteError, method: str) -> bool:
 
 # ── Retries ──────────────────────────────────────────────────────────────────────────────────────
 
+#: Errors with these reasons are temporary only if they say when to retry.
+_RETRIED_ON_REQUEST: Final = frozenset(
+    {
+        _CREATE_RATE_EXCEEDED,
+        _LEADER_DISK_FULL,
+        MEMBERS_NOT_READY,
+        errors.OverloadedError.reason,
+        errors.TooManyCallsError.reason,
+        errors.RegistryUnreachableError.reason,
+        errors.IdentityProviderError.reason,
+        "REGISTRY_BUSY",
+    }
+)
+
 
 def had_no_effect(error: BaseException) -> bool:
     """Return whether the server certainly did nothing, in any attempt with this request id."""
@@ -237,31 +251,24 @@ def may_have_had_effect(error: PrismError) -> bool:
     )
 
 
-def retry_delay_s(error: RemoteError, backoff: Backoff) -> float | None:
-    """Return how long to wait before the same call is retried, or None if a retry cannot help."""
-    is_temporary = error.status_code is grpc.StatusCode.UNAVAILABLE or error.reason in (
-        _CREATE_RATE_EXCEEDED,
-        _LEADER_DISK_FULL,
-        MEMBERS_NOT_READY,
-        errors.OverloadedError.reason,
-    )
-    if not is_temporary or error.reason in SANDBOX_ENDED_REASONS:
-        return None
-    delay_s = backoff.next_s()
-    if error.retry_after_s is not None:
-        return max(delay_s, error.retry_after_s)
-    return delay_s if error.reason in ("UNAVAILABLE", NOT_CONNECTED) else None
+def is_recovering(error: PrismError) -> bool:
+    """Return whether a control node has stopped waiting for a sandbox that still comes back."""
+    is_late = error.reason == errors.DeadlineError.reason
+    return is_late and bool(error.cause) and error.retry == errors.REPEAT
 
 
-def resume_delay_s(error: PrismError, backoff: Backoff) -> float | None:
-    """Return how long to wait before a broken stream is resumed, or None if it cannot be."""
+def retry_delay_s(error: PrismError, backoff: Backoff) -> float | None:
+    """Return how long to wait before the next attempt, or None if the error is final.
+
+    This is the one rule for all calls and streams (docs/adr/0248).
+    """
     if not isinstance(error, RemoteError):
-        return backoff.next_s()
-    # A server that shuts down cancels its calls. The client's own cancellations never reach this
-    # code.
-    server_stops = error.reason == "CANCELLED"
-    if error.status_code is not grpc.StatusCode.UNAVAILABLE and not server_stops:
-        return None
-    if error.reason in SANDBOX_ENDED_REASONS or error.reason == NOT_AN_API:
-        return None
-    return max(backoff.next_s(), error.retry_after_s or 0.0)
+        is_temporary = error.retry == errors.REPEAT
+    elif error.reason in _RETRIED_ON_REQUEST:
+        is_temporary = error.retry_after_s is not None
+    elif error.status_code is grpc.StatusCode.UNAVAILABLE:
+        is_temporary = error.reason not in (*SANDBOX_ENDED_REASONS, NOT_AN_API)
+    else:
+        # A server that shuts down cancels its calls. The client's own cancellations never get here.
+        is_temporary = error.reason == "CANCELLED" or is_recovering(error)
+    return max(backoff.next_s(), error.retry_after_s or 0.0) if is_temporary else None

@@ -161,12 +161,13 @@ async def _read_patch(connection: Connection, step: pb.Step) -> bytes:
         path="/",
         format=files_pb2.CHANGES_FORMAT_PATCH_WITHOUT_BINARIES,
     )
-    patch = b""
-    async with aclosing(read_changes(connection, request)) as responses:
+    patch = bytearray()
+    async with aclosing(read_changes(connection, request, patch.clear)) as responses:
         async for response in responses:
-            if len(patch := patch + response.data) > _PATCH_BYTES_MAX:
+            patch.extend(response.data)
+            if len(patch) > _PATCH_BYTES_MAX:
                 break
-    return patch
+    return bytes(patch)
 
 
 @command(

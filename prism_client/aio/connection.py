@@ -28,16 +28,16 @@ from prism_client.compat import wait_for
 from prism_client.config import SOCKET_PREFIX, AddressSource, ClientConfig, load_config
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import (
-    MEMBERS_NOT_READY,
     NOT_CONNECTED,
+    NOT_TRUSTED,
     OUTCOME_UNKNOWN_REASONS,
     Backoff,
     Deadline,
     explain,
     from_node,
+    is_recovering,
     needs_cause,
     node_unreachable,
-    resume_delay_s,
     retry_delay_s,
     to_typed,
 )
@@ -47,7 +47,7 @@ from prism_contract import limits
 from prism_contract.addresses import is_local
 from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.direct import METHODS, NO_GRANT
-from prism_contract.errors import OverloadedError, PrismError
+from prism_contract.errors import DiskFullError, PrismError, RegionUnreachableError
 from prism_contract.regions import HERE, is_region_pattern
 from prism_contract.rpc.channels import extra_metadata
 from prism_contract.rpc.status import RemoteError
@@ -73,6 +73,10 @@ _RECOVERIES_MAX: Final = 100_000
 _RELAY_PAUSE_S: Final = 30.0
 #: How long a call without a timeout waits for the recovery of its sandbox, if its node is silent.
 _RECOVERY_WAIT_S: Final = 300.0
+#: A wrong certificate, and a region that is known to be down. Only streams wait for them.
+_FAIL_FAST_REASONS: Final = (NOT_TRUSTED, RegionUnreachableError.reason)
+#: This includes CANCELLED, because a server that shuts down cancels its calls.
+_LINK_FAILED: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 _SOURCES: Final[dict[AddressSource, str]] = {
     "argument": "",
     "PRISM_API": ", as set in PRISM_API",
@@ -203,7 +207,7 @@ class Connection:
         request: Any,
         timeout_s: float | None = None,
     ) -> Any:
-        """Make a call, and retry it while the server is UNAVAILABLE and a retry can help.
+        """Make a call, and retry it while it fails with temporary errors.
 
         A retry sends the same request again, so the request must have a request id or be
         idempotent.
@@ -240,19 +244,23 @@ class Connection:
                 self._direct.observe(request)
             if is_refused := link.refused(error):
                 continue
-            if error.reason == "DEADLINE_EXCEEDED" and last_error is not None:
+            if error.reason == "DEADLINE_EXCEEDED" and last_error and not is_recovering(error):
                 # The earlier error is more informative than the timeout.
                 raise last_error from error
             last_error = error
             delay_s = retry_delay_s(error, backoff)
-            left_s = connect_deadline.left_s if error.reason == NOT_CONNECTED else deadline.left_s
-            if delay_s is None or delay_s >= left_s:
+            left_s = deadline.left_s
+            if error.reason == NOT_CONNECTED:
+                left_s = min(left_s, connect_deadline.left_s)
+            else:
+                connect_deadline = Deadline(self._connect_timeout_s + (delay_s or 0))
+            fails_fast = error.reason in _FAIL_FAST_REASONS and error.retry_after_s is None
+            if delay_s is None or delay_s >= left_s or fails_fast:
                 raise error from unknown_outcome
             if error.reason in OUTCOME_UNKNOWN_REASONS:
                 unknown_outcome = error
-            # These errors come from the leader, so another control node would report the same
-            # error.
-            if error.reason not in (OverloadedError.reason, MEMBERS_NOT_READY):
+            # Other errors come from the leader or from a limit, which a new link must not evade.
+            if error.status_code in _LINK_FAILED or error.reason == DiskFullError.reason:
                 self.discard_link(link)
             await asyncio.sleep(delay_s)
 
@@ -307,8 +315,7 @@ class Connection:
                 )
                 if link.refused(error) and not has_answered:
                     continue
-                if error.status_code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
-                    # This includes CANCELLED, because a server that shuts down cancels its calls.
+                if error.status_code in _LINK_FAILED:
                     self.discard_link(link)
                 raise error from None
             except asyncio.TimeoutError:
@@ -712,6 +719,7 @@ class Reconnection:
         """Record that a response arrived: reset the timeout and the backoff."""
         self._backoff = Backoff()
         self._deadline: Deadline | None = None
+        self._since_response = Deadline(self._connection.timeout_s)
 
     async def wait(self, error: PrismError) -> None:
         """Wait until the next attempt.
@@ -719,8 +727,10 @@ class Reconnection:
         Args:
             error: Why the stream broke. It is raised if the stream cannot be resumed.
         """
+        if is_recovering(error):  # the control node has used a part of the time already
+            self._deadline = self._deadline or self._since_response
         self._deadline = self._deadline or Deadline(self._connection.timeout_s)
-        delay_s = resume_delay_s(error, self._backoff)
+        delay_s = retry_delay_s(error, self._backoff)
         if delay_s is None or delay_s > self._deadline.left_s:
             raise error
         left_s = self._deadline.left_s

@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
@@ -20,9 +20,6 @@ from prism_client.hints import HintsMixin
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.rpc.status import RemoteError
-
-#: Attempts to write a file. An interrupted write changes nothing, so it can be sent again.
-_WRITE_ATTEMPTS: Final = 5
 
 
 class AsyncFiles(HintsMixin):
@@ -91,8 +88,6 @@ class AsyncFiles(HintsMixin):
                         )
                 return b"".join(parts)
             except PrismError as error:
-                if error.reason == "FILE_TOO_LARGE":
-                    raise
                 await reconnection.wait(error)
 
     async def write(self, path: str, data: str | bytes, *, mode: int | None = None) -> None:
@@ -126,13 +121,11 @@ class AsyncFiles(HintsMixin):
         )
 
         reconnection = Reconnection(self._connection)
-        for _ in range(_WRITE_ATTEMPTS):
+        while True:  # an interrupted write changes nothing
             try:
                 return await self._send(first, data)
-            except RemoteError as remote_error:
-                error = remote_error
-            await reconnection.wait(error)
-        raise error
+            except RemoteError as error:
+                await reconnection.wait(error)
 
     async def _send(self, first: pb.WriteFileRequest, data: bytes) -> None:
         call = await RequestStream.open(self._connection, lambda it: it.sandboxes.WriteFile, first)

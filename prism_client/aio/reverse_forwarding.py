@@ -16,7 +16,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection, is_background
 from prism_client.aio.forwarding import PortForwarder, PortStream, forward_to_address
 from prism_client.compat import TaskGroup
-from prism_client.failures import Backoff, Deadline, resume_delay_s
+from prism_client.failures import Backoff, Deadline, retry_delay_s
 from prism_client.ports import check_port
 from prism_contract.addresses import Address
 from prism_contract.errors import REPEAT, PrismError
@@ -113,7 +113,7 @@ class ReverseForwarder:
                 elif error.reason == "PORT_IN_USE":
                     may_retry = bool(in_use.left_s)
                 else:
-                    may_retry = bool(start.left_s) and resume_delay_s(error, backoff) is not None
+                    may_retry = bool(start.left_s) and retry_delay_s(error, backoff) is not None
                 if not may_retry:
                     return error
             if self._recoveries >= 0:

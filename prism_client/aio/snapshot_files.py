@@ -17,8 +17,7 @@ from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
 from prism_client.aio.options import check_text
 from prism_client.errors import ClientError
-from prism_client.failures import Deadline
-from prism_contract.errors import DeadlineError, InvalidArgumentError, NotFoundError, PrismError
+from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.limits import MIB
 
 Format = Literal["tar", "patch", "text-patch"]
@@ -36,7 +35,7 @@ LETTERS: Final = {
 #: Size limit for a list of changes or a patch in memory, because a sandbox controls their size.
 DIFF_BYTES_MAX: Final = 256 * MIB
 #: Discards the responses so far, so that a broken stream can begin again.
-Reset = Callable[[], None] | None
+Reset = Callable[[], object] | None
 
 
 async def _stream(
@@ -44,7 +43,6 @@ async def _stream(
 ) -> AsyncGenerator[Any, None]:
     """Yield the responses of a call. Without `reset`, it is retried only before the first one."""
     reconnection, has_begun = Reconnection(connection), False
-    deadline = Deadline(connection.timeout_s)
     while True:
         # The node may first have to scan a sandbox, or to fetch a snapshot.
         responses: Any = connection.stream(method, request, idle_timeout_s=_timeout_s(connection))
@@ -57,9 +55,7 @@ async def _stream(
         except PrismError as error:
             if has_begun and reset is None:
                 raise
-            # The call has no deadline, so a control node waits only a minute for a recovery.
-            if not (isinstance(error, DeadlineError) and error.cause and deadline.left_s):
-                await reconnection.wait(error)
+            await reconnection.wait(error)
             if reset is not None:
                 reset()
 
@@ -242,12 +238,12 @@ class AsyncDiff:
         """
         request = self._read_request(path, format, with_ignored)
         try:
-            with send_known_recoveries(self._known_recoveries()):
-                async with aclosing(read_changes(self._connection, request)) as responses:
-                    file = await asyncio.to_thread(open, resolve_local(destination), "wb")
-                    with file:
-                        async for response in responses:
-                            await asyncio.to_thread(file.write, response.data)
+            file = await asyncio.to_thread(open, resolve_local(destination), "wb")
+            with file, send_known_recoveries(self._known_recoveries()):
+                reset = (lambda: file.truncate(file.seek(0))) if file.seekable() else None
+                async with aclosing(read_changes(self._connection, request, reset)) as responses:
+                    async for response in responses:
+                        await asyncio.to_thread(file.write, response.data)
         except OSError as error:
             raise ClientError(f"{destination}: {error.strerror}") from None
 

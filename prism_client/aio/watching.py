@@ -70,7 +70,9 @@ async def watch(
     """
     reconnection = Reconnection(connection)
     while True:
-        error: PrismError = ClientError("the server ended the watch without a reason")
+        error: PrismError = ClientError(
+            "the server ended the watch without a reason", reason="CONNECTION_LOST"
+        )
         try:
             timeout_s = None if deadline is None else max(deadline.left_s, 0.001)
             async for response in connection.stream(

@@ -8,6 +8,7 @@ import tarfile
 import weakref
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import grpc.aio
@@ -16,7 +17,7 @@ from prism.snapshot.v1 import files_pb2, snapshot_pb2
 
 from prism_client.aio import channels
 from prism_client.aio.grading import take_submission
-from prism_client.aio.snapshot_files import AsyncSnapshotFiles, list_changes
+from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshotFiles, list_changes
 from prism_client.failures import to_typed
 from prism_contract.causes import Condition
 from prism_contract.errors import DeadlineError, NodeUnreachableError
@@ -39,7 +40,9 @@ async def test_a_diff_waits_for_a_recovery_until_the_timeout_of_its_client(timeo
         await list_changes(Mock(stream=stream, timeout_s=timeout_s), files_pb2.ListChangesRequest())
 
 
-async def test_a_submission_and_a_file_are_read_again_if_their_stream_breaks_midway() -> None:
+async def test_a_submission_and_a_file_are_read_again_if_their_stream_breaks_midway(
+    tmp_path: Path,
+) -> None:
     with tarfile.open(fileobj=(archive := io.BytesIO()), mode="w") as writer:
         (entry := tarfile.TarInfo("a")).size = len(content := bytes(range(256)) * 8)
         writer.addfile(entry, io.BytesIO(content))
@@ -59,6 +62,8 @@ async def test_a_submission_and_a_file_are_read_again_if_their_stream_breaks_mid
     taken = await take_submission(connection, "sb", "task", ["/w"], [], len(content), task)
     assert (taken.files["/w/a"].data, taken.ignored) == (content, ["/other"])
     assert await AsyncSnapshotFiles(connection, "task").read_bytes("/file") == data
+    await AsyncDiff(connection, files_pb2.ListChangesRequest(), [], int).save(tmp_path / "a.tar")
+    assert (tmp_path / "a.tar").read_bytes() == data
 
 
 async def test_a_channel_without_calls_closes_its_connection(

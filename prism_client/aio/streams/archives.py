@@ -15,7 +15,7 @@ from prism_client.aio.links import Stubs
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError
-from prism_client.failures import Backoff, Deadline, resume_delay_s
+from prism_client.failures import Backoff, Deadline, retry_delay_s
 from prism_contract.rpc.status import RemoteError
 from prism_formats.archive.parts import Part
 from prism_formats.archive.problems import Problem
@@ -57,7 +57,7 @@ def retry(timeout_s: float, attempt: Callable[[], Result]) -> Result:
         try:
             return attempt()
         except RemoteError as error:
-            delay_s = resume_delay_s(error, backoff)
+            delay_s = retry_delay_s(error, backoff)
             if error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 # Retry if there are too many file calls. The error for a full disk has no
                 # `retry_after_s`, so it is not retried.

@@ -16,11 +16,12 @@ from prism_client.aio.links import Link
 from prism_client.aio.streams.requests import InputLog, RequestStream, SingleRequest
 from prism_client.aio.watching import READY, get_latest, starts_now, wait_timeout, will_start
 from prism_client.errors import ClientError, UnreachableError
-from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, resume_delay_s
+from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, retry_delay_s
 from prism_contract.errors import (
     PrismError,
     SandboxRestoredError,
     SandboxSavedError,
+    TooManyCallsError,
     WrongStateError,
 )
 from prism_contract.limits import CHUNK_BYTES_MAX
@@ -404,7 +405,8 @@ class ExecStream:
         if self._link is not None:
             if self._link.refused(error):
                 return
-            self._connection.discard_link(self._link)
+            if error.reason != TooManyCallsError.reason:  # a new link must not evade the limit
+                self._connection.discard_link(self._link)
         try:
             await self._reconnection.wait(error)
         except PrismError:
@@ -419,7 +421,7 @@ class ExecStream:
             return error
         if not self.exec_id or error.reason == SandboxRestoredError.reason:
             return error
-        if resume_delay_s(error, Backoff()) is not None:
+        if retry_delay_s(error, Backoff()) is not None:
             return ClientError(
                 f"lost the connection to command {self.exec_id} ({error.message}); how it ended is "
                 "not known",

@@ -1,0 +1,102 @@
+"""Each call outlasts each sequence of temporary faults (docs/adr/0248).
+
+The model: a call ends with the first answer that is not a temporary fault, or at its timeout.
+"""
+
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from google.rpc import code_pb2, status_pb2
+
+from prism_client import AsyncSandbox
+from prism_client.aio.connection import Connection
+from prism_client.config import ClientConfig
+from prism_contract import errors, limits
+from prism_contract.causes import Condition, restored
+from prism_contract.rpc.status import RemoteError
+from tests.cli.fake_prism import BROKEN, FakePrism
+
+_LONG_RECOVERY = Condition("a", "SCHEDULED", "NODE_LOST").explain(errors.DeadlineError("late"))
+_LONG_RECOVERY.retry_after_s = 0
+TEMPORARY = (
+    BROKEN,
+    _LONG_RECOVERY,
+    RemoteError(status_pb2.Status(code=code_pb2.CANCELLED, message="the server stops")),
+    errors.NoLeaderError("there is an election", retry_after_s=0),
+    errors.OutcomeUnknownError("the control node stops"),
+    errors.NodeUnreachableError("the node was removed"),
+    errors.SandboxSavedError("the sandbox moves to another node"),
+    errors.TooManyCallsError("too many calls wait for lost nodes", retry_after_s=0),
+)
+FINAL = (
+    restored("sb-a", "a", 3, "NODE_LOST", "", 1, (), ()),
+    errors.SandboxGoneError("lost", reason="SANDBOX_LOST"),
+    errors.DiskFullError("the disk of the sandbox is full"),
+)
+CALLS: dict[str, Callable[[AsyncSandbox, Path], Awaitable[Any]]] = {
+    "Exec": lambda it, _: it.exec(["true"]),
+    "ReadFile": lambda it, _: it.files.read("a"),
+    "WriteFile": lambda it, _: it.files.write("a", "text"),
+    "StatFile": lambda it, _: it.files.stat("/workspace"),
+    "ReadArchive": lambda it, path: it.files.download("/workspace", path),
+    "WriteArchive": lambda it, path: it.files.upload(path, "/workspace"),
+    "ListChanges": lambda it, _: it.diff(),
+    "SyncHistory": lambda it, _: it.sync(timeout=it._connection.timeout_s),  # noqa: SLF001
+}
+
+
+@pytest.fixture
+async def sandbox(
+    fake: FakePrism, config: ClientConfig, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[AsyncSandbox]:
+    monkeypatch.setattr(limits, "RECONNECT_MIN_S", 0.001)
+    monkeypatch.setattr(limits, "RECONNECT_MAX_S", 0.001)
+    monkeypatch.setattr("prism_client.aio.streams.execs._SAVED_PAUSE_S", 0)
+    connection = Connection(replace(config, timeout_s=100, connect_timeout_s=100))
+    yield AsyncSandbox(connection, fake.put("a"))
+    await connection.close()
+
+
+@pytest.mark.parametrize("method", CALLS)
+async def test_a_call_ends_with_the_first_answer_that_is_no_temporary_fault(
+    fake: FakePrism, sandbox: AsyncSandbox, method: str, tmp_path: Path
+) -> None:
+    for seed, last in enumerate((None, *FINAL)):
+        fake.fail(method, *random.Random(seed).sample(TEMPORARY, len(TEMPORARY)))
+        fake.fail(method, *filter(None, [last]))
+        with pytest.raises(errors.PrismError) if last else nullcontext() as caught:
+            await CALLS[method](sandbox, tmp_path)
+        assert (caught and caught.value.reason) == (last and last.reason)
+        assert not fake.failures[method]
+
+
+@pytest.mark.parametrize("method", CALLS)
+async def test_a_fault_that_stays_ends_a_call_at_its_timeout(
+    fake: FakePrism, sandbox: AsyncSandbox, method: str, tmp_path: Path
+) -> None:
+    sandbox._connection.timeout_s = 0.2  # noqa: SLF001
+    fake.fail(method, *[errors.NodeUnreachableError("silent")] * 1000)
+    with pytest.raises(errors.PrismError) as caught:
+        await CALLS[method](sandbox, tmp_path)
+    assert caught.value.retry == "repeat"
+
+
+@pytest.mark.parametrize("error", TEMPORARY, ids=lambda it: it.reason)
+def test_other_clients_are_told_to_repeat_the_call(error: errors.PrismError) -> None:
+    assert error.retry == "repeat"
+
+
+async def test_the_time_to_connect_begins_when_the_connection_is_lost(
+    fake: FakePrism, sandbox: AsyncSandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A call has waited long for a recovery, and then its control node dies."""
+    clock = type("Clock", (), {"monotonic": lambda: 200 * bool(fake.requests("SyncHistory"))})
+    monkeypatch.setattr("prism_client.failures.time", clock)
+    refused = status_pb2.Status(code=code_pb2.UNAVAILABLE, message="failed to connect")
+    fake.fail("SyncHistory", BROKEN, RemoteError(refused))
+    await sandbox.sync(timeout=600)
