@@ -219,7 +219,8 @@ class Episodes:
                     steps.append(result.step or 0)
                     if command.syncs:
                         with self._timing("sync", sandbox.id):
-                            synced = await sandbox.sync()
+                            # Whatever number `sync` returns, it promises the last command.
+                            synced = max(await sandbox.sync(), steps[-1])
                 with self._timing("submission", sandbox.id):
                     return await sandbox.submission(self._task, [_DIRECTORY])
             except SandboxRestoredError as restored:
@@ -229,6 +230,11 @@ class Episodes:
                     self._tally.wrong.append(f"{sandbox.id}: {text}")
                 steps = [number for number in steps if number <= restored.step]
                 was_interrupted = True
+            except PrismError as error:
+                if synced and error.cause == "HISTORY_LOST":
+                    text = f"the synced step {synced} is lost with its whole history"
+                    self._tally.wrong.append(f"{sandbox.id}: {text}")
+                raise
 
     @contextmanager
     def _timing(self, operation: str, subject: str, due_in_s: float = 0.0) -> Iterator[None]:

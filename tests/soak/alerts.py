@@ -47,6 +47,12 @@ class Alerts:
         self.is_quiet = True
         #: By the name of the alert, and the address of its machine if it has one.
         self.firing: dict[tuple[str, str], Span] = {}
+        #: The names of the alerts that faults had to fire.
+        self.expected: set[str] = set()
+
+    def find_stuck(self) -> list[str]:
+        """Return the expected alerts that fire. One that never ends would pass for each fault."""
+        return sorted(self.expected.intersection(name for name, _ in self.firing))
 
     def fires(self, name: str, address: str) -> bool:
         """Return whether an alert fires for a machine; with the address "", for any."""

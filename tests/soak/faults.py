@@ -188,6 +188,8 @@ async def run_lane(
 ) -> None:
     for turn in lane:
         await asyncio.sleep(turn.pause_s)
+        # The fault could restart a daemon that has crashed since the last sample.
+        assert not (crashed := cluster.crashed()), f"{crashed} have crashed"
         name = turn.fault.__name__.replace("_", " ")
         with journal.span(name, f"({turn.machine})"):
             async with turn.fault(cluster, turn.machine) as expected:
@@ -199,6 +201,7 @@ async def run_lane(
 
 async def _wait_for_alerts(alerts: Alerts, expected: Expected) -> Expected:
     """Return the alerts that do not fire in time."""
+    alerts.expected.update(expected)
     if expected:
         await asyncio.sleep(10)  # the alerts of the previous fault end meanwhile
     for _ in range(10, _ALERT_S):

@@ -55,8 +55,10 @@ class Trainer:
                     journal.note(f"{self.name}: {line.strip()}")
                     if self.project == "honest":
                         journal.wants_evidence.set()
-        await self._process.wait()
+        status, totals = await self._process.wait(), self.totals()
         assert self._is_stopping, f"prismctl has ended early: see {log.name}"
+        if totals["wrong"] or status != int(totals["errors"] > 0):
+            journal.fail(f"{self.name}: {totals['wrong']} wrong results, exit status {status}")
 
     def stop(self) -> None:
         """Start no more episodes."""

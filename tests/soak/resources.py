@@ -70,6 +70,12 @@ def limits_of(reference: Sequence[Sample], is_first: bool) -> dict[str, float]:
     return limits
 
 
+def find_unmeasured(samples: Sequence[Sample], has_store: bool) -> list[str]:
+    """Return the series that were always missing or 0, so that their check could not fail."""
+    names = (it for it in TOLERANCES if has_store or "store" not in it)
+    return [name for name in names if not any(it.get(name) for it in samples)]
+
+
 def find_growth(samples: Sequence[Sample], limits: Sample) -> list[str]:
     """Describe each series whose median in a calm period is above its limit."""
     found = []

@@ -25,7 +25,7 @@ from tests.soak.cluster import soak_cluster
 from tests.soak.faults import plan_round, run_lane
 from tests.soak.journal import Journal
 from tests.soak.load import HANG_S, Auditor, Trainer, has_too_many_errors
-from tests.soak.resources import COST, Meter, Sample, find_growth, limits_of
+from tests.soak.resources import COST, Meter, Sample, find_growth, find_unmeasured, limits_of
 
 #: From this length on, a run has longer rounds and retention times.
 _LONG_MINUTES: Final = 15
@@ -110,6 +110,11 @@ class Soak:
         graded = (it["graded"] for it in (honest, syncing, hostile))
         if not all((*graded, auditor.kept, auditor.expired)):
             journal.fail("a part of the load has never succeeded")
+        if self._is_long and self._options.faults == "yes":
+            if not syncing["restored"]:
+                journal.fail("no episode that syncs was restored, so no lost step could be found")
+            for name in find_unmeasured(self._samples, bool(self._cluster.store)):
+                journal.fail(f"{name}: never measured")
 
     async def _run_rounds(self) -> None:
         options, journal, cluster = self._options, self.journal, self._cluster
@@ -133,7 +138,7 @@ class Soak:
             if journal.now_s > warm_s:
                 warm_s = math.inf
                 await asyncio.sleep(self._calm_s)  # the reference must have no backlog of faults
-                self._limits = limits_of(self._calm_samples(), is_first=False)
+                self._limits |= limits_of(self._calm_samples(), is_first=False)
             self.report(f"round {rounds} has ended")
             round_s = journal.now_s - begin_s
         if journal.now_s < end_s:
@@ -158,7 +163,7 @@ class Soak:
         problems = find_growth(self._calm_samples(), self._limits)
         if self._samples[-1]["oldest certificate, s"] > 2 * daemons.RENEWAL_S:
             problems.append("a certificate is not renewed")
-        return problems
+        return problems + [f"{it} fires without its fault" for it in self._alerts.find_stuck()]
 
     async def _find_leftovers(self) -> list[str]:
         found = await asyncio.to_thread(self._meter.find_leftovers)

@@ -2,8 +2,9 @@
 
 import asyncio
 import random
+from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -11,9 +12,9 @@ from prism_cli.bench.episodes import Episodes, Tally, make_script
 from prism_client import PrismError
 from prism_contract.causes import restored
 from tests.soak import faults
-from tests.soak.alerts import shorten
-from tests.soak.load import has_too_many_errors
-from tests.soak.resources import TOLERANCES, find_growth, limits_of
+from tests.soak.alerts import Alerts, shorten
+from tests.soak.load import Trainer, has_too_many_errors
+from tests.soak.resources import TOLERANCES, find_growth, find_unmeasured, limits_of
 
 
 @pytest.mark.parametrize("name", TOLERANCES)
@@ -57,6 +58,7 @@ async def run_one(load: Episodes) -> Tally:
 @pytest.mark.parametrize(("step", "wrong"), [(0, 1), (1, 0)])
 async def test_a_recovery_before_the_synced_step_is_wrong(step: int, wrong: int) -> None:
     prism, sandbox = fake_cluster()
+    sandbox.sync.return_value = 0  # the check must not trust this number
     sandbox.submission.side_effect = [restored("sb", "sb", step, "NODE_LOST", "", 1), Mock()]
     assert len((await run_one(Episodes(prism, "task", {}))).wrong) == wrong
 
@@ -80,3 +82,36 @@ async def test_a_call_that_hangs_is_reported_before_it_ends() -> None:
     sandbox.delete.side_effect = hang
     await run_one(load)
     sandbox.delete.assert_awaited_once()
+
+
+async def test_a_history_that_is_lost_after_a_sync_is_wrong_and_not_only_an_error() -> None:
+    prism, sandbox = fake_cluster()
+    sandbox.submission.side_effect = PrismError("failed", metadata={"cause": "HISTORY_LOST"})
+    assert (await run_one(Episodes(prism, "task", {}))).wrong
+
+
+@pytest.mark.parametrize(
+    ("status", "errors", "wrong", "fails"),
+    [(0, 0, 0, False), (1, 2, 0, False), (1, 2, 1, True), (1, 0, 0, True), (-9, 0, 0, True)],
+)
+async def test_a_trainer_can_fail_without_a_message(
+    tmp_path: Path, status: int, errors: int, wrong: int, fails: bool
+) -> None:
+    trainer = Trainer("honest", journal := Mock(directory=tmp_path))
+    process = MagicMock(wait=AsyncMock(return_value=status))
+    vars(trainer).update(_process=process, totals=lambda: {"errors": errors, "wrong": wrong})
+    trainer.stop()
+    await trainer.watch()
+    assert journal.fail.called == fails
+
+
+def test_a_series_that_is_never_measured_is_found() -> None:
+    sample = dict.fromkeys(TOLERANCES, 1) | {"cgroups": 0, "objects in the store": 0}
+    del sample["mounts"]
+    assert find_unmeasured([sample, {}], has_store=False) == ["mounts", "cgroups"]
+
+
+def test_an_alert_that_outlasts_its_fault_is_found() -> None:
+    alerts = Alerts(Mock())
+    alerts.expected, alerts.firing = {"a", "b"}, {("b", ""): Mock(), ("c", ""): Mock()}
+    assert alerts.find_stuck() == ["b"]
