@@ -34,9 +34,8 @@ export function ClusterPage() {
   return (
     <>
       <Heading title="Cluster" />
-      {problem && <Problem error={problem} />}
-      <Health cluster={cluster} nodes={nodes} />
-      <Findings cluster={cluster} />
+      {/* Without updates, the last "healthy" may be long out of date. */}
+      {problem ? <Problem error={problem} /> : <><Health cluster={cluster} nodes={nodes} /><Findings cluster={cluster} /></>}
       <Sandboxes counts={cluster.sandboxes ?? {}} />
       <Regions />
       <section>
