@@ -137,7 +137,7 @@ class LeaderMetrics:
         )
         self.history_lag = Gauge(
             "prism_history_lag_seconds",
-            "Age of the oldest step without a second replica, if over 10 s; 0 on a follower.",
+            "For how long the replicas of steps have lagged by over 10 s; 0 on a follower.",
             registry=registry,
         )
         self.uploads = Counter(

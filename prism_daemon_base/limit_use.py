@@ -17,7 +17,7 @@ class LimitUse(NamedTuple):
     @property
     def ratio(self) -> float:
         """The used part; 1 if nothing is left."""
-        return self.used / max(1, self.maximum)
+        return min(1, self.used / max(1, self.maximum))
 
 
 def fullest(uses: Iterable[LimitUse]) -> LimitUse:

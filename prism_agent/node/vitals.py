@@ -79,9 +79,10 @@ class Vitals:
         self._samples.append((idle, totals))
         first_idle, first = self._samples[0]
         cpu_s = (idle.time_s - first_idle.time_s) * cores()
+        busy = 1 - (idle.idle_s - first_idle.idle_s) / cpu_s if cpu_s else 0
         return agent_pb2.Vitals(
             work=agent_pb2.RecentWork(**{key: totals[key] - first[key] for key in _COUNTERS}),
-            cpu_busy=max(0, 1 - (idle.idle_s - first_idle.idle_s) / cpu_s) if cpu_s else 0,
+            cpu_busy=min(1, max(0, busy)),
             disk_bytes=disk.maximum,
             disk_used_bytes=disk.used,
             disk_full_in_s=self._trend.add(time.monotonic(), disk.maximum - disk.used),

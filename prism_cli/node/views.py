@@ -66,8 +66,10 @@ def _runtimes(node: pb.Node) -> str:
 
 def _problems(node: pb.Node) -> str:
     problems = [f"takes no new sandboxes: it {node.shortage}"] if node.shortage else []
-    if node.HasField("protection_lag"):
+    if node.protection_lag.HasField("since_time"):
         problems.append(f"protection lags by {format_age(node.protection_lag.since_time)}")
+    elif node.HasField("protection_lag"):
+        problems.append("protection is incomplete")
     return "; ".join(problems)
 
 

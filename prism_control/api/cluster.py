@@ -4,7 +4,6 @@ GetCluster, WatchCluster and ListControlNodes work without a leader too.
 """
 
 import asyncio
-import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass
@@ -14,7 +13,14 @@ from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 from prism.region.v1 import region_pb2
 
 from prism_contract.addresses import parse_address
-from prism_contract.errors import NoLeaderError, NotLeaderError, PrismError
+from prism_contract.errors import (
+    DeadlineError,
+    NoLeaderError,
+    NotLeaderError,
+    PrismError,
+    TooManyCallsError,
+    UnauthenticatedError,
+)
 from prism_contract.limits import AMOUNT_MAX
 from prism_control.calls import validation
 from prism_control.calls.context import wait_for_writes
@@ -30,6 +36,9 @@ _WATCH_PAUSE_S: Final = 1.0
 #: How long a watch waits for the leader, which answers in milliseconds. Without its answer, the
 #: watch still shows what this member knows.
 _LEADER_TIMEOUT_S: Final = 1.0
+#: The leader is asked with the token and the deadline of one watch. These errors end only that
+#: watch: otherwise one project could make all others see a cluster without a leader.
+_ERRORS_OF_WATCH: Final = (DeadlineError, TooManyCallsError, UnauthenticatedError)
 _NO_FINDINGS: Final = cluster_pb2.Finding(
     topic="Protection",
     text="unknown, like speed and disks, because no leader answers",
@@ -113,7 +122,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             async with watched.lock:
                 if time.monotonic() >= watched.due_s:
                     status = self._status()
-                    await self._add_view_of_leader(status, context)
+                    await self._add_view_of_leader(status, context, _ERRORS_OF_WATCH)
                     await self._warn_of_unreachable_regions(status, context)
                     watched.update(status)
             if sent_changes != watched.changes:
@@ -149,7 +158,12 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             if region.problem
         )
 
-    async def _add_view_of_leader(self, status: cluster_pb2.Cluster, context: Context) -> None:
+    async def _add_view_of_leader(
+        self,
+        status: cluster_pb2.Cluster,
+        context: Context,
+        raises: tuple[type[PrismError], ...] = (),
+    ) -> None:
         """Add the findings and the match indexes, which only the leader knows."""
 
         async def local(_request: object, _left_s: float) -> cluster_pb2.Cluster:
@@ -159,9 +173,12 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         request = cluster_pb2.GetClusterRequest(with_findings=True)
         answer: Any = cluster_pb2.Cluster(findings=[_NO_FINDINGS])
         if status.leader_id:
-            with contextlib.suppress(PrismError, TimeoutError):
+            try:
                 async with asyncio.timeout(_LEADER_TIMEOUT_S):
                     answer = await self._view.forwarder.call(request, context, local)
+            except (PrismError, TimeoutError) as error:
+                if isinstance(error, raises):
+                    raise
         # A response that was forwarded from the leader is still encoded.
         if isinstance(answer, bytes):
             answer = cluster_pb2.Cluster.FromString(answer)

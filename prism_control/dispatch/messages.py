@@ -83,6 +83,7 @@ def read_vitals(vitals: agent_pb2.Vitals) -> agent_pb2.Vitals | None:
     """Return a copy that is safe to keep and to show; None if no honest node sends the message."""
     if vitals.ByteSize() > 256 or not re.fullmatch("[a-z_]{1,32}", vitals.limit):
         return None
-    numbers = vitals.cpu_busy, vitals.limit_ratio, *(it for _, it in vitals.work.ListFields())
-    is_valid = all(0 <= it < 1e12 for it in numbers)  # NaN fails too
+    ratios = vitals.cpu_busy, vitals.limit_ratio, vitals.disk_used_bytes / max(1, vitals.disk_bytes)
+    is_valid = all(0 <= it <= 1 for it in ratios)  # NaN fails too
+    is_valid &= all(0 <= it < 1e12 for _, it in vitals.work.ListFields())
     return agent_pb2.Vitals.FromString(vitals.SerializeToString()) if is_valid else None

@@ -4,7 +4,7 @@ All projects can read the findings, so they name no project and no sandbox. The 
 of deploy/prometheus/alerts.yml, but a finding does not wait until a problem has lasted.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from prism.agent.v1.agent_pb2 import Vitals
@@ -46,19 +46,32 @@ def _some(names: Sequence[str]) -> str:
     return names[0] + f" (and {len(names) - 1} more)" * (len(names) > 1)
 
 
+def _names(machine: Machine, node_ids: Iterable[str]) -> list[str]:
+    return sorted(f"node {it.name}" for it in map(machine.node, node_ids) if it is not None)
+
+
 def protection(
-    machine: Machine, missing: MissingReplicas, nodes: Mapping[str, Vitals], silent: Sequence[str]
+    machine: Machine,
+    missing: MissingReplicas | None,
+    nodes: Mapping[str, Vitals],
+    silent: Sequence[str],
 ) -> Iterator[Finding]:
-    """Say what would be lost with a node. `silent` names the nodes that do not answer."""
+    """Say what would be lost with a node. `silent` names the nodes that do not answer.
+
+    `missing` is None while the leader is too new to know of missing replicas and silent nodes.
+    """
     topic, histories = "Protection", machine.histories
-    writers = (machine.node(histories.logs.rows[it].writer) for it in histories.logs.lagging)
-    if lagging := sorted({f"node {it.name}" for it in writers if it is not None}):
+    logs = [histories.logs.rows[it] for it in histories.logs.lagging]
+    if lagging := _names(machine, {it.writer for it in logs if it.lag_since_ms}):
         text = f"steps on {_some(lagging)} are not protected"
         yield _finding(topic, text, "PrismHistoryProtectionLags")
+    if with_gaps := _names(machine, {it.writer for it in logs if not it.lag_since_ms}):
+        text = f"the last step of a restorable sandbox on {_some(with_gaps)} has no files"
+        yield _finding(topic, text, "PrismStepsHaveGaps")
     if silent:
-        text = f"unknown for {_some(silent)}, which does not answer the leader"
+        text = f"unknown for {_some(silent)}, which does not report to the leader"
         yield _finding(topic, text, "PrismNodeLost")
-    if not (lagging or silent):
+    if missing is not None and not (lagging or silent):
         count = len(histories.rows) - sum(map(len, histories.finished.values()))
         text = f"no step has waited long for its second replica (sandboxes with a history: {count})"
         yield _finding(topic, text if count else "no sandbox has a history, so none is protected")
@@ -69,6 +82,9 @@ def protection(
         text = f"{gaps:.0f} of the last minute's {steps:.0f} steps have no files, most on {worst}"
         is_many = any(it.step_gaps > _GAPS_RATIO_MAX * it.steps for it in work)
         yield _finding(topic, text, "PrismStepsHaveGaps", is_problem=is_many)
+    if missing is None:
+        yield _finding(topic, "the leader is new, and is still checking the replicas")
+        return
     text = "snapshots, saved images and finished histories lack no replica"
     if missing.objects or missing.logs:
         text = (

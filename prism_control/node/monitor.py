@@ -29,6 +29,10 @@ from prism_daemon_base.metrics_server import LimitGauges, open_files
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S: Final = 5.0
+#: A new leader needs this time to notice that a node does not answer its calls.
+_NEW_LEADER_S: Final = 10.0
+#: How long findings are reused. Any viewer can ask for them, and their cost grows with the nodes.
+_FINDINGS_KEPT_S: Final = 1.0
 
 
 class Monitor:
@@ -55,6 +59,10 @@ class Monitor:
         #: The last sample.
         self._uses: list[LimitUse] = []
         self._own, self._missing = agent_pb2.Vitals(), findings.MissingReplicas()
+        #: The last term in which this member has led, and the time of its first sample in it.
+        self._term, self._term_since_s = -1, 0.0
+        self._findings: tuple[cluster_pb2.Finding, ...] = ()
+        self._findings_until_s = 0.0
         metrics.registry.register(LimitGauges(lambda: self._uses))
 
     async def run(self) -> None:
@@ -68,6 +76,8 @@ class Monitor:
 
     def _sample(self) -> None:
         machine, leads = self._api.machine(), self._api.forwarder.leads
+        if leads and self._term != self._api.leader_term():
+            self._term, self._term_since_s = self._api.leader_term(), time.monotonic()
         self._missing = self._find_missing() if leads else findings.MissingReplicas()
         self._metrics.copies_missing_age.set(self._missing.age_s)
         disk, inodes = measure_disk(self._data_dir)
@@ -104,6 +114,12 @@ class Monitor:
 
     def findings(self) -> Iterable[cluster_pb2.Finding]:
         """Answer the questions of the person on call. Works only on the leader."""
+        if (now_s := time.monotonic()) >= self._findings_until_s:
+            self._findings, self._findings_until_s = self._find(now_s), now_s + _FINDINGS_KEPT_S
+        return self._findings
+
+    def _find(self, now_s: float) -> tuple[cluster_pb2.Finding, ...]:
+        is_new = self._term != self._api.leader_term() or now_s < self._term_since_s + _NEW_LEADER_S
         machine, nodes, silent = self._api.machine(), dict[str, agent_pb2.Vitals](), list[str]()
         for row in machine.nodes():
             if row.state is not NodeState.READY or row.id in self._api.memory.silent_writers:
@@ -112,7 +128,7 @@ class Monitor:
                 nodes[f"node {row.name}"] = vitals
         machines = nodes | {"the leader": self._own}
         return (
-            *findings.protection(machine, self._missing, nodes, silent),
+            *findings.protection(machine, None if is_new else self._missing, nodes, silent),
             *findings.speed(nodes, machine.counts[SandboxState.PENDING]),
             *findings.disks(machines, len(machine.nodes()) - len(nodes)),
             findings.limits(machines),

@@ -70,8 +70,8 @@ class LogRow(Struct, frozen=True, array_like=True, gc=False):
         is_complete: No sandbox writes to it, and all holders have all of it.
         size_bytes: No holder has less: the size when the log was last complete, or else 1 as soon
             as all replicas have a segment. So a replica that has vanished does not look empty.
-        problem: Why its replicas lag, as its writer reports it; empty if they keep up.
-        lag_since_ms: With a problem: the time of the oldest step that a replica lacks.
+        problem: Why its steps are not protected, as its writer reports it; empty if they are.
+        lag_since_ms: Since when its replicas lag; 0 if they keep up, even if steps have gaps.
         removed: A bitmap with the `Stream.position` of each stream that no history needs.
         garbage_ms: Since when it has the data of a removed history; 0 if it has none.
         expire_ms: When its last archived history expires, or when it was retired.
@@ -200,6 +200,11 @@ class LogTable:
     def held_by(self, node_id: str) -> Iterator[LogRow]:
         """Yield the logs of which a node is a holder."""
         return map(self.rows.__getitem__, sorted(self._by_place.get(node_id, ())))
+
+    def lagging_on(self, node_id: str) -> list[LogRow]:
+        """Return the logs with a problem that a node writes."""
+        keys = self.lagging.intersection(self._by_place.get(node_id, ()))
+        return [self.rows[it] for it in sorted(keys) if self.rows[it].writer == node_id]
 
     def open_stream(
         self, stream: str, owner: str, writer: NodeRow, nodes: Iterable[NodeRow], now_ms: int

@@ -90,15 +90,16 @@ class LogKeeper:
         #: The role of each node at the last pass.
         self._roles: set[tuple[object, ...]] = set()
         self._news: dict[str, _News] = {}
-        #: By the id of a log and a place: the loop time until which the place is avoided.
-        self._avoided: dict[tuple[str, str], float] = {}
+        #: By the id of a log, then by place: the loop time until which the place is avoided.
+        self._avoided: dict[str, dict[str, float]] = {}
         #: By node id: a summary of the orders that the node has, and until when that is enough.
         self._delivered: dict[str, tuple[object, float]] = {}
         #: By the id of an incomplete log: its size, as a node has last reported it.
         self._open_bytes: dict[str, int] = {}
         #: The keys of the jobs that `_start` runs now.
         self._jobs: set[object] = set()
-        #: By the id of a node with logs to send: the loop time of its first unanswered call.
+        #: By the id of a node with logs to send: the loop time of the first call that it has not
+        #: answered with the status of each log that it writes.
         self._unanswered: dict[str, float] = {}
         api.memory.single_logs = {}
 
@@ -127,7 +128,8 @@ class LogKeeper:
         ages_s = {key: now_s - it for key, it in self._unanswered.items()}
         silent = {key: it for key, it in ages_s.items() if 1000 * it > _LAG_MS_MAX}
         self._api.memory.silent_writers = set(silent)
-        lags_s = (time.time_ns() / 1e9 - logs.rows[it].lag_since_ms / 1000 for it in logs.lagging)
+        since_ms = (logs.rows[it].lag_since_ms for it in logs.lagging)
+        lags_s = (time.time_ns() / 1e9 - it / 1000 for it in since_ms if it)
         self._metrics.history_lag.set(max((0, *lags_s, *silent.values())))
 
     async def _notice_new_logs(self) -> None:
@@ -159,7 +161,11 @@ class LogKeeper:
         logs, now_ms = machine.histories.logs, time.time_ns() // 1_000_000
         planner = LogPlanner(machine, self._api.copies_wanted, self._short_nodes())
         self._watch_changed_nodes(planner)
-        self._avoided = {key: end_s for key, end_s in self._avoided.items() if end_s > now_s}
+        self._avoided = {
+            key: left
+            for key, places in self._avoided.items()
+            if (left := {place: end_s for place, end_s in places.items() if end_s > now_s})
+        }
         news, self._news, changes = self._news, {}, list[tuple[ChangeLog, int]]()
         copies = sum(logs.rows[it].is_complete and bool(logs.rows[it].joining) for it in logs.busy)
         for _ in range(min(len(self._unchecked), _CHANGES_MAX)):
@@ -167,7 +173,7 @@ class LogKeeper:
         watched, self._watched = sorted(self._watched | logs.busy), set()
         for log in filter(None, map(logs.rows.get, watched)):
             known, progress = self._apply_news(planner, log, news.get(log.id), now_ms)
-            avoided = [place for key, place in self._avoided if key == log.id]
+            avoided = self._avoided.get(log.id, ())
             new = planner.plan(known, progress, avoided, now_ms)
             begins_copy = log.is_complete and bool(new.joining) and not log.joining
             copies += begins_copy
@@ -206,14 +212,13 @@ class LogKeeper:
     def _apply_news(
         self, planner: LogPlanner, log: LogRow, news: _News | None, now_ms: int
     ) -> tuple[LogRow, Progress]:
-        if log.problem and log.writer not in planner.roles.sources:
+        writer = self._api.machine().node(log.writer)
+        if log.problem and (writer is None or writer.state is NodeState.LOST):
             log = replace(log, problem="", lag_since_ms=0)
         if news is None or news.log.epoch != log.epoch:
             return log, Progress()
         log = replace(log, stale=tuple(it for it in log.stale if it not in news.removed))
-        if (status := news.status) is None or status.epoch != log.epoch:
-            return log, Progress()
-        if status.size_bytes < log.size_bytes:  # this replica must not replace a good one
+        if (status := news.status) is None or not _describes(status, log):
             return log, Progress()
         others = [it for it in log.places if it != log.writer]
         if others and all(it in status.targets and status.targets[it].segments for it in others):
@@ -222,18 +227,13 @@ class LogKeeper:
         problem = None
         if status.lag_ms > _LAG_MS_MAX:
             end_s = asyncio.get_running_loop().time() + _AVOIDED_S
-            self._avoided.update(((log.id, it), end_s) for it in log.places if it in failed)
+            avoided = self._avoided.setdefault(log.id, {})
+            avoided.update((it, end_s) for it in log.places if it in failed)
             problem = planner.obstacle(log) or next(iter(failed.values()), "its replica is slow")
         elif len(log.holders) > 1:  # if the other holders are lost, even sent steps are not safe
             problem = planner.obstacle(log)
-        if not problem and status.gap_ms > _LAG_MS_MAX:
-            problem = "steps of a restorable sandbox have no files: its quota or disk may be full"
         if log.writer in planner.roles.sources and not log.is_complete:
-            lag_ms = max(status.lag_ms, status.gap_ms)
-            since_ms = (log.lag_since_ms or max(1, now_ms - lag_ms)) * bool(problem)
-            log = replace(
-                log, problem=sanitize_agent_text(problem or "", 300), lag_since_ms=since_ms
-            )
+            log = _with_problem(log, problem, status, now_ms)
         is_complete = status.is_complete and news.is_final and news.log.streams == log.streams
         caught_up = [key for key, it in status.targets.items() if it.has_caught_up]
         return log, Progress(caught_up, status.size_bytes if is_complete else None)
@@ -317,7 +317,9 @@ class LogKeeper:
         self._unanswered.setdefault(node.id, asyncio.get_running_loop().time())
         call = steps_of(self._api, node).UpdateLogs(request, **call_options(AGENT_TIMEOUT_S))
         answer = await call_agent(call, node.name)
-        self._unanswered.pop(node.id, None)
+        written = (it for it in orders.sent if it.writer == node.id and not it.is_complete)
+        if all(it.id in answer.logs and _describes(answer.logs[it.id], it) for it in written):
+            self._unanswered.pop(node.id, None)
         self._delivered[node.id] = summary, asyncio.get_running_loop().time() + _POLL_S
         for log in (it for it in orders.sent if it.id in answer.logs):
             news = self._news_of(log)
@@ -374,6 +376,25 @@ class LogKeeper:
                 used_bytes = stored_amounts(self._api, project).snapshot_bytes
                 room[project] = max(0, row.quota.snapshot_bytes - used_bytes)
         return room
+
+
+def _describes(status: steps_pb2.LogStatus, log: LogRow) -> bool:
+    """Return whether a node follows its order for a log, and has not lost a part of the log."""
+    return status.epoch == log.epoch and status.size_bytes >= log.size_bytes
+
+
+def _with_problem(
+    log: LogRow, lag_reason: str | None, status: steps_pb2.LogStatus, now_ms: int
+) -> LogRow:
+    """Return a log with the problem that users see: the lag of its replicas, a gap, or none."""
+    if lag_reason:
+        since_ms = log.lag_since_ms or max(1, now_ms - max(0, status.lag_ms))
+        return replace(log, problem=sanitize_agent_text(lag_reason, 300), lag_since_ms=since_ms)
+    if log.lag_since_ms and not all(it.has_caught_up for it in status.targets.values()):
+        return log  # after a restart or a change of replicas, a node first reports no lag
+    # Any sandbox can cause a gap. As a lag, it would fire the alert for replicas, and so hide it.
+    gap = "steps of a restorable sandbox have no files: its quota or disk may be full"
+    return replace(log, problem=gap if status.gap_ms > _LAG_MS_MAX else "", lag_since_ms=0)
 
 
 def _order(log: LogRow, place: str = "") -> steps_pb2.LogOrder:

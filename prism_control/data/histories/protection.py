@@ -192,11 +192,14 @@ def lag_of_history(
     return lag if steps or reason else None
 
 
+def _worst(logs: Iterable[LogRow]) -> LogRow | None:
+    """Return the log with the longest lag, or else one that only has gaps."""
+    return min(logs, key=lambda it: (not it.lag_since_ms, it.lag_since_ms, it.id), default=None)
+
+
 def lag_of_node(machine: Machine, node_id: str) -> node_pb2.ProtectionLag | None:
     """Return the longest lag of the logs that a node writes; None if its replicas keep up."""
-    logs = machine.histories.logs
-    lagging = (logs.rows[it] for it in logs.lagging if logs.rows[it].writer == node_id)
-    if (log := min(lagging, key=lambda it: it.lag_since_ms, default=None)) is None:
+    if (log := _worst(machine.histories.logs.lagging_on(node_id))) is None:
         return None
     return node_pb2.ProtectionLag(since_time=timestamp(log.lag_since_ms), reason=log.problem)
 
@@ -208,13 +211,14 @@ def cluster_warnings(machine: Machine, now_ms: int) -> list[str]:
     """
     logs, warnings = machine.histories.logs, []
     lagging = [logs.rows[it] for it in logs.lagging if machine.node(logs.rows[it].writer)]
-    if log := min(lagging, key=lambda it: (it.lag_since_ms, it.id), default=None):
+    if log := _worst(lagging):
         lag_s = max(0, now_ms - log.lag_since_ms) // 1000
         age = f"{lag_s} s" if lag_s < 60 else f"{lag_s // 60} min"
+        state = f"lags by {age}" if log.lag_since_ms else "is incomplete"
         others = len({it.writer for it in lagging}) - 1
         name = machine.find_node(log.writer).name + f" (and {others} more)" * bool(others)
         warnings.append(
-            f"the protection of histories lags by {age} on node {name}, so steps would be lost "
+            f"the protection of histories {state} on node {name}, so steps would be lost "
             f"with that node: {log.problem}"
         )
     awaited = filter(None, map(machine.sandbox_by_id, machine.histories.awaited))

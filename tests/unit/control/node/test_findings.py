@@ -12,10 +12,12 @@ from prism.agent.v1.agent_pb2 import Vitals
 from prism.cluster.v1.cluster_pb2 import Finding
 
 from prism_contract.limits import GIB, MIB
+from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.dispatch.messages import read_vitals
-from prism_control.node import findings
+from prism_control.node import findings, monitor
 from prism_control.state.machine import Machine
 from prism_daemon_base.disk_trend import DiskTrend, measure_disk
+from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 from prism_daemon_base.limit_use import of_projects
 
 
@@ -72,13 +74,34 @@ def test_only_steady_growth_is_a_trend() -> None:
 def test_a_limit_shows_who_is_nearest_to_it() -> None:
     assert of_projects("x", {"a": 54, "": 20}, 100) == ("x", 54, 60, "a")
     assert of_projects("x", dict.fromkeys("abc", 30), 100, 50) == ("x", 90, 100, "")
+    assert of_projects("x", {"a": 2**41, "b": 2**40}, 2**40).ratio == 1
     near = Vitals(limit="volumes", limit_ratio=0.9)
     assert problems([findings.limits({"a": Vitals(), "b": near})]) == "volumes is at 90% on b"
 
 
 @pytest.mark.parametrize(
-    "lie", [{"limit": "\x1b[2J"}, {"cpu_busy": math.nan}, {"work": {"step_gaps": -5}}]
+    "lie",
+    [
+        {"limit": "\x1b[2J"},
+        {"cpu_busy": math.nan},
+        {"cpu_busy": 1e9},
+        {"disk_used_bytes": 2**63},
+        {"work": {"step_gaps": -5}},
+    ],
 )
 def test_impossible_measurements_of_a_node_are_ignored(lie: dict[str, Any]) -> None:
     assert read_vitals(Vitals(limit="memory")) is not None
     assert read_vitals(Vitals(**{"limit": "memory", **lie})) is None
+
+
+async def test_a_new_leader_promises_nothing_and_callers_share_the_findings(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(monitor, "time", clock := Mock())
+    api = Mock(machine=Machine, memory=LeaderMemory())
+    subject = monitor.Monitor(api, Path(), CallLimiter(), Mock(), Mock())
+    for now_s, term, is_known in (100, 1, False), (115, 1, True), (120, 3, False), (135, 3, True):
+        clock.monotonic.return_value, api.leader_term.return_value = now_s, term
+        assert ("lack no replica" in str(subject.findings())) == is_known
+        assert subject.findings() is subject.findings()
+        vars(monitor.Monitor)["_sample"](subject)

@@ -1,0 +1,70 @@
+"""What the leader concludes about the protection of steps from the answers of a node."""
+
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from prism.agent.v1.steps_pb2 import LogStatus, UpdateLogsResponse
+
+from prism_control.calls.leader_memory import LeaderMemory
+from prism_control.data.histories import log_keeper
+from prism_control.node import findings
+from tests.unit.control.state.builders import Driver
+from tests.unit.control.state.test_histories import first_log, state  # noqa: F401
+
+SENT = {"n2": {"segments": 1, "has_caught_up": True}}
+
+
+class Keeper(log_keeper.LogKeeper):
+    def __init__(self, driver: Driver, call: AsyncMock) -> None:
+        self.driver, self.call, self.memory, self.metrics = driver, call, LeaderMemory(), Mock()
+        api = Mock(machine=lambda: driver.machine, memory=self.memory, copies_wanted=2)
+        api.leader_term.return_value = 1
+        api.submit_all = AsyncMock(side_effect=lambda it: driver.run(*(each for each, _ in it)))
+        super().__init__(api, tuple, self.metrics)
+
+    async def hear(self, **fields: Any) -> float:
+        """Let the writer answer with a status. Return the metric of the lag."""
+        log = first_log(self.driver)
+        status = LogStatus(**{"epoch": log.epoch, "size_bytes": 9, "targets": SENT, **fields})
+        self.call.return_value = UpdateLogsResponse(logs={log.id: status})
+        orders = vars(log_keeper)["_Orders"](sent=[log])
+        await self._deliver(self.driver.machine.find_node("n1"), orders, {}, None)
+        await self._plan()
+        self._report_lag()
+        return float(self.metrics.history_lag.set.call_args.args[0])
+
+
+@pytest.fixture
+def keeper(state: Driver, monkeypatch: pytest.MonkeyPatch) -> Keeper:  # noqa: F811
+    monkeypatch.setattr(log_keeper, "steps_of", Mock())
+    monkeypatch.setattr(log_keeper, "call_agent", call := AsyncMock())
+    return Keeper(state, call)
+
+
+async def test_a_lag_outlasts_a_restart_of_the_agent_or_a_change_of_replicas(
+    keeper: Keeper,
+) -> None:
+    assert await keeper.hear(lag_ms=90_000) > 60
+    assert await keeper.hear(targets={"n2": {}}) > 60  # the new sender knows nothing yet
+    assert await keeper.hear(targets={"n2": {}}, gap_ms=20_000) > 60
+    assert await keeper.hear() == 0
+
+
+@pytest.mark.parametrize("status", [{"epoch": 0}, {"size_bytes": 0}])
+async def test_a_node_that_cannot_open_its_log_or_has_lost_it_does_not_look_protected(
+    keeper: Keeper, status: dict[str, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await keeper.hear()
+    monkeypatch.setattr(log_keeper, "_LAG_MS_MAX", -1)
+    await keeper.hear(**status)
+    assert keeper.memory.silent_writers == {"n1"}
+    await keeper.hear()
+    assert not keeper.memory.silent_writers
+
+
+async def test_a_gap_of_one_sandbox_is_shown_but_is_no_lag_of_the_replicas(keeper: Keeper) -> None:
+    assert await keeper.hear(gap_ms=9_000_000) == 0
+    found = findings.protection(keeper.driver.machine, findings.MissingReplicas(), {}, ())
+    assert [it.runbook.partition("#")[2] for it in found if it.runbook] == ["prismstepshavegaps"]
+    assert 0 < await keeper.hear(gap_ms=9_000_000, lag_ms=11_000) < 9000
