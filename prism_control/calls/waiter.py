@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from typing import Final, cast
 
 from prism_contract.causes import REQUESTED, Condition, restored
@@ -156,6 +156,14 @@ class SandboxWaiter:
             text = f"sandbox {row.name} had to leave node {placed.node_name}"
             return condition_of(row).explain(NodeUnreachableError(text))
         return _not_ready(placed.id, row)
+
+    @contextlib.asynccontextmanager
+    async def explaining(self, before: SandboxRow) -> AsyncIterator[None]:
+        """Pass the error of a block to `find_cause`. Each call to a sandbox's agent needs that."""
+        try:
+            yield
+        except PrismError as error:
+            raise await self.find_cause(before, error) from None
 
     async def find_cause(
         self, before: SandboxRow, error: PrismError, *, is_resumed: bool = False

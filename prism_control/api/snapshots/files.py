@@ -19,6 +19,7 @@ from prism_control.calls.context import (
     latest_machine,
 )
 from prism_control.calls.forward import Context, time_left_s
+from prism_control.calls.waiter import SandboxWaiter
 from prism_control.data.copies.sources import not_found, unreachable
 from prism_control.data.copies.table import CopyTable
 from prism_control.data.histories import readers
@@ -76,10 +77,12 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
         agent_request.CopyFrom(request)
         found = {field: await self._find(name) for field, name in names.items()}
         steps = {field: it for field, it in found.items() if isinstance(it, Step)}
+        explaining: contextlib.AbstractAsyncContextManager[None] = contextlib.nullcontext()
         if "snapshot" not in names:
             left_s = time_left_s(context)
             sandbox, node = await find_source_sandbox(self._api, machine, request.sandbox, left_s)
             agent_request.sandbox = sandbox.id
+            explaining = SandboxWaiter(self._api).explaining(sandbox)
         elif steps:
             node = _reader_of(machine, next(iter(steps.values())))
         else:
@@ -99,7 +102,7 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
                 setattr(agent_request, field, _reference_for(machine, node, each))
             rows = _needs(machine, found.values())
             responses = self._ask(node, path, agent_request, rows, context)
-        async with contextlib.aclosing(responses):
+        async with explaining, contextlib.aclosing(responses):
             async for response in responses:
                 yield response
 

@@ -2,17 +2,16 @@
 
 from prism.image.v1 import image_pb2
 
-from prism_contract.errors import WrongStateError
 from prism_contract.image_names import add_owner
-from prism_contract.names import shorten
 from prism_control.calls.agent_calls import call_agent, call_options
-from prism_control.calls.context import ApiContext, find_exact_sandbox, image_owner
+from prism_control.calls.context import ApiContext, image_owner
 from prism_control.calls.forward import Context, time_left_s
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.data import records
 from prism_control.data.images.pulls import PullHandler
 from prism_control.data.images.references import agent_of, as_saved
 from prism_control.data.quota import StoredQuota
+from prism_control.data.snapshots.saving import find_source_sandbox
 from prism_control.state.objects import FinishSave
 from prism_daemon_base.objects import known_as, object_reference
 
@@ -27,12 +26,8 @@ async def commit_sandbox(
     """Serve CommitSandbox on the leader, for the current project."""
     machine = api.machine()
     owner = image_owner(machine)
-    row = find_exact_sandbox(machine, client_request.sandbox)
-    row = await SandboxWaiter(api).wait_if_starting(row, time_left_s(context))
-    node = machine.node(row.node_id)
-    if node is None:
-        text = f"sandbox {shorten(row.name)} is {row.state.public.name} and on no node"
-        raise WrongStateError(f"{text}, so it has no disk")
+    left_s = time_left_s(context)
+    row, node = await find_source_sandbox(api, machine, client_request.sandbox, left_s)
     request = image_pb2.CommitSandboxRequest()
     request.CopyFrom(client_request)
     name = add_owner(owner, client_request.image)
@@ -42,7 +37,8 @@ async def commit_sandbox(
         request.size_bytes_max, request.is_cache = bytes_max, records.is_build_cache(name)
         call = agent_of(api, node).CommitSandbox(request, **call_options(context.time_remaining()))
         with known_as(name):
-            image: image_pb2.Image = await call_agent(call, node.name)
+            async with SandboxWaiter(api).explaining(row):
+                image: image_pb2.Image = await call_agent(call, node.name)
         saved = records.image_row(api, lease, name, image, node)
         saved = await pulls.reuse_identical_image(saved, node, context)
         await quota.record(FinishSave(lease, (saved,)))

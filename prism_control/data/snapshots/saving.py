@@ -73,7 +73,8 @@ async def save_disk(
     agent_request.name = object_reference(owner, lease, is_snapshot=True).removeprefix(SNAPSHOT)
     call = snapshots_of(api, node).CreateSnapshot(agent_request, **call_options(timeout_s))
     with known_as(name):
-        snapshot = await call_agent(call, node.name)
+        async with SandboxWaiter(api).explaining(sandbox):
+            snapshot = await call_agent(call, node.name)
     if snapshot.name != agent_request.name:
         raise WrongAnswerError(f"node {node.name} has stored the snapshot under another name")
     if request.require_memory and not snapshot.memory_format:
