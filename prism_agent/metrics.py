@@ -35,7 +35,7 @@ class AgentMetrics:
         )
         self.execs_with_result = functools.cache(execs.labels)
         #: Plain numbers, because each command adds to them. `Vitals` exports them.
-        self.command_s = self.cpu_wait_s = 0.0
+        self.command_s = self.cpu_wait_s = self.cpu_limited_s = 0.0
         self.memory_pressure_stops = Counter(
             "prism_agent_memory_pressure_stops",
             "Sandboxes that were stopped because the node ran out of memory.",

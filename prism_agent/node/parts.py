@@ -306,6 +306,7 @@ class AgentParts:
             return {
                 "command_seconds": local.metrics.command_s,
                 "cpu_wait_seconds": local.metrics.cpu_wait_s,
+                "cpu_limited_seconds": local.metrics.cpu_limited_s,
                 "files_wait_seconds": histories.files_wait_s,
                 "data_wait_seconds": self.content.fetcher.waited_s,
                 "steps": histories.steps,

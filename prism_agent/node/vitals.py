@@ -27,7 +27,8 @@ _INTERVAL_S, _SAMPLES = 5.0, 13
 #: The counters of work. Each is a field of `RecentWork`, and a metric.
 _COUNTERS: Final = {
     "command_seconds": "Run time of the commands that have ended, except detached ones.",
-    "cpu_wait_seconds": "Time in which those of them with a time limit have waited for a CPU.",
+    "cpu_wait_seconds": "Time in which these commands have waited for a CPU that other work used.",
+    "cpu_limited_seconds": "Run time of the commands that ran at the CPU limit of their sandbox.",
     "files_wait_seconds": "Time in which calls have waited until the last step's files were read.",
     "data_wait_seconds": "Time in which programs have waited for data of images and snapshots.",
     "steps": "Steps of histories.",

@@ -213,11 +213,10 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         node = self._proto(machine, row)
         if caller.identity.get().role >= caller.Role.OPERATOR:
             node.only_copies.extend(machine.only_copies().on(row))
-            node.moving = (
-                count_moving(machine)[row.id] + LogPlanner(machine).count_moving(row.id)
-                if node.only_copies
-                else 0
-            )
+            if node.only_copies:
+                # Without a drain, open logs stay open and do not move.
+                logs = LogPlanner(machine).count_moving(row.id) if row.drain_ms else 0
+                node.moving = count_moving(machine)[row.id] + logs
             progress = self._api.memory.moves.progress(machine, [row.id])[row.id]
             node.moving += progress.moving
             node.staying.extend(progress.staying)

@@ -20,6 +20,7 @@ _WRITE_S_MAX: Final = 1.0
 #: A wait is a problem if it exceeds this part of the commands' time, and this time in a minute.
 _WAIT_RATIO_MAX, _WAIT_S_MAX = 1 / 3, 60.0
 _DISK_RATIO_MAX, _LIMIT_RATIO_MAX = 0.85, 0.8
+_DISK_FULL_RATIO: Final = 0.95
 #: The trend is that of a few minutes, so it is trusted for a shorter time than that of the alert.
 _FULL_IN_S_MIN: Final = 3600
 _WAITS: Final = {
@@ -85,12 +86,11 @@ def protection(
     if missing is None:
         yield _finding(topic, "the leader is new, and is still checking the replicas")
         return
-    text = "snapshots, saved images and finished histories lack no replica"
+    text = "snapshots, saved images and finished histories have all their replicas"
     if missing.objects or missing.logs:
-        text = (
-            f"replicas are missing for up to {format_time(max(1, missing.age_s))}: "
-            f"{missing.objects} of snapshots and images, {missing.logs} of finished logs"
-        )
+        counts = {"snapshots and images": missing.objects, "logs of histories": missing.logs}
+        kinds = ", ".join(f"{kind}: {count}" for kind, count in counts.items() if count)
+        text = f"replicas have been missing for {format_time(max(1, missing.age_s))} ({kinds})"
     yield _finding(topic, text, "PrismCopiesMissing", is_problem=missing.age_s > _MISSING_S_MAX)
 
 
@@ -104,6 +104,8 @@ def speed(nodes: Mapping[str, Vitals], pending: int) -> Iterator[Finding]:
         return
     run_s = sum(it.command_seconds for it in work.values())
     yield _finding(topic, f"the commands that ended in the last minute ran for {run_s:.1f} s")
+    if limited_s := sum(it.cpu_limited_seconds for it in work.values()):
+        yield _finding(topic, f"{limited_s:.1f} s of that at their sandbox's own CPU limit (--cpu)")
     parts = (f"{sum(getattr(it, key) for it in work.values()):.1f} s for {what}"
              for key, what in _WAITS.items())  # fmt: skip
     yield _finding(topic, f"waits: {', '.join(parts)}")
@@ -137,7 +139,9 @@ def disks(machines: Mapping[str, Vitals], unknown: int) -> Iterator[Finding]:
         left_s, name = min(filling)
         text = f"at the rate of the last minutes, {name} is full in {format_time(left_s)}"
         is_soon = left_s < _FULL_IN_S_MIN and ratios[name] > 0.5
-        yield _finding("Disk", text, "PrismDiskFillsUp", is_problem=is_soon)
+        # A full disk hardly grows, because its node refuses data. Hours would be a false comfort.
+        if is_soon or ratios[name] < _DISK_FULL_RATIO:
+            yield _finding("Disk", text, "PrismDiskFillsUp", is_problem=is_soon)
     else:
         yield _finding("Disk", "no disk has been filling steadily in the last minutes")
     if unknown:
@@ -149,4 +153,6 @@ def limits(machines: Mapping[str, Vitals]) -> Finding:
     ratio, limit, name = max((it.limit_ratio, it.limit, name) for name, it in machines.items())
     if ratio > _LIMIT_RATIO_MAX:
         return _finding("Limits", f"{limit} is at {ratio:.0%} on {name}", "PrismLimitNear")
-    return _finding("Limits", f"no limit of a node or the leader is above {_LIMIT_RATIO_MAX:.0%}")
+    return _finding(
+        "Limits", f"no other limit of a node or the leader is above {_LIMIT_RATIO_MAX:.0%}"
+    )

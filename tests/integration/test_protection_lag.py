@@ -36,6 +36,7 @@ async def test_a_cordon_of_the_only_other_node_is_shown_until_it_ends(tmp_path: 
         cluster.run("node uncordon two")
         wait_for("no warning", lambda: not cluster.control.cluster().warnings)
         await sandbox.sync()
+        assert "moving" not in cluster.run("node info one")
         assert "all steps have a second replica" in cluster.run("sandbox info web")
         assert (await cluster.prism.histories.get("web")).protection_lag is None
         wait_for("the metric is 0", lambda: cluster.leader.metric(METRIC) == 0)
@@ -61,7 +62,7 @@ async def test_a_sandbox_says_that_its_history_is_unreachable_and_then_lost(
         cluster.run("node uncordon two")
         wait_for("it waits", lambda: "HISTORY_UNREACHABLE" in cluster.run("ls"))
         assert "1 sandbox waits for a history" in cluster.run("info")
-        wait_for("its log is missed", lambda: "1 of finished logs" in cluster.run("info"))
+        wait_for("its log is missed", lambda: "logs of histories: 1" in cluster.run("info"))
         for line in ("sandbox info web", "sandbox explain web", "history ls"):
             assert "on node one, which is LOST" in cluster.run(line)
         assert "on node one" in (await cluster.prism.histories.get("web")).warning

@@ -23,6 +23,11 @@ _INTERVAL_MIN_S, _INTERVAL_SHARE = 0.04, 1 / 16
 #: A sample reads at most this many threads, and each thread delays the next sample by this time. So
 #: a sandbox with many threads takes about a hundredth of the agent's time.
 THREADS_MAX, _THREAD_DELAY_S = 256, 0.002
+#: An exec without a time limit needs no verdict. It is measured only from this age on, so that
+#: short execs cost no samples.
+_LONG_S: Final = 1.0
+#: An exec has run at the CPU limit of its sandbox if the sandbox has used this part of the limit.
+_AT_LIMIT_SHARE: Final = 0.9
 
 
 @dataclass(slots=True)
@@ -65,7 +70,7 @@ class CpuWait:
 
 
 class CpuWatcher:
-    """Watches those execs of a sandbox that have a timeout or a limit of CPU time.
+    """Watches those execs of a sandbox that have a time limit, or that run for long.
 
     Args:
         kill: Kills an exec. It is called again if the exec does not end.
@@ -78,7 +83,7 @@ class CpuWatcher:
         self._wait = CpuWait(IdleTime(0, 0), 0)
         #: The watched execs, oldest first, each with the sum of `_wait` at its start.
         self._running: dict[Exec, float] = {}
-        #: The next check of each exec with a limit of CPU time.
+        #: The next check of each exec with a limit of CPU time, or the delayed start of a watch.
         self._checks: dict[Exec, asyncio.TimerHandle] = {}
         self._sampler: asyncio.TimerHandle | None = None
         #: The mean time until the next sample, and the least that the number of threads allows.
@@ -93,12 +98,16 @@ class CpuWatcher:
         self.watch(exec_)
         if exec_.record.cpu_time_ns and exec_ not in self._running:
             raise NotServedError("cpu_time on a node without cgroups")
+        if exec_ not in self._running and not exec_.record.detached:
+            self._checks[exec_] = asyncio.get_running_loop().call_later(_LONG_S, self._watch, exec_)
 
     def watch(self, exec_: Exec) -> None:
         """Watch a new or an adopted exec, if it has a limit."""
+        if _has_limit(exec_) and exec_ not in self._running:
+            self._watch(exec_)
+
+    def _watch(self, exec_: Exec) -> None:
         record, footprint = exec_.record, self.footprint
-        if not (record.timeout_s or record.cpu_time_ns) or exec_ in self._running:
-            return
         if footprint is None or (cpu_ns := footprint.cpu_ns()) is None:
             return
         if self._running:
@@ -114,24 +123,32 @@ class CpuWatcher:
                 record.cpu_start_ns = cpu_ns
             self._check_later(exec_, footprint, TICK_S)
 
-    def end(self, exec_: Exec, header: RingHeader) -> None:
-        """Add the verdicts and the wait to the record of an exec that has ended."""
-        record, footprint = exec_.record, self.footprint
+    def end(self, exec_: Exec, header: RingHeader) -> float:
+        """Add the verdicts to the record of an exec that has ended. Return its wait in seconds."""
+        record, footprint, before_s = exec_.record, self.footprint, self._running.get(exec_)
+        self.forget(exec_)
         if footprint is None:
-            return
+            return 0.0
         if record.cpu_time_ns:
             # Also if it has ended by itself: the verdict must not depend on the time of a check.
             record.cpu_time_exceeded |= _left_s(exec_, footprint) < 0
-        if (before_s := self._running.get(exec_)) is None:
-            return
+        if before_s is None:
+            return 0.0
         self._wait.add(read_idle_time(), footprint)
-        self.forget(exec_)
         wait_s = max(0.0, min(self._wait.total_s - before_s, header.exit_s - record.start_time_s))
         record.overloaded = (
             header.reason is Reason.TIMEOUT and wait_s > OVERLOAD_SHARE * record.timeout_s > 0
         )
-        if record.usage is not None:
+        if record.usage is not None and _has_limit(exec_):
             record.usage.cpu_wait_ns = int(wait_s * 1e9)
+        return wait_s
+
+    def was_at_limit(self, exec_: Exec, run_s: float) -> bool:
+        """Return whether a long exec that has ended has run at the CPU limit of its sandbox."""
+        usage, footprint = exec_.record.usage, self.footprint
+        if run_s < _LONG_S or usage is None or footprint is None:
+            return False
+        return usage.cpu_ns / 1e9 >= _AT_LIMIT_SHARE * run_s * footprint.cpu_limit_cores()
 
     def forget(self, exec_: Exec) -> None:
         """Stop watching an exec."""
@@ -175,6 +192,10 @@ class CpuWatcher:
 
         self._wait.add(read_idle_time(), footprint, is_runnable)
         self._sample_later(footprint)
+
+
+def _has_limit(exec_: Exec) -> bool:
+    return bool(exec_.record.timeout_s or exec_.record.cpu_time_ns)
 
 
 def _age_s(exec_: Exec) -> float:

@@ -366,7 +366,7 @@ class ExecTracker(ExecControl):
         killed = header.signal == SIGKILL or header.exit_code == 128 + SIGKILL
         oom_kills = self._oom_kills()
         record.usage = self._meter.end(exec_, max(0, oom_kills - record.oom_kills))
-        self._cpu.end(exec_, header)
+        cpu_wait_s = self._cpu.end(exec_, header)
         if killed and header.reason is Reason.NONE and not header.killed:
             record.out_of_memory = oom_kills > record.oom_kills
             self._oom_kills_seen = max(self._oom_kills_seen, oom_kills)
@@ -381,8 +381,10 @@ class ExecTracker(ExecControl):
         self._metrics.execs_with_result(exec_.result()).inc()
         if not record.detached:
             # The guest has written the time of the exit, and can lie.
-            self._metrics.command_s += max(0, min(time.time(), header.exit_s) - record.start_time_s)
-            self._metrics.cpu_wait_s += (record.usage.cpu_wait_ns or 0) / 1e9 if record.usage else 0
+            run_s = max(0, min(time.time(), header.exit_s) - record.start_time_s)
+            self._metrics.command_s += run_s
+            self._metrics.cpu_wait_s += cpu_wait_s
+            self._metrics.cpu_limited_s += run_s if self._cpu.was_at_limit(exec_, run_s) else 0
         self.on_end(exec_)
         self._table.save(exec_)
 

@@ -1293,6 +1293,7 @@ class RecentWork(_message.Message):
     STEP_GAPS_FIELD_NUMBER: _builtins.int
     SEGMENT_WRITES_FIELD_NUMBER: _builtins.int
     SEGMENT_WRITE_SECONDS_FIELD_NUMBER: _builtins.int
+    CPU_LIMITED_SECONDS_FIELD_NUMBER: _builtins.int
     command_seconds: _builtins.float
     """Run time of the commands that have ended."""
     cpu_wait_seconds: _builtins.float
@@ -1309,6 +1310,8 @@ class RecentWork(_message.Message):
     """Number of segments that were written to other replicas."""
     segment_write_seconds: _builtins.float
     """Time that these writes took."""
+    cpu_limited_seconds: _builtins.float
+    """Run time of the commands that ran at the CPU limit of their sandbox."""
     def __init__(
         self,
         *,
@@ -1320,10 +1323,11 @@ class RecentWork(_message.Message):
         step_gaps: _builtins.float = ...,
         segment_writes: _builtins.float = ...,
         segment_write_seconds: _builtins.float = ...,
+        cpu_limited_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command_seconds", b"command_seconds", "cpu_wait_seconds", b"cpu_wait_seconds", "data_wait_seconds", b"data_wait_seconds", "files_wait_seconds", b"files_wait_seconds", "segment_write_seconds", b"segment_write_seconds", "segment_writes", b"segment_writes", "step_gaps", b"step_gaps", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command_seconds", b"command_seconds", "cpu_limited_seconds", b"cpu_limited_seconds", "cpu_wait_seconds", b"cpu_wait_seconds", "data_wait_seconds", b"data_wait_seconds", "files_wait_seconds", b"files_wait_seconds", "segment_write_seconds", b"segment_write_seconds", "segment_writes", b"segment_writes", "step_gaps", b"step_gaps", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,7 +32,7 @@ def test_gaps_old_missing_replicas_and_silent_nodes_are_problems() -> None:
         return problems(findings.protection(Machine(), missing, nodes, silent))
 
     assert not find(5, 1)
-    assert "2 minutes: 2 of snapshots and images, 1 of finished logs" in find(120, 1)
+    assert "2 minutes (snapshots and images: 2, logs of histories: 1)" in find(120, 1)
     assert "50 of the last minute's 100 steps have no files" in find(5, 50)
     assert "unknown for b (and 1 more)" in find(5, 1, "b", "c")
 
@@ -52,6 +52,17 @@ def test_the_fullest_disk_and_the_next_full_one_are_named() -> None:
     text = problems(findings.disks({"a": full, "b": filling}, 0))
     assert "a: 90% used, 1.0 GiB available" in text
     assert "b is full in 10 minutes" in text
+
+
+def test_a_full_disk_is_not_said_to_last_for_hours() -> None:
+    full = Vitals(disk_bytes=100, disk_used_bytes=98, disk_full_in_s=4 * 3600)
+    assert not any("hours" in it.text for it in findings.disks({"a": full}, 0))
+
+
+def test_the_own_cpu_limit_is_named_but_is_no_problem() -> None:
+    nodes = {"a": Vitals(work={"command_seconds": 200, "cpu_limited_seconds": 190})}
+    (found,) = (it for it in findings.speed(nodes, 0) if "--cpu" in it.text)
+    assert (found.text[:7], found.runbook) == ("190.0 s", "")
 
 
 def test_reserved_blocks_are_no_space(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,6 +113,6 @@ async def test_a_new_leader_promises_nothing_and_callers_share_the_findings(
     subject = monitor.Monitor(api, Path(), CallLimiter(), Mock(), Mock())
     for now_s, term, is_known in (100, 1, False), (115, 1, True), (120, 3, False), (135, 3, True):
         clock.monotonic.return_value, api.leader_term.return_value = now_s, term
-        assert ("lack no replica" in str(subject.findings())) == is_known
+        assert ("all their replicas" in str(subject.findings())) == is_known
         assert subject.findings() is subject.findings()
         vars(monitor.Monitor)["_sample"](subject)

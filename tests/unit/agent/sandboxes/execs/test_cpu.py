@@ -74,6 +74,30 @@ async def test_the_verdict_on_a_busy_node(
     assert (raised.value.reason, raised.value.origin) == (reason, origin)
 
 
+@pytest.mark.parametrize(
+    ("is_long", "limit", "wait_s"), [(True, 1, 9), (True, 0.1, 0), (False, 1, 0)]
+)
+def test_a_long_exec_without_a_time_limit_is_measured_for_the_operator(
+    tmp_path: Path, is_long: bool, limit: float, wait_s: float
+) -> None:
+    exec_, watcher, loop = limited_exec(tmp_path), cpu.CpuWatcher(Mock()), Mock()
+    exec_.record.timeout_s = exec_.record.cpu_time_ns = 0
+    exec_.record.usage = usage = ExecUsage(10**9, 0, 0, 0, False)
+    watcher.footprint = Mock(cpu_limit_cores=lambda: limit, cpu_ns=Mock(side_effect=[0, 10**9]))
+    with (
+        patch("asyncio.get_running_loop", return_value=loop),
+        patch.object(cpu, "read_idle_time", side_effect=[IdleTime(0, 0), IdleTime(0, 10)]),
+    ):
+        watcher.begin(exec_)
+        if is_long:
+            _, on_timer, argument = loop.call_later.call_args.args
+            on_timer(argument)
+        assert watcher.end(exec_, Mock(reason=Reason.NONE, exit_s=10)) == wait_s
+    assert loop.call_later.return_value.cancel.call_count == loop.call_later.call_count
+    assert watcher.was_at_limit(exec_, 10) == (limit < 1)
+    assert usage.cpu_wait_ns is None
+
+
 def test_a_node_without_cgroups_refuses_the_limit(tmp_path: Path) -> None:
     with pytest.raises(NotServedError, match="cpu_time"):
         cpu.CpuWatcher(Mock()).begin(limited_exec(tmp_path))
