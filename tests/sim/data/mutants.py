@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,7 +24,9 @@ from prism_control.state.only_copies import OnlyCopies
 from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.tables import Tables
 from tests.sim.data.run import run_data
+from tests.sim.data.steps import NODES, Step
 from tests.sim.mutant import Mutant, collect
+from tests.sim.run import Result
 
 DATA_MUTANTS: list[Mutant] = []
 known_bug = collect(DATA_MUTANTS, run_data)
@@ -121,7 +124,18 @@ async def _no_fence(original: Any, self: Any) -> str | None:
         fields["_api"] = api
 
 
-@history_bug("data: a replica is promoted before it has caught up", 300, LogPlanner, "plan")
+def lose_both_replicas(seed: int) -> Result:
+    """Lose a replica, and then the writer while the new replica is slow. Few seeds do that."""
+    writer, replica, third = Random(seed).sample(NODES, 3)
+    steps = [Step(it, node=writer, waits=True) for it in ("record", "write", "sync")]
+    steps += Step("stall", node=third, lasts_s=3), Step("lose_node", node=replica, lasts_s=20)
+    return run_data(seed, [*steps, Step("lose_node", 1.5, node=writer, lasts_s=20)])
+
+
+replica_bug = collect(DATA_MUTANTS, lose_both_replicas)
+
+
+@replica_bug("data: a replica is promoted before it has caught up", 100, LogPlanner, "plan")
 def _early_holder(original: Any, self: LogPlanner, log: Any, progress: Any, *more: Any) -> Any:
     return original(self, log, progress._replace(caught_up=log.joining), *more)
 
