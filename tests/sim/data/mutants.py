@@ -140,7 +140,7 @@ def _early_holder(original: Any, self: LogPlanner, log: Any, progress: Any, *mor
     return original(self, log, progress._replace(caught_up=log.joining), *more)
 
 
-@history_bug("data: a recovery reads a replica that is not in sync", 300, recoveries, "log_of")
+@replica_bug("data: a recovery reads a replica that is not in sync", 100, recoveries, "log_of")
 def _any_replica(original: Any, *arguments: Any) -> Any:
     log = original(*arguments)
     return replace(log, holders=(*log.places, *log.stale))
