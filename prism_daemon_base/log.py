@@ -1,5 +1,6 @@
 """Log output, as human-readable text ("console") or as one JSON object per line ("json")."""
 
+import faulthandler
 import json
 import logging
 import logging.handlers
@@ -64,6 +65,8 @@ def configure(level: str, log_format: Format, file: str | None) -> None:
     Raises:
         StartupError: The file cannot be written.
     """
+    if not faulthandler.is_enabled():
+        faulthandler.enable(2)  # otherwise a crash in native code leaves nothing on standard error
     handler: logging.Handler = logging.StreamHandler(sys.stderr)
     if file:
         try:
