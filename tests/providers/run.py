@@ -19,6 +19,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from tests.ports import free_port_base
 
 HERE = Path(__file__).resolve().parent
@@ -136,11 +138,15 @@ def run_tests(provider: str, python: Path, api: str, arguments: list[str]) -> bo
         "PATH": f"{python.parent}:{os.environ.get('PATH', os.defpath)}:{PROGRAMS}",
         "PRISM_API": api,
     }
-    command = [str(python), "-m", "pytest", str(HERE / provider), *arguments]
+    command = [str(python), "-m", "pytest", *arguments]
     if has_own_cluster(provider):
         command[:0] = (sys.executable, "-m", f"tests.providers.{provider}.own_cluster")
         environment["PYTHONPATH"] = f"{ROOT}{os.pathsep}{ROOT / 'proto'}"
-    return subprocess.run(command, cwd=HERE, env=environment, check=False).returncode == 0
+    # This module enters a network namespace, where the threads of earlier tests would not follow.
+    apart = HERE / provider / "test_own_cluster.py"
+    parts = [(str(HERE / provider), f"--ignore={apart}"), *[(str(apart),)] * apart.exists()]
+    statuses = {subprocess.call([*command, *it], cwd=HERE, env=environment) for it in parts}
+    return statuses - {pytest.ExitCode.NO_TESTS_COLLECTED} == {0}
 
 
 def main() -> int:

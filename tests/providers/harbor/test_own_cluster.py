@@ -1,7 +1,7 @@
 """Trials that need a cluster of their own: with faults, with a network, and with a GPU.
 
 The cluster, Harbor and these tests are in a network namespace that leads nowhere. Threads of gRPC
-stay in the namespace in which they began, so no other module here may use the SDK itself.
+stay in the namespace in which they began, so `make providers` gives this module its own process.
 """
 
 import asyncio
