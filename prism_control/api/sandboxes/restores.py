@@ -8,7 +8,13 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_contract.errors import DeadlineError, NodeUnreachableError, PrismError, WrongStateError
+from prism_contract.errors import (
+    DeadlineError,
+    NodeUnreachableError,
+    NotFoundError,
+    PrismError,
+    WrongStateError,
+)
 from prism_contract.image_names import SNAPSHOT, add_owner
 from prism_contract.names import validate_name
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, row_of
@@ -51,6 +57,19 @@ async def restore(
     api: ApiContext, copies: CopyTable, request: pb.RestoreSandboxRequest, context: Context
 ) -> pb.Sandbox:
     """Serve RestoreSandbox on the leader. A repeated request only waits for the first one."""
+    deadline_s = asyncio.get_running_loop().time() + time_left_s(context)
+    try:
+        return await _restore(api, copies, request, context)
+    except (WrongStateError, NotFoundError):
+        # A recovery can begin at any point of the call. Then it is the cause of the failure.
+        if (row := api.machine().sandbox(request.sandbox, current_project())) is not None:
+            await _check_recovery(api, row, deadline_s)
+        raise
+
+
+async def _restore(
+    api: ApiContext, copies: CopyTable, request: pb.RestoreSandboxRequest, context: Context
+) -> pb.Sandbox:
     machine = await latest_machine(api, context)
     project, waiter = current_project(), SandboxWaiter(api)
     deadline_s = asyncio.get_running_loop().time() + time_left_s(context)
@@ -69,8 +88,6 @@ async def restore(
     command = RestoreSandbox(request.request_id, fingerprint, request.sandbox, pin, project)
     asked = row_of(await api.submit(command, 2 * COMMAND_BYTES), command, api.machine())
     row = await waiter.wait_restored(asked, deadline_s)
-    if row.generation != asked.generation:
-        await _check_recovery(api, row, deadline_s)
     failed = row.failed_restore
     if failed is not None and failed.revision != asked.revision:
         # The failure belongs to another restore.

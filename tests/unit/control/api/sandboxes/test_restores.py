@@ -5,11 +5,16 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_contract.causes import restored
 from prism_contract.errors import NodeUnreachableError, PrismError
 from prism_control.api.sandboxes import restores
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.data.snapshots import saving
+from prism_control.state import commands
 from prism_control.state.model import SandboxState
+from tests.unit.control.leader import CALL, Leader
+from tests.unit.control.state.builders import register
+from tests.unit.control.state.test_histories import start
 
 
 @pytest.mark.parametrize(
@@ -46,3 +51,20 @@ async def test_a_diff_waits_for_a_recovery_without_a_node(monkeypatch: pytest.Mo
     monkeypatch.setattr(saving, "find_exact_sandbox", Mock(return_value=waiting))
     monkeypatch.setattr(SandboxWaiter, "wait_ready", AsyncMock(return_value=ready))
     assert (await saving.find_source_sandbox(Mock(), Mock(), "a", 60))[0] is ready
+
+
+async def test_a_drain_that_begins_during_a_restore_is_reported_as_a_recovery(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    (leader := Leader()).run(register("n1"))
+    start(leader, "sb-1")
+    drain = commands.DrainNode("n1"), commands.MoveSandboxes("n1", ("sb-1",))
+    monkeypatch.setattr(restores, "save_step", AsyncMock(side_effect=lambda *_: leader.run(*drain)))
+    monkeypatch.setattr(restores, "_find_snapshot", lambda *_: "pin")
+    monkeypatch.setattr(SandboxWaiter, "wait_ready", wait_ready := AsyncMock())
+    answers = [None, restored("sb-1", "a", 3, "NODE_DRAINED", "", 1)]
+    monkeypatch.setattr(restores, "raise_if_recovered", AsyncMock(side_effect=answers))
+    request = sandbox_pb2.RestoreSandboxRequest(sandbox="sb-1", snapshot="a", request_id="same")
+    with pytest.raises(PrismError) as raised:
+        await restores.restore(leader.api, Mock(), request, CALL)
+    assert (raised.value.reason, wait_ready.await_count) == ("SANDBOX_RESTORED", 1)
