@@ -381,7 +381,7 @@ async def start_grader(
         removed = set(submission.removed)
         for path in submission.removed:
             if posixpath.dirname(path) not in removed and not _is_in(path, hidden):
-                await AsyncFiles(regional, sandbox.id).remove(path, recursive=True)
+                await _remove(AsyncFiles(regional, sandbox.id), path)
         try:
             await _write(regional, sandbox, submission, hidden)
         except PrismError as error:
@@ -397,6 +397,15 @@ async def start_grader(
             raise _classify_error(error) from None
         raise
     return connection, sandbox
+
+
+async def _remove(files: AsyncFiles, path: str) -> None:
+    try:
+        await files.remove(path, recursive=True)
+    except PrismError as error:
+        # An attempt whose response was lost may have removed it. That is not the model's fault.
+        if error.reason != "FILE_NOT_FOUND":
+            raise
 
 
 async def _write(

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from google.rpc import code_pb2, status_pb2
 
-from prism_client import AsyncSandbox
+from prism_client import AsyncPrism, AsyncSandbox, Submission
 from prism_client.aio.connection import Connection
 from prism_client.config import ClientConfig
 from prism_contract import errors, limits
@@ -100,3 +100,12 @@ async def test_the_time_to_connect_begins_when_the_connection_is_lost(
     refused = status_pb2.Status(code=code_pb2.UNAVAILABLE, message="failed to connect")
     fake.fail("SyncHistory", BROKEN, RemoteError(refused))
     await sandbox.sync(timeout=600)
+
+
+async def test_a_lost_response_to_a_removal_is_not_blamed_on_a_submission(fake: FakePrism) -> None:
+    fake.fail("RemoveFile", BROKEN, errors.NotFoundError("it is gone", reason="FILE_NOT_FOUND"))
+    submission = Submission(
+        "ready", "", files={}, directories=[], removed=["/workspace/a"], ignored=[]
+    )
+    async with AsyncPrism(fake.address) as prism, prism.create_grader(submission):
+        assert not fake.failures["RemoveFile"]
