@@ -55,6 +55,11 @@ class Leases:
         if handle.record.phase not in (Phase.PAUSING, Phase.PAUSED):
             execs.link.set_lease(left_s)
 
+    def has_expired(self, record: Record) -> bool:
+        """Return whether a sandbox has a lease, and that lease has ended."""
+        is_over = self._until_s is not None and time.monotonic() >= self._until_s
+        return is_over and record.wanted.reschedules
+
     def left_s(self, record: Record) -> float | None:
         """Return how long a sandbox may run without its agent; None means that it has no lease."""
         if not record.wanted.reschedules or self._until_s is None:

@@ -4,11 +4,12 @@ import asyncio
 import logging
 
 from prism_agent import limits
-from prism_agent.reconciler.model import Phase
+from prism_agent.reconciler.model import LEASE_EXPIRED, Phase
 from prism_agent.runtime.base import Runtime
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
+from prism_agent.sandboxes.leases import Leases
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_contract.causes import IMAGE_FORGED
 from prism_contract.errors import SandboxGoneError
@@ -20,8 +21,9 @@ logger = logging.getLogger(__name__)
 class SandboxMonitor:
     """Runs one task for each sandbox that has processes."""
 
-    def __init__(self, state: AgentState) -> None:
+    def __init__(self, state: AgentState, leases: Leases) -> None:
         self._state = state
+        self._leases = leases
 
     def watch(self, handle: SandboxHandle) -> None:
         """Start to monitor a sandbox, if it has processes."""
@@ -38,6 +40,11 @@ class SandboxMonitor:
         await self._stay_connected(handle, running)
         end_reason = handle.end_reason
         out_of_memory = end_reason is None and handle.execs.ran_out_of_memory()
+        if end_reason is None and self._leases.has_expired(record):
+            # The supervisor was first, because this agent is stopping or was frozen. The sandbox
+            # must recover, and its programs must not get the blame.
+            end_reason, out_of_memory = (LEASE_EXPIRED, "the lease of its node has expired"), False
+            self._state.perform(self._state.reconciler.lease_expired())
         async with handle.disk, handle.guest_lock:
             handle.execs.mark_ended(out_of_memory)
             await handle.connections.close()

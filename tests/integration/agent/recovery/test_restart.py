@@ -296,3 +296,21 @@ async def test_next_agent_lets_the_sandbox_write_again_after_half_a_snapshot(
         assert result.stdout == b"x\n"
         assert not (await agent.snapshots.ListSnapshots(pb.ListSnapshotsRequest())).snapshots
         await agent.snapshots.CreateSnapshot(pb.CreateSnapshotRequest(sandbox="sb-1", name="x"))
+
+
+async def test_a_lease_that_ends_while_the_agent_stops_is_not_blamed_on_the_sandbox(
+    needs_cgroups: None, control_plane: FakeControlPlane, tmp_path: Path, slack: int
+) -> None:
+    control_plane.lease_s = 2.0 * slack
+    moves = sandbox_pb2.SandboxSpec(on_node_loss=sandbox_pb2.ON_NODE_LOSS_RESCHEDULE)
+    agent = AgentProcess(tmp_path / "data", control_plane.address, "--runtime=namespaces")
+    # An agent that sends its last steps to a slow store does not watch its lease any more.
+    agent.program = (
+        "import asyncio; from prism_agent.cluster.lease import NodeLease; "
+        f"NodeLease.watch = lambda _: asyncio.Event().wait()\n{agent.program}"
+    )
+    async with running(agent):
+        await control_plane.create("sb-moves", spec=moves)
+        control_plane.acknowledges = False
+        ended = await control_plane.wait_for("sb-moves", FAILED)
+        assert ended.reason == "LEASE_EXPIRED"
