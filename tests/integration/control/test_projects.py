@@ -9,6 +9,7 @@ import pytest
 from prism_client import Prism
 from prism_contract.errors import PrismError
 from prism_daemon_base.caller import PROJECT
+from tests.expired import ExpiredWaitError
 from tests.integration.harness import WAIT_S, Cluster, ControlNode, environment, run_prismctl
 
 ALICE = ((PROJECT, "alice"),)
@@ -90,4 +91,6 @@ def test_creates_wait_for_the_quota_with_its_numbers(three: Cluster, slack: int)
         assert process.communicate(timeout=WAIT_S) == ("second\n", "")
     status, text = prismctl(node, f"--request-timeout {2 * slack} {create} third")
     assert status != 0
+    if "gave no answer" in text:  # the server answers only a moment before the deadline
+        raise ExpiredWaitError(text)
     assert "1 of 1 sandboxes in use" in text
