@@ -145,6 +145,8 @@ async def test_replica_keeps_all_its_chunks_also_those_that_it_shares(
         reported, _ = build_inventory(node.store, open_store(tmp_path / "n"), ())
         assert reported == {LARGE: True, SMALL: False}
         assert node.store.chunks.open(blobs(replica)[0]).missing() == []
+        # A replica as small as this one could also stay because each blob keeps its latest chunks.
+        assert await node.store.evictable_blobs() == {*blobs(image)}
 
 
 async def test_chunks_stay_while_the_leader_knows_no_replica(
