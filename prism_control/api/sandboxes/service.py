@@ -50,9 +50,9 @@ from prism_control.data.copies.table import CopyTable
 from prism_control.data.quota import StoredQuota
 from prism_control.encoding.row_bytes import WatchEventCache, encode_row
 from prism_control.encoding.rows import sandbox_proto
-from prism_control.state.commands import Command
+from prism_control.state.commands import Command, PauseSandbox, StopSandbox
 from prism_control.state.events import SandboxChanged
-from prism_control.state.model import SandboxRow
+from prism_control.state.model import SandboxRow, is_recovering_from_history, starts_from_saved_copy
 from prism_control.state.search import SandboxFilter
 from prism_daemon_base import caller, tracing
 
@@ -276,10 +276,28 @@ class SandboxServicer(DataPath):
         command = make(request)
 
         async def propose(request: ChangeRequest, left_s: float) -> sandbox_pb2.Sandbox:
+            await self._wait_if_too_early(command, left_s)
             check()
             return sandbox_proto(await self._submit(command, request.ByteSize()))
 
         return await self._api.forwarder.call(request, context, propose)
+
+    async def _wait_if_too_early(self, command: Command, left_s: float) -> None:
+        """Wait for a start or a recovery during which the state machine would refuse a command.
+
+        A node runs commands before its report is committed, so clients cannot know when to call.
+        """
+        if not isinstance(command, StopSandbox | PauseSandbox):
+            return
+        machine = self._api.machine()
+        row = machine.sandbox(command.sandbox, command.project)
+        if row is None or machine.is_answered(command.request_id, command.project):
+            return
+        is_pause = isinstance(command, PauseSandbox)
+        if is_recovering_from_history(row) and (is_pause or not row.ready_ms):
+            await self._waiter.wait_ready(row.id, asyncio.get_running_loop().time() + left_s)
+        elif is_pause or row.awaits_history or starts_from_saved_copy(row):
+            await self._waiter.wait_if_starting(row, left_s)
 
     async def _submit(self, command: Command, size: int) -> SandboxRow:
         with tracing.span("commit"):

@@ -1,5 +1,6 @@
 """Calls wait for a recovery, also if it meets a second fault."""
 
+import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -11,9 +12,10 @@ from prism_control.api.sandboxes import restores
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.data.snapshots import saving
 from prism_control.state import commands
-from prism_control.state.model import SandboxState
+from prism_control.state.histories import ResumeHistory
+from prism_control.state.model import DesiredState, ObservedState, SandboxState
 from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import register
+from tests.unit.control.state.builders import register, reports
 from tests.unit.control.state.test_histories import start
 
 
@@ -68,3 +70,28 @@ async def test_a_drain_that_begins_during_a_restore_is_reported_as_a_recovery(
     with pytest.raises(PrismError) as raised:
         await restores.restore(leader.api, Mock(), request, CALL)
     assert (raised.value.reason, wait_ready.await_count) == ("SANDBOX_RESTORED", 1)
+
+
+@pytest.mark.parametrize("done", range(3))
+@pytest.mark.parametrize(
+    ("method", "desired"),
+    [("StopSandbox", DesiredState.STOPPED), ("PauseSandbox", DesiredState.PAUSED)],
+)
+async def test_a_stop_and_a_pause_wait_at_each_point_of_a_recovery(
+    method: str, desired: DesiredState, done: int
+) -> None:
+    (leader := Leader()).run(register("n1"), register("n2"))
+    start(leader, "sb-1")
+    recovery = (
+        commands.AssignSandboxes((commands.Placement("sb-1", 2, "n2"),)),
+        ResumeHistory("sb-1", 2, (), -1, ""),
+        reports(commands.Report("sb-1", 2, ObservedState.READY), node_id="n2"),
+    )
+    leader.run(commands.LoseNode("n1", "i1", 0), *recovery[:done])
+    request = getattr(sandbox_pb2, f"{method}Request")(sandbox="sb-1")
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(getattr(leader.sandboxes, method)(request, CALL))
+        for command in recovery[done:]:
+            await asyncio.sleep(0)
+            leader.run(command)
+    assert leader.sandbox("sb-1").desired is desired
