@@ -61,6 +61,9 @@ class _Episodes(episodes.Episodes):
 
     def _count_error(self, error: PrismError, subject: str, episodes: int = 1) -> None:
         super()._count_error(error, subject, episodes)
+        if error.cause in ("SUPERVISOR_DIED", "OUT_OF_MEMORY"):
+            # No attack can end its sandbox. A trainer would punish the model for a fault.
+            print(f"  wrong: {subject} has got the blame: {error.message}", file=sys.stderr)
         print(time.strftime("%T"), subject, error.origin, error.metadata)
         traceback.print_exception(error, file=sys.stdout)
 
