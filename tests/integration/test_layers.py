@@ -295,9 +295,16 @@ async def test_the_agent_is_killed_during_a_snapshot_or_a_merge(tmp_path: Path, 
         agent, (sandbox, sums) = cluster.agents["one"], await filled(cluster)
         await sandbox.snapshot("first")
         await run(sandbox, "touch small/*; while :; do echo > busy; done >/dev/null 2>&1 &")
+
+        async def save_until_killed(pid: int) -> None:
+            # A snapshot freezes the disk only if the writer gets a CPU during its first pass.
+            for number in range(100):
+                if agent.alive and agent.pid == pid:
+                    await try_snapshot(sandbox, f"interrupted-{number}")
+
         async with asyncio.TaskGroup() as tasks:
             with holding(agent, place):
-                tasks.create_task(try_snapshot(sandbox, "interrupted"))
+                tasks.create_task(save_until_killed(agent.pid))
                 await asyncio.to_thread(wait_until_held, agent)
                 await agent.kill()
             await agent.start()
