@@ -216,7 +216,7 @@ async def test_a_machine_goes_on_without_its_agent_and_refuses_what_it_lacks(
     assert await agent.sh("plain", "echo kept > /opt/file") == ""
     saved = await save(agent, "plain", "plain")
     await control_plane.create("copy", spec=pb.SandboxSpec(runtime="vm", image=saved.spec.image))
-    assert await agent.sh("copy", "cat /opt/file") == "kept\n"
+    assert await agent.sh("copy", "cat /opt/file") == "kept"
 
     await control_plane.create("sb", spec=pb.SandboxSpec(runtime="vm"))
     script = "echo up; sleep 1; seq 100000; read x; echo $x"
