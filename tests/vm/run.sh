@@ -41,7 +41,8 @@ if [ $# -eq 0 ] && [ "$kernel" = uml ]; then
     tests/security/test_unprivileged_agent.py tests/security/namespaces/test_attacks.py \
     tests/unit/agent/linux/test_cgroups_kernel.py
 elif [ $# -eq 0 ] && [ "$kernel" = arm64 ]; then
-  set -- -k "not gvisor and not wrapped" tests/integration/agent/suite/test_sandboxes.py \
+  # An emulated processor cannot run a command in the 50 ms that a quiet exec may take.
+  set -- -k "not gvisor and not wrapped and not quiet_exec_needs_one_message" tests/integration/agent/suite/test_sandboxes.py \
     tests/unit/agent/guest/supervisor/test_supervisor.py tests/unit/agent/network/test_relay.py \
     tests/unit/agent/linux/test_seccomp.py
 elif [ $# -eq 0 ]; then
