@@ -155,6 +155,8 @@ class Launch:
         self._hardware.has_network, self._hardware.has_ipv6 = True, namespace.has_ipv6()
         self._drivers += ("virtio_net", "tcp_diag")
         self.guest_settings += (f"address={qemu.ADDRESS}", f"gateway={qemu.GATEWAY}")
+        if self._hardware.has_ipv6:
+            self.guest_settings += (f"network6={qemu.NETWORK6}",)
         self.guest_settings += (
             f"outside={PROXY_ADDRESS}",
             f"resolv=nameserver {qemu.NAME_SERVER}\n",

@@ -55,10 +55,11 @@ async def test_connections_to_the_outside_end_in_a_copy_which_has_its_own_rules(
             spec.runtime, spec.limits.memory_bytes = "vm", 256 * MIB
             spec.image = await import_image(agent, busybox_image(tmp_path / "layout"))
             await control_plane.create("sb", spec=spec)
+            addresses = await agent.sh("sb", "ip -6 addr show scope global")
+            assert "fd50" in addresses
+            assert "tentative" not in addresses
             await agent.run("sb", ["nc", "-ll", "-p", "80", "-e", "cat"], detach=True)
             await agent.sh("sb", "until netstat -ltn | grep -q :80; do sleep 0.1; done")
-            has_ipv6 = "ip -6 addr | grep fd50 | grep -qv tentative"
-            await agent.sh("sb", f"until {has_ipv6}; do sleep 0.1; done")
             # These only read, so they would never notice that nobody is at the other end.
             readers = {}
             for address, port in ((net.PUBLIC, 81), (net.PUBLIC6, 81), (qemu.ADDRESS, 80)):

@@ -111,6 +111,8 @@ static int apply(const char *key, const char *value, int *disk)
         return set_volume_path(value, key[0] == 'f');
     if (strcmp(key, "address") == 0)
         return set_own_address(value);
+    if (strcmp(key, "network6") == 0)
+        return join_ipv6_network(value);
     if (strcmp(key, "member") == 0)
         return set_member_address(value);
     if (strcmp(key, "gateway") == 0)

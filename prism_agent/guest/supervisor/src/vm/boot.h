@@ -16,6 +16,7 @@
  *   processes=N       limit for the processes of all programs
  *   open-files=N      limit for each of them
  *   address=ADDRESS   the IPv4 address of eth0, in a network with 24 bits
+ *   network6=ADDRESS  the IPv6 network of eth0, with 64 bits
  *   member=ADDRESS    its address in a private network, so that connections to its own name stay inside
  *   gateway=ADDRESS   the default route
  *   outside=ADDRESS   a loopback address that is reached through the gateway; may be repeated

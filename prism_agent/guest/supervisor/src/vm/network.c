@@ -2,6 +2,7 @@
 #include "network.h"
 
 #include <arpa/inet.h>
+#include <errno.h>
 #include <net/if.h>
 #include <net/route.h>
 #include <sys/ioctl.h>
@@ -39,6 +40,30 @@ int set_own_address(const char *address)
            configure(SIOCSIFNETMASK, &(struct ifreq){.ifr_name = "eth0", .ifr_addr = address_of("255.255.255.0")}) ||
            configure(SIOCSIFFLAGS, &(struct ifreq){.ifr_name = "eth0", .ifr_flags = IFF_UP | IFF_MULTICAST}) ||
            write_value("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1") ? -1 : 0;
+}
+
+int join_ipv6_network(const char *network)
+{
+    int fd = socket(AF_INET6, SOCK_DGRAM | SOCK_CLOEXEC, 0);
+    if (fd < 0)
+        return errno == EAFNOSUPPORT ? 0 : -1;
+    int device = (int)if_nametoindex("eth0");
+    /* The kernel's in6_ifreq, whose header conflicts with those of the C library. */
+    struct {
+        struct in6_addr address;
+        uint32_t prefix_bits;
+        int device;
+    } own = {.prefix_bits = 64, .device = device};
+    inet_pton(AF_INET6, network, &own.address);
+    struct in6_rtmsg route = {.rtmsg_gateway = own.address, .rtmsg_flags = RTF_UP | RTF_GATEWAY, .rtmsg_ifindex = device};
+    own.address.s6_addr[15] = 0x15;
+    route.rtmsg_gateway.s6_addr[15] = 2;
+    /* Autoconfiguration (RFC 4862) would leave the first commands without IPv6 for seconds. */
+    int result = write_value("/proc/sys/net/ipv6/conf/eth0/accept_ra", "0") ||
+                 write_value("/proc/sys/net/ipv6/conf/eth0/accept_dad", "0") ||
+                 ioctl(fd, SIOCSIFADDR, &own) || ioctl(fd, SIOCADDRT, &route) ? -1 : 0;
+    close(fd);
+    return result;
 }
 
 int set_member_address(const char *address)
