@@ -30,8 +30,8 @@ from rollout_task.models import MODELS
 
 from prism_client import AsyncPrism, AsyncSandbox, PrismError
 
-DATA = "snapshot://names:/data:subpath=/data"
-HIDDEN_TESTS = "snapshot://hidden-1:/repo/tests:subpath=/tests"
+DATA = "idna/names:1:/data"
+HIDDEN_TESTS = "idna/hidden-tests:1:/repo/tests"
 PYTEST = "python3 -m pytest -q --junitxml=/tmp/report.xml tests"
 
 
@@ -86,7 +86,7 @@ async def main() -> None:
     async with AsyncPrism() as prism:
         await task.prepare(prism)
         results = await asyncio.gather(*(score(prism, each) for each in MODELS.values()))
-        await task.remove_snapshots(prism)
+        await task.remove(prism)
     for name, result in zip(MODELS, results, strict=True):
         usage, ignored = result["usage"], result["ignored"]
         kills = f" (OOM kills: {usage.oom_kills})" if usage and usage.oom_kills else ""

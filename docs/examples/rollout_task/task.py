@@ -4,9 +4,12 @@ Your tasks have an image with the repository and its tools. This one runs withou
 copies idna and pytest from this machine (`pip install idna pytest`), and needs git on the nodes.
 """
 
+import asyncio
 import contextlib
 import importlib.util
 import itertools
+import tempfile
+from pathlib import Path
 
 import idna
 
@@ -71,23 +74,24 @@ async def install(sandbox: AsyncSandbox) -> None:
     await sandbox.exec(f"python3 -m pytest --version; {HISTORY}", cwd="/repo", check=True)
 
 
-async def remove_snapshots(prism: AsyncPrism) -> None:
-    for name in ("task-1", "names", "hidden-1"):
-        with contextlib.suppress(NotFoundError):
-            await prism.snapshots.delete(name)
+async def remove(prism: AsyncPrism) -> None:
+    await prism.snapshots.delete("task-1")
+    for data_set in ("idna/names:1", "idna/hidden-tests:1"):
+        await prism.images.delete(data_set)
 
 
 async def prepare(prism: AsyncPrism) -> None:
-    """Save the snapshots "task-1", "names" and "hidden-1", for an hour."""
-    await remove_snapshots(prism)  # those of a run that was interrupted
+    """Import two data sets, and save the snapshot "task-1" for an hour."""
+    with contextlib.suppress(NotFoundError):
+        await prism.snapshots.delete("task-1")  # that of a run that was interrupted
     rows = "".join(f"{name}\t{idna.encode(name).decode()}\n" for name in DATA)
-    for snapshot, path, text in (
-        ("names", "/data/names.tsv", rows),
-        ("hidden-1", "/tests/test_names.py", tests_for(HIDDEN)),
+    for data_set, file, text in (
+        ("idna/names:1", "names.tsv", rows),
+        ("idna/hidden-tests:1", "test_names.py", tests_for(HIDDEN)),
     ):
-        async with prism.create(ttl="10m") as sandbox:
-            await sandbox.files.write(path, text)
-            await sandbox.snapshot(snapshot, ttl="1h")
+        with tempfile.TemporaryDirectory() as directory:
+            await asyncio.to_thread(Path(directory, file).write_bytes, text.encode())
+            await prism.images.import_dir(directory, data_set)
     async with prism.create(env=ENV, memory="256Mi", ttl="30m") as sandbox:
         await install(sandbox)
         await sandbox.exec(FORGET_HISTORY, cwd="/repo", check=True)
