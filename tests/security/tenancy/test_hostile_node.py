@@ -244,14 +244,15 @@ async def test_false_credentials_harm_no_other_node(
 async def test_a_removed_node_gets_no_calls_after_ten_minutes(
     arena: Arena, traitor: Traitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    async with traitor.client() as other:
+        old_record = arena.blue.call("GetSandbox", sandbox=(await other.create(node="traitor")).id)
     async with traitor.client() as prism:
-        unused = await prism.connect((await prism.create(node="traitor")).id)
         used = await traitor.lure(prism)
         traitor.order(answer="forged")
         arena.operator.call("DeleteNode", node="traitor", force=True)
         assert (await used.files.stat("/")).path == "/forged"
         later = SimpleNamespace(monotonic=lambda: time.monotonic() + 600)
         monkeypatch.setattr("prism_client.aio.direct.time", later)
-        for sandbox in (unused, used):
+        for sandbox in (AsyncSandbox(used._connection, old_record), used):  # noqa: SLF001
             with pytest.raises(SandboxGoneError):
                 await sandbox.files.stat("/")
