@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from prism_agent.linux import project_processes
 from prism_agent.sandboxes.execs.manager import ExecManager
+from tests.integration.harness import wait_for
 from tests.unit.agent.fakes import Supervisor, make_execs
 
 
@@ -30,3 +32,11 @@ def child() -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen(["sleep", "1000"]) as process:
         yield process
         process.kill()
+
+
+@pytest.fixture
+def no_workers() -> None:
+    """End the idle workers that earlier tests of this process have left."""
+    for each in project_processes.running():
+        each.kill()
+    wait_for("no worker is left", lambda: not project_processes.running())

@@ -19,14 +19,7 @@ from prism_contract.limits import GIB, MIB
 from tests.integration.harness import wait_for
 
 LARGE = 2 * MIB
-
-
-@pytest.fixture(autouse=True)
-def _end_workers() -> Iterator[None]:
-    yield
-    for each in project_processes.running():
-        each.kill()
-    wait_for("no worker is left", lambda: not project_processes.running())
+pytestmark = pytest.mark.usefixtures("no_workers")
 
 
 def process_for(size_bytes: int, then: Callable[[], object] = int) -> int:

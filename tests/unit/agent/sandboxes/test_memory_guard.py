@@ -14,6 +14,7 @@ from tests.integration.agent.steps import wait_until
 
 
 @pytest.mark.parametrize("is_freed", [False, True])
+@pytest.mark.usefixtures("no_workers")
 async def test_sandbox_stays_if_memory_becomes_free_while_the_sandboxes_are_measured(
     monkeypatch: pytest.MonkeyPatch, is_freed: bool
 ) -> None:

@@ -108,6 +108,7 @@ async def test_a_project_with_slow_archives_keeps_no_other_waiting(tmp_path: Pat
             each.cancel()
 
 
+@pytest.mark.usefixtures("no_workers")
 async def test_a_node_without_memory_kills_the_worker_that_has_taken_it(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
