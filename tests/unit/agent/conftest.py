@@ -1,4 +1,4 @@
-"""Fixtures for tests of execs and of the sandboxes that have them."""
+"""Fixtures for tests of execs, sandboxes and workers."""
 
 import subprocess
 from collections.abc import AsyncIterator, Iterator
