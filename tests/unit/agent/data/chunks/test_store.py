@@ -13,7 +13,6 @@ from prism_agent.data.snapshots.tree import Piece
 from prism_agent.data.workers.allowance import need
 from prism_agent.data.workers.seat import Seat
 from tests.unit.agent.data.chunks.test_disks import Sender
-from tests.unit.agent.data.test_seats import _end_workers  # noqa: F401
 
 
 def damage(path: Path) -> None:
