@@ -180,6 +180,8 @@ class ScanPass:
         self._databases = set[Status]()
         #: Whether the pass was a consistent point-in-time view of the disk.
         self.is_consistent = False
+        #: If the pass has refused ctimes as too new: seconds after which they are in the past.
+        self.wait_s = 0.0
 
     def read(self, known: DirectoriesByInode, scanner: Scanner) -> DirectoriesByInode:
         """Read the new and the changed files, and return the updated map of directories.
@@ -348,6 +350,8 @@ class ScanPass:
         changed_during_scan = (
             self._began_ns <= scanned.changed_ns <= self._disk.time_ns() + _FUTURE_TOLERANCE_NS
         )
+        if changed_during_scan:
+            self.wait_s = _FUTURE_TOLERANCE_NS / 1e9
         if changed_during_scan or not scanned.describes(found):
             raise OSError(errno.ESTALE, "it has changed")
 

@@ -320,16 +320,17 @@ class DiskReader:
         budget: Budget,
     ) -> DirectoriesByInode:
         """Repeat scan passes until one is a consistent point-in-time view of the disk."""
-        known = self._known
+        known, wait_s = self._known, 0.0
 
         def is_consistent(*, is_frozen: bool = False) -> bool:
-            nonlocal known
+            nonlocal known, wait_s
             check_stop()
             scan_pass = ScanPass(
                 disk, self._key, store, check_stop, budget,
                 is_frozen=is_frozen, deduplicates=self._deduplicates, needed=source.needed,
             )  # fmt: skip
             known, budget.used_bytes = scan_pass.read(known, self._scanner), 0
+            wait_s = scan_pass.wait_s
             return scan_pass.is_consistent
 
         for _ in range(_PASSES):
@@ -339,9 +340,14 @@ class DiskReader:
             if time.monotonic() - began_s < _LONG_PASS_S:
                 break
         if disk.frozen is not None:
-            with disk.frozen():
-                if is_consistent(is_frozen=True):
-                    return known
+            for _ in range(_PASSES):
+                with disk.frozen():
+                    if is_consistent(is_frozen=True):
+                        return known
+                if not wait_s:
+                    break
+                # Nothing could write, so the clock was set back, as in a machine after its boot.
+                time.sleep(wait_s)
         if not disk.is_on_node:
             raise ValueError("its files change although its disk is frozen")
         passes, end_s = 0, time.monotonic() + _QUIET_WAIT_S

@@ -11,6 +11,7 @@ import errno
 import os
 import struct
 import threading
+import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -169,6 +170,7 @@ def _read(
         if scan_pass.is_consistent:
             budget.used_bytes = 0
             return known
+        time.sleep(scan_pass.wait_s)
     raise OSError(errno.EBUSY, "its files keep changing")
 
 

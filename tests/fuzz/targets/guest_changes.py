@@ -52,6 +52,8 @@ class LyingGuest:
         self._listing, self._redirect, self._lies = listing, redirect, lies
         self._output = self._answer = io.BytesIO()
         self._opened, self._clock = [b""], itertools.count(1)
+        #: Gets the waits of the node, which take no time.
+        self.sleep = Mock()
         self._files: dict[bytes, Status] = {}
         with contextlib.suppress(ValueError, struct.error):
             for each in parse_listings(listing, Budget(lambda: None)):
@@ -107,6 +109,7 @@ def read(guest: Any, stop: threading.Event | None = None, stored_bytes: int = 0)
     reader = saving.DiskReader("", {}, deduplicates=True)
     with (
         patch.object(saving, "open_in_guest", open_disk),
+        patch.object(saving, "time", Mock(monotonic=float, sleep=guest.sleep)),
         reader.reading(source, Mock(), lambda data: blake3(data).digest()) as tree,
     ):
         return tree

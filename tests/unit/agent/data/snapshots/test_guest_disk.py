@@ -4,6 +4,7 @@ import errno
 import itertools
 import os
 import stat
+import struct
 import threading
 from pathlib import Path
 from typing import Any
@@ -48,6 +49,15 @@ def test_an_honest_answer_is_read_and_a_made_up_index_is_not() -> None:
     tree = read(LyingGuest(HONEST + index))
     assert [*tree] == [b"0/upper", b"0/upper/d"]
     assert tree[b"0/upper"].files[b"f"].data_bytes == 4
+
+
+def test_a_machine_is_not_blamed_because_its_node_has_set_its_clock_back() -> None:
+    def clock() -> bytes:
+        return struct.pack("=2q", int(sum(it.args[0] for it in guest.sleep.mock_calls)), next(ns))
+
+    ns = itertools.count(1)
+    guest = LyingGuest(root({b"f": FILE._replace(changed_ns=900_000_000)}), clock_gettime=clock)
+    assert b"f" in read(guest)[b"0/upper"].files
 
 
 @pytest.mark.parametrize("why", LIES)
