@@ -180,7 +180,7 @@ class ScanPass:
         self._databases = set[Status]()
         #: Whether the pass was a consistent point-in-time view of the disk.
         self.is_consistent = False
-        #: If the pass has refused ctimes as too new: seconds after which they are in the past.
+        #: Seconds to wait until each ctime that was too new for this pass is in the past.
         self.wait_s = 0.0
 
     def read(self, known: DirectoriesByInode, scanner: Scanner) -> DirectoriesByInode:

@@ -42,7 +42,7 @@ from prism_agent.data.workers.channel import Descriptor, InAgent, later
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB, SNAPSHOT_LAYERS_MAX
 
-#: Maximum number of scan passes while the sandbox can write. The next pass freezes the disk.
+#: Maximum number of scan passes while the sandbox can write, and then with a frozen disk.
 _PASSES: Final = 3
 #: Another unfrozen pass follows only if the last pass took at least this long.
 _LONG_PASS_S: Final = 0.1

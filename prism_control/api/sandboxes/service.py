@@ -276,14 +276,14 @@ class SandboxServicer(DataPath):
         command = make(request)
 
         async def propose(request: ChangeRequest, left_s: float) -> sandbox_pb2.Sandbox:
-            await self._wait_if_too_early(command, left_s)
+            await self._wait_if_too_early(command, context)
             check()
             return sandbox_proto(await self._submit(command, request.ByteSize()))
 
         return await self._api.forwarder.call(request, context, propose)
 
-    async def _wait_if_too_early(self, command: Command, left_s: float) -> None:
-        """Wait for a start or a recovery during which the state machine would refuse a command.
+    async def _wait_if_too_early(self, command: Command, context: Context) -> None:
+        """Delay a stop or a pause until its sandbox has started, if it would be refused now.
 
         A node runs commands before its report is committed, so clients cannot know when to call.
         """
@@ -295,9 +295,9 @@ class SandboxServicer(DataPath):
             return
         is_pause = isinstance(command, PauseSandbox)
         if is_recovering_from_history(row) and (is_pause or not row.ready_ms):
-            await self._waiter.wait_ready(row.id, asyncio.get_running_loop().time() + left_s)
+            await self._wake(row, context)
         elif is_pause or row.awaits_history or starts_from_saved_copy(row):
-            await self._waiter.wait_if_starting(row, left_s)
+            await self._waiter.wait_if_starting(row, time_left_s(context))
 
     async def _submit(self, command: Command, size: int) -> SandboxRow:
         with tracing.span("commit"):

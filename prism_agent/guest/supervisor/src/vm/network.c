@@ -3,6 +3,7 @@
 
 #include <arpa/inet.h>
 #include <errno.h>
+#include <linux/ipv6.h>
 #include <net/if.h>
 #include <net/route.h>
 #include <sys/ioctl.h>
@@ -48,15 +49,10 @@ int join_ipv6_network(const char *network)
     if (fd < 0)
         return errno == EAFNOSUPPORT ? 0 : -1;
     int device = (int)if_nametoindex("eth0");
-    /* The kernel's in6_ifreq, whose header conflicts with those of the C library. */
-    struct {
-        struct in6_addr address;
-        uint32_t prefix_bits;
-        int device;
-    } own = {.prefix_bits = 64, .device = device};
-    inet_pton(AF_INET6, network, &own.address);
-    struct in6_rtmsg route = {.rtmsg_gateway = own.address, .rtmsg_flags = RTF_UP | RTF_GATEWAY, .rtmsg_ifindex = device};
-    own.address.s6_addr[15] = 0x15;
+    struct in6_ifreq own = {.ifr6_prefixlen = 64, .ifr6_ifindex = device};
+    inet_pton(AF_INET6, network, &own.ifr6_addr);
+    struct in6_rtmsg route = {.rtmsg_gateway = own.ifr6_addr, .rtmsg_flags = RTF_UP | RTF_GATEWAY, .rtmsg_ifindex = device};
+    own.ifr6_addr.s6_addr[15] = 0x15;
     route.rtmsg_gateway.s6_addr[15] = 2;
     /* Autoconfiguration (RFC 4862) would leave the first commands without IPv6 for seconds. */
     int result = write_value("/proc/sys/net/ipv6/conf/eth0/accept_ra", "0") ||
