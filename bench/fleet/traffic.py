@@ -22,6 +22,9 @@ _SANDBOXES, _RATE = 16, 2.0
 #: The range for the ratio of the simulated side to the real side. A busy real node puts more
 #: reports into one message.
 _RATIO_MIN, _RATIO_MAX = 0.9, 1.2
+#: A session joins the changes of a few milliseconds into one message. With fewer groups than this,
+#: chance decides their number, so only their bytes are compared.
+_GROUPS_FOR_BATCHES: Final = 4
 #: The time for the last reports of the nodes. A call that waits for them would be counted.
 _REPORT_S: Final = 1.0
 #: Kinds of messages whose number depends on the time, and not on the episodes.
@@ -88,8 +91,13 @@ async def compare(directory: Path, groups: int) -> list[str]:
     kinds, total = sorted({kind for kind, _ in real + simulated}), "sum"
     periodic = [it for it in kinds if it.startswith(_PERIODIC)]
     caused = [it for it in kinds if it not in periodic]
+    counted = dict.fromkeys(_UNITS, caused)
+    if groups < _GROUPS_FOR_BATCHES:
+        print("In so short a run, the sum has only the bytes of sessions, and not their messages.")
+        counted["messages"] = [it for it in caused if not it.startswith("Session.")]
     for side in (real, simulated):
-        side.update({(total, unit): sum(side[it, unit] for it in caused) for unit in _UNITS})
+        for unit in _UNITS:
+            side[total, unit] = sum(side[it, unit] for it in counted[unit])
     print("For one episode, at all control nodes. A call has two messages or more.")
     print("The messages below the sum depend on the time. Exchange is Raft.")
     print(f"{'':32}{'messages, real':>16}{'simulated':>16}{'bytes, real':>16}{'simulated':>16}")

@@ -28,6 +28,8 @@ async def test_a_cordon_of_the_only_other_node_is_shown_until_it_ends(tmp_path: 
         shown = json.loads(cluster.run("sandbox info web -o json"))
         assert shown["history"]["protection_lag"]["reason"] == lag.reason
         wait_for("the metric", lambda: cluster.leader.metric(METRIC) > 0)
+        # `info` shows the state of the follower that answers, which applies it after the leader.
+        wait_for("a warning", lambda: cluster.control.cluster().warnings)
         for line in ("info", "node info one"):
             assert re.search(r"lags by \d+.*two is cordoned", cluster.run(line))
         assert "protection lags by" in cluster.run("node ls")

@@ -117,9 +117,10 @@ class AgentProcess:
 
     async def spawn(self) -> None:
         """Start the agent without waiting."""
-        # Swap space would belong to the whole machine.
-        zram = {"PRISM_ZRAM": "false"}
-        environment = {**os.environ, **zram, "PYTHONPATH": f"{ROOT}:{ROOT / 'proto'}"}
+        # Swap space would belong to the whole machine. By default, the number of sandboxes that
+        # fit would depend on its free disk space.
+        settings = {"PRISM_ZRAM": "false", "PRISM_DISK": "4096Gi"}
+        environment = {**os.environ, **settings, "PYTHONPATH": f"{ROOT}:{ROOT / 'proto'}"}
         if "--egress" in self.flags:  # sandboxes must not use the proxy of the real machine
             for name in ("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"):
                 environment.pop(name, None)
