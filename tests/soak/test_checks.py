@@ -4,7 +4,7 @@ import asyncio
 import random
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, MagicMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import pytest
 
@@ -15,6 +15,7 @@ from tests.soak import faults
 from tests.soak.alerts import Alerts, shorten
 from tests.soak.load import Trainer, has_too_many_errors
 from tests.soak.resources import TOLERANCES, find_growth, find_unmeasured, limits_of
+from tests.soak.trainer import SoakEpisodes
 
 
 @pytest.mark.parametrize("name", TOLERANCES)
@@ -69,6 +70,17 @@ async def test_only_a_fault_of_the_cluster_repeats_a_grader(reason: str, regrade
     prism.create_grader.side_effect = PrismError("it has ended", reason=reason)
     tally = await run_one(Episodes(prism, "task", {}))
     assert (tally.regraded, tally.errors) == (regraded, {reason: 1})
+
+
+@pytest.mark.parametrize(("cause", "is_wrong"), [("SUPERVISOR_DIED", True), ("NODE_LOST", False)])
+async def test_it_is_wrong_to_blame_a_model_for_the_end_of_its_sandbox(
+    capsys: pytest.CaptureFixture[str], cause: str, is_wrong: bool
+) -> None:
+    prism, sandbox = fake_cluster()
+    sandbox.submission.side_effect = PrismError("it has ended", metadata={"cause": cause})
+    with patch("select.select", return_value=([], [], [])):  # the standard input stays open
+        await run_one(SoakEpisodes(prism, "task", {}))
+    assert capsys.readouterr().err.startswith("  wrong:") == is_wrong
 
 
 async def test_a_call_that_hangs_is_reported_before_it_ends() -> None:

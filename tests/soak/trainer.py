@@ -49,7 +49,9 @@ def with_attacks(script: Script) -> Script:
     return script._replace(commands=commands)
 
 
-class _Episodes(episodes.Episodes):
+class SoakEpisodes(episodes.Episodes):
+    """Runs until the standard input is closed, and reports a model that is blamed wrongly."""
+
     async def run(self, scripts: Iterable[Script], concurrency: int, seconds: float = 0) -> None:
         scripts = itertools.takewhile(lambda _: not select.select([0], [], [], 0)[0], scripts)
         chosen = map(with_attacks, scripts) if _IS_HOSTILE else scripts
@@ -71,7 +73,7 @@ class _Episodes(episodes.Episodes):
 if __name__ == "__main__":
     create = partialmethod(AsyncPrism.create, **(_LIMITS if _IS_HOSTILE else {}))
     with (
-        mock.patch.object(episodes, "Episodes", _Episodes),
+        mock.patch.object(episodes, "Episodes", SoakEpisodes),
         mock.patch.object(AsyncPrism, "create", create),
     ):
         main()
