@@ -150,6 +150,7 @@ async def test_the_object_store_brings_back_episodes_with_their_scores(
             for number, key in enumerate(ids):
                 control.call("AnnotateHistory", sandbox=key, scores={"reward": number})
             wait_until_archived(control, 3)
+            wait_for("an index to lose", (control.data / "history-index").exists)
             lab.run("snapshot rm task")
             lab.run(f"image rm {BASE}")
             lab.run(f"backup {tmp_path / 'backup'}")
