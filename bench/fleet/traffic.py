@@ -23,7 +23,7 @@ _SANDBOXES, _RATE = 16, 2.0
 #: reports into one message.
 _RATIO_MIN, _RATIO_MAX = 0.9, 1.2
 #: A session joins the changes of a few milliseconds into one message. With fewer groups than this,
-#: chance decides their number, so only their bytes are compared.
+#: the number of these messages varies too much, so only their bytes are compared.
 _GROUPS_FOR_BATCHES: Final = 4
 #: The time for the last reports of the nodes. A call that waits for them would be counted.
 _REPORT_S: Final = 1.0
@@ -93,7 +93,7 @@ async def compare(directory: Path, groups: int) -> list[str]:
     caused = [it for it in kinds if it not in periodic]
     counted = dict.fromkeys(_UNITS, caused)
     if groups < _GROUPS_FOR_BATCHES:
-        print("In so short a run, the sum has only the bytes of sessions, and not their messages.")
+        print("This run is short, so the sum of messages leaves out the rows of sessions.")
         counted["messages"] = [it for it in caused if not it.startswith("Session.")]
     for side in (real, simulated):
         for unit in _UNITS:
