@@ -57,9 +57,6 @@ from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
 
-#: The longest time that a command waits for the files of the previous step to be read. After this
-#: time, the two steps overlap.
-_FILES_WAIT_S: Final = 10.0
 #: How long a drain or a preemption waits until the last step has its replica.
 _LEAVE_WAIT_S: Final = 5.0
 #: The reasons of a sandbox whose programs were cut off, and which the leader restores.
@@ -209,12 +206,10 @@ class Recorder:
         )  # fmt: skip
 
     async def wait_for_files(self) -> None:
-        """Wait until the files of the steps so far are read."""
+        """Wait until the files of the steps so far are read, however long that takes."""
         if not self._is_read.is_set():
             began_s = time.monotonic()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_FILES_WAIT_S):
-                    await self._is_read.wait()
+            await self.wait_until_stored()
             self._node.files_wait_s += time.monotonic() - began_s
 
     async def wait_until_stored(self) -> None:
