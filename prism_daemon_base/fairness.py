@@ -45,17 +45,34 @@ class SharedSlots:
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
 
     @asynccontextmanager
-    async def turn(self, client: str) -> AsyncIterator[None]:
-        """Wait until a client may have one more slot, and use it for the duration of the block."""
-        granted = asyncio.get_running_loop().create_future()
+    async def turn(self, client: str, duration_s: float | None = None) -> AsyncIterator[None]:
+        """Wait until a client may have one more slot, and use it for the duration of the block.
+
+        A block that takes longer than `duration_s` goes on without its slot.
+        """
+        loop = asyncio.get_running_loop()
+        granted = loop.create_future()
         self._waiting.setdefault(client, deque()).append(granted)
         self._grant(client)
+        timer = None
+        is_released = False
+
+        def release() -> None:
+            nonlocal is_released
+            if not is_released:
+                is_released = True
+                self._release(client)
+
         try:
             await granted
+            if duration_s is not None:
+                timer = loop.call_later(duration_s, release)
             yield
         finally:
+            if timer is not None:
+                timer.cancel()
             if granted.done() and not granted.cancelled():
-                self._release(client)
+                release()
             elif granted in (queue := self._waiting.get(client, deque())):
                 queue.remove(granted)
 

@@ -30,6 +30,11 @@ from prism_daemon_base.fairness import SharedSlots
 _CACHE_BYTES_MAX: Final = 256 * 1024 * 1024
 #: After this time without a save, the layers that only a saver references are removed.
 _SAVER_IDLE_TIMEOUT_S: Final = 600.0
+#: A save gives its turn to the next one after this time, and goes on. So small saves do not queue
+#: behind large ones, which wait for each other in their `Budget`.
+_TURN_S: Final = 0.25
+#: Saves that have begun. Each has a thread, and one project can have half of them.
+_SAVES_MAX: Final = 1024
 _Result = TypeVar("_Result")
 
 
@@ -61,7 +66,8 @@ class SnapshotLayers:
         self.levels = Levels(self.chunks)
         self.files = LayerFiles(content)
         self.disks, self.marker_directory = Disks(templates), marker_directory
-        self._readers = ThreadPoolExecutor(TURNS_MAX, "layer-saver")
+        self._readers = ThreadPoolExecutor(_SAVES_MAX, "layer-saver")
+        self._save_threads = SharedSlots(_SAVES_MAX)
         self._save_turns = SharedSlots(TURNS_MAX, PROJECT_TURNS_MAX)
         #: By `SourceDisk.key`; the latest is last.
         self._savers: dict[str, _Saver] = {}
@@ -206,7 +212,7 @@ class SnapshotLayers:
         """Read a disk in a thread, in the turn of a project. A cancellation sets its `stop`."""
         if source.is_of_guest:  # a guest can be slow on purpose, and must delay no other sandbox
             return await run_copy(work, source.stop, waits_for_guest=True)
-        async with self._save_turns.turn(owner):
+        async with self._save_threads.turn(owner), self._save_turns.turn(owner, _TURN_S):
             saving = asyncio.get_running_loop().run_in_executor(self._readers, work)
             return await join_thread(saving, source.stop.set)
 

@@ -253,6 +253,8 @@ class ScanPass:
         self._budget.charge(NAME_BYTES * len(unread))
         self._unread_bytes += sum(status.size for _, status in unread)
         need(self._unread_bytes // DATA_DISCOUNT)
+        if not self._is_frozen:  # the writes of a sandbox must not wait for other sandboxes
+            self._budget.wait_for_turn(len(self._files) + len(unread), self._unread_bytes)
         with _unless_changed():
             directory = open_deep(
                 self._disk.top, listing.path or b".", os.O_RDONLY | os.O_DIRECTORY

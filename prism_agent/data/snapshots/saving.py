@@ -329,7 +329,8 @@ class DiskReader:
                 disk, self._key, store, check_stop, budget,
                 is_frozen=is_frozen, deduplicates=self._deduplicates, needed=source.needed,
             )  # fmt: skip
-            known, budget.used_bytes = scan_pass.read(known, self._scanner), 0
+            known = scan_pass.read(known, self._scanner)
+            budget.reset()
             wait_s = scan_pass.wait_s
             return scan_pass.is_consistent
 

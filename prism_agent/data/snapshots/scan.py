@@ -205,7 +205,7 @@ class Scanner:
         is_updated = tables and listings and _update(disk.top, listings, stale, entries_max)
         size_bytes = sum(len(each.data) + len(each.path) for each in listings.values())
         if tables and is_updated and not (self.may_omit and size_bytes > _LIGHT_BYTES):
-            budget.charge(size_bytes)
+            budget.reuse(size_bytes)
         else:
             found, is_whole = self._scan_all(disk, budget, "omit" * self.may_omit)
             self._file_count = sum(each.length for each in found)

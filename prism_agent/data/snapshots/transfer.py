@@ -161,14 +161,14 @@ def _read(
     top: int, check_stop: Callable[[], None], budget: Budget, *, is_volume: bool
 ) -> DirectoriesByInode:
     for _ in range(_PASSES):
-        budget.used_bytes = 0
+        budget.reset()
         scan_pass = ScanPass(
             OpenDisk(top), "", lambda data: bytes.fromhex(blake3_digest(data)), check_stop, budget,
             is_frozen=True, is_volume=is_volume, is_kept=is_user_settable,
         )  # fmt: skip
         known = scan_pass.read({}, Scanner(is_volume=is_volume))
         if scan_pass.is_consistent:
-            budget.used_bytes = 0
+            budget.reset()
             return known
         time.sleep(scan_pass.wait_s)
     raise OSError(errno.EBUSY, "its files keep changing")
@@ -196,7 +196,7 @@ def _own_tree(known: DirectoriesByInode, base: _Base, budget: Budget) -> Tree:
     fresh = {inode: dataclasses.replace(read) for inode, read in known.items()}
     own = dict(build_tree(fresh, {}, budget))
     copied = {read.files[name].link for read in known.values() for name in read.replaces}
-    budget.used_bytes = 0
+    budget.reset()
     merged_tree = build_tree(known, Levels.tree(*base[:2]), budget) if copied else {}
     merged_tree = with_image_links(merged_tree, known, base[2], budget)
     for path in (it for it in merged_tree if not copied.isdisjoint(merged_tree[it].links)):
