@@ -21,6 +21,7 @@ from prism_agent.data.snapshots.tree import UPPERS
 from prism_agent.data.views.archives import rechunk, write_layer
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
+from prism_agent.data.workers.jobs import job
 from prism_agent.data.workers.seat import Seat
 from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.sandboxes.access import SandboxAccess
@@ -132,6 +133,7 @@ class Committer:
         )
 
 
+@job()
 def _read_layers(
     levels: Levels, blobs: Sequence[str], disk: SourceDisk, base: Image, exclude: Sequence[str]
 ) -> Iterator[bytes]:

@@ -15,12 +15,13 @@ from prism.snapshot.v1 import files_pb2 as pb
 from prism.snapshot.v1 import files_pb2_grpc
 
 from prism_agent import limits
-from prism_agent.api.views import FileState, ViewReader, Views
+from prism_agent.api.views import Files, FileState, ViewReader, Views
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
 from prism_agent.data.views.archives import rechunk, write_archive
 from prism_agent.data.views.diff import Comparison, Difference, Touched, walk
 from prism_agent.data.views.patch import Binaries, write_patch
-from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View, is_within
+from prism_agent.data.views.view import PATH_BYTES_MAX, Node, is_within
+from prism_agent.data.workers.jobs import job
 from prism_agent.guest.files.errors import translate_os_errors
 from prism_contract import direct
 from prism_contract.errors import InvalidArgumentError, PrismError, WrongStateError
@@ -166,22 +167,24 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             raise WrongStateError(f"{shorten(_text(shown))}: {text}", reason=reason) from None
 
 
+@job()
 def _list_changes(
-    comparison: Comparison, path: bytes, required: Sequence[str], with_times: bool
-) -> Iterator[Message]:
-    response, size, top = pb.ListChangesResponse(), 0, path.rstrip(b"/")
-    if required:
-        _limit_outside(comparison, top, [it.encode().rstrip(b"/") for it in required])
-    for difference in comparison.below(path, with_touched=with_times):
-        full_path = top + b"/" + difference.path if difference.path else path
-        response.changes.append(_change(full_path, difference))
-        if with_times and difference.new and stat.S_ISREG(difference.new.file.mode):
-            response.changes[-1].modify_time.FromNanoseconds(_time_ns(difference.new))
-        if (size := size + len(full_path) + _CHANGE_OVERHEAD_BYTES) > _MESSAGE_BYTES:
-            yield response
-            response, size = pb.ListChangesResponse(), 0
-    response.is_truncated = comparison.has_omitted
-    yield response
+    source: Files, path: bytes, required: Sequence[str], with_times: bool
+) -> Iterator[pb.ListChangesResponse]:
+    with source.comparison() as comparison:
+        response, size, top = pb.ListChangesResponse(), 0, path.rstrip(b"/")
+        if required:
+            _limit_outside(comparison, top, [it.encode().rstrip(b"/") for it in required])
+        for difference in comparison.below(path, with_touched=with_times):
+            full_path = top + b"/" + difference.path if difference.path else path
+            response.changes.append(_change(full_path, difference))
+            if with_times and difference.new and stat.S_ISREG(difference.new.file.mode):
+                response.changes[-1].modify_time.FromNanoseconds(_time_ns(difference.new))
+            if (size := size + len(full_path) + _CHANGE_OVERHEAD_BYTES) > _MESSAGE_BYTES:
+                yield response
+                response, size = pb.ListChangesResponse(), 0
+        response.is_truncated = comparison.has_omitted
+        yield response
 
 
 def _limit_outside(comparison: Comparison, top: bytes, required: Sequence[bytes]) -> None:
@@ -205,52 +208,64 @@ def _limit_outside(comparison: Comparison, top: bytes, required: Sequence[bytes]
     comparison.omits, comparison.is_required = omits, is_required
 
 
+@job()
 def _read_changes(
-    comparison: Comparison, path: bytes, kind: pb.ChangesFormat.ValueType, with_ignored: bool
-) -> Iterator[Message]:
-    if kind in _BINARIES:
-        parts = write_patch(comparison, path, _BINARIES[kind], with_ignored)
-    else:
-        files = (
-            (name or path.rpartition(b"/")[2], new)
-            for name, _, new in comparison.below(path)
-            if new is not None and (name or not new.is_directory)
-        )
-        parts = write_archive(comparison.new, files, with_privileges=False)
-    return (pb.ReadChangesResponse(data=data) for data in rechunk(parts))
+    source: Files, path: bytes, kind: pb.ChangesFormat.ValueType, with_ignored: bool
+) -> Iterator[pb.ReadChangesResponse]:
+    with source.comparison() as comparison:
+        if kind in _BINARIES:
+            parts = write_patch(comparison, path, _BINARIES[kind], with_ignored)
+        else:
+            files = (
+                (name or path.rpartition(b"/")[2], new)
+                for name, _, new in comparison.below(path)
+                if new is not None and (name or not new.is_directory)
+            )
+            parts = write_archive(comparison.new, files, with_privileges=False)
+        yield from (pb.ReadChangesResponse(data=data) for data in rechunk(parts))
 
 
-def _read_file(view: View, path: bytes, request: pb.ReadSnapshotFileRequest) -> Iterator[Message]:
-    if not stat.S_ISREG((node := view.resolve(path)).file.mode):
-        what = "a directory" if node.is_directory else "not a regular file"
-        text = f"{shorten(request.path)}: this is {what}"
-        raise WrongStateError(text, field="path", reason="FILE_NOT_REGULAR")
-    with view.open(node) as content:
-        for data in content.blocks(request.offset, node.file.size - request.offset):
-            yield sandbox_pb2.ReadFileResponse(data=data)
+@job()
+def _read_file(
+    source: Files, path: bytes, request: pb.ReadSnapshotFileRequest
+) -> Iterator[sandbox_pb2.ReadFileResponse]:
+    with source.view() as view:
+        if not stat.S_ISREG((node := view.resolve(path)).file.mode):
+            what = "a directory" if node.is_directory else "not a regular file"
+            text = f"{shorten(request.path)}: this is {what}"
+            raise WrongStateError(text, field="path", reason="FILE_NOT_REGULAR")
+        with view.open(node) as content:
+            for data in content.blocks(request.offset, node.file.size - request.offset):
+                yield sandbox_pb2.ReadFileResponse(data=data)
 
 
+@job()
 def _read_archive(
-    view: View, path: bytes, request: pb.ReadSnapshotArchiveRequest
-) -> Iterator[Message]:
-    files = walk(view, view.resolve(path if request.name else path + b"/"), request.name)
-    for data in rechunk(write_archive(view, files, with_privileges=request.with_privileges)):
-        yield sandbox_pb2.ReadArchiveResponse(data=data)
+    source: Files, path: bytes, request: pb.ReadSnapshotArchiveRequest
+) -> Iterator[sandbox_pb2.ReadArchiveResponse]:
+    with source.view() as view:
+        files = walk(view, view.resolve(path if request.name else path + b"/"), request.name)
+        for data in rechunk(write_archive(view, files, with_privileges=request.with_privileges)):
+            yield sandbox_pb2.ReadArchiveResponse(data=data)
 
 
-def _list_files(view: View, path: bytes, shown: str) -> Iterator[sandbox_pb2.ListFilesResponse]:
-    response, size, top = sandbox_pb2.ListFilesResponse(), 0, path.rstrip(b"/") + b"/"
-    for node in view.children(view.resolve(top)):
-        response.files.append(info := _info(top + node.path.rpartition(b"/")[2], node))
-        size += info.ByteSize()
-        if len(response.files) > limits.LIST_ENTRIES_MAX or size > limits.LIST_BYTES_MAX:
-            text = f"{shorten(shown)} has too many entries for a list: download it"
-            raise WrongStateError(text, field="path", reason="TOO_MANY_FILES")
-    yield response
+@job()
+def _list_files(source: Files, path: bytes, shown: str) -> Iterator[sandbox_pb2.ListFilesResponse]:
+    with source.view() as view:
+        response, size, top = sandbox_pb2.ListFilesResponse(), 0, path.rstrip(b"/") + b"/"
+        for node in view.children(view.resolve(top)):
+            response.files.append(info := _info(top + node.path.rpartition(b"/")[2], node))
+            size += info.ByteSize()
+            if len(response.files) > limits.LIST_ENTRIES_MAX or size > limits.LIST_BYTES_MAX:
+                text = f"{shorten(shown)} has too many entries for a list: download it"
+                raise WrongStateError(text, field="path", reason="TOO_MANY_FILES")
+        yield response
 
 
-def _stat(view: View, path: bytes) -> Iterator[sandbox_pb2.FileInfo]:
-    yield _info(path, view.resolve(path, follows=False))
+@job()
+def _stat(source: Files, path: bytes) -> Iterator[sandbox_pb2.FileInfo]:
+    with source.view() as view:
+        yield _info(path, view.resolve(path, follows=False))
 
 
 def _validate_path(path: bytes) -> bytes:

@@ -6,6 +6,7 @@ from typing import Final
 
 from prism.agent.v1 import steps_pb2
 
+from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.images.image import Image
 from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader
@@ -130,8 +131,9 @@ class StepOpener:
         lower = next((it for it in earlier if it and self._layers.loader.has_all(it)), base)
         for blob_id in lower:
             hold(blob_id)
+        layer = NewBlob(self._layers.chunks, hold)
         saved = await self._layers.save_tree(
-            owner, lambda: Seat(owner).call(StepTrees.save, self.trees, step, lower, hold)
+            owner, lambda: Seat(owner).call(StepTrees.save, self.trees, step, lower, layer)
         )
         self._saved[log.id, step.steps[-1]] = tuple(blob_id for blob_id, _ in saved.layers)
         if len(self._saved) > _REMEMBERED_MAX:

@@ -8,7 +8,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
+from typing import Self, TypeVar
 
 from google.protobuf.message import Message
 from prism.agent.v1 import steps_pb2
@@ -17,6 +17,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.api.machine_files import MachineFiles
 from prism_agent.api.snapshots import hold_files
 from prism_agent.api.step_files import StepOpener
+from prism_agent.data.images.grants import ImageForm
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.worker.process import FairWorkerPool, on_stop
@@ -27,6 +28,11 @@ from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.views.diff import Comparison, find_top
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import View
+from prism_agent.data.workers.jobs import (
+    Form,
+    form_of,
+    job,
+)
 from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.file_layout import find_layout
@@ -218,7 +224,7 @@ class ViewReader:
     ) -> None:
         """Send the responses of a generator. Each takes a turn, so a slow client holds no thread.
 
-        `read` gets the `View` of one state or the `Comparison` of two, and then the arguments.
+        `read` is a job. It gets the `Files` of the states, and then the arguments.
         """
         responses = self._responses(states, read, arguments)
         try:
@@ -234,8 +240,8 @@ class ViewReader:
         read: Callable[..., Iterator[_Response]],
         arguments: Sequence[object],
     ) -> Generator[_Response, None, None]:
-        trees = self._views.steps.trees
-        return self._seat.stream(_read_views, trees, states, self._stop, read, arguments)
+        files = Files(self._views.steps.trees, states, self._stop)
+        return self._seat.stream(read, files, *arguments)
 
     async def _in_turn(self, work: Callable[[], _Result]) -> _Result:
         def run() -> _Result:
@@ -245,18 +251,56 @@ class ViewReader:
         return await self._views.threads.run(self._owner, run)
 
 
-def _find_on_disk(view: View, path: bytes) -> Iterator[bytes]:
-    top = find_top(view, path)
-    yield b"\0".join(view.disk_paths(top.path if top else path[1:]))
+@dataclass(frozen=True, slots=True)
+class Files:
+    """The one or two states that a job reads. Methods block."""
+
+    trees: StepTrees
+    states: Sequence[FileState]
+    stop: threading.Event
+
+    @contextlib.contextmanager
+    def view(self) -> Iterator[View]:
+        """Open the only state."""
+        with _open_views(self.trees, self.states, self.stop) as ((view,), _, _):
+            yield view
+
+    @contextlib.contextmanager
+    def comparison(self) -> Iterator[Comparison]:
+        """Open the old and the new state."""
+        with _open_views(self.trees, self.states, self.stop) as ((old, new), ignored, prepared):
+            yield Comparison(old, new, ignored, prepared)
 
 
-def _read_views(
-    trees: StepTrees,
-    states: Sequence[FileState],
-    stop: threading.Event,
-    read: Callable[..., Iterator[_Response]],
-    arguments: Sequence[object],
-) -> Iterator[_Response]:
+@form_of(Files)
+class _FilesForm(Form):
+    trees: StepTrees
+    states: list[tuple[ImageForm, Sequence[str], sandbox_pb2.SandboxSpec, Step | None]]
+    stop: threading.Event
+
+    @classmethod
+    def of(cls, files: Files) -> Self:
+        states = [(ImageForm.of(it.image), it.blobs, it.spec, it.step) for it in files.states]
+        return cls(files.trees, states, files.stop)
+
+    def build(self) -> Files:
+        states = [FileState(it.build(), blobs, spec, step) for it, blobs, spec, step in self.states]
+        return Files(self.trees, states, self.stop)
+
+
+@job()
+def _find_on_disk(files: Files, path: bytes) -> Iterator[bytes]:
+    with files.view() as view:
+        top = find_top(view, path)
+        yield b"\0".join(view.disk_paths(top.path if top else path[1:]))
+
+
+@contextlib.contextmanager
+def _open_views(
+    trees: StepTrees, states: Sequence[FileState], stop: threading.Event
+) -> Iterator[tuple[list[View], set[bytes], set[bytes]]]:
+    """Return a view of each state, and the other arguments of a `Comparison`."""
+
     def check_stop() -> None:
         if stop.is_set():
             raise OSError(errno.ECANCELED, "the call was cancelled")
@@ -275,6 +319,4 @@ def _read_views(
 
     ignored, prepared = set[bytes](), set[bytes]()
     with contextlib.closing(ImageFiles()) as files:
-        first, *second = map(open_view, states)
-        subject = Comparison(first, second[0], ignored, prepared) if second else first
-        yield from read(subject, *arguments)
+        yield [*map(open_view, states)], ignored, prepared

@@ -12,6 +12,7 @@ from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.content import store
 from prism_agent.data.snapshots import layers, saving
 from prism_agent.data.snapshots.transfer import receive_files
+from prism_agent.data.workers.jobs import Descriptor
 from prism_agent.sandboxes.history import tracking
 from tests.integration.agent.process import AgentProcess
 from tests.integration.harness import wait_for
@@ -65,7 +66,7 @@ def install() -> None:
 
     # These run in the agent, also if a worker reads the disk.
     class HeldAccess(saving.DiskAccess):
-        def open(self) -> int:
+        def open(self) -> Descriptor:
             top = super().open()
             wait(threading.Event())
             return top

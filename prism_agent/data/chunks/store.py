@@ -21,7 +21,7 @@ import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from prism_agent.data.chunks.blob import (
     DAMAGED,
@@ -34,7 +34,6 @@ from prism_agent.data.chunks.blob import (
     mark_verified,
     read_chunk,
 )
-from prism_agent.data.workers import channel
 from prism_daemon_base.files import write_all, write_atomically
 
 logger = logging.getLogger(__name__)
@@ -67,7 +66,7 @@ class ChunkStore:
             os.makedirs(path, exist_ok=True)
         self._used_bytes = 0
         self._began_s = time.time()
-        self._lock, self._key = threading.Lock(), next(channel.keys)
+        self._lock = threading.Lock()
         self._open = functools.lru_cache(_OPEN_BLOBS_MAX)(Blob)
         self.forget_indexes = self._open.cache_clear
         #: Blobs that this process has saved or loaded completely. Records may know of more.
@@ -76,10 +75,6 @@ class ChunkStore:
         self.damaged: set[str] = set()
         #: Tries to fetch the missing chunks of some blobs. A `Fetcher` sets this.
         self.repair: Callable[[Iterable[str]], None] = lambda _: None
-
-    def for_worker(self) -> tuple[Any, ...]:
-        """Let a worker read blobs and fill drafts. The agent counts, adds and removes them."""
-        return channel.keep, (self._key, _store_of_worker, str(self.directory), channel.Lent(self))
 
     @property
     def used_bytes(self) -> int:
@@ -338,18 +333,6 @@ class ChunkStore:
                     is_last = True
             self._used_bytes -= is_last * status.st_size
         return is_last * status.st_size
-
-
-def _store_of_worker(directory: str, agent: ChunkStore) -> ChunkStore:
-    vars(store := ChunkStore(Path(directory))).update(
-        drafting=agent.drafting,
-        keep=agent.keep,
-        repair=agent.repair,
-        remove_chunk=agent.remove_chunk,
-        count=functools.partial(channel.later, agent.count),
-        _open=Blob,  # it caches no index, because it does not learn of removals
-    )
-    return store
 
 
 def _index_bytes(directory: str) -> int:

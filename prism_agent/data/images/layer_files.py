@@ -24,7 +24,6 @@ from prism_agent.data.images.records import Layer
 from prism_agent.data.images.worker import process as worker
 from prism_agent.data.images.worker.protocol import ListedFile
 from prism_agent.data.images.worker.tree import OPAQUE
-from prism_agent.data.workers.channel import Descriptor, InAgent
 from prism_agent.linux import user_namespace
 from prism_agent.linux.mounts import clone_mount
 from prism_agent.storage.file_remover import remove_tree
@@ -95,7 +94,7 @@ def index_layer(
     return Layer(f"sha256:{digest.hexdigest()}", blob_id, draft.size_bytes, draft.disk_bytes)
 
 
-class LayerFiles(InAgent):
+class LayerFiles:
     """Gives sandboxes the files of layers. Methods block, and can run in any thread.
 
     Layers are mounted, and their data is fetched on demand. If the kernel or the agent's privileges
@@ -139,7 +138,7 @@ class LayerFiles(InAgent):
             )
         if not self._mounts.has(blob_id):
             self._fetcher.open_for_mount(blob_id)
-        return Descriptor(self._mounts.open_device(blob_id, self._is_data_set))
+        return self._mounts.open_device(blob_id, self._is_data_set)
 
     def mount(self, blob_id: str) -> int:
         """Return a descriptor of a new mount with the files of a layer.
@@ -151,7 +150,7 @@ class LayerFiles(InAgent):
             if not self._mounts.has(blob_id):
                 # Fetch the metadata before taking the lock, so that other mounts do not wait.
                 self._fetcher.open_for_mount(blob_id)
-            return Descriptor(self._mounts.open(blob_id, self._is_data_set))
+            return self._mounts.open(blob_id, self._is_data_set)
         path = self._directory / blob_id
         with self._unpack_locks.setdefault(blob_id, threading.Lock()):
             if not path.exists():
@@ -163,7 +162,7 @@ class LayerFiles(InAgent):
                     raise ImageUnusableError(f"a layer cannot be unpacked: {error}") from None
                 finally:
                     remove_tree(draft, ignore_errors=True)
-        return Descriptor(clone_mount(path))
+        return clone_mount(path)
 
     def stack(self, layers: Sequence[Layer]) -> tuple["StoredLayer", ...]:
         """Return the layers of an image as an overlay needs them, the topmost first."""

@@ -17,6 +17,7 @@ from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.segment import TEXT_BYTES_MAX, Entry, Place, compress, damaged
 from prism_agent.data.workers.allowance import stay
+from prism_agent.data.workers.jobs import Grant, job, request
 from prism_agent.data.workers.seat import Seat
 from prism_daemon_base.bitmaps import has_bit
 from prism_daemon_base.objects import stream_position
@@ -42,22 +43,32 @@ def read_part(log: LogReader) -> bytes:
 
 def compact(source: LogReader, target: LogWriter, removed: bytes, owner: str) -> None:
     """Copy a log into an empty one, without the streams whose positions are in a bitmap."""
-
-    def append_step(stream: str, entry: Entry, record: bytes) -> None:
-        check_reserve(target.replica.directory.parent)
-        target.append_step(stream, entry, record)
-
-    def append_chunk(digest: bytes, compressed: bytes) -> Place:
-        check_reserve(target.replica.directory.parent)
-        return target.append_chunk(digest, compressed)
-
-    Seat(owner).call(_compact, _Copier(source, append_chunk), append_step, removed)
+    Seat(owner).call(_compact, source, LogCopy(target), removed)
 
 
-def _compact(
-    copier: "_Copier", append: Callable[[str, Entry, bytes], None], removed: bytes
-) -> None:
-    stay((source := copier.source).size_bytes)
+class LogCopy(Grant):
+    """Lets a job fill a new log."""
+
+    def __init__(self, log: LogWriter) -> None:
+        self._log = log
+
+    @request
+    def append_step(self, stream: str, entry: Entry, record: bytes) -> None:
+        """Call `LogWriter.append_step`, if the node has space."""
+        check_reserve(self._log.replica.directory.parent)
+        self._log.append_step(stream, entry, record)
+
+    @request
+    def append_chunk(self, digest: bytes, compressed: bytes) -> Place:
+        """Call `LogWriter.append_chunk`, if the node has space."""
+        check_reserve(self._log.replica.directory.parent)
+        return self._log.append_chunk(digest, compressed)
+
+
+@job()
+def _compact(source: LogReader, target: LogCopy, removed: bytes) -> None:
+    stay(source.size_bytes)
+    copier = _Copier(source, target.append_chunk)
     try:
         kept = [it for it in source.streams() if not has_bit(removed, stream_position(it))]
     except ValueError:
@@ -66,7 +77,7 @@ def _compact(
         entries = source.entries(stream)
         for entry, record in zip(entries, steps.read_records(source, entries), strict=True):
             own = entry._replace(added_bytes=max(0, entry.added_bytes - entry.size))
-            append(stream, own, msgspec.msgpack.encode(copier.record(record)))
+            target.append_step(stream, own, msgspec.msgpack.encode(copier.record(record)))
 
 
 class _Copier:

@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from blake3 import blake3
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -16,7 +16,6 @@ from prism_agent.data.logs import segment
 from prism_agent.data.logs.replica import UNSYNCED, LocalReplica, Replica
 from prism_agent.data.logs.segment import ENTRY, TEXT_BYTES_MAX, Entry, Footer, Place, damaged
 from prism_agent.data.workers.allowance import need
-from prism_agent.data.workers.channel import Lent
 from prism_agent.storage.directory import sync_path
 from prism_contract.limits import KIB, MIB
 from prism_daemon_base.files import sync_directory, write_all
@@ -43,11 +42,6 @@ class LogReader:
         self._index: dict[str, bytearray] = {}
         self._version = 0
         self._lock = threading.Lock()
-
-    def for_worker(self) -> tuple[Any, ...]:
-        """Let a worker read the log. The index and all connections stay in the agent."""
-        replica = self.replica if isinstance(self.replica, LocalReplica) else Lent(self.replica)
-        return _log_of_worker, (self.id, self.key, replica, self.size_bytes, Lent(self))
 
     @property
     def size_bytes(self) -> int:
@@ -93,10 +87,11 @@ class LogReader:
 
     def entries(self, stream: str) -> list[Entry]:
         """Return the steps of a stream. Does not block."""
-        need(len(index := self._index_of(stream)))
+        need(len(index := self.index_of(stream)))
         return [*map(Entry._make, ENTRY.iter_unpack(index))]
 
-    def _index_of(self, stream: str) -> bytes:
+    def index_of(self, stream: str) -> bytes:
+        """Return the steps of a stream, each as an `ENTRY`. Does not block."""
         return bytes(self._index.get(stream, b""))
 
     def records(self, entries: Sequence[Entry]) -> Iterator[bytes]:
@@ -117,12 +112,6 @@ class LogReader:
             if blake3(data).digest(len(digest)) != digest:
                 raise damaged("a frame has another digest")
             yield data
-
-
-def _log_of_worker(log_id: str, key: bytes, replica: Replica, size: int, agent: Any) -> LogReader:
-    log = LogReader(log_id, key, replica)
-    vars(log).update({it: getattr(agent, it) for it in ("streams", "_index_of")}, sizes=[size])
-    return log
 
 
 class LogWriter(LogReader):

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import grpc
 from prism.agent.v1 import steps_pb2, steps_pb2_grpc
@@ -50,10 +50,6 @@ class LocalReplica:
         self.directory = directory
         #: A sender that has timed out may send a segment again while it is still being written.
         self._lock = threading.Lock()
-
-    def for_worker(self) -> tuple[Any, ...]:
-        """Let a worker read the files itself."""
-        return LocalReplica, (self.directory,)
 
     def sizes(self) -> list[int]:
         """Return the size of each segment, up to the first missing one."""

@@ -8,13 +8,15 @@ import functools
 import struct
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, Self, TypeVar
 
 import msgspec
 from google.protobuf.message import DecodeError
 from prism.history.v1 import history_pb2
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
+from prism_agent.data.chunks.grants import NewBlob
+from prism_agent.data.logs import grants  # noqa: F401 - declares the form of logs for jobs
 from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.segment import CHECKPOINT, HAS_CHANGES, Entry, Place, damaged
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX
@@ -22,8 +24,12 @@ from prism_agent.data.snapshots.layer_format import MANIFEST_BYTES_MAX, decode_m
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.tree import Piece, Tree, apply, memory_bytes_of
-from prism_agent.data.workers import channel
 from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.jobs import (
+    Form,
+    form_of,
+    job,
+)
 from prism_contract.limits import MIB
 
 #: The digest of a chunk, and its `Place`.
@@ -213,13 +219,10 @@ class StepTrees:
     """Replays steps, on a `Seat`. Thread-safe. Methods block, and raise like `replay`."""
 
     def __init__(self, levels: Levels) -> None:
-        self.levels, self._lock, self._key = levels, threading.Lock(), next(channel.keys)
+        self.levels = levels
+        self._lock = threading.Lock()
         #: By the id of a log and the last step with changes: the files and their size in memory.
         self._cached: dict[tuple[str, Entry], tuple[StepFiles, int]] = {}
-
-    def for_worker(self) -> tuple[Any, ...]:
-        """Give each worker a cache of its own."""
-        return channel.keep, (self._key, StepTrees, self.levels)
 
     def files(self, step: Step) -> StepFiles:
         """Return the files after a step."""
@@ -241,11 +244,29 @@ class StepTrees:
         by_size = sorted(self._cached.values(), key=lambda it: it[1])
         return sum({files.steps[0]: size for files, size in by_size}.values())
 
-    def save(self, step: Step, lower: Sequence[str], hold: Callable[[str], None]) -> Saved:
+    @job()
+    def save(self: "StepTrees", step: Step, lower: Sequence[str], layer: NewBlob) -> Saved:
         """Store the files of a step on top of some layers with earlier files of its sandbox."""
         files = self.files(step)
         read = functools.partial(files.read, step.log)
-        return self.levels.save_tree(files.tree, lower, step.checkpoint.layers, read, hold)
+        return self.levels.save_tree(files.tree, lower, step.checkpoint.layers, read, layer.hold)
+
+
+@form_of(StepTrees)
+class _StepTreesForm(Form):
+    """Gives each worker a cache of its own."""
+
+    levels: Levels
+
+    @classmethod
+    def of(cls, trees: StepTrees) -> Self:
+        return cls(trees.levels)
+
+    def build(self) -> StepTrees:
+        return _trees_of_worker(self.levels)
+
+
+_trees_of_worker = functools.cache(StepTrees)
 
 
 def _apply(tree: Tree, delta: Delta) -> Tree:

@@ -11,6 +11,7 @@ from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.segment import Entry
 from prism_agent.data.logs.steps import StepRecord, parse_step, read_records
 from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.jobs import job
 from prism_contract.limits import AMOUNT_MAX, MIB
 
 #: The covers of one response share this size, so that it fits into a gRPC message.
@@ -25,6 +26,7 @@ def entries_in(log: LogReader, stream: steps_pb2.StreamRange) -> list[Entry]:
     return [it for it in log.entries(stream.id) if it.number <= last_step]
 
 
+@job()
 def summarize(
     log: LogReader, request: steps_pb2.SummarizeLogRequest, sent_segments: int | None = None
 ) -> steps_pb2.SummarizeLogResponse:

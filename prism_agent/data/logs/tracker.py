@@ -34,7 +34,7 @@ from prism_agent.data.snapshots.tree import (
     memory_bytes_of,
 )
 from prism_agent.data.workers.allowance import need
-from prism_agent.data.workers.channel import InAgent
+from prism_agent.data.workers.jobs import Grant, request
 from prism_contract.limits import KIB, MIB
 
 #: A larger delta is stored as chunks, so that a list of steps need not read it.
@@ -68,7 +68,7 @@ class Changes(NamedTuple):
     is_cut: bool = False
 
 
-class ChunkSink(InAgent):
+class ChunkSink(Grant):
     """Appends the chunks of one sandbox to its log. Only the agent writes logs."""
 
     def __init__(self, log: LogWriter) -> None:
@@ -76,14 +76,17 @@ class ChunkSink(InAgent):
         #: Size of the chunks that no step has counted yet, also those of an attempt that failed.
         self.added_bytes = 0
 
+    @request
     def directory(self) -> str:
         """Return a directory on the disk of the log."""
         return str(self._log.replica.directory.parent)
 
+    @request
     def find(self, digest: bytes) -> Place | None:
         """Return the place of a chunk that the log is known to have."""
         return self._log.known_chunks.get(digest)
 
+    @request
     def append(self, digest: bytes, compressed: bytes) -> Place:
         """Append a chunk, unless another sandbox has done that meanwhile. Raises an OSError."""
         if (place := self.find(digest)) is None:

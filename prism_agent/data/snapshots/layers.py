@@ -1,7 +1,6 @@
 """Saves the disks of sandboxes as layers, and gives layers to sandboxes (docs/adr/0181)."""
 
 import asyncio
-import os
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
+from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.content.store import ContentStore
 from prism_agent.data.disks.disk import Disks
 from prism_agent.data.disks.disk_copy import check_reserve, run_copy
@@ -21,7 +21,7 @@ from prism_agent.data.snapshots.machines import SavedBlob, save_machine
 from prism_agent.data.snapshots.saving import DiskAccess, Saved
 from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
-from prism_agent.data.workers.channel import Descriptor
+from prism_agent.data.workers.grants import OpenFile, Progress
 from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
@@ -144,9 +144,13 @@ class SnapshotLayers:
         create = partial(new_guest_disk, on_part=on_part) if for_guest else new_disk
         with create(self.disks, path, size_bytes) as disk:
             Seat(owner).call(
-                Levels.fill_disk, self.levels, blobs, for_guest or bool(self.files.unpack_reason),
-                lambda: Descriptor(os.dup(disk)), check,
-            )  # fmt: skip
+                Levels.fill_disk,
+                self.levels,
+                blobs,
+                for_guest or bool(self.files.unpack_reason),
+                OpenFile(disk),
+                Progress(check),
+            )
 
     # ── save ──
 
@@ -184,10 +188,15 @@ class SnapshotLayers:
                 return saver.unchanged[1]
             saver.unchanged = None
             saved, saver.memory_bytes, tables = saver.seat.call(
-                Levels.save_disk, self.levels, saver.seat, source, saver.blobs,
-                DiskAccess(source, self.marker_directory), hold,
-                partial(self._check_space, source, check),
-            )  # fmt: skip
+                Levels.save_disk,
+                self.levels,
+                saver.seat,
+                source,
+                saver.blobs,
+                DiskAccess(source, self.marker_directory),
+                NewBlob(self.chunks, hold),
+                Progress(partial(self._check_space, source, check)),
+            )
             saver.blobs = [blob_id for blob_id, _ in saved.layers]
             if source.needed is None and not source.may_omit:
                 saver.unchanged = tables, saved._replace(added_bytes=0, added_to=(*saver.blobs,))

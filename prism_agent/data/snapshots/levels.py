@@ -5,9 +5,10 @@ import functools
 import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final
+from typing import Final, Self
 
 from prism_agent.data.chunks.blob import read_chunk
+from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError
 from prism_agent.data.snapshots.filling import files_needed_on_disk, fill, is_refused_by_disk
@@ -23,8 +24,13 @@ from prism_agent.data.snapshots.saving import (
 )
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
-from prism_agent.data.workers import channel
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, stay
+from prism_agent.data.workers.grants import OpenFile, Progress
+from prism_agent.data.workers.jobs import (
+    Form,
+    form_of,
+    job,
+)
 from prism_agent.data.workers.seat import Seat
 from prism_contract.limits import MIB
 
@@ -40,15 +46,12 @@ class Levels:
     """The trees of pinned and complete layers. Thread-safe. Methods raise an OSError."""
 
     def __init__(self, chunks: ChunkStore) -> None:
-        self.chunks, self._lock, self._key = chunks, threading.Lock(), next(channel.keys)
+        self.chunks = chunks
+        self._lock = threading.Lock()
         #: Levels and their memory use, by the ids of all their layers; the latest is last.
         self._cached: dict[tuple[str, ...], tuple[Level, int]] = {}
         # Many small files share a chunk, which is verified only once for all of them.
         self._chunk = functools.lru_cache(4)(self._read_chunk)
-
-    def for_worker(self) -> tuple[Any, ...]:
-        """Give each worker a cache of its own."""
-        return channel.keep, (self._key, Levels, self.chunks)
 
     def tree(self, blobs: Sequence[str]) -> Tree:
         """Return the files of the given layers, the lowest first."""
@@ -100,14 +103,15 @@ class Levels:
         self.chunks.repair(blobs)
         return self._read_chunk(blobs, name, may_repair=False)
 
+    @job()
     def fill_disk(
-        self,
+        self: "Levels",
         blobs: Sequence[str],
         needs_all: bool,
-        open_disk: Callable[[], int],
-        check: Callable[[int], None],
+        top: OpenFile,
+        progress: Progress,
     ) -> None:
-        """Write files to a new disk. `check` gets their size so far, and can raise."""
+        """Write files to a new disk, given its top directory."""
         tree = self.tree(blobs) if needs_all else files_needed_on_disk(self.tree(blobs))
         stay(sum(each.data_bytes for each in tree.values()) // DATA_DISCOUNT)
         done_bytes, is_writing = 0, True
@@ -116,11 +120,11 @@ class Levels:
             nonlocal done_bytes, is_writing
             is_writing = False
             if (done_bytes := done_bytes + piece.size) % MIB <= piece.size:
-                check(done_bytes)
+                progress.report(done_bytes)
             data, is_writing = self.read(blobs, piece), True
             return data
 
-        disk = open_disk()
+        disk = top.duplicate()
         try:
             fill(disk, tree, read)
         except OSError as error:
@@ -131,14 +135,15 @@ class Levels:
         finally:
             os.close(disk)
 
+    @job()
     def save_disk(
-        self,
+        self: "Levels",
         seat: Seat,
         source: SourceDisk,
         last: Sequence[str],
         access: DiskAccess,
-        hold: Callable[[str], None],
-        check: Callable[[int], None],
+        layer: NewBlob,
+        progress: Progress,
     ) -> tuple[Saved, int, Tables]:
         """Run `Saver.save` after the save with the layers `last`.
 
@@ -146,7 +151,7 @@ class Levels:
         """
         if seat.state is None or seat.state.blobs != [*last]:
             seat.state = Saver(self.chunks, source.key, self.each(source.layers), self.each(last))
-        saved = seat.state.save(source, access, hold, check)
+        saved = seat.state.save(source, access, layer.hold, progress.report)
         self._cache_all(seat.state.levels)
         reader = seat.state.reader
         tables = reader.tables if count_inodes(reader.tables) <= _INODES_MAX else {}
@@ -165,3 +170,20 @@ class Levels:
         levels = save_tree(self.chunks, tree, earlier, self.each(others), read, hold)
         self._cache_all(levels)
         return describe(levels, earlier) if levels else Saved((), 0, 0, (), False)
+
+
+@form_of(Levels)
+class _LevelsForm(Form):
+    """Gives each worker a cache of its own."""
+
+    chunks: ChunkStore
+
+    @classmethod
+    def of(cls, levels: Levels) -> Self:
+        return cls(levels.chunks)
+
+    def build(self) -> Levels:
+        return _levels_of_worker(self.chunks)
+
+
+_levels_of_worker = functools.cache(Levels)

@@ -17,6 +17,7 @@ from prism_agent.data.snapshots.snapshot import Snapshot, layers_digest
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.snapshots.tree import PART_BYTES
 from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.jobs import job
 from prism_agent.data.workers.seat import Seat, WorkerLostError
 from prism_contract.image_names import SNAPSHOT, add_owner
 
@@ -113,6 +114,7 @@ class SnapshotMeter:
                 except (OSError, WorkerLostError) as error:
                     logger.warning("cannot measure snapshots", extra={"error": str(error)})
                     continue
+                new.data = data
                 self._by_owner[owner], cpu_s = new, cpu_s + took_s
                 if new.sizes != old.sizes:
                     self._store.content.on_change()
@@ -122,6 +124,7 @@ class SnapshotMeter:
         return self._store.all()[::-1]
 
 
+@job()
 def _measure(chunks: ChunkStore, owner: str, data: _Data) -> tuple[_Measurement, float]:
     began_s, counted = time.thread_time(), set[str]()
 
@@ -135,7 +138,7 @@ def _measure(chunks: ChunkStore, owner: str, data: _Data) -> tuple[_Measurement,
         sizes[add_owner(owner, SNAPSHOT)] = kept_bytes
     contents = {*map(layers_digest, (*data.stacks, *(it.blobs for it in for_quota)))}
     paused = {it.reference: count(it) for it in data.snapshots if it.kind == SNAPSHOT_KIND_PAUSED}
-    return _Measurement(data, sizes, contents, paused), time.thread_time() - began_s
+    return _Measurement(None, sizes, contents, paused), time.thread_time() - began_s
 
 
 def _new_bytes(chunks: ChunkStore, blobs: Iterable[str], counted: set[str]) -> int:

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from prism_agent.data.chunks.blob import INDEX, blake3_digest
+from prism_agent.data.chunks.grants import Id
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.disk import open_top
 from prism_agent.data.disks.disk_copy import check_reserve
@@ -38,7 +39,13 @@ from prism_agent.data.snapshots.tree import (
     memory_bytes_of,
 )
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
-from prism_agent.data.workers.channel import Descriptor, InAgent, later
+from prism_agent.data.workers.grants import Amount
+from prism_agent.data.workers.jobs import (
+    Descriptor,
+    Grant,
+    block_request,
+    request,
+)
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB, SNAPSHOT_LAYERS_MAX
 
@@ -89,27 +96,29 @@ class Saved(NamedTuple):
         has_digests: Whether some files have a `File.digest`.
     """
 
-    layers: tuple[tuple[str, int], ...]
-    data_bytes: int
-    added_bytes: int
-    added_to: tuple[str, ...]
+    layers: tuple[tuple[Id, Amount], ...]
+    data_bytes: Amount
+    added_bytes: Amount
+    added_to: tuple[Id, ...]
     needs_disk: bool
     hole_bytes: int = 0
     file_bytes: int = 0
     has_digests: bool = False
 
 
-class DiskAccess(InAgent):
+class DiskAccess(Grant):
     """Opens and freezes a disk. `marker_directory` is for `recording_freeze`. Methods block."""
 
     def __init__(self, source: SourceDisk, marker_directory: Path) -> None:
         self._path, self._guest, self._markers = source.path, source.guest, marker_directory
 
-    def open(self) -> int:
+    @request
+    def open(self) -> Descriptor:
         """Call `Guest.open_changes`, or mount the disk of a stopped sandbox."""
         guest = self._guest
         return Descriptor(guest.open_changes() if guest else open_top(self._path, is_mounted=False))
 
+    @block_request
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
         """Let the writes of the sandbox wait during the block."""
@@ -398,7 +407,7 @@ class _Draft:
             source_level = next(each for each in self._earlier if name in each.chunks)
             self._chunks.share_chunk(source_level.blob, self.directory, name)
         self._chunks.put_index(self.directory, encoded.listed)
-        later(hold, blob_id := blake3_digest(encoded.listed))
+        hold(blob_id := blake3_digest(encoded.listed))
         self._chunks.keep(self.directory, blob_id)
         sizes[f"{INDEX} {blob_id}"] = len(encoded.listed)
         return Level(blob_id, tree, sizes, _weight(changes), _data_bytes(changes))

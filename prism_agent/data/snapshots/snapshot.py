@@ -5,14 +5,18 @@ import threading
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Self, cast
 
 import msgspec
 
 from prism_agent.data.chunks.blob import blake3_digest
 from prism_agent.data.disks.user import DiskUser
+from prism_agent.data.images.grants import ImageForm
 from prism_agent.data.images.image import Image
-from prism_agent.data.workers.channel import Lent
+from prism_agent.data.workers.jobs import (
+    Form,
+    form_of,
+)
 from prism_contract import errors
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.origins import BY_SANDBOX
@@ -155,11 +159,49 @@ class SourceDisk:
     needed: tuple[bytes, ...] | None = None
     may_omit: bool = False
 
-    def for_worker(self) -> tuple[Any, ...]:
-        """Leave the guest in the agent."""
-        guest = self.guest and Lent(self.guest)
-        rest = self.stop, self.is_of_guest, self.layers, self.key, self.image, self.needed
-        return SourceDisk, (self.path, guest, *rest, self.may_omit)
+
+@form_of(SourceDisk)
+class SourceDiskForm(Form):
+    """A `SourceDisk` for a worker. The guest stays in the agent, behind `DiskAccess`."""
+
+    path: Path
+    has_guest: bool
+    stop: threading.Event
+    is_of_guest: bool
+    layers: tuple[str, ...]
+    key: str
+    image: ImageForm | None
+    needed: tuple[bytes, ...] | None
+    may_omit: bool
+
+    @classmethod
+    def of(cls, disk: SourceDisk) -> Self:
+        """Describe a disk."""
+        return cls(
+            disk.path,
+            disk.guest is not None,
+            disk.stop,
+            disk.is_of_guest,
+            disk.layers,
+            disk.key,
+            ImageForm.of(disk.image) if disk.image else None,
+            disk.needed,
+            disk.may_omit,
+        )
+
+    def build(self) -> SourceDisk:
+        """Return the disk for a job, which can only compare its guest with None."""
+        return SourceDisk(
+            self.path,
+            cast("DiskUser", object()) if self.has_guest else None,
+            self.stop,
+            self.is_of_guest,
+            self.layers,
+            self.key,
+            self.image.build() if self.image else None,
+            self.needed,
+            self.may_omit,
+        )
 
 
 def explain(name: str, error: OSError) -> SnapshotError:

@@ -50,14 +50,20 @@ from prism_agent.data.snapshots.tree import (
     join,
 )
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, need, stay
-from prism_agent.data.workers.channel import Descriptor
+from prism_agent.data.workers.grants import Amount, OpenFile
+from prism_agent.data.workers.jobs import (
+    Descriptor,
+    Grant,
+    job,
+    request,
+)
 from prism_agent.data.workers.seat import Seat
 from prism_agent.linux import loop_device
 from prism_agent.linux.extents import extents
 from prism_agent.linux.libc import check, libc
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import has_root
-from prism_contract.limits import MIB
+from prism_contract.limits import GIB, MIB
 from prism_formats.archive.attributes import is_user_settable
 
 #: A part of a chunk: its offset in the chunk, its offset in the file of the disk, and its size.
@@ -67,6 +73,8 @@ _PASSES: Final = 3
 #: The node's free space shows only what was synced, so the receiver syncs after this much.
 _SYNC_BYTES: Final = 256 * MIB
 _CHUNKS_PER_REQUEST: Final = 32
+#: Maximum size of the index, the manifest and the places of a disk together.
+_LISTS_BYTES_MAX: Final = 1 * GIB
 #: The layers and the image below a disk.
 _Base: TypeAlias = tuple[Levels, Sequence[str], Image | None]
 
@@ -136,17 +144,24 @@ def index_files(
     """
     wait_until_released(disk)
     with _top_of(mount() if mount else Disks.open_existing(disk, 0)) as top:
-        index, parts = Seat(owner).call(_index, lambda: Descriptor(os.dup(top)), base, stop)
+        levels, blobs, image = base or (None, (), None)
+        index, parts = Seat(owner).call(_index, OpenFile(top), levels, blobs, image, stop)
     if mount is None:
         wait_until_released(disk)
     return FilesBlob(disk, index, parts)
 
 
+@job(message_bytes_max=_LISTS_BYTES_MAX)
 def _index(
-    open_top: Callable[[], int], base: _Base | None, stop: threading.Event
+    disk: OpenFile,
+    levels: Levels | None,
+    blobs: Sequence[str],
+    image: Image | None,
+    stop: threading.Event,
 ) -> tuple[bytes, list[bytes]]:
     check_stop = partial(_check_stop, stop)
-    with _top_of(open_top()) as top, Budget(check_stop) as budget:
+    base = None if levels is None else (levels, blobs, image)
+    with _top_of(disk.duplicate()) as top, Budget(check_stop) as budget:
         known = _read(top, check_stop, budget, is_volume=base is None)
         places = _locate(top, _files_in(known), check_stop)
         tree = _volume_tree(known, budget) if base is None else _own_tree(known, base, budget)
@@ -297,24 +312,57 @@ def receive_files(
         (create_empty if disks is None else disks.create)(disk, size_bytes)
         loop_device.mark_new(disk)
         stack.callback(wait_until_released, disk)
-        return Descriptor(Disks.mount(disk))
+        return Disks.mount(disk)
 
     def report(done_bytes: int, total_bytes: int) -> None:
         check_reserve(disk.parent, done_bytes)
         on_progress(done_bytes, total_bytes)
 
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(LANES, "disk-chunks") as lanes:
-        Seat(owner).call(_receive, index, disks is None, fetch, create, report, stop)
+        Seat(owner).call(_receive, index, disks is None, ArrivingDisk(fetch, create, report), stop)
 
 
-def _receive(
-    index: bytes,
-    is_volume: bool,
-    fetch: Callable[[Sequence[int]], Iterable[bytes]],
-    create: Callable[[int, int], int],
-    report: Callable[[int, int], None],
-    stop: threading.Event,
-) -> None:
+class ArrivingDisk(Grant):
+    """Gives a job the chunks of a disk that moves to this node, and the new disk for them."""
+
+    def __init__(
+        self,
+        fetch: Callable[[Sequence[int]], Iterator[bytes]],
+        create: Callable[[int, int], int],
+        report: Callable[[int, int], None],
+    ) -> None:
+        self._fetch = fetch
+        self._create = create
+        self._report = report
+        self._chunks: Iterator[bytes] = iter(())
+
+    @request
+    def fetch(self, numbers: list[Amount]) -> None:
+        """Choose the chunks that `next_chunk` returns. The agent fetches some of them ahead."""
+        self._chunks = self._fetch(numbers)
+
+    @request
+    def next_chunk(self) -> bytes:
+        """Return the next chunk of `fetch`."""
+        return next(self._chunks)
+
+    @request
+    def create(self, data_bytes: Amount, file_count: Amount) -> Descriptor:
+        """Create the disk if the node has space for its files, and return its mount."""
+        return Descriptor(self._create(data_bytes, file_count))
+
+    @request
+    def report(self, done_bytes: Amount, total_bytes: Amount) -> None:
+        """Report how much was written. Raises an OSError if the node's disk is full."""
+        self._report(done_bytes, total_bytes)
+
+
+@job()
+def _receive(index: bytes, is_volume: bool, disk: ArrivingDisk, stop: threading.Event) -> None:
+    def fetch(numbers: Sequence[int]) -> Iterator[bytes]:
+        disk.fetch([*numbers])
+        return (disk.next_chunk() for _ in numbers)
+
     try:
         blob, tree = _read_tree(fetch, index, is_volume=is_volume)
     except ValueError as error:
@@ -323,7 +371,7 @@ def _receive(
     total_bytes = sum(piece.size for file in files.values() for piece in file.pieces)
     stay(total_bytes // DATA_DISCOUNT)
     check_stop, done_bytes = partial(_check_stop, stop), 0
-    with _top_of(create(total_bytes, len(tree) + len(files))) as top:
+    with _top_of(disk.create(total_bytes, len(tree) + len(files))) as top:
         if is_volume:
             os.rmdir(LOST_AND_FOUND, dir_fd=top)
         with _explaining_full():
@@ -333,7 +381,7 @@ def _receive(
                 if (done_bytes := done_bytes + written_bytes) % _SYNC_BYTES < written_bytes:
                     _sync(top)
                 if done_bytes % MIB <= written_bytes or done_bytes == total_bytes:
-                    report(done_bytes, total_bytes)
+                    disk.report(done_bytes, total_bytes)
             set_properties(top, placed)
         # Only a sync reports that a write to the node's own disk has failed.
         _sync(top)

@@ -1,172 +1,139 @@
-"""The connection between the agent and a worker, for one call.
+"""The messages between the agent and a worker, on a stream socket that serves one job.
 
-Arguments and results are pickled: both processes run the same code with the same privileges.
-What cannot be copied stays in the agent, and the worker gets a proxy whose calls run there. These
-are closures, bound methods, partials, generators, events and `InAgent` objects.
-A class can also have a method `for_worker`, which is like `__reduce__`.
+    agent                       worker
+    Start              →
+                       ←        Request, EndBlock or Part      any number of times
+    Result or Failure  →
+                       ←        Result or Failure
+
+A message is its size, and then MessagePack. `jobs.py` has the types of arguments and results.
 """
 
-import io
-import itertools
 import os
-import pickle
 import socket
-import threading
-import time
-from collections.abc import Callable
-from contextvars import ContextVar
-from functools import partial
-from types import FunctionType, GeneratorType, MethodType
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, TypeAlias
 
-#: What a worker sends: a call of a proxy, a part of a stream, or how its function has ended.
-CALL, PART, RESULT, ERROR = range(4)
-#: How often a worker asks whether its call was cancelled.
-_POLL_INTERVAL_S: Final = 0.05
-_HEADER_BYTES: Final = 8
+import msgspec
 
-#: In a worker: the channel of this thread's call, and the objects that it keeps between calls.
-current: Final[ContextVar["Channel"]] = ContextVar("channel")
-kept: Final[dict[int, Any]] = {}
-#: In the agent: unused keys for `kept`.
-keys: Final = itertools.count()
+from prism_agent.data.workers.failures import Failure
+from prism_contract.limits import MIB
+
+#: Maximum size of a worker's message. The changed paths of a step can take half of it.
+MESSAGE_BYTES_MAX: Final = 32 * MIB
+#: The size in front of each message.
+_HEADER_BYTES: Final = 4
+
+
+class Start(msgspec.Struct, array_like=True, tag=True):
+    """Starts a job, which may use `cpu_s` of CPU time."""
+
+    job: str
+    arguments: msgspec.Raw
+    cpu_s: float
+
+
+class Request(msgspec.Struct, array_like=True, tag=True):
+    """Asks the agent for something. `subject` is that of a `Grant`."""
+
+    name: str
+    subject: str
+    arguments: msgspec.Raw
+
+
+class EndBlock(msgspec.Struct, array_like=True, tag=True):
+    """Ends the `with` block that a `block_request` has begun."""
+
+    name: str
+    subject: str
+
+
+class Part(msgspec.Struct, array_like=True, tag=True):
+    """A value that a job has yielded."""
+
+    value: msgspec.Raw
+
+
+class Result(msgspec.Struct, array_like=True, tag=True):
+    """The result of a job or of a request; by default None."""
+
+    value: msgspec.Raw = msgspec.Raw(msgspec.msgpack.encode(None))
+
+
+FromAgent: TypeAlias = Start | Result | Failure
+FromWorker: TypeAlias = Request | EndBlock | Part | Result | Failure
 
 
 class ClosedError(Exception):
-    """The other process has ended, has given up the call, or does not answer."""
+    """The other process has ended, has given up the job, or does not answer."""
 
 
-class InAgent:
-    """Base of the classes whose methods always run in the agent. Workers see no attributes."""
+class ProtocolError(Exception):
+    """A message is too large, has another type than the declared one, or was not granted."""
 
 
-class Lent(NamedTuple):
-    """Arrives in a worker as a proxy of `target`."""
-
-    target: object
-
-
-class Descriptor(int):
-    """A file descriptor that the caller must close. As the result of a proxy, it moves over."""
-
-
-def keep(key: int, make: Callable[..., object], *arguments: object) -> object:
-    """For `for_worker`: return the worker's own instance of an object, such as a cache."""
-    return kept[key] if key in kept else kept.setdefault(key, make(*arguments))
-
-
-def later(call: Callable[..., None], *arguments: object) -> None:
-    """Call a function that cannot fail. The call of a proxy travels with the next message."""
-    if isinstance(call, _Proxy):
-        current.get().deferred.append((call.key, call.method, arguments))
-    else:
-        call(*arguments)
-
-
-class Channel:
-    """One end of a stream socket. Methods block, and raise a ClosedError."""
+class _Channel:
+    """One end of the socket. Methods block, and raise a ClosedError."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
-        #: The objects that have proxies, by `id`. A proxy works in each call that gets its object.
-        self.lent: dict[int, Any] = {}
-        self.deferred: list[tuple[int, str, tuple[object, ...]]] = []
 
-    def send(self, kind: int, value: object) -> None:
-        """Send a message."""
-        _Pickler(data := io.BytesIO(), self.lent).dump((kind, value, self.deferred))
-        self.deferred = []
-        moved = [value] if isinstance(value, Descriptor) else []
-        parts = [data.tell().to_bytes(_HEADER_BYTES), data.getvalue()]
+    def send(self, message: FromAgent | FromWorker, descriptors: Sequence[int] = ()) -> None:
+        """Send a message. The descriptors move to the other process, and are closed here."""
         try:
-            sent = socket.send_fds(self.socket, parts, moved) - _HEADER_BYTES
-            if sent < len(parts[1]):
-                self.socket.sendall(memoryview(parts[1])[sent:])
+            data = msgspec.msgpack.encode(message)
+            parts = [len(data).to_bytes(_HEADER_BYTES), data]
+            sent = socket.send_fds(self.socket, parts, descriptors) - _HEADER_BYTES
+            if sent < len(data):
+                self.socket.sendall(memoryview(data)[sent:])
         except OSError:
             raise ClosedError from None
         finally:
-            for each in moved:
+            for each in descriptors:
                 os.close(each)
 
-    def receive(self) -> tuple[int, Any]:
-        """Return the next message."""
+    def _read(self, size_bytes: int) -> bytearray:
+        data = bytearray(size_bytes)
+        rest = memoryview(data)
         try:
-            header, moved, _, _ = socket.recv_fds(self.socket, _HEADER_BYTES, 1)
-            data = rest = memoryview(bytearray(int.from_bytes(header)))
             while rest and (size := self.socket.recv_into(rest)):
                 rest = rest[size:]
         except OSError:
             raise ClosedError from None
-        if rest or not data:
+        if rest:
             raise ClosedError
-        kind, value, deferred = pickle.loads(data)  # noqa: S301
-        for key, method, arguments in deferred:
-            getattr(self.lent[key], method)(*arguments)
-        return kind, moved[0] if isinstance(value, Descriptor) else value
-
-    def ask(self, kind: int, value: object) -> Any:
-        """Send a message to the agent, and return its result or raise its error."""
-        self.send(kind, value)
-        kind, result = self.receive()
-        if kind == ERROR:
-            raise result
-        return result
+        return data
 
 
-class _Pickler(pickle.Pickler):
-    def __init__(self, file: io.BytesIO, lent: dict[int, Any]) -> None:
-        super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        self._lent = lent
+class ToWorker(_Channel):
+    """The agent's end. It accepts no descriptors: the kernel closes those that a worker sends."""
 
-    def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, type):
-            return NotImplemented
-        if hasattr(value, "for_worker"):
-            return value.for_worker()
-        is_closure = isinstance(value, FunctionType) and "<" in value.__qualname__
-        if not (is_closure or isinstance(value, _LENT_TYPES)):
-            return NotImplemented
-        target = value.target if isinstance(value, Lent) else value
-        self._lent[id(target)] = target
-        return _Event if isinstance(target, threading.Event) else _Proxy, (id(target),)
+    _decoder: "msgspec.msgpack.Decoder[FromWorker]" = msgspec.msgpack.Decoder(FromWorker)
+
+    def receive(self, size_bytes_max: int) -> FromWorker:
+        """Return the next message. Raises a ProtocolError too."""
+        size_bytes = int.from_bytes(self._read(_HEADER_BYTES))
+        if size_bytes > size_bytes_max:
+            raise ProtocolError(f"a message has {size_bytes} bytes")
+        try:
+            return self._decoder.decode(self._read(size_bytes))
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise ProtocolError(str(error)) from None
 
 
-_LENT_TYPES: Final = InAgent, Lent, MethodType, partial, GeneratorType, threading.Event
+class ToAgent(_Channel):
+    """The worker's end."""
 
+    _decoder: "msgspec.msgpack.Decoder[FromAgent]" = msgspec.msgpack.Decoder(FromAgent)
 
-class _Proxy:
-    def __init__(self, key: int, method: str = "__call__") -> None:
-        self.key, self.method = key, method
-
-    def __getattr__(self, method: str) -> Any:
-        return _Proxy(self.key, method)
-
-    def __call__(self, *arguments: object) -> Any:
-        return current.get().ask(CALL, (self.key, self.method, arguments))
-
-    def __iter__(self) -> Any:
-        return iter(_Proxy(self.key, "__next__"), None)
-
-
-class Block(NamedTuple):
-    """A context manager that a proxy has returned. The agent has entered it already."""
-
-    value: object
-    end: Callable[[], None]
-
-    def __enter__(self) -> object:
-        return self.value
-
-    def __exit__(self, *_: object) -> None:
-        self.end()
-
-
-class _Event(_Proxy):
-    def __init__(self, key: int) -> None:
-        super().__init__(key)
-        self._is_set, self._asked_s = False, time.monotonic()
-
-    def is_set(self) -> bool:
-        if not self._is_set and time.monotonic() > self._asked_s + _POLL_INTERVAL_S:
-            self._is_set, self._asked_s = _Proxy(self.key, "is_set")(), time.monotonic()
-        return self._is_set
+    def receive(self) -> tuple[FromAgent, list[int]]:
+        """Return the next message, and the descriptors that came with it."""
+        try:
+            header, descriptors, _, _ = socket.recv_fds(self.socket, _HEADER_BYTES, 1)
+        except OSError:
+            raise ClosedError from None
+        if not header:
+            raise ClosedError
+        for each in descriptors:
+            os.set_inheritable(each, False)
+        return self._decoder.decode(self._read(int.from_bytes(header))), descriptors

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 import logging
 import os
 import select
@@ -10,14 +11,15 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar, TypeVarTuple, cast
+from typing import Any, Final, Self, TypeVar, TypeVarTuple, cast
 
 from google.protobuf.message import Message
 
-from prism_agent.data.workers import allowance, channel, serving
+from prism_agent.data.workers import allowance, channel, jobs, serving
 from prism_agent.data.workers.allowance import NeedsWorkerError, need, run_within
+from prism_agent.data.workers.monitor import Monitor
 from prism_agent.data.workers.parent import Parent
 from prism_agent.linux.project_processes import charged
 from prism_contract.errors import REPEAT, WrongStateError
@@ -33,6 +35,8 @@ _IDLE_S, _SILENT_S = 60.0, 900.0
 _WATCH_INTERVAL_MS: Final = 1000
 #: A stream from the agent itself is in memory as a whole. It counts this many times less.
 _STREAM_DISCOUNT: Final = 4
+#: How much is logged about an invalid message, whose text a worker chooses.
+_DETAIL_LENGTH_MAX: Final = 300
 _Arguments = TypeVarTuple("_Arguments")
 _Result = TypeVar("_Result")
 _Part = TypeVar("_Part", bound=bytes | Message)
@@ -41,8 +45,10 @@ _parent: Final = Parent(serving.__name__)
 #: By project: guards its entries in `_workers`, and their seats. `_locks_lock` guards the table.
 _locks, _locks_lock = weakref.WeakValueDictionary[str, threading.Lock](), threading.Lock()
 _workers: Final[list["_Worker"]] = []
-#: The modules of all functions that were called. The parent imports them once for all workers.
+#: The modules of all jobs that were called. The parent imports them once for all workers.
 _modules: Final = set[str]()
+#: Unused keys of seats.
+_keys: Final = itertools.count()
 
 
 class WorkerLostError(WrongStateError):
@@ -63,28 +69,26 @@ class Seat:
     """
 
     def __init__(self, owner: str, near: "Seat | None" = None) -> None:
-        self.project, self._key = owner.partition(".")[0], next(channel.keys)
+        self.project = owner.partition(".")[0]
+        self.key = next(_keys)
         #: None means the agent.
         self.worker: _Worker | None = near.worker if near else None
         #: For a function that gets the seat as an argument: a cache, which can be None at any call.
         self.state: Any = None
 
-    def for_worker(self) -> tuple[Any, ...]:
-        """Give the worker a seat with a `state` of its own."""
-        return channel.keep, (self._key, Seat, self.project)
-
     def call(self, work: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
-        """Return the result of a function of a module. See `channel.py` for its arguments.
+        """Return the result of a function that is declared as a job (`jobs.py`).
 
         Raises:
-            WorkerLostError: The worker was killed.
+            WorkerLostError: The worker was killed, or has sent an invalid message.
             OSError: The worker has reached a limit, or cannot be started.
         """
+        job = jobs.JOBS[jobs.name_of(work)]
         if self.worker is None:
             with contextlib.suppress(NeedsWorkerError):
                 return _in_agent(partial(work, *arguments))
         try:
-            next(self._in_worker(work, arguments))
+            next(self._in_worker(job, arguments))
         except StopIteration as end:
             return cast("_Result", end.value)
         raise TypeError("use `stream` for a generator")
@@ -102,26 +106,42 @@ class Seat:
                 parts.append(part)
             return parts
 
+        job = jobs.JOBS[jobs.name_of(work)]
         if self.worker is None:
             with contextlib.suppress(NeedsWorkerError):
                 yield from _in_agent(collect)
                 return
-        yield from self._in_worker(work, arguments)
+        yield from self._in_worker(job, arguments)
 
-    def _in_worker(self, work: Callable[..., Any], arguments: object) -> Generator[Any, None, Any]:
+    def _in_worker(self, job: jobs.Job, arguments: Sequence[object]) -> Generator[Any, None, Any]:
         self.state = None
         with _lock_of(self.project):
-            _modules.add(work.__module__)
+            _modules.add(job.function.__module__)
             if self.worker is None or not self.worker.is_usable():
                 self.worker = _choose_worker(self.project)
-            if self._key not in (worker := self.worker).seats:
-                worker.seats.add(self._key)
-                weakref.finalize(self, worker.left.append, self._key)
+            if self.key not in (worker := self.worker).seats:
+                worker.seats.add(self.key)
+                weakref.finalize(self, worker.left.append, self.key)
             worker.calls.add(call := object())
         try:
-            return (yield from worker.exchange(work, arguments))
+            return (yield from worker.exchange(job, arguments))
         finally:
             worker.calls.remove(call)
+
+
+@jobs.form_of(Seat)
+class _SeatForm(jobs.Form):
+    """Gives a worker a seat with a `state` of its own."""
+
+    project: str
+    key: int
+
+    @classmethod
+    def of(cls, seat: Seat) -> Self:
+        return cls(seat.project, seat.key)
+
+    def build(self) -> object:
+        return jobs.kept_seats.setdefault(self.key, Seat(self.project))
 
 
 def _in_agent(work: Callable[[], _Result]) -> _Result:
@@ -149,6 +169,7 @@ class _Worker:
     def __init__(self, project: str) -> None:
         #: The keys of its seats, those of the seats that were dropped, and its running calls.
         self.seats, self.left, self.calls = set[int](), deque[int](), set[object]()
+        self._why_lost: str | None = None
         self._socket, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with other, contextlib.ExitStack() as stack:
             stack.enter_context(self._socket).settimeout(_SILENT_S)
@@ -179,57 +200,29 @@ class _Worker:
                     with contextlib.suppress(OSError):  # it has ended
                         self._socket.send(key.to_bytes(serving.KEY_BYTES))
 
-    def exchange(self, work: object, arguments: object) -> Generator[Any, None, Any]:
-        """Run a call: serve its proxies, yield its parts, and return its result."""
+    def exchange(self, job: jobs.Job, arguments: Sequence[object]) -> Generator[Any, None, Any]:
+        """Run a job: yield its parts, and return its result."""
         own, other = socket.socketpair()
         with other, contextlib.suppress(OSError):  # then the channel is closed too
             socket.send_fds(self._socket, [b"\0"], [other.fileno()])
         own.settimeout(_SILENT_S)
-        link = channel.Channel(own)
-        # `blocks` ends the `with` blocks that a dead worker has left open, such as a freeze.
-        with own, contextlib.ExitStack() as blocks:
+        with own, contextlib.closing(Monitor(own, job)) as monitor:
             try:
-                link.send(channel.CALL, (work, arguments, allowance.WORKER_CPU_S))
-                while (message := link.receive())[0] in (channel.CALL, channel.PART):
-                    if message[0] == channel.CALL:
-                        link.send(*_serve_proxy(link.lent, blocks, *message[1]))
-                    else:
-                        link.send(channel.RESULT, None)
-                        yield message[1]
+                return (yield from monitor.run(arguments))
+            except channel.ProtocolError as error:
+                raise self._lost("sent an invalid message", f"{job.name}: {error}") from None
             except channel.ClosedError:
-                raise self._lost() from None
-            except BaseException:  # the caller keeps its pins until the worker has let go
-                with contextlib.suppress(OSError, channel.ClosedError):
-                    own.shutdown(socket.SHUT_WR)
-                    while link.receive():
-                        pass
-                raise
-            if isinstance(message[1], MemoryError):
+                raise self._lost(None, job.name) from None
+            except MemoryError:
                 self.charge.kill()  # its caches may be half updated
-                raise OSError(errno.E2BIG, "the files take too much memory: remove some")
-        if message[0] == channel.ERROR:
-            try:
-                raise message[1]
-            finally:
-                del message  # a cycle would keep the seat, and so the worker
-        return message[1]
+                raise OSError(errno.E2BIG, "the files take too much memory: remove some") from None
 
-    def _lost(self) -> WorkerLostError:
-        why = "ran out of memory" if self.charge.is_killed else "was killed, or did not answer"
+    def _lost(self, why: str | None, detail: str) -> WorkerLostError:
+        """Kill the worker, and return the error for a job. The first cause counts for all jobs."""
+        guess = "ran out of memory" if self.charge.is_killed else "was killed, or did not answer"
+        self._why_lost = self._why_lost or why or guess
         self.charge.kill()
-        logger.warning("a worker %s", why, extra={"project": self.charge.project})
-        text = f"the node's worker for these files {why}; no data is lost: try again"
+        extra = {"project": self.charge.project, "job": detail[:_DETAIL_LENGTH_MAX]}
+        logger.warning("a worker %s", self._why_lost, extra=extra)
+        text = f"the node's worker for these files {self._why_lost}; no data is lost: try again"
         return WorkerLostError(text, metadata={"retry": REPEAT})
-
-
-def _serve_proxy(
-    lent: dict[int, Any], blocks: contextlib.ExitStack, key: int, method: str, arguments: Any
-) -> tuple[int, object]:
-    try:
-        result = getattr(lent[key], method)(*arguments)
-        if isinstance(result, contextlib.AbstractContextManager):
-            block = blocks.enter_context(contextlib.ExitStack())
-            result = channel.Block(block.enter_context(result), block.close)
-    except Exception as error:  # noqa: BLE001 - raised in the worker
-        return channel.ERROR, error
-    return channel.RESULT, result

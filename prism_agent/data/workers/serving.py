@@ -1,7 +1,7 @@
 """A worker of one project. It runs each call in a thread, so a long call blocks no short one.
 
-Its standard input is a socket. A packet has either the socket of a new call, or the key of an
-object that the worker may forget. The worker ends as soon as the agent closes its end.
+Its standard input is a socket. A packet has either the socket of a new call, or the key of a
+seat that the worker may forget. The worker ends as soon as the agent closes its end.
 """
 
 import contextlib
@@ -14,12 +14,12 @@ import signal
 import socket
 import threading
 import traceback
-from collections.abc import Iterator
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
-from prism_agent.data.workers import channel
+from prism_agent.data.workers import channel, jobs
 from prism_agent.data.workers.allowance import WORKER_MEMORY_BYTES, run_within
+from prism_agent.data.workers.failures import Failure
 from prism_agent.data.workers.parent import make_workers
 
 #: If CPU time is short, the agent gets three times as much as a worker.
@@ -45,28 +45,35 @@ def _serve(_modules: str) -> None:
         if descriptors:
             threading.Thread(target=_answer, args=descriptors, daemon=True).start()
         else:
-            channel.kept.pop(int.from_bytes(key), None)
+            jobs.kept_seats.pop(int.from_bytes(key), None)
 
 
 def _answer(descriptor: int) -> None:
     with socket.socket(fileno=descriptor) as connection, contextlib.suppress(channel.ClosedError):
-        channel.current.set(agent := channel.Channel(connection))
+        link = channel.ToAgent(connection)
+        agent = jobs.Agent(link)
+        jobs.current_agent.set(agent)
         try:
-            work, arguments, cpu_s = agent.receive()[1]
-            result = run_within(math.inf, cpu_s, partial(_run, agent, partial(work, *arguments)))
-            agent.send(channel.RESULT, result)
+            start = cast("channel.Start", link.receive()[0])
+            link.send(run_within(math.inf, start.cpu_s, partial(_run, agent, start)))
         except Exception as error:  # noqa: BLE001 - raised in the agent
             traceback.clear_frames(error.__traceback__)  # frees memory, and closes generators
-            error.add_note("".join(traceback.format_tb(error.__traceback__)))
-            agent.send(channel.ERROR, error)
+            failure = Failure.of(error)
+            failure.is_of_agent = error is agent.last_error
+            link.send(failure)
+        finally:
+            agent.last_error = None  # a cycle would keep the job's memory
 
 
-def _run(agent: channel.Channel, work: partial[object]) -> object:
-    if not isinstance(result := work(), Iterator):
-        return result
+def _run(agent: jobs.Agent, start: channel.Start) -> channel.Result:
+    importlib.import_module(start.job.partition(":")[0])
+    job = jobs.JOBS[start.job]
+    result = job.function(*job.decode_arguments(start.arguments))
+    if not job.is_stream:
+        return channel.Result(jobs.encode(result))
     for part in result:
-        agent.ask(channel.PART, part)
-    return None
+        agent.ask(channel.Part(jobs.encode(part)))
+    return channel.Result()
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ from prism_agent.data.logs.paths import PathReader
 from prism_agent.data.logs.segment import Entry
 from prism_agent.data.logs.steps import parse_step, read_records
 from prism_agent.data.logs.summaries import entries_in, has_unknown_changes
+from prism_agent.data.workers.jobs import job
 from prism_agent.sandboxes.history import texts
 from prism_contract.limits import MIB
 
@@ -24,6 +25,7 @@ _FIELD_BYTES: Final = 5
 _SEARCH_S: Final = 15.0
 
 
+@job()
 def read_page(
     log: LogReader, stream: steps_pb2.StreamRange, page: pb.ListStepsRequest
 ) -> pb.ListStepsResponse:

@@ -17,6 +17,8 @@ from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.saving import DiskAccess
 from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
+from prism_agent.data.workers.grants import Progress
+from prism_agent.data.workers.jobs import job
 from prism_agent.data.workers.seat import Seat, WorkerLostError
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths, list_changed_paths
 
@@ -65,7 +67,7 @@ class Tracking:
 
         def attempt() -> tuple[Changes, ChangedPaths | None]:
             record, paths, self.cache = self.seat.call(
-                _read, self.seat, self._arguments, source, access, below, spec, check
+                _read, self.seat, self._arguments, source, access, *below, spec, Progress(check)
             )
             added_bytes, self._sink.added_bytes = self._sink.added_bytes, 0
             return Changes(record, added_bytes, self.cache.is_cut), paths
@@ -75,24 +77,26 @@ class Tracking:
         return attempt()
 
 
+@job()
 def _read(
     seat: Seat,
     arguments: tuple[Levels, LogReader, ChunkSink, str],
     source: SourceDisk,
     access: DiskAccess | None,
-    below: tuple[Image, Checkpoint],
+    image: Image,
+    checkpoint: Checkpoint,
     spec: sandbox_pb2.SandboxSpec,
-    check: Callable[[int], None],
+    progress: Progress,
 ) -> tuple[StepRecord, ChangedPaths | None, _Cache]:
     tracker: FileTracker = seat.state or FileTracker(*arguments)
-    seat.state, (image, checkpoint) = tracker, below
+    seat.state = tracker
     if count_inodes(tracker.tables) > _INODES_MAX and tracker.is_unchanged(source):
         record, trees = StepRecord(), None
     else:
         # A recovery must not lose a directory, so it returns to the last step without a gap.
         may_omit = spec.on_node_loss != sandbox_pb2.ON_NODE_LOSS_RESTORE
         source = replace(source, image=image, may_omit=may_omit)
-        record, trees = tracker.read(source, access, checkpoint, check)
+        record, trees = tracker.read(source, access, checkpoint, progress.report)
     paths = list_changed_paths(image, spec, trees) if trees else None
     tables = tracker.tables if count_inodes(tracker.tables) <= _INODES_MAX else {}
     memory = tracker.own_bytes, tracker.shared_bytes, id(tracker.shared_tree)

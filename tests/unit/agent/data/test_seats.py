@@ -11,8 +11,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from prism_agent.data.images.worker.process import FairWorkerPool
-from prism_agent.data.workers import allowance, channel
+from prism_agent.data.workers import allowance, jobs
 from prism_agent.data.workers.allowance import need, stay
+from prism_agent.data.workers.grants import Progress
+from prism_agent.data.workers.jobs import (
+    Grant,
+    block_request,
+    job,
+)
 from prism_agent.data.workers.seat import Seat, WorkerLostError
 from prism_agent.linux import project_processes
 from prism_contract.limits import GIB, MIB
@@ -22,40 +28,65 @@ LARGE = 2 * MIB
 pytestmark = pytest.mark.usefixtures("no_workers")
 
 
-def process_for(size_bytes: int, then: Callable[[], object] = int) -> int:
+@job()
+def process_for(size_bytes: int) -> int:
     need(size_bytes)
-    then()
     return os.getpid()
 
 
+@job()
+def report_from_worker(progress: Progress) -> int:
+    need(LARGE)
+    progress.report(0)
+    return os.getpid()
+
+
+@job()
 def spin() -> None:
     while True:
         need()
 
 
+@job()
 def allocate() -> None:
+    need(LARGE)
     bytes(4 * GIB)
 
 
+@job()
 def stay_and_grow() -> int:
     stay(0)
     return process_for(LARGE)
 
 
-def die_in(block: Callable[[], contextlib.AbstractContextManager[object]]) -> None:
+class Lock(Grant):
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+
+    @block_request
+    @contextlib.contextmanager
+    def held(self) -> Iterator[None]:
+        with self.lock:
+            yield
+
+
+@job()
+def die_in(lock: Lock) -> None:
     need(LARGE)
-    with block():
+    with lock.held():
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+@job()
 def count(seat: Seat) -> tuple[int, int]:
     need(LARGE)
     seat.state = (seat.state or 0) + 1
-    return seat.state, len(channel.kept)
+    return seat.state, len(jobs.kept_seats)
 
 
+@job()
 def parts() -> Iterator[bytes]:
-    return (bytes([number]) * MIB for number in range(256))
+    yield from (bytes([number]) * MIB for number in range(256))
 
 
 def test_large_work_runs_in_a_worker_that_its_project_pays_for() -> None:
@@ -68,9 +99,14 @@ def test_large_work_runs_in_a_worker_that_its_project_pays_for() -> None:
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="there is a worker for each core")
 def test_calls_at_the_same_time_use_several_cores_and_do_not_wait_for_each_other() -> None:
-    meet = threading.Barrier(20, timeout=60).wait
+    barrier = threading.Barrier(20, timeout=60)
+
+    @Progress
+    def meet(_: int) -> None:
+        barrier.wait()
+
     with ThreadPoolExecutor(20) as threads:
-        used = {*threads.map(lambda _: Seat("red").call(process_for, LARGE, meet), range(20))}
+        used = {*threads.map(lambda _: Seat("red").call(report_from_worker, meet), range(20))}
     assert 2 <= len(used) <= len(os.sched_getaffinity(0))
 
 
@@ -80,15 +116,15 @@ def test_a_call_that_reaches_a_limit_says_so_and_the_next_one_works(
 ) -> None:
     monkeypatch.setattr(allowance, "WORKER_CPU_S", 0.1)
     with pytest.raises(OSError, match=f"too much {text}"):
-        (seat := Seat("red")).call(process_for, LARGE * (work is allocate), work)
+        (seat := Seat("red")).call(work)
     assert seat.call(process_for, 0) != os.getpid()
 
 
 def test_the_agent_releases_what_a_dead_worker_has_held() -> None:
-    lock = threading.Lock()
+    grant = Lock()
     with pytest.raises(WorkerLostError):
-        Seat("red").call(die_in, lambda: lock)
-    assert not lock.locked()
+        Seat("red").call(die_in, grant)
+    assert not grant.lock.locked()
 
 
 def test_a_worker_keeps_the_state_of_a_seat_until_the_seat_is_dropped() -> None:

@@ -11,6 +11,7 @@ from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.tree import Piece
 from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.jobs import job
 from prism_agent.data.workers.seat import Seat
 from tests.unit.agent.data.chunks.test_disks import Sender
 
@@ -59,6 +60,7 @@ def test_the_removal_of_a_blob_frees_its_damaged_chunks(tmp_path: Path) -> None:
     assert (store.used_bytes, [*tmp_path.glob("*/*/*")]) == (0, [])
 
 
+@job()
 def read(levels: Levels, blob_id: str, piece: Piece, work_bytes: int) -> bytes:
     need(work_bytes)
     return levels.read([blob_id], piece)

@@ -1,0 +1,106 @@
+"""The agent's side of one job in a worker. Like OpenSSH's monitor, it checks each request."""
+
+import contextlib
+import socket
+from collections.abc import Generator, Sequence
+from typing import Any
+
+from prism_agent.data.workers import allowance, channel, jobs
+from prism_agent.data.workers.channel import ClosedError, ProtocolError
+from prism_agent.data.workers.failures import Failure
+
+
+class Monitor:
+    """Runs a job on a connection to a worker. Call `close` after `run`. Methods block."""
+
+    def __init__(self, connection: socket.socket, job: jobs.Job) -> None:
+        self._link = channel.ToWorker(connection)
+        self._job = job
+        self._granted: jobs.Granted = {}
+        #: The open blocks, by the name and the subject of their requests; the latest is last.
+        self._blocks: dict[tuple[str, str], contextlib.ExitStack] = {}
+        #: The error of the last request that has failed.
+        self._last_error: Exception | None = None
+
+    def run(self, arguments: Sequence[object]) -> Generator[Any, None, Any]:
+        """Serve the job's requests, yield its parts, and return its result or raise its error.
+
+        Raises:
+            ClosedError, ProtocolError: The caller must kill the worker.
+        """
+        job = self._job
+        encoded, self._granted = jobs.encode_arguments(arguments)
+        self._link.send(channel.Start(job.name, encoded, allowance.WORKER_CPU_S))
+        try:
+            end = yield from self._serve_until_end()
+        except (ClosedError, ProtocolError):
+            raise
+        except BaseException:
+            self._cancel()
+            raise
+        if isinstance(end, channel.Result):
+            return jobs.decode(end.value, None if job.is_stream else job.result_type)
+        if end.is_of_agent and self._last_error is not None:
+            raise self._last_error
+        raise end.to_error()
+
+    def close(self) -> None:
+        """End the blocks that the worker has left open, such as the freeze of a disk."""
+        self._last_error = None  # a cycle would keep the seat, and so the worker
+        with contextlib.ExitStack() as stack:
+            for block in self._blocks.values():
+                stack.push(block)
+
+    def _serve_until_end(self) -> Generator[Any, None, channel.Result | Failure]:
+        while True:
+            match message := self._link.receive(self._job.message_bytes_max):
+                case channel.Request() | channel.EndBlock():
+                    self._answer(message)
+                case channel.Part():
+                    if not self._job.is_stream:
+                        raise ProtocolError("the job is no stream")
+                    part = jobs.decode(message.value, self._job.result_type)
+                    self._link.send(channel.Result())
+                    yield part
+                case _:
+                    return message
+
+    def _answer(self, message: channel.Request | channel.EndBlock) -> None:
+        try:
+            result = self._serve(message)
+        except ProtocolError:
+            raise
+        except Exception as error:  # noqa: BLE001 - raised in the worker
+            self._last_error = error
+            self._link.send(Failure.of(error))
+            return
+        if isinstance(result, jobs.Descriptor):
+            self._link.send(channel.Result(), [result])
+        else:
+            self._link.send(channel.Result(jobs.encode(result)))
+
+    def _serve(self, message: channel.Request | channel.EndBlock) -> object:
+        key = message.name, message.subject
+        if key not in self._granted:
+            raise ProtocolError(f"the job was not granted {message.name}")
+        if isinstance(message, channel.EndBlock):
+            if key not in self._blocks:
+                raise ProtocolError(f"{message.name} has not begun")
+            self._blocks.pop(key).close()
+            return None
+        if key in self._blocks:
+            raise ProtocolError(f"{message.name} has not ended")
+        kind, method = self._granted[key]
+        result = method(*jobs.decode(message.arguments, kind.arguments_type))
+        if kind.is_block:
+            block = contextlib.ExitStack()
+            result = block.enter_context(result)
+            self._blocks[key] = block
+        return result
+
+    def _cancel(self) -> None:
+        """Let the job's next request fail, and wait for its end. Until then it needs its pins."""
+        with contextlib.suppress(OSError, ClosedError):
+            self._link.socket.shutdown(socket.SHUT_WR)
+            while True:
+                self._link.receive(self._job.message_bytes_max)
