@@ -23,6 +23,7 @@ from prism_agent.data.object_store.folders import FOLDER, StoreSource, read_reco
 from prism_agent.data.snapshots.messages import timestamp
 from prism_agent.data.snapshots.snapshot import key_of
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import split_owner, without_owner
 from prism_contract.limits import AMOUNT_MAX, CHUNK_BYTES_MAX
@@ -34,7 +35,7 @@ _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 _ZSTD_LEVEL: Final = 1
 #: Threads that read and compress chunks. The pool is separate, so that requests from many nodes
 #: cannot use up the agent's other threads.
-_THREADS_MAX: Final = 4
+_THREADS_MAX: Final = pool_size(4)
 #: Maximum chunks in one request, and chunks that one thread reads at a time.
 _CHUNKS_MAX, _BATCH_CHUNKS = 4096, 4
 #: Object store folders whose tables are cached, and chunks in one request to the object store.

@@ -19,6 +19,7 @@ from prism_agent.data.object_store.folders import FOLDER, Record
 from prism_agent.data.object_store.upload import remove_folder, write_folder
 from prism_agent.data.snapshots.snapshot import Snapshot, key_of, layers_digest
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_daemon_base.cancellation import join_thread
 
@@ -26,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 #: Folders that are written or removed at the same time.
-_THREADS_MAX: Final = 4
+_THREADS_MAX: Final = pool_size(4)
 
 
 class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):

@@ -8,7 +8,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Self, TypeVar
+from typing import Final, Self, TypeVar
 
 from google.protobuf.message import Message
 from prism.agent.v1 import steps_pb2
@@ -34,6 +34,7 @@ from prism_agent.data.workers.jobs import (
     job,
 )
 from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
+from prism_agent.linux.node_size import pool_size
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.file_layout import find_layout
 from prism_agent.sandboxes.handle import parse_spec
@@ -49,8 +50,10 @@ from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.objects import STEP_SEPARATOR
 
-#: Maximum calls with open views, on the node and of one project. Each holds trees and mounts.
-_CALLS_MAX, _PROJECT_CALLS_MAX = 128, 16
+#: Maximum calls with open views on the node. Each holds trees and mounts.
+_CALLS_MAX: Final = pool_size(128)
+#: How many of them one project can have.
+_PROJECT_CALLS_MAX: Final = pool_size(16)
 _Result = TypeVar("_Result")
 _Response = TypeVar("_Response", bound=Message | bytes)
 

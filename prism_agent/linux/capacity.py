@@ -8,7 +8,6 @@ the node is protected.
 import contextlib
 import logging
 import os
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -16,8 +15,8 @@ from typing import Final
 import psutil
 from prism.node.v1 import node_pb2
 
-from prism_agent.linux.cgroup_mounts import read_mounts
 from prism_agent.linux.cgroups import Cgroups
+from prism_agent.linux.node_size import MEMORY_BYTES
 from prism_contract.limits import AMOUNT_MAX, GIB, MIB
 from prism_daemon_base.disk_trend import measure_disk
 
@@ -139,38 +138,7 @@ def _shortage(what: str, free: int, reserve: int) -> str | None:
 
 def usable_memory_bytes() -> int:
     """Return the memory that this process can use: the machine's, or less in a container."""
-    mountinfo = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace")
-    own = Path("/proc/self/cgroup").read_text(encoding="utf-8", errors="replace")
-    return min((psutil.virtual_memory().total, *memory_limits(mountinfo, own)))
-
-
-def memory_limits(mountinfo: str, own: str) -> Iterator[int]:
-    """Yield the memory limits of the agent's cgroup and its parents, such as a container's.
-
-    Args:
-        mountinfo: Contents of /proc/self/mountinfo.
-        own: Contents of /proc/self/cgroup.
-    """
-    mounts = read_mounts(mountinfo, own)
-    for line in own.splitlines():
-        _, controllers, path = line.split(":", 2)
-        if not controllers:
-            root, name = mounts.v2, "memory.max"
-        elif "memory" in controllers.split(","):
-            root, name = mounts.v1.get("memory"), "memory.limit_in_bytes"
-        else:
-            continue
-        if root is None:
-            continue
-        # In a container `path` may be the host's path. Then only the root of the mount exists here,
-        # which is the container's own cgroup.
-        group = root / path.lstrip("/")
-        for each in (group, *group.parents):
-            if each.is_relative_to(root) and (each / name).is_file():
-                text = (each / name).read_text(encoding="ascii").strip()
-                # The word `max` means that there is no limit.
-                if text.isdigit():
-                    yield int(text)
+    return min(psutil.virtual_memory().total, MEMORY_BYTES)
 
 
 def measure_total(data_dir: Path) -> node_pb2.ResourceAmounts:

@@ -18,6 +18,7 @@ from prism_agent.api.services import CallerCheck
 from prism_agent.data.disks.freeze import thaw_disks
 from prism_agent.data.disks.network_volumes import open_directory
 from prism_agent.data.object_store.bucket import Bucket
+from prism_agent.linux.node_size import pool_size
 from prism_agent.node.certificate import AgentCertificate
 from prism_agent.node.parts import AgentParts, BuiltParts
 from prism_agent.node.settings import PORT, Settings
@@ -68,7 +69,7 @@ class Agent:
             StartupError: The agent cannot start.
         """
         settings = self._settings
-        threads = ThreadPoolExecutor(limits.THREADS_MAX, "agent")
+        threads = ThreadPoolExecutor(pool_size(limits.THREADS_MAX), "agent")
         asyncio.get_running_loop().set_default_executor(threads)
         bucket = None if settings.object_store is None else Bucket(settings.object_store)
         network_volumes = settings.network_volumes

@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from prism_agent.data.workers import serving
 from prism_client import AsyncPrism, PrismError
 from prism_contract.limits import GIB, KIB, MIB
 from tests.integration.harness import wait_for
@@ -123,6 +124,9 @@ async def test_small_work_starts_no_worker(tmp_path: Path) -> None:
         assert "+20" in await (await sandbox.diff()).patch()
         assert len((await (await sandbox.history())[1].diff()).added) == 20
         assert not workers(cluster.agents["one"])
+        # Their parent is ready, so that a large step need not wait for a new Python.
+        children = psutil.Process(cluster.agents["one"].pid).children()
+        assert any(serving.__name__ in it.cmdline() for it in children)
 
 
 async def kill_held_worker(cluster: Cluster) -> None:

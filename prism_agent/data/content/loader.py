@@ -16,13 +16,16 @@ from prism_agent.data.content.kind import Kind
 from prism_agent.data.content.leases import Lease, Leases
 from prism_agent.data.content.progress import OnProgress, PullProgress
 from prism_agent.data.content.records import Records
+from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import PrismError
 from prism_daemon_base.fairness import SharedSlots
 
 logger = logging.getLogger(__name__)
 
 #: Threads that wait for sources. They are separate, so that the agent's default pool stays free.
-_THREADS_MAX, _PREFETCH_THREADS_MAX = 64, 32
+_THREADS_MAX: Final = pool_size(64)
+#: Threads that fetch data for which nobody waits yet.
+_PREFETCH_THREADS_MAX: Final = pool_size(32)
 #: Chunks in one request. A larger request would delay on-demand reads.
 _CHUNKS_PER_REQUEST, _PREFETCH_CHUNKS_PER_REQUEST = 32, 8
 #: Back-pressure: if a request takes longer than `_SLOW_REQUEST_S`, a node's link is saturated,

@@ -30,6 +30,7 @@ from prism_agent.data.workers.jobs import (
     form_of,
     job,
 )
+from prism_agent.linux.node_size import cache_bytes, pool_size
 from prism_contract.limits import MIB
 
 #: The digest of a chunk, and its `Place`.
@@ -38,8 +39,10 @@ _CHUNK: Final = struct.Struct("<32sIII")
 DELTA_BYTES_MAX, _CHUNKS_MAX = 2 * MANIFEST_BYTES_MAX, 8_000_000
 #: Chunks that a reader keeps decompressed. Many small files share one.
 _CACHED_CHUNKS_MAX: Final = 16
-#: How many trees of steps a process caches, and their total size. The next step is then one delta.
-_CACHED_MAX, _CACHED_BYTES_MAX = 16, 256 * MIB
+#: How many trees of steps a process caches. The next step is then one delta.
+_CACHED_MAX: Final = pool_size(16)
+#: Their total size, which must leave room in a worker for its other caches.
+_CACHED_BYTES_MAX: Final = cache_bytes(256 * MIB, 512 * MIB)
 _Decoded = TypeVar("_Decoded")
 
 

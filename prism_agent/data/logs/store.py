@@ -31,6 +31,7 @@ from prism_agent.data.logs.replica import (
 from prism_agent.data.logs.segment import Place, check_segment
 from prism_agent.data.logs.sending import STORE_THREADS, NodeTarget, Sender, StoreTarget, Target
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
+from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import InvalidArgumentError, NotFoundError, WrongStateError
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.tls import PeerRole
@@ -50,7 +51,7 @@ _RESULT_KEPT_S: Final = 30.0
 #: Number of logs without an order whose indexes stay in memory.
 _CACHED_MAX: Final = 16
 #: Threads that read logs. The lists and searches of one project get half of them.
-READERS_MAX: Final = 16
+READERS_MAX: Final = pool_size(16)
 #: Separate threads, so that a store or a node that hangs delays no read from this node's disk.
 _LOCAL_READERS, _REMOTE_READERS = (ThreadPoolExecutor(READERS_MAX, "log-reader") for _ in range(2))
 #: A copy of a log can take minutes. The leader runs at most 16 such calls at a time.

@@ -9,6 +9,7 @@ import urllib.parse
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
+from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import InvalidArgumentError, StartupError, WrongStateError
 from prism_contract.limits import KIB
 
@@ -17,7 +18,8 @@ _READ_TIMEOUT_S, _WRITE_TIMEOUT_S = 5.0, 30.0
 _READ_ATTEMPTS, _WRITE_ATTEMPTS = 2, 4
 #: Minimum throughput of a read, after a grace period of `_READ_TIMEOUT_S`.
 _BYTES_PER_S_MIN: Final = 64 * KIB
-_CONNECTIONS_MAX: Final = 32
+#: Connections that stay open. Further requests at the same time each need a new one.
+_CONNECTIONS_MAX: Final = pool_size(64)
 #: A bucket, and an optional key prefix.
 _NAME: Final = re.compile(r"[a-z0-9][-.\w]{1,62}(/[-\w][-.\w]{0,62}){0,3}", re.ASCII)
 

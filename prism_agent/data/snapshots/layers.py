@@ -23,11 +23,13 @@ from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.workers.grants import OpenFile, Progress
 from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
+from prism_agent.linux.node_size import cache_bytes
+from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
 
-#: Memory limit for all savers. Eviction is LRU.
-_CACHE_BYTES_MAX: Final = 256 * 1024 * 1024
+#: Memory limit for all savers, which may be in the same worker. Eviction is LRU.
+_CACHE_BYTES_MAX: Final = cache_bytes(256 * MIB, 512 * MIB)
 #: After this time without a save, the layers that only a saver references are removed.
 _SAVER_IDLE_TIMEOUT_S: Final = 600.0
 #: A save gives its turn to the next one after this time, and goes on. So small saves do not queue

@@ -32,14 +32,15 @@ from prism_agent.data.workers.jobs import (
     job,
 )
 from prism_agent.data.workers.seat import Seat
+from prism_agent.linux.node_size import cache_bytes, pool_size
 from prism_contract.limits import MIB
 
 #: With more inodes, the check for an unchanged disk would slow down the saves of a changed one.
 _INODES_MAX: Final = 4096
 #: Layers whose trees stay in memory for the next forks and diffs.
-_LEVELS_MAX: Final = 32
+_LEVELS_MAX: Final = pool_size(32)
 #: Memory limit for the cached trees of one process. Eviction is LRU.
-_CACHE_BYTES_MAX: Final = 256 * MIB
+_CACHE_BYTES_MAX: Final = cache_bytes(256 * MIB, 512 * MIB)
 
 
 class Levels:

@@ -7,14 +7,17 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final, TypeVar
 
+from prism_agent.linux.node_size import cache_bytes
 from prism_contract.limits import GIB, MIB
 
 #: In the agent: the size of a list of files (about 2,000 files), and the CPU time of a call.
 SMALL_BYTES, SMALL_CPU_S = 1 * MIB, 0.1
 #: The data of files counts this many times less than a list, because no Python code loops over it.
 DATA_DISCOUNT: Final = 16
-#: The memory of a worker, which keeps the lists of many sandboxes, and the CPU time of one call.
-WORKER_MEMORY_BYTES, WORKER_CPU_S = 4 * GIB, 3600
+#: The memory of a worker, which keeps the lists of many sandboxes. It grows with its caches.
+WORKER_MEMORY_BYTES: Final = max(4 * GIB, cache_bytes(4 * GIB, 8 * GIB))
+#: The CPU time of one call in a worker.
+WORKER_CPU_S: Final = 3600
 _UNLIMITED: Final = math.inf, math.inf, math.inf
 #: The size that the current call may have, and the `thread_time` at which it must end. That
 #: clock needs a system call, so the third value is the earliest monotonic time of the end.

@@ -4,7 +4,8 @@ Starting a new Python would take 0.1 s or more per worker. So this process impor
 workers need, and forks. It reads no user data. It exits with the agent, or after an idle timeout.
 
 Its standard input is a socket. Each packet has the name of a task, up to three standard descriptors
-for the worker, and a socket to which the worker sends a descriptor of its process.
+for the worker, and a socket to which the worker sends a descriptor of its process. A packet without
+descriptors only prepares for the task.
 """
 
 import atexit
@@ -14,6 +15,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import IO, Final
@@ -42,7 +44,7 @@ def make_workers(run: Callable[[str], object], prepare: Callable[[str], object] 
         if not name:
             return
         prepare(name.decode())
-        if not os.fork():
+        if descriptors and not os.fork():
             try:
                 agent.close()
                 _set_up_descriptors(descriptors)
@@ -70,6 +72,8 @@ class Parent:
     def __init__(self, module: str) -> None:
         self._module, self._lock = module, threading.Lock()
         self._socket: socket.socket | None = None
+        #: The monotonic time before which `prepare` has nothing to do.
+        self._prepared_until_s = 0.0
         atexit.register(self.close)
 
     def fork(self, task: str, descriptors: list[int]) -> IO[bytes]:
@@ -90,6 +94,19 @@ class Parent:
                     return open(process, "rb", buffering=0)
                 self.close()
         raise OSError(errno.EIO, "the node cannot start a worker")
+
+    def prepare(self, task: str) -> None:
+        """Start the process or keep it alive, and do not wait for it. Errors are ignored."""
+        if time.monotonic() < self._prepared_until_s:
+            return
+        self._prepared_until_s = time.monotonic() + _IDLE_TIMEOUT_S / 6
+        with self._lock:
+            for _ in range(2):
+                with suppress(OSError):
+                    self._socket = self._socket or self._start()
+                    self._socket.send(task.encode(), socket.MSG_DONTWAIT)
+                    return
+                self.close()
 
     def close(self) -> None:
         """Let the process end."""

@@ -4,7 +4,6 @@ import contextlib
 import errno
 import itertools
 import logging
-import os
 import select
 import socket
 import threading
@@ -21,14 +20,18 @@ from prism_agent.data.workers import allowance, channel, jobs, serving
 from prism_agent.data.workers.allowance import NeedsWorkerError, need, run_within
 from prism_agent.data.workers.monitor import Monitor
 from prism_agent.data.workers.parent import Parent
+from prism_agent.linux.node_size import CORES, pool_size
 from prism_agent.linux.project_processes import charged
 from prism_contract.errors import REPEAT, WrongStateError
 
 logger = logging.getLogger(__name__)
 
-_CORES: Final = len(os.sched_getaffinity(0))
-#: Calls of one kind that run at a time on the node, and for one project. Further ones wait.
-TURNS_MAX, PROJECT_TURNS_MAX = 32, min(max(_CORES, 4), 16)
+#: Calls of one kind that run at a time on the node. Further ones wait.
+TURNS_MAX: Final = pool_size(32)
+#: The same for one project. Calls also wait for disks, so a small node has more turns than cores.
+PROJECT_TURNS_MAX: Final = min(max(CORES, 4), TURNS_MAX // 2)
+#: A seat stays with its worker, which has one GIL. So a worker with this many seats counts as busy.
+_SEATS_PER_WORKER: Final = 32
 #: A worker without seats ends after the first time. One that is silent in a call for the second
 #: time is killed: the longest silent part of a call is a scan, which has ten minutes.
 _IDLE_S, _SILENT_S = 60.0, 900.0
@@ -144,6 +147,11 @@ class _SeatForm(jobs.Form):
         return jobs.kept_seats.setdefault(self.key, Seat(self.project))
 
 
+def prepare_workers(work: Callable[..., object]) -> None:
+    """Import a job's code ahead, so that a worker starts at once in the next minute. Blocking."""
+    _parent.prepare(work.__module__)
+
+
 def _in_agent(work: Callable[[], _Result]) -> _Result:
     return run_within(allowance.SMALL_BYTES, allowance.SMALL_CPU_S, work)
 
@@ -156,9 +164,10 @@ def _lock_of(project: str) -> threading.Lock:
 def _choose_worker(project: str) -> "_Worker":
     """Return the least busy worker of a project. Add one if all are busy, and a core is left."""
     own = [it for it in _workers.copy() if it.charge.project == project and it.is_usable()]
-    may_add = len(own) < min(_CORES, PROJECT_TURNS_MAX) and len(_workers) < 2 * _CORES
-    if own and not (may_add and all(it.calls for it in own)):
-        return min(own, key=lambda it: len(it.calls))
+    may_add = len(own) < CORES and len(_workers) < 2 * CORES
+    best = min(own, key=_Worker.load, default=None)
+    if best is not None and (best.load() < 1 or not may_add):
+        return best
     _workers.append(worker := _Worker(project))
     return worker
 
@@ -177,6 +186,10 @@ class _Worker:
             self._process = stack.enter_context(_parent.fork(task, [other.fileno()]))
             self.charge = stack.enter_context(charged("worker", project, self._process.fileno()))
             threading.Thread(target=self._watch, args=(stack.pop_all(),), daemon=True).start()
+
+    def load(self) -> float:
+        """Return its running calls, plus an estimate of those that its seats will make."""
+        return len(self.calls) + len(self.seats) / _SEATS_PER_WORKER
 
     def is_usable(self) -> bool:
         return self in _workers and not (self.charge.is_killed or self._has_ended(0))

@@ -12,6 +12,7 @@ import os
 import resource
 import signal
 import socket
+import sys
 import threading
 import traceback
 from functools import partial
@@ -26,6 +27,9 @@ from prism_agent.data.workers.parent import make_workers
 _NICENESS: Final = 5
 #: Trees have no cycles, and each full collection would visit all their directories.
 _GC_THRESHOLDS: Final = 50_000, 20, 100
+#: After each system call, a small job waits this long for the GIL of a large one. With Python's
+#: default of 5 ms, a step of a few hundred calls would take seconds.
+_SWITCH_INTERVAL_S: Final = 0.0003
 KEY_BYTES: Final = 8
 
 
@@ -35,6 +39,7 @@ def _serve(_modules: str) -> None:
     resource.setrlimit(resource.RLIMIT_DATA, (WORKER_MEMORY_BYTES,) * 2)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # it needs the exit status of scans
     os.nice(_NICENESS)
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)
     agent = socket.socket(fileno=0)

@@ -19,7 +19,7 @@ from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.workers.grants import Progress
 from prism_agent.data.workers.jobs import job
-from prism_agent.data.workers.seat import Seat, WorkerLostError
+from prism_agent.data.workers.seat import Seat, WorkerLostError, prepare_workers
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths, list_changed_paths
 
 #: Up to this number of inodes, the agent itself finds out that a step has changed nothing.
@@ -64,6 +64,8 @@ class Tracking:
             return Changes(), None
         self.cache = self.cache._replace(tables={})
         access = None if is_new else DiskAccess(source, self._markers)
+
+        prepare_workers(_read)  # the next step may be large
 
         def attempt() -> tuple[Changes, ChangedPaths | None]:
             record, paths, self.cache = self.seat.call(

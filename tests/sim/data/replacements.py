@@ -68,6 +68,7 @@ def _replacements(
         },
         "prism_agent.": {
             "ThreadPoolExecutor": processes.Threads,
+            "prepare_workers": _do_nothing,
             # The network.
             "open_channel": channels.Channel,
             "Channels": channels.BlockingChannels,

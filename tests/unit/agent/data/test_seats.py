@@ -5,6 +5,8 @@ import contextlib
 import os
 import signal
 import threading
+import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -21,6 +23,7 @@ from prism_agent.data.workers.jobs import (
 )
 from prism_agent.data.workers.seat import Seat, WorkerLostError
 from prism_agent.linux import project_processes
+from prism_agent.linux.node_size import CORES
 from prism_contract.limits import GIB, MIB
 from tests.integration.harness import wait_for
 
@@ -50,7 +53,7 @@ def spin() -> None:
 @job()
 def allocate() -> None:
     need(LARGE)
-    bytes(4 * GIB)
+    bytes(8 * GIB)
 
 
 @job()
@@ -97,7 +100,7 @@ def test_large_work_runs_in_a_worker_that_its_project_pays_for() -> None:
     assert paying == ["blue", "red"]
 
 
-@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="there is a worker for each core")
+@pytest.mark.skipif(CORES < 2, reason="there is a worker for each core")
 def test_calls_at_the_same_time_use_several_cores_and_do_not_wait_for_each_other() -> None:
     barrier = threading.Barrier(20, timeout=60)
 
@@ -107,7 +110,7 @@ def test_calls_at_the_same_time_use_several_cores_and_do_not_wait_for_each_other
 
     with ThreadPoolExecutor(20) as threads:
         used = {*threads.map(lambda _: Seat("red").call(report_from_worker, meet), range(20))}
-    assert 2 <= len(used) <= len(os.sched_getaffinity(0))
+    assert 2 <= len(used) <= CORES
 
 
 @pytest.mark.parametrize(("work", "text"), [(spin, "CPU time"), (allocate, "memory")])
@@ -152,3 +155,36 @@ async def test_a_project_with_many_long_calls_leaves_turns_to_others() -> None:
         has_run = bool(running)
         end.set()
     assert has_run
+
+
+def test_many_seats_spread_over_the_cores_even_if_they_come_one_by_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("prism_agent.data.workers.seat.CORES", 3)
+    seats = [Seat("red") for _ in range(120)]
+    assert [*Counter(it.call(process_for, LARGE) for it in seats).values()] == [40, 40, 40]
+
+
+@job()
+def wait_beside_a_loop() -> float:
+    """Return how much CPU time a loop typically uses until a thread goes on after a system call."""
+    need(LARGE)
+    waits_s = list[float]()
+    rounds = 0
+
+    def make_calls() -> None:
+        while len(waits_s) < 100:
+            began_s = time.process_time()
+            rounds_before = rounds
+            while rounds == rounds_before:
+                time.sleep(0.0001)
+            waits_s.append(time.process_time() - began_s)
+
+    (thread := threading.Thread(target=make_calls)).start()
+    while thread.is_alive():
+        rounds += 1
+    return sorted(waits_s)[25]
+
+
+def test_a_small_job_gets_the_interpreter_of_a_busy_worker_quickly() -> None:
+    assert Seat("red").call(wait_beside_a_loop) < 0.0015

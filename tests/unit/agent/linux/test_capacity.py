@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from prism_agent.linux import capacity
+from prism_agent.linux import capacity, node_size
 from prism_agent.linux.capacity import (
-    memory_limits,
     shortage,
 )
+from prism_agent.linux.node_size import core_limits, memory_limits
 from prism_contract.limits import GIB
 
 
@@ -58,3 +58,27 @@ def test_node_takes_no_new_sandboxes_if_disk_or_memory_are_nearly_full(
     monkeypatch.setattr(capacity.psutil, "disk_usage", lambda _: disk)
     monkeypatch.setattr(capacity.psutil, "virtual_memory", lambda: memory)
     assert shortage(tmp_path, None) == expected
+
+
+def test_a_cpu_quota_limits_the_cores_for_pools(tmp_path: Path) -> None:
+    _write(tmp_path / "v2/cpu.max", "max 100000")
+    _write(tmp_path / "v2/pod/cpu.max", "250000 100000")
+    for group, quota_us in (("v1", "-1"), ("v1/pod", "50000")):
+        _write(tmp_path / group / "cpu.cfs_quota_us", quota_us)
+        _write(tmp_path / group / "cpu.cfs_period_us", "100000")
+    v1 = f"33 32 0:30 / {tmp_path}/v1 rw - cgroup cgroup rw,cpu,cpuacct"
+    v2 = f"34 32 0:31 / {tmp_path}/v2 rw - cgroup2 cgroup2 rw"
+    assert list(core_limits(v2, "0::/pod/agent")) == [3]
+    assert list(core_limits(v1, "5:cpu,cpuacct:/pod\n0::/")) == [1]
+
+
+@pytest.mark.parametrize(
+    ("size", "threads", "cache_bytes"), [(2, 32, 64), (16, 32, 256), (32, 64, 512), (256, 128, 999)]
+)
+def test_pools_follow_the_cores_and_caches_the_memory(
+    monkeypatch: pytest.MonkeyPatch, size: int, threads: int, cache_bytes: int
+) -> None:
+    monkeypatch.setattr(node_size, "CORES", size)
+    monkeypatch.setattr(node_size, "MEMORY_BYTES", size * GIB)
+    assert node_size.pool_size(32) == threads
+    assert node_size.cache_bytes(256, 999) == cache_bytes
