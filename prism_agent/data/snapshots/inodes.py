@@ -4,8 +4,10 @@ The kernel keeps the tables in the page cache of the device, and updates them wi
 this node's kernel has written them. Format: Documentation/filesystems/ext4 in the Linux sources.
 """
 
+import errno
 import os
 import struct
+from array import array
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
@@ -23,6 +25,8 @@ _MAGIC, _META_BG, _64BIT, _METADATA_CSUM = 0xEF53, 0x10, 0x80, 0x400
 _SECONDS_AT, _EXTRA_AT, _WORDS = 3, 33, _INODE_BYTES // 4
 #: Times are compared in parts of this size first.
 _SPAN_BYTES: Final = 1024
+#: Tables are read in parts that fit into the cache of a CPU.
+_READ_INODES: Final = 1024
 
 
 class ChangeTimes(NamedTuple):
@@ -74,12 +78,21 @@ def read_device(device: int, inodes_max: int) -> Tables | None:
     if (total := sum(count for _, _, count in used)) > inodes_max:
         return None
     need(total * _INODE_BYTES // DATA_DISCOUNT)
-    tables = {}
-    for first, offset, count in used:
-        words = memoryview(os.pread(device, count * _INODE_BYTES, offset)).cast("I")
-        seconds, extra = words[_SECONDS_AT::_WORDS], words[_EXTRA_AT::_WORDS]
-        tables[first] = ChangeTimes(seconds.tobytes(), extra.tobytes())
-    return tables
+    buffer = array("I", [0]) * (min(total, _READ_INODES) * _WORDS)
+    return {first: _read_times(device, offset, count, buffer) for first, offset, count in used}
+
+
+def _read_times(device: int, offset: int, count: int, buffer: "array[int]") -> ChangeTimes:
+    seconds = array("I")
+    extra = array("I")
+    for done in range(0, count, _READ_INODES):
+        end = min(count - done, _READ_INODES) * _WORDS
+        part = memoryview(buffer)[:end]
+        if os.preadv(device, [part], offset + done * _INODE_BYTES) != part.nbytes:
+            raise OSError(errno.EIO, "its inode tables cannot be read")
+        seconds += buffer[_SECONDS_AT:end:_WORDS]
+        extra += buffer[_EXTRA_AT:end:_WORDS]
+    return ChangeTimes(seconds.tobytes(), extra.tobytes())
 
 
 def count_inodes(tables: Tables) -> int:
@@ -103,7 +116,9 @@ def changed_inodes(old: Tables, new: Tables) -> dict[int, int]:
 
 def _differences(first: int, now: list[bytes], before: list[bytes]) -> Iterator[tuple[int, int]]:
     arrays = (memoryview(it.ljust(len(now[0]), b"\xff")).cast("I") for it in (*now, *before))
-    for inode, (seconds, extra, *earlier) in enumerate(zip(*arrays, strict=False), first):
-        if [seconds, extra] != earlier:
+    for inode, (seconds, extra, old_seconds, old_extra) in enumerate(
+        zip(*arrays, strict=False), first
+    ):
+        if extra != old_extra or seconds != old_seconds:
             signed = seconds - (seconds >> 31 << 32)
             yield inode, (signed + ((extra & 3) << 32)) * 10**9 + (extra >> 2)

@@ -20,19 +20,19 @@ import os
 import re
 import stat
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
+from msgspec import field
+from msgspec.structs import replace
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.disks.disk_copy import data_ranges
-from prism_agent.data.images.image import Image
 from prism_agent.data.images.merged import overlay_attribute
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.digests import Digester
-from prism_agent.data.snapshots.image_links import ImageLinks
 from prism_agent.data.snapshots.packing import Packer
+from prism_agent.data.snapshots.plain_files import FILE_BYTES_MAX, PATH_BYTES_MAX, PlainFiles
 from prism_agent.data.snapshots.scan import Listing, OpenDisk, Scanner, Status
 from prism_agent.data.snapshots.tree import (
     MOUNTS,
@@ -42,12 +42,8 @@ from prism_agent.data.snapshots.tree import (
     UPPERS,
     WHITEOUT,
     Attributes,
-    Directory,
     File,
     Piece,
-    Tree,
-    below,
-    is_root,
 )
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
 from prism_agent.linux.open_inside import open_deep
@@ -67,7 +63,7 @@ _DATABASE, _PAGE_BYTES = re.compile(rb"SQLite format 3\0|.{16}\xde\xc0\xef\xbe",
 #: A file with a ctime further in the future was written before the clock was set back.
 _FUTURE_TOLERANCE_NS: Final = 10**9
 #: Where overlayfs keeps its copy of each file of a layer that has hard links, and was changed.
-_INDEXES: Final = frozenset(each.replace(b"upper", b"work/index") for each in UPPERS)
+INDEXES: Final = frozenset(each.replace(b"upper", b"work/index") for each in UPPERS)
 _SAVED_PREFIXES: Final = tuple(each + b"/" for each in (*UPPERS, MOUNTS))
 _READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 #: Errors that mean that a program has changed, removed or replaced a file.
@@ -85,12 +81,14 @@ _CHANGED_ERRNOS: Final = frozenset(
     }
 )
 _OFFSET, _PATH = operator.attrgetter("offset"), operator.attrgetter("path")
+_INODE: Final = operator.attrgetter("listing.inode")
+#: `PlainFiles` reads a file once for each name. Installers often link a file from their cache.
+_PLAIN_LINKS_MAX: Final = 2
 #: Times of files, which must fit into 64 bits.
 _TIME_NS_MIN, _TIME_NS_MAX = -(2**63), 2**64 - 1
 
 
-@dataclass(slots=True)
-class _ScannedDirectory:
+class ScannedDirectory(msgspec.Struct, array_like=True, gc=False):
     """A directory on the disk, as a scan pass has read it.
 
     Attributes:
@@ -101,9 +99,6 @@ class _ScannedDirectory:
             directory is opaque.
         replaces: For an overlayfs index directory: the `File.link` of each file's original; 0 means
             that the original is in the image.
-        image_links: For an index directory: finds the originals in the image.
-        merged: Cache for `build_tree`: (name, parent's lower path, own lower path, merged
-            directory).
     """
 
     listing: Listing
@@ -114,17 +109,30 @@ class _ScannedDirectory:
     properties: File = WHITEOUT
     redirect: bytes | None = b""
     replaces: dict[bytes, int] = field(default_factory=dict)
-    image_links: ImageLinks | None = None
-    merged: tuple[bytes, bytes | None, bytes | None, Directory] | None = None
 
     def add(self, name: bytes, file: File) -> None:
+        """Add a file that did not change while it was read."""
         self.files[name] = file
-        if file.digest:
+        if file.target and file.digest:
             self.digested.append(name)
 
 
-#: The scanned directories of a disk by inode, each after its parent.
-DirectoriesByInode = dict[int, _ScannedDirectory]
+#: The scanned directories of a disk by their paths, each after its parent. The results of two
+#: passes share the directories that have not changed.
+ScannedDisk = dict[bytes, ScannedDirectory]
+
+
+class _Unread(NamedTuple):
+    """A directory that a pass must read.
+
+    Attributes:
+        is_queued: Whether the directory is in `PlainFiles`.
+        files: For each new or changed file: its name, its status, and whether it is queued too.
+    """
+
+    read: ScannedDirectory
+    is_queued: bool
+    files: list[tuple[bytes, Status, bool]]
 
 
 class ScanPass:
@@ -157,14 +165,17 @@ class ScanPass:
         deduplicates: bool = False,
         needed: tuple[bytes, ...] | None = None,
     ) -> None:
-        self._is_kept, self._digester = is_kept, Digester(needed and (*needed, *_INDEXES), on_part)
+        self._is_kept, self._digester = is_kept, Digester(needed and (*needed, *INDEXES), on_part)
         self._saved = (b"",) if is_volume else _SAVED_PREFIXES
         # A machine has no index. The node would open the file handles that a made-up one names.
-        self._indexes = _INDEXES if disk.is_on_node and not is_volume else frozenset[bytes]()
+        self._indexes = INDEXES if disk.is_on_node and not is_volume else frozenset[bytes]()
         self._budget, self._is_frozen = budget, is_frozen
         self._disk, self._salt, self._on_part = disk, salt, on_part
         self._uid_offset = owner_in_sandboxes(0)
         self._began_ns = self._unread_bytes = 0
+        self._unread_count = 0
+        self._plain = PlainFiles()
+        self._may_queue = disk.is_on_node and needed is None
 
         def store_chunk(data: bytes) -> bytes:
             on_part()
@@ -175,15 +186,16 @@ class ScanPass:
         self._headers = Packer(store_chunk, is_content_defined=False)
         #: The result of `_read_file` for each file, and the names that the file has.
         self._files: dict[
-            Status, tuple[Attributes, bytes, list[Piece], list[tuple[_ScannedDirectory, bytes]]]
+            Status, tuple[Attributes, bytes, list[Piece], list[tuple[ScannedDirectory, bytes]]]
         ] = {}
-        self._databases = set[Status]()
+        #: The inodes of the files with `File.is_database`.
+        self._databases = set[int]()
         #: Whether the pass was a consistent point-in-time view of the disk.
         self.is_consistent = False
         #: Seconds to wait until each ctime that was too new for this pass is in the past.
         self.wait_s = 0.0
 
-    def read(self, known: DirectoriesByInode, scanner: Scanner) -> DirectoriesByInode:
+    def read(self, known: ScannedDisk, scanner: Scanner) -> ScannedDisk:
         """Read the new and the changed files, and return the updated map of directories.
 
         Raises:
@@ -192,22 +204,49 @@ class ScanPass:
         self._began_ns = self._disk.next_tick()
         self._disk.sync()
         listings, self.is_consistent = scanner.scan(self._disk, self._began_ns, self._budget)
-        found: DirectoriesByInode = {}
-        for listing in sorted(listings, key=_PATH) if self._deduplicates else listings:
-            if (read := known.get(listing.inode)) is not None and read.digested:
-                read = self._without_needed_digests(read, listing.path)
-            if read is not None and read.listing is listing and read.is_whole:
-                self.is_consistent &= listing.inode not in found
-                found[listing.inode] = read
-                continue
+        found, unread = self._compare(known, listings)
+        with self._plain.reading(self._disk.top):
+            for each in unread:
+                self._read_directory(each)
+                self.is_consistent &= each.read.is_whole
+        self._add_files()
+        return found
+
+    def _compare(
+        self, known: ScannedDisk, listings: dict[bytes, Listing]
+    ) -> tuple[ScannedDisk, list[_Unread]]:
+        """Return all directories with their unchanged files, and what is left to read."""
+        stale = [
+            listing
+            for listing, read in zip(listings.values(), map(known.get, listings), strict=True)
+            if read is None or read.listing is not listing or not read.is_whole or read.digested
+        ]
+        found = known.copy()
+        outdated = [known[it.path] for it in stale if it.path in known]
+        if len(listings) - len(stale) + len(outdated) < len(known):
+            outdated += map(found.pop, known.keys() - listings.keys())
+        by_inode = {it.listing.inode: it for it in outdated}
+        unread = list[_Unread]()
+        for listing in sorted(stale, key=_PATH) if self._deduplicates else stale:
             if not ((listing.path + b"/").startswith(self._saved) or listing.path in self._indexes):
                 continue
-            if read is not None and read.is_whole and read.listing.data == listing.data:
-                read.listing = listing  # a directory above it may have a new name
-            else:
-                read = self._read_directory(listing, read)
-            self.is_consistent &= read.is_whole and listing.inode not in found
-            found[listing.inode] = read
+            if (read := by_inode.get(listing.inode)) is not None and read.digested:
+                read = self._without_needed_digests(read, listing.path)
+            if read is None or not read.is_whole or read.listing.data != listing.data:
+                unread.append(self._find_unread(listing, read))
+                read = unread[-1].read
+            elif read.listing.path == listing.path:
+                read.listing = listing  # it is equal, and the next pass compares identities
+            else:  # a directory above it has a new name
+                read = replace(read, listing=listing)
+            found[listing.path] = read
+        # A directory that moves during a scan can be listed twice.
+        if len(set(map(_INODE, found.values()))) < len(found):
+            self.is_consistent = False
+        return found, unread
+
+    def _add_files(self) -> None:
+        """Store the last chunks, and add the files that were read to their directories."""
         self._packer.flush()
         self._headers.flush()
         for status, (attributes, target, pieces, names) in self._files.items():
@@ -215,26 +254,25 @@ class ScanPass:
             if status.links > 1 or names[0][0].listing.path in self._indexes:
                 digest = hashlib.sha256(f"{self._salt} {status.inode}".encode()).digest()
                 link = int.from_bytes(digest[:7]) + 1
-            pieces.sort(key=_OFFSET)
+            if len(pieces) > 1:
+                pieces.sort(key=_OFFSET)
             size = status.size if stat.S_ISREG(status.mode) else 0
-            fields = *self._properties(status), attributes, size, tuple(pieces), target, link
-            file = File(*fields, is_database=status in self._databases)
+            mode, uid, gid, time_ns = self._properties(status)
+            is_database = status.inode in self._databases
+            file = File(
+                mode, uid, gid, time_ns, attributes, size, tuple(pieces), target, link, is_database
+            )
             for read, name in names:
                 read.add(name, file)
-        return found
 
-    def _without_needed_digests(self, read: _ScannedDirectory, path: bytes) -> _ScannedDirectory:
+    def _without_needed_digests(self, read: ScannedDirectory, path: bytes) -> ScannedDirectory:
         needed = {name for name in read.digested if self._digester.is_needed(path, name)}
         files = {name: file for name, file in read.files.items() if name not in needed}
         return replace(read, files=files, is_whole=False) if needed else read
 
-    def _read_directory(
-        self, listing: Listing, earlier: _ScannedDirectory | None
-    ) -> _ScannedDirectory:
-        read, unread = _ScannedDirectory(listing), list[tuple[bytes, Status]]()
-        if listing.path in self._indexes:
-            cached = earlier.image_links if earlier else None
-            read.image_links = cached or ImageLinks(int(listing.path[:1]))
+    def _find_unread(self, listing: Listing, earlier: ScannedDirectory | None) -> _Unread:
+        read = ScannedDirectory(listing)
+        unread = list[tuple[bytes, Status]]()
         before = {} if earlier is None else dict(earlier.listing.entries())
         for name, fields in listing.entries():
             if earlier is not None and before.get(name) == fields and name in earlier.files:
@@ -253,27 +291,97 @@ class ScanPass:
         self._budget.charge(NAME_BYTES * len(unread))
         self._unread_bytes += sum(status.size for _, status in unread)
         need(self._unread_bytes // DATA_DISCOUNT)
+        self._unread_count += 1 + len(unread)
         if not self._is_frozen:  # the writes of a sandbox must not wait for other sandboxes
-            self._budget.wait_for_turn(len(self._files) + len(unread), self._unread_bytes)
-        with _unless_changed():
-            directory = open_deep(
-                self._disk.top, listing.path or b".", os.O_RDONLY | os.O_DIRECTORY
+            self._budget.wait_for_turn(self._unread_count, self._unread_bytes)
+        return self._queue(read, unread)
+
+    def _queue(self, read: ScannedDirectory, files: list[tuple[bytes, Status]]) -> _Unread:
+        """Add a directory and its small files to `PlainFiles`, if they are older than the pass."""
+        path = read.listing.path
+        own = read.listing.status
+        is_ordinary = len(path) <= PATH_BYTES_MAX and path not in self._indexes
+        if not (self._may_queue and is_ordinary and own.changed_ns < self._began_ns):
+            return _Unread(read, False, [(name, status, False) for name, status in files])
+        self._plain.add(path or b".", own)
+        unread = _Unread(read, True, [])
+        for name, status in files:
+            is_queued = (
+                stat.S_ISREG(status.mode)
+                and status.size <= FILE_BYTES_MAX
+                and status.links <= _PLAIN_LINKS_MAX
+                and status.changed_ns < self._began_ns
             )
-            try:
-                failed = [it for it in unread if not self._try_file(read, directory, *it)]
-                own = *self._properties(listing.status), self._attributes(directory)
-                read.properties = File(*own, target=OMITTED * listing.status.is_device)
-                is_opaque = overlay_attribute(directory, "opaque") == b"y"
-                read.redirect = None if is_opaque else overlay_attribute(directory, "redirect")
-                self._budget.charge(len(read.redirect or b""))
-                self._check_unchanged(listing.status, system.fstat(directory))
-                read.is_whole = not failed
-            finally:
+            if is_queued:
+                self._plain.add(name, status)
+            unread.files.append((name, status, is_queued))
+        return unread
+
+    def _read_directory(self, unread: _Unread) -> None:
+        self._on_part()
+        read = unread.read
+        own = read.listing.status
+        read.properties = File(*self._properties(own), target=OMITTED if own.is_device else b"")
+        read.is_whole = True
+        is_plain = unread.is_queued and self._plain.take(0) is not None
+        directory = None
+        try:
+            for name, status, is_queued in unread.files:
+                if is_queued and (data := self._plain.take(status.size)) is not None:
+                    self._add_plain_file(read, name, status, data)
+                    continue
+                directory = self._try_open(read) if directory is None else directory
+                if directory is None or not self._try_file(read, directory, name, status):
+                    read.is_whole = False
+            if not is_plain:
+                directory = self._try_open(read) if directory is None else directory
+                if directory is None or not self._try_attributes(read, directory):
+                    read.is_whole = False
+        finally:
+            if directory is not None:
                 system.close(directory)
-        return read
+
+    def _try_open(self, read: ScannedDirectory) -> int | None:
+        need()
+        with _unless_changed():
+            path = read.listing.path or b"."
+            return open_deep(self._disk.top, path, os.O_RDONLY | os.O_DIRECTORY)
+        return None
+
+    def _try_attributes(self, read: ScannedDirectory, directory: int) -> bool:
+        with _unless_changed():
+            read.properties = replace(read.properties, attributes=self._attributes(directory))
+            is_opaque = overlay_attribute(directory, "opaque") == b"y"
+            read.redirect = None if is_opaque else overlay_attribute(directory, "redirect")
+            self._budget.charge(len(read.redirect or b""))
+            self._check_unchanged(read.listing.status, system.fstat(directory))
+            return True
+        return False
+
+    def _add_plain_file(
+        self, read: ScannedDirectory, name: bytes, status: Status, data: bytes
+    ) -> None:
+        """Store a file with the same result as `_try_file`."""
+        pieces: list[Piece] = []
+        found = self._files.setdefault(status, ((), b"", pieces, []))
+        found[3].append((read, name))
+        if found[2] is not pieces:  # it was read under another name
+            return
+        if data:
+            self._budget.charge(PART_BYTES)
+        if start := self._header_bytes(name, status):
+            self._headers.add(pieces, 0, data[:start])
+        if start < len(data):
+            self._packer.add(pieces, start, data[start:])
+        if not status.size % _PAGE_BYTES and _DATABASE.match(data):
+            self._databases.add(status.inode)
+
+    def _header_bytes(self, name: bytes, status: Status) -> int:
+        has_header = self._deduplicates and name.endswith(b".pyc")
+        return min(status.size, _PYC_HEADER_BYTES) if has_header else 0
 
     def _try_file(
-        self, read: _ScannedDirectory, directory: int, name: bytes, status: Status
+        self, read: ScannedDirectory, directory: int, name: bytes, status: Status
     ) -> bool:
         try:
             if read.listing.path in self._indexes:
@@ -321,15 +429,14 @@ class ScanPass:
             digest = b"" if is_needed else self._digester.digest(source, status.size)
             # A file that is changing is read too: a later pass then stores only the differences.
             if status.size and not digest and system.lseek(source, 0, os.SEEK_HOLE) >= status.size:
-                has_header = self._deduplicates and name.endswith(b".pyc")
-                start = min(status.size, _PYC_HEADER_BYTES) if has_header else 0
+                start = self._header_bytes(name, status)
                 self._read_range(source, 0, start, pieces, self._headers)
                 self._read_range(source, start, status.size, pieces, self._packer)
             elif status.size and not digest:
                 for start, end in data_ranges(source, 0, status.size):
                     self._read_range(source, start, end, pieces, self._packer)
             if not status.size % _PAGE_BYTES and _DATABASE.match(system.pread(source, 20, 0)):
-                self._databases.add(status)
+                self._databases.add(status.inode)
             attributes = self._attributes(source)
             self._check_unchanged(status, system.fstat(source))
         finally:
@@ -365,11 +472,12 @@ class ScanPass:
 
     def _properties(self, status: Status) -> tuple[int, int, int, int]:
         """Return the first fields of a `File`."""
-        time_ns = min(
-            max(status.modified_s * 10**9 + status.modified_ns, _TIME_NS_MIN), _TIME_NS_MAX
-        )
+        time_ns = status.modified_s * 10**9 + status.modified_ns
+        if not _TIME_NS_MIN <= time_ns <= _TIME_NS_MAX:
+            time_ns = _TIME_NS_MIN if time_ns < 0 else _TIME_NS_MAX
         # Without root, a few directories belong to the agent, which has no id in sandboxes.
-        uid, gid = max(0, status.uid - self._uid_offset), max(0, status.gid - self._uid_offset)
+        uid = status.uid - self._uid_offset if status.uid > self._uid_offset else 0
+        gid = status.gid - self._uid_offset if status.gid > self._uid_offset else 0
         return status.mode, uid, gid, time_ns
 
 
@@ -392,96 +500,3 @@ def _unless_changed() -> Iterator[None]:
     except OSError as error:
         if error.errno not in _CHANGED_ERRNOS:
             raise
-
-
-def build_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
-    """Return the files that overlayfs shows for a disk on top of the layers of a snapshot.
-
-    Args:
-        known: The result of a consistent scan pass.
-        base: The tree of these layers; empty if there are none.
-        budget: Is charged for the memory of the tree.
-
-    Raises:
-        OSError: An attribute of overlayfs is invalid, or the tree is too large.
-    """
-    tree, replaced = dict[bytes, Directory](), dict[int, File]()
-    #: By its path: the path in `base` at which overlayfs looks for the lower part of a directory.
-    lower_paths: dict[bytes, bytes | None] = {}
-    for read in known.values():
-        path = read.listing.path
-        if path in _INDEXES:
-            replaced.update((it, read.files[name]) for name, it in read.replaces.items() if it)
-            continue
-        parent, _, name = path.rpartition(b"/")
-        above = lower_paths.get(parent)
-        if read.merged is None or read.merged[:2] != (name, above):
-            lower_path = _lower_path(path, read.redirect, above)
-            lower = base.get(lower_path or b"")
-            origin = lower.origin if lower else _origin_in_image(base, lower_path)
-            read.merged = name, above, lower_path, _merge(read, origin, lower)
-        _, _, lower_path, merged = read.merged
-        lower_paths[path], tree[path] = lower_path, merged
-        budget.charge(len(path) + len(lower_path or b"") + merged.memory_bytes)
-        if lower_path and len(merged.directories) > len(read.directories):
-            for name in merged.directories - read.directories:
-                for each in below(base, lower_path + b"/" + name):
-                    budget.charge(len(path) + len(each) + base[each].memory_bytes)
-                    tree[path + each[len(lower_path) :]] = base[each]
-    for path, directory in tree.items() if replaced else ():
-        if not directory.links.isdisjoint(replaced):
-            files = {name: replaced.get(file.link, file) for name, file in directory.files.items()}
-            tree[path] = msgspec.structs.replace(directory, files=files)
-            budget.charge(max(0, tree[path].memory_bytes - directory.memory_bytes))
-    return tree
-
-
-def with_image_links(
-    tree: Tree, known: DirectoriesByInode, image: Image | None, budget: Budget
-) -> Tree:
-    """Add to a result of `build_tree` the image's files that have changed through another name."""
-    for read in known.values():
-        if read.image_links and not all(read.replaces.values()):
-            entries = {name: read.files[name] for name, it in read.replaces.items() if not it}
-            read.image_links.add_to(tree := dict(tree), entries, image, budget)
-    return tree
-
-
-def _lower_path(path: bytes, redirect: bytes | None, above: bytes | None) -> bytes | None:
-    if path.startswith(MOUNTS):
-        return None
-    if is_root(path):
-        return path
-    if redirect is None:
-        return None
-    old = redirect or path.rpartition(b"/")[2]
-    if old.startswith(b"/"):
-        above, old = path[: len(UPPERS[0])], old[1:]
-    if 0 in old or not {b"", b".", b".."}.isdisjoint(old.split(b"/")):
-        raise OSError(errno.EINVAL, "a directory was renamed from an invalid path")
-    return None if above is None else above + b"/" + old
-
-
-def _origin_in_image(base: Tree, path: bytes | None) -> bytes | None:
-    """Return the image directory that is visible at a path that is missing from `base`."""
-    if path is None:
-        return None
-    if not base:
-        return path[len(UPPERS[0]) + 1 :]
-    names = list[bytes]()
-    while path not in base and not is_root(path):
-        path, _, name = path.rpartition(b"/")
-        names.insert(0, name)
-    if (nearest := base.get(path)) is None:
-        return b"/".join(names)
-    return None if names[0] in nearest.files else nearest.origin_of(b"/".join(names))
-
-
-def _merge(read: _ScannedDirectory, origin: bytes | None, lower: Directory | None) -> Directory:
-    files, directories = read.files, frozenset(read.directories)
-    if lower is not None:
-        lower_files = {name: it for name, it in lower.files.items() if name not in directories}
-        files, directories = lower_files | files, directories | (lower.directories - files.keys())
-    if origin is None and any(file is WHITEOUT for file in read.files.values()):
-        files = {name: file for name, file in files.items() if file is not WHITEOUT}
-    return Directory(read.properties, origin, files, directories)

@@ -5,6 +5,7 @@ import errno
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -19,13 +20,10 @@ from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
 from prism_agent.data.snapshots.guest_disk import open_in_guest
+from prism_agent.data.snapshots.image_links import ImageLinks
 from prism_agent.data.snapshots.inodes import Tables
-from prism_agent.data.snapshots.reading import (
-    DirectoriesByInode,
-    ScanPass,
-    build_tree,
-    with_image_links,
-)
+from prism_agent.data.snapshots.merging import MergedDisk, with_image_links
+from prism_agent.data.snapshots.reading import ScannedDisk, ScanPass
 from prism_agent.data.snapshots.scan import OpenDisk, Scanner
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import (
@@ -263,11 +261,13 @@ class DiskReader:
     """
 
     def __init__(self, key: str, base: Tree, *, deduplicates: bool = False) -> None:
-        self._key, self._base, self._deduplicates = key, base, deduplicates
-        self._known: DirectoriesByInode = {}
+        self._key = key
+        self._deduplicates = deduplicates
+        self._merged = MergedDisk(base)
+        self._image_links: dict[int, ImageLinks] = {}
         self._tree: Tree = {}
         self._scanner = Scanner()
-        #: Whether `_known` is the result of the last scan.
+        #: Whether `_merged` is the result of the last scan.
         self._is_current = False
         #: Approximate memory of the cached scan and its tree; 0 means that nothing was read yet.
         self.memory_bytes = 0
@@ -313,12 +313,15 @@ class DiskReader:
         with Budget(check_stop, is_of_guest=source.is_of_guest) as budget:
             with _open_disk(source, access, check_stop) as disk:
                 known = self._read(source, disk, store, check_stop, budget)
-                disk.check(tree := build_tree(known, self._base, budget), self._tree)
+                merged = self._merged.updated(known, budget)
+                disk.check(tree := merged.tree(budget), self._tree)
                 self._tree = tree
             if self._deduplicates and not source.may_omit:  # a recovery makes a layer of this step
                 _check_layer_size(tree)
-            yield with_image_links(tree, known, source.image, budget)
-        self._known, self._is_current, self.memory_bytes = known, True, budget.used_bytes
+            yield with_image_links(tree, known, source.image, budget, self._image_links)
+        self._merged = merged
+        self._is_current = True
+        self.memory_bytes = budget.used_bytes
 
     def _read(
         self,
@@ -327,9 +330,9 @@ class DiskReader:
         store: Callable[[bytes], bytes],
         check_stop: Callable[[], None],
         budget: Budget,
-    ) -> DirectoriesByInode:
+    ) -> ScannedDisk:
         """Repeat scan passes until one is a consistent point-in-time view of the disk."""
-        known, wait_s = self._known, 0.0
+        known, wait_s = self._merged.known, 0.0
 
         def is_consistent(*, is_frozen: bool = False) -> bool:
             nonlocal known, wait_s
@@ -441,7 +444,7 @@ def _plan(levels: Sequence[Level], tree: Tree) -> tuple[list[Level], list[Change
 
 
 def _check_layer_size(tree: Tree) -> None:
-    if sum(each.data_bytes + each.hole_bytes for each in tree.values()) > _LAYER_BYTES_MAX:
+    if sum(map(attrgetter("size_bytes"), tree.values())) > _LAYER_BYTES_MAX:
         raise OSError(errno.EFBIG, f"they have more than {_LAYER_BYTES_MAX >> 40} TiB with holes")
 
 

@@ -11,7 +11,8 @@ import stat
 import struct
 import subprocess
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -41,6 +42,8 @@ _TIMEOUT_S: Final = 600
 _INODES_PER_FILE, _INODES_MIN = 8, 200_000
 #: A full scan in C is faster if more entries than this, and more than a quarter of all, are stale.
 _RELISTED_MIN: Final = 500
+#: The files of a directory mostly have adjacent inodes, so an index of such ranges is small.
+_RANGE_INODES: Final = 64
 #: Deeper directories are left to the scan in C, which enforces the limits.
 _DEPTH_MAX, _PATH_BYTES_MAX = 64, 4095
 #: Smaller listings are below WEIGHT_MAX of the C scanner, unless they have long symbolic links.
@@ -110,6 +113,47 @@ class Listing(NamedTuple):
         return {it for it in paths if it != b"lost+found" and it.partition(b"/")[2] != b"work/work"}
 
 
+class _Listings:
+    """The directories of a disk, with an index that finds them by the inodes in them."""
+
+    def __init__(self, listings: Iterable[Listing] = ()) -> None:
+        #: Each directory comes after its parent.
+        self.by_path: dict[bytes, Listing] = {}
+        self.size_bytes = 0
+        #: For each range of inodes: the paths of the listings that have one of these inodes.
+        self._by_range = defaultdict[int, set[bytes]](set)
+        for each in listings:
+            self.put(each)
+
+    def put(self, listing: Listing) -> None:
+        if (old := self.by_path.get(listing.path)) is not None:
+            self._remove_from_index(old)
+        self.by_path[listing.path] = listing
+        self.size_bytes += len(listing.data) + len(listing.path)
+        for each in _ranges(listing.inodes()):
+            self._by_range[each].add(listing.path)
+
+    def remove_trees(self, paths: set[bytes]) -> None:
+        while paths:
+            self._remove_from_index(listing := self.by_path.pop(paths.pop()))
+            paths |= listing.children()
+
+    def _remove_from_index(self, listing: Listing) -> None:
+        self.size_bytes -= len(listing.data) + len(listing.path)
+        for each in _ranges(listing.inodes()):
+            self._by_range[each].remove(listing.path)
+
+    def with_inodes(self, inodes: set[int]) -> list[Listing]:
+        """Return the listings that have one of the inodes, each after its parent."""
+        paths = {path for each in _ranges(inodes) for path in self._by_range.get(each, ())}
+        listings = (self.by_path[path] for path in sorted(paths))
+        return [it for it in listings if not inodes.isdisjoint(it.inodes())]
+
+
+def _ranges(inodes: Iterable[int]) -> set[int]:
+    return {inode // _RANGE_INODES for inode in inodes if inode}
+
+
 class OpenDisk:
     """A disk that this node has mounted. `GuestDisk` is the same for a machine. Methods block.
 
@@ -159,8 +203,8 @@ class Scanner:
 
     def __init__(self, *, is_volume: bool = False) -> None:
         self._is_volume = is_volume
-        #: By their paths, each after its parent; empty means that the next scan must list all.
-        self._listings: dict[bytes, Listing] = {}
+        #: Empty means that the next scan must list all.
+        self._listings = _Listings()
         #: The inode change times, read before `_listings` were made.
         self._tables: Tables = {}
         #: Inodes that changed so recently that another write might not change their ctime.
@@ -180,11 +224,11 @@ class Scanner:
     @property
     def tables(self) -> Tables:
         """The argument of `is_unchanged` for the last scan; empty if it would prove nothing."""
-        return self._tables if self._listings and not self._recently_changed else {}
+        return self._tables if self._listings.by_path and not self._recently_changed else {}
 
     def scan(
         self, disk: OpenDisk, began_ns: int, budget: Budget
-    ) -> tuple[Collection[Listing], bool]:
+    ) -> tuple[dict[bytes, Listing], bool]:
         """Return the directories of a disk, each after its parent, and whether all could be read.
 
         Args:
@@ -197,33 +241,35 @@ class Scanner:
         """
         if self._is_volume:
             return self._scan_all(disk, budget, "volume")
-        listings, self._listings = self._listings, {}
+        listings = self._listings
+        self._listings = _Listings()
         tables = read_tables(disk.top, self._inodes_max) if disk.is_on_node else None
         changed = changed_inodes(self._tables, tables or {})
         stale = self._recently_changed.union(changed)
         entries_max = max(_RELISTED_MIN, self._file_count // 4)
-        is_updated = tables and listings and _update(disk.top, listings, stale, entries_max)
-        size_bytes = sum(len(each.data) + len(each.path) for each in listings.values())
-        if tables and is_updated and not (self.may_omit and size_bytes > _LIGHT_BYTES):
-            budget.reuse(size_bytes)
+        is_updated = tables and listings.by_path and _update(disk.top, listings, stale, entries_max)
+        if tables and is_updated and not (self.may_omit and listings.size_bytes > _LIGHT_BYTES):
+            budget.reuse(listings.size_bytes)
         else:
             found, is_whole = self._scan_all(disk, budget, "omit" * self.may_omit)
-            self._file_count = sum(each.length for each in found)
+            self._file_count = sum(each.length for each in found.values())
             if self.is_cut or not (tables and is_whole):
                 return found, is_whole
-            listings = {each.path: each for each in found}
+            listings = _Listings(found.values())
         self._listings, self._tables = listings, tables
         self._recently_changed = {
             inode for inode, time_ns in changed.items() if time_ns >= began_ns
         }
-        return listings.values(), True
+        return listings.by_path, True
 
-    def _scan_all(self, disk: OpenDisk, budget: Budget, option: str) -> tuple[list[Listing], bool]:
+    def _scan_all(
+        self, disk: OpenDisk, budget: Budget, option: str
+    ) -> tuple[dict[bytes, Listing], bool]:
         listings, status = disk.list_all(budget, option)
         self.is_cut = bool(status & CUT)
         if self.is_cut and not self.may_cut:
             raise OSError(errno.E2BIG, "it has directories that are nested too deeply: remove them")
-        return listings, not status & CHANGED
+        return {each.path: each for each in listings}, not status & CHANGED
 
 
 def is_unchanged(path: Path, tables: Tables) -> bool:
@@ -246,27 +292,22 @@ def _wait_for_device(disk: int) -> None:
                 time.sleep(0.001)
 
 
-def _update(disk: int, listings: dict[bytes, Listing], stale: set[int], entries_max: int) -> bool:
+def _update(disk: int, listings: _Listings, stale: set[int], entries_max: int) -> bool:
     """List again the directories with stale inodes. Return False if a full scan is needed."""
-
-    def drop(paths: set[bytes]) -> None:
-        while paths:
-            paths |= listings.pop(paths.pop()).children()
-
     if len(stale) > 2 * entries_max:
         return False
-    known = [it for it in listings.values() if not stale.isdisjoint(it.inodes())] if stale else []
-    for first in known:
-        waiting = [first.path] if listings.get(first.path) is first else []
+    for first in listings.with_inodes(stale):
+        waiting = [first.path] if listings.by_path.get(first.path) is first else []
         while waiting:
             path = waiting.pop()
             is_deep = path.count(b"/") > _DEPTH_MAX or len(path) > _PATH_BYTES_MAX
             if is_deep or (new := _list(disk, path, entries_max)) is None:
                 return False
-            old, listings[path] = listings.get(path), new
+            old = listings.by_path.get(path)
+            listings.put(new)
             before, after = set() if old is None else old.children(), new.children()
             unchanged = before & after if old is not None and old.inode == new.inode else set()
-            drop(before - unchanged)
+            listings.remove_trees(before - unchanged)
             waiting += after - unchanged
             entries_max -= 1 + new.length
     return True

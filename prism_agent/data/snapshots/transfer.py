@@ -6,7 +6,6 @@ are in the file of its disk. So it needs no free space, and nothing stays mounte
 """
 
 import contextlib
-import dataclasses
 import errno
 import os
 import struct
@@ -32,12 +31,8 @@ from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.filling import VOLUME, Placed, create_files, set_properties
 from prism_agent.data.snapshots.levels import Levels
-from prism_agent.data.snapshots.reading import (
-    DirectoriesByInode,
-    ScanPass,
-    build_tree,
-    with_image_links,
-)
+from prism_agent.data.snapshots.merging import build_tree, with_image_links
+from prism_agent.data.snapshots.reading import ScannedDisk, ScanPass
 from prism_agent.data.snapshots.scan import OpenDisk, Scanner
 from prism_agent.data.snapshots.tree import (
     UPPERS,
@@ -174,7 +169,7 @@ def _index(
 
 def _read(
     top: int, check_stop: Callable[[], None], budget: Budget, *, is_volume: bool
-) -> DirectoriesByInode:
+) -> ScannedDisk:
     for _ in range(_PASSES):
         budget.reset()
         scan_pass = ScanPass(
@@ -189,31 +184,28 @@ def _read(
     raise OSError(errno.EBUSY, "its files keep changing")
 
 
-def _files_in(known: DirectoriesByInode) -> Iterator[Placed]:
+def _files_in(known: ScannedDisk) -> Iterator[Placed]:
     for read in known.values():
         yield from (Placed(read.listing.path, name, file) for name, file in read.files.items())
 
 
-def _volume_tree(known: DirectoriesByInode, budget: Budget) -> Tree:
+def _volume_tree(known: ScannedDisk, budget: Budget) -> Tree:
     """Return the files of a volume, with the paths that they would have in a sandbox's root."""
-    for read in known.values():
-        path = read.listing.path
-        read.listing = read.listing._replace(path=UPPERS[0] + (path and b"/" + path))
-    return build_tree(known, {}, budget)
+    moved = {UPPERS[0] + (path and b"/" + path): read for path, read in known.items()}
+    return build_tree(moved, {}, budget)
 
 
-def _own_tree(known: DirectoriesByInode, base: _Base, budget: Budget) -> Tree:
+def _own_tree(known: ScannedDisk, base: _Base, budget: Budget) -> Tree:
     """Return the files that a new disk needs to show the same tree on top of the same layers.
 
     If a sandbox writes to a file of a layer that has hard links, overlayfs shows the new file under
     its other names by an index. That works only on this disk, so the new disk gets all names.
     """
-    fresh = {inode: dataclasses.replace(read) for inode, read in known.items()}
-    own = dict(build_tree(fresh, {}, budget))
+    own = dict(build_tree(known, {}, budget))
     copied = {read.files[name].link for read in known.values() for name in read.replaces}
     budget.reset()
     merged_tree = build_tree(known, Levels.tree(*base[:2]), budget) if copied else {}
-    merged_tree = with_image_links(merged_tree, known, base[2], budget)
+    merged_tree = with_image_links(merged_tree, known, base[2], budget, {})
     for path in (it for it in merged_tree if not copied.isdisjoint(merged_tree[it].links)):
         missing, parent_path = list[bytes](), path
         while parent_path not in own and not is_root(parent_path):

@@ -7,6 +7,8 @@ image `host`, and `mounts` for the directories that the sandbox's own mounts sho
 Trees are immutable. So two trees share the directories in which they are equal.
 """
 
+import itertools
+import operator
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
@@ -24,6 +26,8 @@ MOUNTS: Final = b"mounts"
 #: A file whose holes have at least this size counts as sparse.
 _SPARSE_BYTES: Final = 1024 * 1024
 _KINDS: Final = frozenset({stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK})
+#: No entry of a directory has one of these names.
+_RESERVED_NAMES: Final = frozenset({b"", b".", b".."})
 _ID_MAX: Final = 2**32 - 2
 _DIGEST_BYTES, _NAME_BYTES_MAX = 32, 255
 
@@ -144,6 +148,11 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
         return sum(piece.size for file in self.files.values() for piece in file.pieces)
 
     @cached_property
+    def size_bytes(self) -> int:
+        """Size of its files with their holes."""
+        return sum([file.size for file in self.files.values()])
+
+    @cached_property
     def hole_bytes(self) -> int:
         """Size of the holes in its sparse files."""
         return sum(file.hole_bytes for file in self.files.values())
@@ -151,14 +160,20 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
     @cached_property
     def memory_bytes(self) -> int:
         """The approximate memory. Each hard link counts, as in a manifest."""
-        files = sum(len(name) + file.memory_bytes for name, file in self.files.items())
-        return files + self.properties.memory_bytes + len(self.origin or b"")
+        size = sum(map(len, self.files)) + self.properties.memory_bytes + len(self.origin or b"")
+        for file in self.files.values():
+            if file.attributes or file.target:
+                size += file.memory_bytes
+            else:  # the same without a call, for most files
+                size += NAME_BYTES + PART_BYTES * len(file.pieces)
+        return size
 
     def origin_of(self, name: bytes) -> bytes | None:
         """Return the origin of a directory in it that was neither renamed nor replaced."""
         return None if self.origin is None else join(self.origin, name)
 
 
+_EMPTY: Final = Directory(WHITEOUT, None, {})
 #: The directories by their paths. Each one comes after its parent.
 Tree: TypeAlias = Mapping[bytes, Directory]
 
@@ -208,6 +223,18 @@ def below(tree: Tree, top: bytes) -> Iterator[bytes]:
         waiting += (path + b"/" + name for name in tree[path].directories)
 
 
+def unshared_paths(old: Mapping[bytes, object], new: Mapping[bytes, object]) -> list[bytes]:
+    """Return the paths at which two trees do not have the same object, in the order of `new`.
+
+    The paths that only `old` has come last. No Python code runs for a shared directory.
+    """
+    paths = [*itertools.compress(new, map(operator.is_not, new.values(), map(old.get, new)))]
+    added = [path for path in paths if path not in old]
+    if len(new) - len(added) < len(old):
+        paths += itertools.filterfalse(new.__contains__, old)
+    return paths
+
+
 def changes_between(old: Tree, new: Tree) -> list[Change] | None:
     """Return the layer that turns one tree into a later one of the same sandbox.
 
@@ -217,8 +244,13 @@ def changes_between(old: Tree, new: Tree) -> list[Change] | None:
     """
     changed: dict[bytes, dict[bytes, File]] = {}
     fresh, links = set[bytes](), set[int]()
-    for path, directory in new.items():
-        if (earlier := old.get(path)) is directory and not fresh:
+    waiting = unshared_paths(old, new)[::-1]
+    while waiting:
+        if (path := waiting.pop()) in fresh:
+            continue
+        earlier = old.get(path)
+        if (directory := new.get(path)) is None:
+            links |= old[path].links
             continue
         parent_path, _, name = path.rpartition(b"/")
         if earlier is None or parent_path in fresh or earlier.origin != directory.origin:
@@ -229,6 +261,8 @@ def changes_between(old: Tree, new: Tree) -> list[Change] | None:
                 if is_hidden or directory.origin != new[parent_path].origin_of(name):
                     return None
             fresh.add(path)
+            if earlier is not None:  # it also hides the subdirectories that have not changed
+                waiting += (path + b"/" + each for each in directory.directories)
             changed[path] = directory.files
             links |= directory.links | (earlier.links if earlier else set())
         elif earlier is not directory and earlier != directory:
@@ -236,8 +270,6 @@ def changes_between(old: Tree, new: Tree) -> list[Change] | None:
             links.update(file.link for file in files.values())
             names = (*files, *(directory.directories - earlier.directories))
             links.update(earlier.files.get(each, WHITEOUT).link for each in names)
-    for path in old.keys() - new.keys():
-        links |= old[path].links
     # Hard links work only within a layer, so all names of a file go together.
     for path, directory in new.items() if links - {0} else ():
         if not links.isdisjoint(directory.links):
@@ -293,21 +325,23 @@ def apply(
         if path in children or not (is_root(path) or parent_path in children):
             raise ValueError("a directory is listed twice, or before its parent")
         _check_directory(path, change, is_allowed)
-        if is_new:
+        if is_new and path in tree:
             remove(path)
-        earlier = tree.get(path, Directory(WHITEOUT, None, {}))
-        for replaced in earlier.directories & change.files.keys():
+        earlier = tree.get(path, _EMPTY)
+        children[path] = set(earlier.directories)
+        for replaced in earlier.directories and earlier.directories & change.files.keys():
             remove(path + b"/" + replaced)
+            children[path].remove(replaced)
         files = earlier.files | change.files
-        if change.origin is None:
+        if change.origin is None and WHITEOUT in files.values():
             files = {key: file for key, file in files.items() if file != WHITEOUT}
-        children[path] = {*(earlier.directories - change.files.keys())}
         tree[path] = Directory(change.properties, change.origin, files)
         if not is_root(path):
             tree[parent_path].files.pop(name, None)
             children[parent_path].add(name)
     for path, names in children.items():
-        tree[path] = msgspec.structs.replace(tree[path], directories=frozenset(names))
+        if names:
+            tree[path] = msgspec.structs.replace(tree[path], directories=frozenset(names))
     return tree
 
 
@@ -330,9 +364,11 @@ def _check_directory(
     path: bytes, directory: Directory, is_allowed: Callable[[bytes], bool]
 ) -> None:
     origin = {*directory.origin.split(b"/")} if directory.origin else ()
-    for name in (path.rpartition(b"/")[2], *origin, *directory.files):
-        if name in (b"", b".", b"..") or b"/" in name or 0 in name or len(name) > _NAME_BYTES_MAX:
-            raise ValueError("a file has an invalid name")
+    names = path.rpartition(b"/")[2], *origin, *directory.files
+    text = b"".join(names)
+    is_too_long = len(text) > _NAME_BYTES_MAX and max(map(len, names)) > _NAME_BYTES_MAX
+    if is_too_long or ord("/") in text or 0 in text or not _RESERVED_NAMES.isdisjoint(names):
+        raise ValueError("a file has an invalid name")
     # `_check_file` comes first: the functions of `stat` raise OverflowError for an invalid mode.
     _check_file(directory.properties, is_allowed)
     if not stat.S_ISDIR(directory.properties.mode):
@@ -352,13 +388,15 @@ def _check_file(file: File, is_allowed: Callable[[bytes], bool]) -> None:
         and -(1 << 63) <= file.modified_ns < 1 << 64
         and file.link >= 0
         and (stat.S_ISREG(file.mode) or not file.pieces)
-        and 0 not in file.target
-        and all(is_allowed(name) and 0 not in name for name, _ in file.attributes)
+        and not (file.target and 0 in file.target)
     )
+    for name, _ in file.attributes:
+        is_valid &= is_allowed(name) and 0 not in name
     end = 0
     for piece in file.pieces:
-        is_valid &= piece.offset >= end and len(piece.chunk) == _DIGEST_BYTES
-        is_valid &= 0 <= piece.start < piece.start + piece.size <= piece.chunk_bytes
+        is_in_chunk = 0 <= piece.start < piece.start + piece.size <= piece.chunk_bytes
+        if not is_in_chunk or piece.offset < end or len(piece.chunk) != _DIGEST_BYTES:
+            is_valid = False
         end = piece.offset + piece.size
     if not is_valid or end > file.size:
         raise ValueError("a file has invalid properties")

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from prism_agent.data.snapshots.digests import digest_of
-from prism_agent.data.snapshots.tree import Tree, join
+from prism_agent.data.snapshots.tree import OMITTED, Tree, join, unshared_paths
 from prism_agent.data.views.view import Node, View
 
 
@@ -206,11 +206,8 @@ def find_top(view: View, path: bytes) -> Node | None:
 
 def _changed_directories(old: Tree, new: Tree) -> Iterator[bytes]:
     """Yield the paths of the directories that are not the same in two trees."""
-    yield from old.keys() - new.keys()
-    for path, directory in new.items():
-        earlier = old.get(path)
-        if (earlier is not directory and earlier != directory) or directory.is_omitted:
-            yield path
+    yield from (path for path in unshared_paths(old, new) if old.get(path) != new.get(path))
+    yield from (path for path, it in new.items() if it.properties.target == OMITTED)
 
 
 def _with_parents(paths: Iterable[bytes]) -> set[bytes]:

@@ -53,6 +53,7 @@
 #include "rate.h"
 #include "forward.h"
 #include "requests.h"
+#include "scan/plain_files.h"
 #include "scan/scan.h"
 #include "shared_directory.h"
 #include "start.h"
@@ -278,6 +279,8 @@ int main(int argc, char **argv)
         return wait_to_launch(argc, argv);
     if (argc > 1 && strcmp(argv[1], "scan") == 0)
         return scan(argc > 2 ? argv[2] : "");
+    if (argc == 3 && strcmp(argv[1], "read") == 0)
+        return read_plain_files(atoi(argv[2]));
     if (argc > 1 && strcmp(argv[1], "kill") == 0)
         return kill_programs(argc, argv);
     if (argc > 1 && strcmp(argv[1], "root") == 0)

@@ -51,6 +51,7 @@ def test_a_file_that_cannot_be_read_fails_the_commit(
     upper.mkdir(parents=True)
     for number in range(300):
         (upper / str(number)).write_text(str(number))
+    os.truncate(upper / "250", 20_000)  # `PlainFiles` gives up at a hole, as at an error
 
     def refuse(path: bytes, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
         if path == b"250":
