@@ -3,7 +3,7 @@
 Each round starts new clusters for both sides, which then run the workloads in short turns. So a
 machine whose speed drifts affects both. The value of a round is the mean of its turns.
 
-By default, the other commit is the baseline: the last one that has changed `bench/baseline.txt`.
+By default, the other commit is the baseline, which `bench/baseline.txt` defines.
 """
 
 import contextlib
@@ -11,6 +11,7 @@ import itertools
 import json
 import math
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -137,7 +138,9 @@ def format_table(against: str, table: Sequence[tuple[str, ...]]) -> str:
 
 
 def find_baseline(root: Path) -> str:
-    """Return the commit of the baseline. An id in the file would not survive a rebase."""
+    """Return the baseline's commit. A gain records no id, which would not survive a rebase."""
+    if named := re.search(r"^commit: (\w+)$", (root / _BASELINE).read_text(), re.MULTILINE):
+        return named[1]
     command = ["git", "log", "-1", "--format=%h %p", "--", _BASELINE]
     commit_and_parents = subprocess.check_output(command, cwd=root, text=True).split()
     if len(commit_and_parents) < 2:  # the first commit of a shallow clone adds each file

@@ -72,6 +72,12 @@ def test_the_baseline_is_the_last_commit_that_has_changed_its_file(tmp_path: Pat
         find_baseline(tmp_path / "shallow")
 
 
+def test_the_file_can_name_the_baseline(tmp_path: Path) -> None:
+    (tmp_path / "bench").mkdir()
+    (tmp_path / "bench/baseline.txt").write_text("Heading\n\ncommit: 1234abcd\nThe reason.\n")
+    assert find_baseline(tmp_path) == "1234abcd"
+
+
 def test_one_round_proves_nothing() -> None:
     assert list(lines({("exec", "p50_ms"): [2]}, {("exec", "p50_ms"): [6]})) == [
         ("exec", "p50", "2 ms", "6 ms", "3.00 [0.00–inf]", "within the noise")
