@@ -81,6 +81,16 @@ class LocalTarget(Target):
         return pages * os.sysconf("SC_PAGE_SIZE") / 1e6
 
 
+class NoCluster(Target):
+    """Stands for the clusters that the workloads start themselves."""
+
+    def __init__(self) -> None:
+        pass
+
+    def remove_run(self) -> None:
+        """Do nothing."""
+
+
 class SimulatedAgents:
     """The agents of bench/simulated_agents.py, which all run in one child process."""
 

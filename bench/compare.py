@@ -65,12 +65,17 @@ def compare(commit: str, arguments: Sequence[str], rounds: int, json_file: Path)
                 add_round(results, _run_round(code, arguments, directory / "round.json"))
             json_file.write_text(json.dumps(this, indent=2) + "\n")
             sides.reverse()  # a machine that becomes slower must not favour one side
+    print_side_by_side(commit, other, this)
+    if any(outcome.has_failed for outcome in _outcomes(this).values()):
+        raise typer.Exit(1)
+
+
+def print_side_by_side(commit: str, other: Mapping[str, Any], this: Mapping[str, Any]) -> None:
+    """Print the results of another commit and of this checkout as a table."""
     table = Table("WORKLOAD", "FIGURE", commit, "THIS CHECKOUT", "RATIO", box=None)
     for line in side_by_side(other, this):
         table.add_row(*line)
     console().print(table)
-    if any(outcome.has_failed for outcome in _outcomes(this).values()):
-        raise typer.Exit(1)
 
 
 def _run_round(code: Path, arguments: Sequence[str], file: Path) -> dict[str, Any]:

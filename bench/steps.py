@@ -13,24 +13,20 @@ import gc
 import itertools
 import json
 import os
-import re
+import runpy
 import shutil
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-import urllib.request
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final
 
-import boto3
 import psutil
 import typer
-from botocore.exceptions import BotoCoreError, ClientError
 
 from bench.clusters import LocalTarget
 from bench.compare import checkout
@@ -41,8 +37,6 @@ from prism_client import AsyncSandbox, Prism
 from prism_client.sync.event_loop import run
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
-from tests.object_store import CREDENTIALS
-from tests.ports import free_port
 
 Figures = dict[str, float]
 
@@ -56,63 +50,6 @@ _WORK: Final = {
     "small": "true",
     "large": "for n in $(seq 20); do mkdir $n; base64 /dev/urandom | head -c 1MB | split -b 10kB - $n/; done",  # noqa: E501
 }
-
-
-class _Store(NamedTuple):
-    url: str
-    metrics_url: str
-    pid: int
-
-    def requests(self) -> float:
-        found = re.findall(r"^SeaweedFS_s3_request_total\S* (\S+)", _http(self.metrics_url), re.M)
-        assert found, "SeaweedFS does not count its requests"
-        return sum(map(float, found))
-
-
-def _http(url: str) -> str:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(url, timeout=harness.WAIT_S) as answer:
-        return answer.read().decode()
-
-
-@contextlib.contextmanager
-def _seaweed(directory: Path) -> Iterator[_Store]:
-    """Run SeaweedFS with one bucket on the loopback interface."""
-    servers = ("master", "volume", "filer", "s3")
-    ports = {f"{each}.port{kind}": free_port() for each in servers for kind in ("", ".grpc")}
-    ports["metricsPort"] = free_port()
-    endpoint = f"http://127.0.0.1:{ports['s3.port']}"
-    command = [
-        "weed", "server", "-s3", f"-dir={directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1",
-        "-master.volumeSizeLimitMB=256", "-volume.max=32", "-master.telemetry=false",
-        "-master.peers=none",  # starts without an election
-        "-s3.port.iceberg=0", "-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock",
-        *(f"-{flag}={port}" for flag, port in ports.items()),
-    ]  # fmt: skip
-
-    def has_bucket() -> bool:
-        assert process.poll() is None, f"weed has ended: {log.read_text()[-1000:]}"
-        with contextlib.suppress(OSError, BotoCoreError, ClientError):
-            socket.create_connection(("127.0.0.1", ports["s3.port"])).close()  # boto3 backs off
-            boto3.client("s3", "us-east-1", endpoint_url=endpoint).create_bucket(Bucket="bench")
-            return True
-        return False
-
-    directory.mkdir()
-    log = directory / "log"
-    # The server, boto3 and the agents all take the credentials from the environment.
-    with log.open("wb") as output:
-        process = subprocess.Popen(command, cwd=directory, stdout=output, stderr=output)
-    try:
-        harness.wait_for("SeaweedFS", has_bucket)
-        metrics_url = f"http://127.0.0.1:{ports['metricsPort']}/metrics"
-        yield _Store(f"{endpoint}/bench/prism", metrics_url, process.pid)
-    finally:
-        process.kill()
-        process.wait()
-        for port in ports.values():  # no flag moves these sockets
-            for path in Path("/tmp").glob(f"seaweedfs-*-grpc-{port}.sock"):
-                path.unlink()
 
 
 def _cpu_s(pids: dict[str, list[int]]) -> Figures:
@@ -149,11 +86,11 @@ async def _sync(sandboxes: Sequence[AsyncSandbox]) -> float:
 
 
 def _measure_commands(
-    sandboxes: Sequence[AsyncSandbox], turns: int, pids: dict[str, list[int]], store: _Store | None
+    sandboxes: Sequence[AsyncSandbox], turns: int, pids: dict[str, list[int]], store: Any
 ) -> Figures:
     # The background work that this turn leaves makes up for the work that the last turn leaves.
     run(_send_commands(sandboxes, 1))
-    requests = store.requests() if store else 0
+    requests = store.proxy.counts()["requests"] if store else 0
     began_s, before_s = time.monotonic(), _cpu_s(pids)
     latencies_s = run(_send_commands(sandboxes, turns))
     took_s, after_s = time.monotonic() - began_s, _cpu_s(pids)
@@ -163,7 +100,7 @@ def _measure_commands(
     }
     figures |= {**latencies_ms(latencies_s), "commands_per_s": len(latencies_s) / took_s}
     if store:
-        figures["s3_requests_per_s"] = (store.requests() - requests) / took_s
+        figures["s3_requests_per_s"] = (store.proxy.counts()["requests"] - requests) / took_s
     return figures
 
 
@@ -205,13 +142,15 @@ def _measure(
     directory: Path, count: int, turns: int, has_store: bool, reads: bool
 ) -> dict[str, Figures]:
     """Start a cluster, and return the figures of each mode."""
+    # An import would find the file of the other commit, which may differ or be missing.
+    run_store = runpy.run_path(str(Path(__file__).with_name("object_store.py")))["run_store"]
     with contextlib.ExitStack() as stack:
-        store = stack.enter_context(_seaweed(directory / "store")) if has_store else None
+        store = stack.enter_context(run_store(directory / "store")) if has_store else None
         control = stack.enter_context(harness.cluster(directory / "control", 3, harness.CLOSED))
         api, agents = ",".join(node.api for node in control.nodes), []
         flags = ["--runtime=namespaces", "--on-exit=delete"]
         if store:
-            flags.append(f"--object-store={store.url}")
+            flags.append(f"--object-store={store.proxy.url}")
         for name in _NODES:
             own = f"--name={name}", f"--label=name={name}"
             agents.append(agent := AgentProcess(directory / name, api, *own, *flags))
@@ -262,7 +201,7 @@ def _measure_checkout(code: Path) -> dict[str, Figures]:
     with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
         process = subprocess.Popen(
             [sys.executable, "-P", __file__, *sys.argv[1:], f"--measure-in={directory}"],
-            env={**harness.environment(code), **CREDENTIALS, "XDG_CONFIG_HOME": directory},
+            env={**harness.environment(code), "XDG_CONFIG_HOME": directory},
             cwd=code, stdout=subprocess.PIPE,
         )  # fmt: skip
         try:

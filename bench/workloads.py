@@ -8,6 +8,7 @@ from bench.etcd import ETCD
 from bench.faults import FAULTS, MANY_NODES
 from bench.growth import GROWTH, growing
 from bench.images.run import IMAGES
+from bench.large_steps.cases import LARGE_STEPS
 from bench.machines import MACHINES
 from bench.scale.cluster import LIMITS
 from prism_cli.bench.control_plane import CONTROL_PLANE, FULL_CLUSTER
@@ -23,6 +24,7 @@ PARTS: Final = (
     Part(partial(simulated, 0), ETCD),
     Part(growing, GROWTH),
     IMAGES,
+    LARGE_STEPS,
     MACHINES,
     *LIMITS,
 )

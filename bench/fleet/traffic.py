@@ -11,6 +11,7 @@ from typing import Final
 from bench.clusters import SimulatedAgents
 from bench.fleet.cluster import connect, control_plane
 from bench.fleet.trainer import Trainer
+from bench.object_store import run_proxy
 from prism_cli.bench.episodes import GROUP_SIZE
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
@@ -38,7 +39,8 @@ Traffic = Counter[tuple[str, str]]
 async def _start_real_nodes(
     stack: contextlib.AsyncExitStack, cluster: harness.Cluster, directory: Path
 ) -> None:
-    store = stack.enter_context(run_object_store())
+    moto = stack.enter_context(run_object_store())
+    store = stack.enter_context(run_proxy(moto.url))
     for name in (f"real-node-{it:04d}" for it in range(_NODES)):
         agent = AgentProcess(
             directory / name, ",".join(it.api for it in cluster.nodes), f"--name={name}",

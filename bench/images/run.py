@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from bench.clusters import NoCluster
 from bench.images import cases, content, data_sets, histories, snapshots
 from bench.images.cases import Figures
 from bench.images.lab import Lab, open_lab
@@ -151,16 +152,6 @@ def main() -> None:
 # ── in the process of `make bench` ──
 
 
-class _NoCluster(Target):
-    """Stands for the clusters that the workloads start themselves."""
-
-    def __init__(self) -> None:
-        pass
-
-    def remove_run(self) -> None:
-        """Do nothing."""
-
-
 def _why_not(_: Target) -> str:
     if os.geteuid():
         return "it needs root, to create network namespaces"
@@ -181,7 +172,7 @@ def _run(name: str, _: Target, size: Size) -> Round:
 
 
 IMAGES: Final = Part(
-    lambda _: contextlib.nullcontext(_NoCluster()),
+    lambda _: contextlib.nullcontext(NoCluster()),
     [
         Workload(name, case.summary, partial(_run, name), case.bars, _why_not)
         for name, case in _CASES.items()
