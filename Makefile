@@ -159,6 +159,7 @@ vm: install-dev ## Run all tests of the runtime vm (as root): make vm ACCELERATO
 	  tests/integration/agent/suite tests/integration/agent/runtimes/test_vm*.py tests/security/test_vm.py \
 	  tests/integration/test_saved_*.py tests/integration/test_isolation.py tests/integration/test_privileged.py tests/integration/test_changes.py \
 	  tests/integration/test_mounts.py tests/integration/test_origins.py tests/integration/downloads/test_allowing.py \
+	  tests/integration/test_exact_steps.py::test_a_restore_brings_back_a_large_step \
 	  tests/integration/test_reverse.py::test_a_reverse_forward_streams_and_stays_open
 
 vm-programs: install-dev ## Save and restore a machine with PostgreSQL, Jupyter, Node, gunicorn and tmux: make vm-programs TRIPS=200.

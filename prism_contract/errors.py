@@ -15,7 +15,7 @@ _TEMPORARY: Final = frozenset(
         "DEADLINE_EXCEEDED", "START_TIMEOUT", "WAIT_TIMEOUT", "NOT_LEADER", "NO_LEADER", "STOPPING",
         "OUTCOME_UNKNOWN", "NODE_UNREACHABLE", "REGION_UNREACHABLE", "REGISTRY_UNREACHABLE",
         "IDENTITY_PROVIDER_FAILED", "INPUT_INCOMPLETE", "QUEUE_FULL", "TOO_MANY_CALLS",
-        "SANDBOX_SAVED",
+        "SANDBOX_SAVED", "STEP_PENDING",
     }
 )  # fmt: skip
 
@@ -235,6 +235,12 @@ class SandboxSavedError(NodeUnreachableError):
     """The programs or the files of the sandbox were saved during the call. Repeat the call."""
 
     reason = "SANDBOX_SAVED"
+
+
+class StepPendingError(PrismError):
+    """The node is still storing a step that the call needs. Nothing was done: repeat the call."""
+
+    reason = "STEP_PENDING"
 
 
 class RegionUnreachableError(PrismError):

@@ -47,7 +47,7 @@ class ArchiveService(FileService):
         if first.as_edits and first.keep_owners:
             raise InvalidArgumentError("as_edits: leave out keep_owners", field="as_edits")
         paths = (each.decode(errors="replace") for each in (first.path, first.name) if each)
-        async with self._change(first.sandbox, "", "upload", *paths) as call:
+        async with self._change(context, first.sandbox, "", "upload", *paths) as call:
             user = self._sandboxes.execs(first.sandbox, running=False).default_user()
             tree = await call.write_archive(
                 first.path, first.name, user, keep_owners=first.keep_owners, as_edits=first.as_edits

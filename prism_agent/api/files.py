@@ -14,6 +14,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.guest.files.base import Files, NewFile
 from prism_agent.guest.files.checks import check_attributes, split_path
 from prism_agent.sandboxes.access import SandboxAccess
+from prism_agent.sandboxes.history.histories import or_pending
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.rpc.status import failure_metadata
@@ -43,13 +44,22 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         return self._sandboxes.open_files(request.sandbox, request.user, accepts_stopped=True)
 
     @contextlib.asynccontextmanager
-    async def _change(self, sandbox_id: str, user: str, *step: str) -> AsyncIterator[Files]:
+    async def _change(
+        self, context: _Context, sandbox_id: str, user: str, *step: str
+    ) -> AsyncIterator[Files]:
         """Run a file call that writes. `step` describes it in the history of the sandbox."""
         if (history := self._sandboxes.histories.find(sandbox_id)) is not None:
-            await history.wait_for_files()
+            left_s = context.time_remaining()
+            async with contextlib.nullcontext() if left_s is None else or_pending(left_s / 2):
+                await history.wait_for_files()
         async with self._sandboxes.open_files(sandbox_id, user) as call:
             with contextlib.nullcontext() if history is None else history.file_call(*step):
-                yield call
+                try:
+                    yield call
+                except PrismError:
+                    if history is not None:
+                        await call.end()  # the step must not have the unfinished file
+                    raise
 
     async def ReadFile(
         self, request: sandbox_pb2.ReadFileRequest, context: _Context
@@ -76,7 +86,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         check_attributes(first.attributes)
         modified_ns = _modified_ns(first)
         try:
-            return await self._write_file(first, request_iterator, modified_ns)
+            return await self._write_file(first, request_iterator, modified_ns, context)
         except PrismError as error:
             await send_failure(error, request_iterator, context)
             raise
@@ -86,8 +96,9 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
         first: sandbox_pb2.WriteFileRequest,
         rest: AsyncIterator[sandbox_pb2.WriteFileRequest],
         modified_ns: int | None,
+        context: _Context,
     ) -> sandbox_pb2.FileInfo:
-        async with self._change(first.sandbox, first.user, "write", first.path) as call:
+        async with self._change(context, first.sandbox, first.user, "write", first.path) as call:
             file = await call.create(first.path)
             await _write(file, first)
             mode = first.mode
@@ -124,7 +135,9 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
     ) -> sandbox_pb2.FileInfo:
         """Create a directory."""
         _check_mode(request.mode)
-        async with self._change(request.sandbox, request.user, "mkdir", request.path) as call:
+        async with self._change(
+            context, request.sandbox, request.user, "mkdir", request.path
+        ) as call:
             return await call.make_directory(request.path, request.parents, request.mode)
 
     async def MakeLink(
@@ -137,7 +150,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
                 f"target: use 1 to {limits.PATH_LENGTH_MAX - 1} bytes without NUL", field="target"
             )
         step = "link", request.path, request.target
-        async with self._change(request.sandbox, request.user, *step) as call:
+        async with self._change(context, request.sandbox, request.user, *step) as call:
             return await call.make_link(request.path, request.target)
 
     async def MoveFile(
@@ -145,14 +158,16 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
     ) -> sandbox_pb2.FileInfo:
         """Rename or move a path."""
         step = "move", request.source_path, request.target_path
-        async with self._change(request.sandbox, request.user, *step) as call:
+        async with self._change(context, request.sandbox, request.user, *step) as call:
             return await call.move(request.source_path, request.target_path)
 
     async def RemoveFile(
         self, request: sandbox_pb2.RemoveFileRequest, context: _Context
     ) -> empty_pb2.Empty:
         """Remove a file, or a directory with everything in it if `recursive` is set."""
-        async with self._change(request.sandbox, request.user, "remove", request.path) as call:
+        async with self._change(
+            context, request.sandbox, request.user, "remove", request.path
+        ) as call:
             await call.remove(request.path, request.recursive)
         return empty_pb2.Empty()
 

@@ -10,7 +10,7 @@ from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.images.image import Image
 from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader
-from prism_agent.data.logs.segment import HAS_FILES, Entry, damaged
+from prism_agent.data.logs.segment import HAS_FILES, IS_CUT, Entry, damaged
 from prism_agent.data.logs.steps import Checkpoint, Step, StepTrees
 from prism_agent.data.logs.store import in_thread
 from prism_agent.data.snapshots.saving import Saved
@@ -34,6 +34,14 @@ def read_programs(log: LogReader, wanted: steps_pb2.StepFiles) -> tuple[str, ...
     entries = [it for it in log.entries(wanted.stream) if it.number == number]
     found = map(steps.parse_step, steps.read_records(log, entries[:1]))
     return limit_programs(it for step in found for it in step.programs)
+
+
+def check_whole(log: LogReader, wanted: steps_pb2.StepFiles) -> None:
+    """Raise a SnapshotUnusableError if a start from a step would have other files. Blocking."""
+    sandbox_id, number = parse_step_name(plain_name(wanted.name)) or ("", 0)
+    if any(it.number == number and it.flags & IS_CUT for it in log.entries(wanted.stream)):
+        text = f"step {number} of sandbox {sandbox_id} lacks some directories: use another one"
+        raise SnapshotUnusableError(text, reason="STEP_HAS_GAP")
 
 
 class StepOpener:

@@ -13,7 +13,7 @@ from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 from prism.history.v1 import history_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_agent.api.step_files import StepOpener, read_programs
+from prism_agent.api.step_files import StepOpener, check_whole, read_programs
 from prism_agent.data.logs import drafts, segment, summaries
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import READ_PLACES_MAX
@@ -25,7 +25,7 @@ from prism_agent.data.snapshots.snapshot import Snapshot, explain
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.workers.seat import Seat
-from prism_agent.sandboxes.history.histories import Histories
+from prism_agent.sandboxes.history.histories import Histories, or_pending
 from prism_agent.sandboxes.history.pages import read_page
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.image_names import add_owner, split_owner
@@ -90,7 +90,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         response = steps_pb2.SyncStreamResponse(segments=request.segments)
         if not request.segments:
             recorder.raise_if_recovered()
-            await recorder.wait_until_stored()
+            async with or_pending():
+                await recorder.wait_until_stored()
             response.last_step, response.gap = recorder.last_stored, recorder.gap or ""
             response.segments = recorder.segments
         await self._logs.flush(recorder.stream.log, response.segments, _SYNC_WAIT_S)
@@ -181,6 +182,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         owner = split_owner(request.step.name)[0]
         with _explained(request.step.name), self._store.layers.content.lease() as lease:
             step, image = await self._opener.open(request.step, lease.hold)
+            await in_thread(step.log, check_whole, step.log, request.step)
             programs = await in_thread(step.log, read_programs, step.log, request.step)
             saved = await self._opener.save(step, owner, lease.hold)
             if not isinstance(step.log, LogWriter):  # other nodes get the image from here too

@@ -91,7 +91,7 @@ class SandboxAccess:
         self.is_up, self.wait_until = reporter.is_up, reporter.wait_until
         self._failed_reads = failed_reads
         self._stopped = stopped
-        self.wait_for_server = Readiness(state, failed_reads, self.execs, self._new_forward).wait
+        self._readiness = Readiness(state, failed_reads, self.execs, self._new_forward)
 
     # ── execs, files and ports ──
 
@@ -117,6 +117,12 @@ class SandboxAccess:
         will never arrive cancels this call.
         """
         await self.wait_until(sandbox_id, lambda: self.is_up(sandbox_id))
+
+    async def wait_for_server(self, sandbox_id: str, request_id: str | None = None) -> None:
+        """Call `Readiness.wait`. The start command and the check that it runs can change files."""
+        if (handle := self._state.handles.get(sandbox_id)) and handle.record.awaits_ready:
+            await self.histories.wait_for_files(sandbox_id)
+        await self._readiness.wait(sandbox_id, request_id)
 
     @contextlib.asynccontextmanager
     async def open_files(

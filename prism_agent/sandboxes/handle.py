@@ -29,9 +29,12 @@ def parse_spec(data: bytes) -> sandbox_pb2.SandboxSpec:
 class GracePeriod:
     """The time in which the programs of a sandbox can shut down gracefully."""
 
+    length_s: float
     #: Loop time at which the remaining processes are killed.
     kill_at_s: float
-    #: Set when `kill_at_s` changes.
+    #: False while the stop waits for the files of a step. That time does not count.
+    has_begun: bool = True
+    #: Set when `length_s` or `kill_at_s` changes.
     shortened: asyncio.Event = field(default_factory=asyncio.Event)
 
 

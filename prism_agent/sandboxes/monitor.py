@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 
 from prism_agent import limits
 from prism_agent.reconciler.model import LEASE_EXPIRED, Phase
@@ -21,7 +22,10 @@ logger = logging.getLogger(__name__)
 class SandboxMonitor:
     """Runs one task for each sandbox that has processes."""
 
-    def __init__(self, state: AgentState, leases: Leases) -> None:
+    def __init__(
+        self, state: AgentState, leases: Leases, on_crash: Callable[[str], Awaitable[None]]
+    ) -> None:
+        self._on_crash = on_crash
         self._state = state
         self._leases = leases
 
@@ -46,6 +50,7 @@ class SandboxMonitor:
             end_reason, out_of_memory = (LEASE_EXPIRED, "the lease of its node has expired"), False
             self._state.perform(self._state.reconciler.lease_expired())
         async with handle.disk, handle.guest_lock:
+            await self._on_crash(record.sandbox_id)
             handle.execs.mark_ended(out_of_memory)
             await handle.connections.close()
             usage.count_end(self._state, handle)

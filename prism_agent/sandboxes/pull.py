@@ -19,7 +19,7 @@ from prism_agent.errors import StartError
 from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.causes import DATA_UNAVAILABLE
-from prism_contract.errors import REPEAT, PrismError
+from prism_contract.errors import REPEAT, PrismError, StepPendingError
 from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_contract.names import HOST_IMAGE
 from prism_daemon_base import tracing
@@ -47,7 +47,8 @@ async def despite_outages(
         try:
             return await pull()
         except PrismError as error:
-            end_s = min(end_s, clock() + _OUTAGE_S)
+            if error.reason != StepPendingError.reason:
+                end_s = min(end_s, clock() + _OUTAGE_S)
             if error.retry != REPEAT or error.reason in _OUTSIDE or clock() >= end_s:
                 raise
             on_outage(error)

@@ -112,6 +112,8 @@ class StartHandler:
     async def _run(self, handle: SandboxHandle, at_end: ExitStack) -> bool:
         """Start the processes of a sandbox. Return False if it must wait for its image first."""
         state, record = self._state, handle.record
+        await self._histories.wait_for_files(record.sandbox_id)  # of steps before a failure
+        record.has_lost_writes = False
         if (write_failure := state.journal.failure(record.sandbox_id)) is not None:
             raise write_failure
         handle.start_position = state.journal.position

@@ -20,6 +20,9 @@ from prism_agent.sandboxes.state import AgentState, log_warning
 
 #: The fraction of the grace period in which only the image's command is asked to stop.
 _MAIN_SHARE: Final = 0.8
+#: How long SIGTERM waits for the files of a step, which then becomes a gap. A virtual machine can
+#: be slow on purpose, and must not hold up a preemption.
+_FILES_WAIT_S: Final = 300.0
 
 
 class StopHandler:
@@ -43,9 +46,15 @@ class StopHandler:
         if handle is None:
             return
         # Set now and not in `_stop`: a `ShortenGrace` may follow before that runs.
-        grace = handle.grace = GracePeriod(asyncio.get_running_loop().time() + action.grace_s)
-        # The processes cannot end while they wait for their disk.
-        handle.disk.interrupt_copy()
+        now_s = asyncio.get_running_loop().time()
+        grace = handle.grace = GracePeriod(action.grace_s, now_s + action.grace_s)
+        history = self._histories.find(action.sandbox_id)
+        if history and grace.length_s and handle.running and history.has_unread_files():
+            grace.has_begun = False
+            grace.kill_at_s = now_s if history.is_abandoned else now_s + _FILES_WAIT_S
+        else:
+            # The processes cannot end while they wait for their disk.
+            handle.disk.interrupt_copy()
         delete = isinstance(action, Delete)
         if not delete:
             self._reporter.report(action.sandbox_id)
@@ -56,7 +65,9 @@ class StopHandler:
         handle = self._state.handles.get(action.sandbox_id)
         if handle is not None and (grace := handle.grace) is not None:
             deadline = asyncio.get_running_loop().time() + action.grace_s
-            grace.kill_at_s = min(grace.kill_at_s, deadline)
+            grace.length_s = min(grace.length_s, action.grace_s)
+            if grace.has_begun or not grace.length_s:
+                grace.kill_at_s = min(grace.kill_at_s, deadline)
             grace.shortened.set()
 
     async def _stop(self, handle: SandboxHandle, grace: GracePeriod, delete: bool) -> None:
@@ -65,6 +76,9 @@ class StopHandler:
         Retry until no process runs, and for a delete no file is left.
         """
         state = self._state
+        history = self._histories.find(handle.record.sandbox_id)
+        if history is not None and not grace.has_begun:
+            await self._wait_for_files(history, grace)
         if handle.running is None:
             await handle.connections.close()  # calls that read its files while it was stopped
         if handle.disk.is_copied or handle.running is None:
@@ -78,7 +92,6 @@ class StopHandler:
             # The task uses the guest, which `_terminate` closes.
             await asyncio.wait({monitor_task})
         runtime = state.runtimes.get(handle.record.runtime)
-        history = self._histories.find(handle.record.sandbox_id)
         if not delete and handle.running is not None:
             # A stopped sandbox pays for its disk, which can be measured only while it runs.
             usage.count_now(state, handle)
@@ -91,6 +104,8 @@ class StopHandler:
                     end = runtime.delete if delete and not history else runtime.kill
                     async with handle.disk if history else nullcontext():  # a step may be read
                         await end(handle.record)
+                if history is not None and handle.record.has_lost_writes:
+                    history.give_up_files("the machine was killed before it had written its disk")
                 handle.has_processes = False
                 if handle.record.has_memory and (history or not delete):
                     disk = state.journal.directory(handle.record.sandbox_id) / DISK
@@ -115,6 +130,16 @@ class StopHandler:
                 # A sandbox that is stopped for a reason, such as an expired lease, has failed.
                 await state.record_failure(handle, sandbox.reason, sandbox.message)
             state.perform(state.reconciler.stopped(handle.record.sandbox_id))
+
+    async def _wait_for_files(self, history: Recorder, grace: GracePeriod) -> None:
+        """Begin the grace period when handlers of SIGTERM can no longer change an earlier step."""
+        await self._wait(grace, [history.wait_for_files()])
+        now_s = asyncio.get_running_loop().time()
+        if grace.length_s and now_s >= grace.kill_at_s:
+            history.give_up_files("the sandbox was stopped before these files were read")
+        grace.has_begun = True
+        grace.kill_at_s = now_s + grace.length_s
+        history.handle.disk.interrupt_copy()
 
     async def _end_history(self, history: Recorder, delete: bool) -> None:
         """Record the last step."""

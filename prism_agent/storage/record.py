@@ -48,6 +48,8 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     start_sessions: tuple[int, ...] = ()
     #: Whether the start command waits for the first exec or connection.
     awaits_demand: bool = False
+    #: Whether its machine was killed before it had written its disk. A start resets this.
+    has_lost_writes: bool = False
 
     @property
     def disk_key(self) -> str:

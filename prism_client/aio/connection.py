@@ -47,7 +47,12 @@ from prism_contract import limits
 from prism_contract.addresses import is_local
 from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.direct import METHODS, NO_GRANT
-from prism_contract.errors import DiskFullError, PrismError, RegionUnreachableError
+from prism_contract.errors import (
+    DiskFullError,
+    PrismError,
+    RegionUnreachableError,
+    StepPendingError,
+)
 from prism_contract.regions import HERE, is_region_pattern
 from prism_contract.rpc.channels import extra_metadata
 from prism_contract.rpc.status import RemoteError
@@ -215,7 +220,8 @@ class Connection:
         Args:
             method: Returns the method to call, such as `lambda stubs: stubs.nodes.ListNodes`.
             request: The request.
-            timeout_s: Timeout for the call, including retries. Default: `self.timeout_s`.
+            timeout_s: Timeout for the call, including retries. Default: `self.timeout_s`. It begins
+                again whenever a node answers that it is still storing a step.
 
         Raises:
             RemoteError: The server reported an error, or the time is up.
@@ -243,6 +249,11 @@ class Connection:
             finally:
                 self._direct.observe(request)
             if is_refused := link.refused(error):
+                continue
+            if error.reason == StepPendingError.reason:
+                await asyncio.sleep(limits.RECONNECT_MIN_S)
+                deadline = Deadline(deadline.time_s)
+                connect_deadline = Deadline(self._connect_timeout_s)
                 continue
             if error.reason == "DEADLINE_EXCEEDED" and last_error and not is_recovering(error):
                 # The earlier error is more informative than the timeout.
@@ -727,6 +738,8 @@ class Reconnection:
         Args:
             error: Why the stream broke. It is raised if the stream cannot be resumed.
         """
+        if error.reason == StepPendingError.reason:
+            self.reset()
         if is_recovering(error):  # the control node has used a part of the time already
             self._deadline = self._deadline or self._since_response
         self._deadline = self._deadline or Deadline(self._connection.timeout_s)

@@ -16,7 +16,7 @@ from prism_client.aio.models import to_datetime
 from prism_client.aio.options import check_text, check_texts
 from prism_client.aio.results import Usage
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
-from prism_contract.errors import InvalidArgumentError
+from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import step_name
 from prism_contract.limits import PAGE_SIZE_MAX
 
@@ -80,8 +80,11 @@ async def read_history(
         sandbox=history.sandbox_id, first_step=first, search=check_text("search", search)
     )
     pages = [page async for page in list_steps(connection, steps_request)]
-    if warning := pages[-1].warning:
-        logger.warning("the last steps of %s may be missing: %s", history.sandbox_name, warning)
+    if warning := "; ".join(dict.fromkeys(page.warning for page in pages if page.warning)):
+        if not (first or search or pages[0].steps):
+            text = f"the history of sandbox {history.sandbox_name} cannot be read: {warning}"
+            raise NotFoundError(text, reason="HISTORY_UNREACHABLE")
+        logger.warning("steps of %s may be missing: %s", history.sandbox_name, warning)
     return [AsyncStep(connection, history.sandbox_id, it) for page in pages for it in page.steps]
 
 
@@ -181,7 +184,7 @@ class AsyncStep:
     def snapshot(self) -> AsyncSnapshot:
         """The snapshot after this step. Read its files, or create or restore a sandbox from it.
 
-        If the step has a `gap`, every use of the snapshot fails with the reason STEP_HAS_GAP.
+        If the step has a `gap`, a start from the snapshot fails with the reason STEP_HAS_GAP.
         """
         return AsyncSnapshot(step_name(self._sandbox_id, self.number), self._connection)
 

@@ -107,7 +107,7 @@ class Step:
     def snapshot(self) -> Snapshot:
         """The snapshot after this step. Read its files, or create or restore a sandbox from it.
 
-        If the step has a `gap`, every use of the snapshot fails with the reason STEP_HAS_GAP.
+        If the step has a `gap`, a start from the snapshot fails with the reason STEP_HAS_GAP.
         """
         return Snapshot(self._async.snapshot)
 

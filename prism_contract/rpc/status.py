@@ -37,6 +37,7 @@ STATUS_OF: Final[dict[type[errors.PrismError], grpc.StatusCode]] = {
     errors.OutcomeUnknownError: grpc.StatusCode.UNAVAILABLE,
     errors.StoppingError: grpc.StatusCode.UNAVAILABLE,
     errors.NodeUnreachableError: grpc.StatusCode.UNAVAILABLE,
+    errors.StepPendingError: grpc.StatusCode.UNAVAILABLE,
     errors.RegionUnreachableError: grpc.StatusCode.UNAVAILABLE,
     errors.RegistryUnreachableError: grpc.StatusCode.UNAVAILABLE,
     errors.IdentityProviderError: grpc.StatusCode.UNAVAILABLE,

@@ -12,7 +12,13 @@ from prism.agent.v1 import steps_pb2
 from prism.history.v1 import history_pb2 as pb
 from prism.history.v1 import history_pb2_grpc
 
-from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    PrismError,
+    StepPendingError,
+    WrongStateError,
+)
 from prism_contract.names import shorten
 from prism_control.archive.parts import Episode, Facts, decode_episode, facts_of
 from prism_control.calls import validation
@@ -114,16 +120,18 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         )  # fmt: skip
         row, machine = await self._find(request.sandbox, context), self._api.machine()
         response = pb.ListStepsResponse()
+        failure: PrismError | None = None
         for stream in (it for it in row.streams if it.may_have(page.first_step)):
             log = readers.log_of(machine, stream)
             try:
                 read = partial(self._read_steps, log, stream, page)
                 answer = await readers.ask_readers(machine, log, read)
             except PrismError as error:
-                if len(row.streams) == 1:
-                    error.message = f"the history of sandbox {row.name}: {error.message}"
-                    raise
                 answer = pb.ListStepsResponse(warning=error.message)
+                error.message = f"the history of sandbox {row.name}: {error.message}"
+                if len(row.streams) == 1 or error.reason == StepPendingError.reason:
+                    raise
+                failure = failure or error
             response.warning = response.warning or answer.warning
             if answer.steps:
                 response.steps.extend(answer.steps)
@@ -132,6 +140,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
                         max(page.first_step, answer.steps[-1].number) + 1
                     )
                 break
+        if failure is not None and not (response.steps or request.page_token):
+            raise failure
         return response
 
     async def _read_steps(

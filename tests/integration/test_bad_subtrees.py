@@ -23,15 +23,15 @@ async def test_deep_directories_cost_only_themselves(tmp_path: Path, script: str
     async with start(tmp_path, "one") as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await run(sandbox, f"echo 1 > a; cd /tmp; {script}")
-        while len(await sandbox.history()) < 2:  # each call waits for the step
-            pass
         await run(sandbox, "echo 2 > b")
-        while len(steps := await sandbox.history()) < 3:
-            pass
-        assert [(it.gap, "too deeply" in it.message) for it in steps[1:]] == [("", True)] * 2
+        steps = await sandbox.history()
+        assert ["too deeply" in it.gap for it in steps] == [False, True, True]
+        assert (await cluster.prism.histories.get(sandbox.id)).gaps == 2
         assert list(steps[2].changed_paths) == ["/workspace/b"]
         assert (await sandbox.diff(path="/workspace")).added == ["/workspace/a", "/workspace/b"]
-        assert await output_in(cluster, steps[2].snapshot, "cat a b") == "1\n2\n"
+        assert await steps[2].snapshot.files.read("/workspace/b") == "2\n"
+        with pytest.raises(PrismError, match="lacks some directories"):
+            await sandbox.restore(2)
         for needs_all in (sandbox.snapshot, sandbox.diff):
             with pytest.raises(PrismError) as refused:
                 await needs_all()
@@ -49,8 +49,8 @@ async def test_too_many_files_cost_only_their_directory(tmp_path: Path) -> None:
         await run(sandbox, "rm /tmp/many/old")
         await sandbox.snapshot()  # its only layer lacks the data of that file
         await run(sandbox, f"echo 1 | tee a /tmp/z; cd /tmp/many; {_FLOOD}")
-        while "too large" not in (step := (await sandbox.history())[-1]).message:
-            assert not step.gap
+        step = (await sandbox.history())[-1]
+        assert "too large" in step.gap
         assert list(step.changed_paths) == ["/tmp/z", "/workspace/a"]
         assert "+1" in await (await sandbox.diff(path="/workspace")).patch()
         submission = await sandbox.submission(task, ["/workspace"])
@@ -60,9 +60,8 @@ async def test_too_many_files_cost_only_their_directory(tmp_path: Path) -> None:
             with pytest.raises(PrismError, match=r"/tmp/many.*too many new files") as refused:
                 await call()
             assert refused.value.origin == "sandbox"
-        copy = await cluster.prism.create(snapshot=step.snapshot)
-        assert await run(copy, "cat a /tmp/many/*; touch /tmp/many/new") == "1\nold\n"
-        assert (await copy.diff()).added == ["/tmp/many/new"]
+        with pytest.raises(PrismError, match="lacks some directories"):
+            await output_in(cluster, step.snapshot, "true")
         await run(sandbox, "find /tmp/many -name '[0-9]*' -delete")
         assert await output_in(cluster, await sandbox.snapshot(), "ls /tmp/many") == "s\n"
         assert (await sandbox.diff()).removed == ["/tmp/many/old"]

@@ -33,6 +33,8 @@ COMMAND, HAS_EXIT_CODE, END, HAS_FILES, HAS_CHANGES, CHECKPOINT = (1 << it for i
 #: Whether the step lists changed paths; whether it has changed others too; whether its command or
 #: output is truncated; and whether the command has ended with the reason DATA_UNAVAILABLE.
 HAS_PATHS, LACKS_PATHS, LACKS_TEXT, LACKED_DATA = (1 << it for it in range(6, 10))
+#: With `HAS_FILES`: some directories are left out. Diffs work, but nothing can start from the step.
+IS_CUT: Final = 1 << 15
 ENTRY: Final = struct.Struct("<QHiQQIII16sQQ")
 #: Whether the frame has an entry, and the size and the CRC-32 of its data.
 FRAME: Final = struct.Struct("<?II")

@@ -85,7 +85,8 @@ def _join_paths(
 def _count(entries: Sequence[Entry]) -> steps_pb2.StreamSummary:
     if not entries:
         return steps_pb2.StreamSummary()
-    with_files = [it.number for it in entries if it.flags & segment.HAS_FILES]
+    whole = (it for it in entries if not it.flags & segment.IS_CUT)
+    with_files = [it.number for it in whole if it.flags & segment.HAS_FILES]
     commands = (it for it in entries if it.flags & segment.COMMAND)
     codes = [it.exit_code if it.flags & segment.HAS_EXIT_CODE else None for it in commands]
     return steps_pb2.StreamSummary(

@@ -486,8 +486,10 @@ class VmRuntime(CgroupRuntime):
         if can_answer and not runtime_state.is_frozen and (bridge := runtime_state.find_process()):
             with contextlib.closing(bridge), contextlib.suppress(ProcessLookupError, TimeoutError):
                 bridge.send_signal(signal.SIGINT)
+                record.has_lost_writes = True
                 async with asyncio.timeout(SYNC_TIMEOUT_S):
                     await bridge.wait()
+                record.has_lost_writes = False
         await super().kill(record)
 
     def _kill(self, record: Record, *, remove: bool) -> None:

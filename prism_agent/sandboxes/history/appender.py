@@ -23,7 +23,8 @@ from prism_contract.limits import HISTORY_OUTPUT_BYTES_DEFAULT
 
 #: At most this many steps wait in memory while the node's disk is full. The oldest are dropped.
 _UNSTORED_STEPS_MAX: Final = 1000
-_CUT: Final = "it lacks the changes in directories that are nested too deeply or too large"
+#: The gap of a step whose other files can be read and compared.
+CUT: Final = "it lacks the changes in directories that are nested too deeply or too large"
 
 
 @dataclass(slots=True)
@@ -33,12 +34,14 @@ class PendingStep:
     Attributes:
         disk_key: The `Record.disk_key` of the disk with the step's files.
         layers: The step's files as layers, if they are known without reading the disk.
+        gap: Why the disk may no longer have the step's files.
     """
 
     step: pb.Step
     disk_key: str
     exec_: Exec | None = None
     layers: tuple[str, ...] | None = None
+    gap: str | None = None
 
 
 def step_of_exec(exec_: Exec) -> pb.Step:
@@ -87,7 +90,7 @@ class StepAppender:
         *,
         is_over_quota: bool = False,
     ) -> str | None:
-        """Append steps that share their files. Return why they have none, if so. Blocking."""
+        """Append steps that share their files. Return their gap, if any. Blocking."""
         done = 0
         try:
             while self.unstored:
@@ -97,9 +100,7 @@ class StepAppender:
                 step, record, flags = each.step, StepRecord(), 0
                 if not gap:
                     self._name_files(step)
-                if changes.is_cut:
-                    step.message = f"{step.message}; {_CUT}".removeprefix("; ")
-                step.gap = gap or ""
+                step.gap = CUT if changes.is_cut else gap or ""
                 raw = self._read_texts(each, None if gap or done else paths)
                 all_paths, has_texts = self.redactor.finish(step, raw, self._output_bytes)
                 if not (gap or done):
@@ -108,6 +109,8 @@ class StepAppender:
                     record = msgspec.structs.replace(changes.record, path_chunks=chunks)
                     last = log.last_entry(stream)
                     flags = segment.LACKS_PATHS * _lacks_paths(steps, last, record, has_all=has_all)
+                if changes.is_cut:
+                    flags |= segment.HAS_FILES | segment.IS_CUT
                 if is_over_quota:
                     texts.shorten(step)
                     has_texts = False
@@ -115,7 +118,7 @@ class StepAppender:
                 self.files_number, done = self.files_number if gap else step.number, done + 1
         except OSError as error:
             self.keep(steps[done:], gap := f"it could not be stored: {error.strerror or error}")
-        return gap
+        return gap or (CUT if changes.is_cut else None)
 
     def keep(self, steps: Sequence[PendingStep], gap: str) -> None:
         """Keep steps in memory until the log takes them."""
@@ -126,7 +129,9 @@ class StepAppender:
             self.redactor.finish(step, texts.RawTexts(), 0)
             texts.shorten(step)
             self.unstored.append(step)
-        del self.unstored[:-_UNSTORED_STEPS_MAX]
+        if len(self.unstored) > _UNSTORED_STEPS_MAX:
+            del self.unstored[:-_UNSTORED_STEPS_MAX]
+            self.unstored[0].gap += "; the steps before it are missing for the same reason"
 
     def _read_texts(self, pending: PendingStep, changed: ChangedPaths | None) -> texts.RawTexts:
         output, is_whole = b"", not pending.step.output_bytes

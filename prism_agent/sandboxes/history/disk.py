@@ -81,8 +81,11 @@ class RecordedDisk:
                 path, sandbox = self._path, state.reconciler.sandboxes[record.sandbox_id]
                 if record.disk_key != key or not (handle.running or path.exists()):
                     raise WrongStateError("the sandbox has lost these files before they were read")
+                if step.gap:
+                    raise WrongStateError(step.gap)
                 running = handle.running
-                if sandbox.phase in UP if running is not None else not handle.has_processes:
+                is_up = sandbox.phase in UP or bool(handle.grace and not handle.grace.has_begun)
+                if is_up if running is not None else not handle.has_processes:
                     is_machine = await state.is_machine(handle)
                     with handle.disk.copying() as stop:
                         guest = None if running is None else running.guest

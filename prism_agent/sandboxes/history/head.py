@@ -11,6 +11,17 @@ from prism_daemon_base.files import write_atomically
 
 _FILE: Final = "history"
 _FILE_CALL: Final = "history-file-call"
+_UNSTORED: Final = "history-unstored"
+
+
+class Start(msgspec.Struct, frozen=True):
+    """The step of a start. The field names are part of the file format."""
+
+    number: int
+    #: Wall clock time.
+    time_s: float
+    #: As `PendingStep.layers`.
+    layers: tuple[str, ...] | None
 
 
 class Head(msgspec.Struct, kw_only=True):
@@ -22,6 +33,8 @@ class Head(msgspec.Struct, kw_only=True):
     began_s: float
     #: Whether no client has been notified yet that the sandbox was restored to a step.
     must_tell: bool = False
+    #: The latest start or restore.
+    start: Start | None = None
 
 
 def read_head(directory: Path) -> Head | None:
@@ -52,3 +65,17 @@ def last_file_call(directory: Path) -> int:
     with contextlib.suppress(OSError, ValueError):
         return int((directory / _FILE_CALL).read_bytes())
     return 0
+
+
+def record_unstored_steps(directory: Path, *, exist: bool) -> None:
+    """Store whether calls go on although the log has refused a step. Errors are ignored."""
+    with contextlib.suppress(OSError):
+        if exist:
+            (directory / _UNSTORED).write_bytes(b"")  # an empty file fits on a full disk
+        else:
+            (directory / _UNSTORED).unlink()
+
+
+def has_unstored_steps(directory: Path) -> bool:
+    """Return what `record_unstored_steps` has stored."""
+    return (directory / _UNSTORED).exists()

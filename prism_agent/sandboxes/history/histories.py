@@ -1,7 +1,8 @@
 """The recorders of all sandboxes on this node, and what they share."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+import contextlib
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Final
 
 from prism_agent.data.images.source import ImageSource
@@ -13,13 +14,24 @@ from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.secret_store import SecretStore
+from prism_contract.errors import StepPendingError
 from prism_contract.limits import GIB
 
-#: How long a read waits for the latest steps of a sandbox. A large step takes longer to store.
+#: How long a read waits for the latest steps of a sandbox. Then its caller must ask again.
 _STORE_WAIT_S: Final = 10.0
 #: Memory for the lists of files of all recorders, and how often it is checked. A recorder that has
 #: lost its list reads its whole disk again.
 _MEMORY_BYTES_MAX, _MEMORY_CHECK_S = 2 * GIB, 1.0
+
+
+@contextlib.asynccontextmanager
+async def or_pending(wait_s: float | None = None) -> AsyncIterator[None]:
+    """End a wait for steps with a StepPendingError, before the caller takes the node for dead."""
+    try:
+        async with asyncio.timeout(_STORE_WAIT_S if wait_s is None else wait_s):
+            yield
+    except TimeoutError:
+        raise StepPendingError("its node is still storing the latest steps") from None
 
 
 class Histories:
@@ -78,6 +90,14 @@ class Histories:
         if (recorder := self.find(sandbox_id)) is not None:
             await recorder.wait_for_files()
 
+    async def crashed(self, sandbox_id: str) -> None:
+        """Turn the unread steps of a crashed machine into gaps, because its page cache is gone."""
+        if (recorder := self.find(sandbox_id)) is not None and recorder.has_unread_files():
+            with contextlib.suppress(OSError):
+                if not await self.state.is_machine(recorder.handle):
+                    return
+            recorder.give_up_files("the machine has ended before these files were read")
+
     def unprotected(self) -> list[Recorder]:
         """Return the recorders of the restorable sandboxes whose last step has no files."""
         return [it for it in self._recorders.values() if it.gap and it.is_restorable]
@@ -118,15 +138,17 @@ class Histories:
             self._group.create_task(work())
 
     async def wait_until_stored(self, stream: str) -> str | None:
-        """Wait for the steps of a stream that have ended. Return why some are not in the log."""
+        """Wait for the steps of a stream that have ended. Return why some are not in the log.
+
+        Raises:
+            StepPendingError: They need more time.
+        """
         recorder = self.find(stream.partition(".")[0])
         if recorder is None or recorder.stream.id != stream:
             return None
-        try:
-            async with asyncio.timeout(_STORE_WAIT_S):
-                await recorder.wait_until_stored()
-        except TimeoutError:
-            return "its node is still storing the latest steps"
+        async with or_pending():
+            await recorder.wait_for_end()
+            await recorder.wait_until_stored()
         return recorder.problem
 
     def set_quota_left(self, quota_left: Mapping[str, int]) -> None:

@@ -1,7 +1,10 @@
 """Records the steps of one sandbox.
 
 A step gets its number when it ends, and the client's response waits for nothing else. A background
-task then reads the files and stores the step. The next command waits until the files are read.
+task then reads the files and stores the step.
+
+Invariant: if calls do not overlap, a step has exactly the files at the end of its call, or it is a
+gap. So all code that lets files change must first call `wait_for_files`, or else `give_up_files`.
 """
 
 import asyncio
@@ -22,18 +25,21 @@ from prism_agent.data.logs.store import LogStore
 from prism_agent.data.logs.tracker import Changes
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SnapshotQuotaError, SourceDisk
-from prism_agent.reconciler.model import LEASE_EXPIRED, Stream
+from prism_agent.reconciler.model import LEASE_EXPIRED, Phase, Stream
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.activity import RunningCalls
-from prism_agent.sandboxes.history.appender import PendingStep, StepAppender, step_of_exec
+from prism_agent.sandboxes.history.appender import CUT, PendingStep, StepAppender, step_of_exec
 from prism_agent.sandboxes.history.disk import RecordedDisk
 from prism_agent.sandboxes.history.head import (
     Head,
+    Start,
+    has_unstored_steps,
     last_file_call,
     read_head,
     record_file_call,
+    record_unstored_steps,
     write_head,
 )
 from prism_agent.sandboxes.history.programs import find_programs
@@ -61,6 +67,8 @@ logger = logging.getLogger(__name__)
 _LEAVE_WAIT_S: Final = 5.0
 #: The reasons of a sandbox whose programs were cut off, and which the leader restores.
 _CUT_OFF: Final = frozenset({LEASE_EXPIRED, "NODE_REBOOTED", "PROCESS_LOST"})
+#: The gap of an adopted step.
+_RESTARTED: Final = "prism-agent has restarted, and the files may have changed since this step"
 
 
 class RecorderHost(Protocol):
@@ -111,9 +119,10 @@ class Recorder:
         self._running = RunningCalls()
         #: Steps whose files are not read yet.
         self._unread: list[PendingStep] = []
-        #: `_is_read` is set while no command has to wait, and `is_idle` while there is no work.
-        self._is_read, self.is_idle = asyncio.Event(), asyncio.Event()
-        self._is_read.set()
+        #: The last value of `record_unstored_steps`.
+        self._has_unstored = self._head is not None and has_unstored_steps(self._directory)
+        #: Set while there is no work.
+        self.is_idle = asyncio.Event()
         self.is_idle.set()
         #: The request that got the SandboxRestoredError. A retry of it gets the same error.
         self._notified_request = ""
@@ -130,6 +139,8 @@ class Recorder:
             self.gap = None if entry.flags & segment.HAS_FILES else "its files were not recorded"
             if not self.gap:
                 self._appender.files_number = entry.number
+            if entry.flags & segment.IS_CUT:
+                self.gap = CUT
 
     def _open_log(self) -> LogWriter:
         self._log = self._log or self._node.logs.attach(self.stream.log)
@@ -205,18 +216,39 @@ class Recorder:
             recovery.count, recovery.earlier_steps, recovery.lost_programs,
         )  # fmt: skip
 
+    def has_unread_files(self) -> bool:
+        """Return whether a step needs the files as they are now."""
+        _ = self.handle.execs  # the first use calls `adopt`
+        return any(each.layers is None for each in self._unread)
+
     async def wait_for_files(self) -> None:
         """Wait until the files of the steps so far are read, however long that takes."""
-        if not self._is_read.is_set():
+        if self.has_unread_files():
             began_s = time.monotonic()
-            await self.wait_until_stored()
-            self._node.files_wait_s += time.monotonic() - began_s
+            try:
+                await self.wait_until_stored()
+            finally:
+                self._node.files_wait_s += time.monotonic() - began_s
+
+    def give_up_files(self, why: str) -> None:
+        """Turn the unread steps into gaps. The caller must end a read that is in progress."""
+        for each in self._unread:
+            if each.layers is None:
+                each.gap = each.gap or why
 
     async def wait_until_stored(self) -> None:
         """Wait until the steps so far are stored, or have failed. Later ones do not count."""
         self.handle.execs.listed(with_helpers=False)  # this calls `adopt`
         number = self.next_number - 1
         while self._processed_number < number and not self.is_idle.is_set():
+            await self._progress.wait()
+
+    async def wait_for_end(self) -> None:
+        """If the sandbox is being deleted, wait until its history has an end."""
+        sandbox = self._node.state.reconciler.sandboxes.get(self.handle.record.sandbox_id)
+        while sandbox and sandbox.phase is Phase.DELETING:
+            if self._has_ended or self.is_abandoned:
+                return
             await self._progress.wait()
 
     # ── steps ──
@@ -240,31 +272,41 @@ class Recorder:
         self._running.end(exec_, pb.Step())
 
     def adopt(self, execs: Sequence[Exec]) -> None:
-        """Record the steps that an earlier agent process has numbered, but not stored."""
+        """Record the steps that an earlier agent process has numbered, but not stored.
+
+        The disk can have the files of only the last one, so the others become gaps.
+        """
         if (head := self._head) is None or self.is_abandoned:
             return
-        if not self.segments:
-            step = _new_step(pb.STEP_KIND_START)
-            step.start_time.FromNanoseconds(int(head.began_s * 1e9))
-            step.end_time.CopyFrom(step.start_time)
-            step.message = "started, and then prism-agent has restarted"
-            self._add(step)
-        own = (each for each in execs if each.record.start_time_s >= head.began_s)
-        for exec_ in sorted(own, key=lambda each: each.record.step):
-            if exec_.record.step >= max(1, self.next_number):
+        own = [each for each in execs if each.record.start_time_s >= head.began_s]
+        by_number = {each.record.step: each for each in own if each.record.step}
+        numbers = set(by_number)
+        # Without these two, `sync` would succeed although no step has the present files.
+        if file_call := last_file_call(self._directory):
+            numbers.add(file_call)
+        if start := head.start:
+            numbers.add(start.number)
+        for number in sorted(it for it in numbers if it >= self.next_number):
+            self.give_up_files(_RESTARTED)
+            self.next_number = number
+            if start and number == start.number:
+                step = _new_step(pb.STEP_KIND_START)
+                step.start_time.FromNanoseconds(int(start.time_s * 1e9))
+                step.end_time.CopyFrom(step.start_time)
+                step.message = "started, and then prism-agent has restarted"
+                is_same_disk = start.layers == self.handle.record.layers
+                self._add(step, layers=start.layers if is_same_disk else None)
+            elif (exec_ := by_number.get(number)) is not None:
                 exec_.refresh()
-                self._mark_unread_as_overlapping()
-                self.next_number = exec_.record.step
                 self._add(self._describe(exec_), exec_)
-        # Record an unstored file call. Otherwise `sync` would succeed, although no step has the
-        # files that the call wrote.
-        if (number := last_file_call(self._directory)) >= self.next_number:
-            self._mark_unread_as_overlapping()
-            step, self.next_number = _new_step(pb.STEP_KIND_FILE_CALL), number
-            step.reason = OutcomeUnknownError.reason
-            step.message = "prism-agent has restarted before the call was recorded"
-            step.end_time.CopyFrom(step.start_time)
-            self._add(step)
+            else:
+                step = _new_step(pb.STEP_KIND_FILE_CALL)
+                step.reason = OutcomeUnknownError.reason
+                step.message = "prism-agent has restarted before the call was recorded"
+                step.end_time.CopyFrom(step.start_time)
+                self._add(step)
+        if self._has_unstored:
+            self.give_up_files(_RESTARTED)
 
     def _describe(self, exec_: Exec) -> pb.Step:
         step = step_of_exec(exec_)
@@ -319,8 +361,10 @@ class Recorder:
         is_recovery = recovery is not None and record.start_count == 1 and not record.wanted.resumes
         if self._head is None:
             self._head = Head(began_s=time.time(), must_tell=is_recovery)
-            write_head(self._directory, self._head)
             record_file_call(self._directory, 0)
+        layers = record.layers if has_new_disk and not record.began_with_disk else None
+        self._head.start = Start(self.next_number, time.time(), layers)
+        write_head(self._directory, self._head)
         if self.stream.quota_bytes:
             self._node.quota_left.setdefault(record.wanted.project, self.stream.quota_bytes)
         if recovery is not None and is_recovery:
@@ -332,9 +376,7 @@ class Recorder:
         else:
             step.message = "started again"
         step.end_time.CopyFrom(step.start_time)
-        self._add(
-            step, layers=record.layers if has_new_disk and not record.began_with_disk else None
-        )
+        self._add(step, layers=layers)
 
     async def ended(self, message: str) -> None:
         """Store the last step of a sandbox that has no processes any more."""
@@ -363,8 +405,6 @@ class Recorder:
         self._has_ended = step.kind == pb.STEP_KIND_END
         step.number, self.next_number = self.next_number, self.next_number + 1
         self._unread.append(PendingStep(step, self.handle.record.disk_key, exec_, layers))
-        if layers is None:
-            self._is_read.clear()
         if self.is_idle.is_set():
             self.is_idle.clear()
             self._node.wake(self)
@@ -382,20 +422,27 @@ class Recorder:
                 del self._unread[: len(ended)]
                 self._node.steps += len(ended)
                 self._node.gaps += len(ended) if self.gap else 0
-                if all(each.layers is not None for each in self._unread):
-                    self._is_read.set()
+                self._record_unstored()
                 self._processed_number = ended[-1].step.number
                 self._progress.notify()
         except Exception:  # the history must never end the agent
             logger.exception(
                 "cannot record steps", extra={"sandbox": self.handle.record.sandbox_id}
             )
-            self._unread, self.gap = [], "internal error; see the log of prism-agent"
+            self.gap = "internal error; see the log of prism-agent"
+            with contextlib.suppress(Exception):  # the texts of a step may have caused the error
+                self._appender.keep(self._unread, self.gap)
+            self._unread = []
+            self._record_unstored()
             self.tracker = None
         finally:
-            self._is_read.set()
             self.is_idle.set()
             self._progress.notify()
+
+    def _record_unstored(self) -> None:
+        if self._has_unstored != bool(self._appender.unstored):
+            self._has_unstored = not self._has_unstored
+            record_unstored_steps(self._directory, exist=self._has_unstored)
 
     async def _store(self) -> list[PendingStep]:
         """Append the next steps that share their files, and return them."""
@@ -467,7 +514,7 @@ class Recorder:
         others = (
             number
             for number, each in enumerate(self._unread)
-            if each.disk_key != first.disk_key or each.layers is not None
+            if (each.disk_key, each.gap) != (first.disk_key, first.gap) or each.layers is not None
         )
         return next(others, len(self._unread))
 

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Final, TypeAlias, TypeVar
 
 import grpc
@@ -12,10 +12,11 @@ from prism.snapshot.v1.files_pb2 import ReadSnapshotArchiveRequest
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.links import Stubs
-from prism_client.aio.streams.requests import RequestStream
+from prism_client.aio.streams.requests import RequestStream, wait_for_steps
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError
 from prism_client.failures import Backoff, Deadline, retry_delay_s
+from prism_contract.errors import StepPendingError
 from prism_contract.rpc.status import RemoteError
 from prism_formats.archive.parts import Part
 from prism_formats.archive.problems import Problem
@@ -62,7 +63,8 @@ def retry(timeout_s: float, attempt: Callable[[], Result]) -> Result:
                 # Retry if there are too many file calls. The error for a full disk has no
                 # `retry_after_s`, so it is not retried.
                 delay_s = error.retry_after_s
-            deadline = deadline or Deadline(timeout_s)
+            if deadline is None or error.reason == StepPendingError.reason:
+                deadline = Deadline(timeout_s)
             if delay_s is None or (number >= _ATTEMPTS and delay_s >= deadline.left_s):
                 raise
         time.sleep(delay_s)
@@ -131,14 +133,25 @@ async def send(
     """
     timeout_s = connection.timeout_s
     call: RequestStream | None = None
+
+    async def in_time(operation: Coroutine[Any, Any, Result]) -> Result:
+        task = asyncio.get_running_loop().create_task(operation)
+        try:
+            if (await asyncio.wait((task,), timeout=timeout_s))[0]:
+                return task.result()
+            was_held = await wait_for_steps(connection, first.sandbox)
+            return await wait_for(task, timeout_s if was_held else 0)
+        finally:
+            task.cancel()
+
     try:
         opening = RequestStream.open(connection, lambda stubs: stubs.sandboxes.WriteArchive, first)
         call, is_open = await wait_for(opening, timeout_s), True
         while is_open and (part := await asyncio.to_thread(next, parts, None)) is not None:
             request = pb.WriteArchiveRequest(data=part.data, is_damaged=part.is_damaged)
-            is_open = await wait_for(call.write(request), timeout_s)
+            is_open = await in_time(call.write(request))
             on_sent(part)
-        response: pb.WriteArchiveResponse = await wait_for(call.finish(), timeout_s)
+        response: pb.WriteArchiveResponse = await in_time(call.finish())
         return response
     except asyncio.TimeoutError:
         raise ClientError(

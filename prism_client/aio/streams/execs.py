@@ -13,7 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.links import Link
-from prism_client.aio.streams.requests import InputLog, RequestStream, SingleRequest
+from prism_client.aio.streams.requests import InputLog, RequestStream, SingleRequest, wait_for_steps
 from prism_client.aio.watching import READY, get_latest, starts_now, wait_timeout, will_start
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import SANDBOX_ENDED_REASONS, Backoff, retry_delay_s
@@ -305,9 +305,15 @@ class ExecStream:
         timeout_s, had_more_time = self._connection.timeout_s, False
 
         checked_s = 0.0
+        may_be_held = not self.exec_id
         try:
             while True:
                 sandbox = await get_latest(self._connection, pb.Sandbox(id=self._sandbox))
+                if may_be_held and sandbox.state == READY and sandbox.spec.HasField("history"):
+                    may_be_held = False
+                    if await wait_for_steps(self._connection, self._sandbox):
+                        await asyncio.sleep(timeout_s)
+                        continue
                 # The wait for capacity may have ended a moment ago.
                 has_more_time = will_start(sandbox) or (starts_now(sandbox) and not had_more_time)
                 had_more_time = starts_now(sandbox)

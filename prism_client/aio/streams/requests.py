@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 import grpc
+from prism.history.v1 import history_pb2
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.links import Link, Stubs
@@ -18,6 +19,25 @@ from prism_contract.rpc.call_end import CallEnd
 #: Bytes of input that are kept for retransmission: more than the buffers of all connections between
 #: the client and the command can hold.
 _RETRANSMIT_BUFFER_BYTES: Final = 16 * MIB
+#: No history has a step with this number.
+_AFTER_ALL_STEPS: Final = 2**47
+#: A node that still stores a step says so within this time.
+_STEPS_TIMEOUT_S: Final = 15.0
+
+
+async def wait_for_steps(connection: Connection, sandbox: str) -> bool:
+    """Wait until a sandbox's steps are stored. Until then, its node holds commands and uploads.
+
+    Returns:
+        False if the sandbox has no history, or its node does not answer.
+    """
+    request = history_pb2.ListStepsRequest(sandbox=sandbox, first_step=_AFTER_ALL_STEPS)
+    timeout_s = max(connection.timeout_s, _STEPS_TIMEOUT_S)
+    try:
+        await connection.call(lambda stubs: stubs.histories.ListSteps, request, timeout_s)
+    except PrismError:
+        return False
+    return True
 
 
 class RequestStream:

@@ -12,6 +12,7 @@ from prism_contract.errors import (
     NodeUnreachableError,
     PrismError,
     SandboxGoneError,
+    StepPendingError,
     WrongStateError,
 )
 from prism_control.calls.agent_calls import AGENT_TIMEOUT_S, call_agent, call_options
@@ -92,6 +93,8 @@ class _Sync:
             call = steps_of(api, node).SyncStream(self._request, **call_options(READ_TIMEOUT_S))
             answer = await call_agent(call, node.name)
         except PrismError as error:
+            if error.reason == StepPendingError.reason:
+                return f"node {node.name} is still storing them"
             if error.reason not in _UNDECIDED:
                 raise
             return f"node {node.name} does not answer"

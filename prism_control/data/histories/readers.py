@@ -10,7 +10,7 @@ from typing import Any, Final
 from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 from prism.agent.v1.steps_pb2 import StreamSummary
 
-from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.errors import NotFoundError, PrismError, StepPendingError
 from prism_control.archive.parts import digest_of
 from prism_control.calls.agent_answers import WrongAnswerError
 from prism_control.calls.agent_calls import Answer, call_agent, call_options, ready_nodes
@@ -89,6 +89,8 @@ async def ask_readers(
         try:
             return await ask(node)
         except PrismError as error:
+            if error.reason == StepPendingError.reason:
+                raise  # the other replicas would answer without these steps
             failure = failure or error
     raise failure or unreachable(machine, log)
 
@@ -150,7 +152,12 @@ async def summarize(
                 summaries.update(zip(batch, answer.streams, strict=True))
                 del wanted[:_STREAMS_MAX]
         except PrismError as error:
-            summaries.update(dict.fromkeys(wanted, StreamSummary(problem=error.message[:500])))
+            counted = dict.fromkeys(wanted, StreamSummary())
+            if error.reason == StepPendingError.reason and options.get("waits"):
+                counted = await summarize(api, wanted, **{**options, "waits": False})
+            for summary in counted.values():
+                summary.problem = error.message[:500]
+            summaries.update(counted)
 
     async def read_all() -> None:
         while by_log:
@@ -161,6 +168,13 @@ async def summarize(
             for _ in range(min(len(by_log), _LOGS_MAX)):
                 group.create_task(read_all())
     return summaries
+
+
+async def summarize_stored(api: ApiContext, stream: Stream) -> StreamSummary:
+    """Return a summary with the steps that have ended. Unlike `summarize`, raise a PrismError."""
+    log = log_of(api.machine(), stream)
+    ask = partial(summarize_on, api, log=log, streams=[stream], waits=True)
+    return (await ask_readers(api.machine(), log, ask)).streams[0]
 
 
 async def read_part(

@@ -27,8 +27,8 @@ from prism_control.data.histories.readers import (
     log_of,
     readers_of,
     steps_of,
-    summarize,
     summarize_on,
+    summarize_stored,
 )
 from prism_control.encoding.logs import log_proto, peer_proto
 from prism_control.encoding.rows import assignment_proto, timestamp
@@ -125,7 +125,7 @@ async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> 
         must_exist: Ask a node even if only one stream can have the step.
 
     Raises:
-        NotFoundError: There is no such step.
+        PrismError: There is no such step, it is not stored yet, or its log cannot be read.
     """
     owner, plain = split_owner(name)
     if (parsed := parse_step_name(plain.removeprefix(SNAPSHOT))) is None:
@@ -142,7 +142,7 @@ async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> 
         raise no_step(sandbox_id, number, "it has no history, or that was removed or has expired")
     for stream in (it for it in history.streams if it.may_have(number)):
         if must_exist or (stream.last_step is None and stream is not history.streams[-1]):
-            summary = (await summarize(api, [stream], waits=True))[stream]
+            summary = await summarize_stored(api, stream)
             if not (summary.steps and summary.first_step <= number <= summary.last_step):
                 note = note or summary.problem
                 continue

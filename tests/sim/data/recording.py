@@ -19,7 +19,7 @@ from tests.sim.data.processes import running_loop
 from tests.sim.plane.loop import EPOCH_S
 
 _RUNNING = Fake(guest=Fake(usage=Usage))
-#: Shorter than the time after which a command would overlap the step before it.
+#: The deadline of a command that waits for the step before it.
 _WAIT_S = 9.0
 
 
@@ -71,7 +71,7 @@ class Recording:
         handle: Any = Fake(
             record=record, spec=parse_spec(wanted.spec), disk=DiskLock(), running=_RUNNING,
             has_processes=False, footprint=None, execs=Fake(listed=lambda **_: ()),
-            execs_or_none=None,
+            execs_or_none=None, grace=None,
         )  # fmt: skip
         (self._directory(key) / DISK).write_bytes(sandbox.disk)
         if recorder := self.histories.find(key):  # after a restore
