@@ -33,6 +33,11 @@ async def both(self, run=Histories.run):
     await asyncio.gather(tick(), run(self))
 Histories.run = both
 """
+_NO_LISTS_IN_MEMORY = """
+from prism_agent.sandboxes.history import histories
+histories._PROCESS_BYTES_MAX = 1
+histories._MEMORY_CHECK_S = 0.05
+"""
 _NESTED = """
 import os
 for n in range(1300): os.mkdir('dd'); os.chdir('dd')
@@ -176,3 +181,35 @@ async def test_a_step_whose_worker_is_killed_has_all_its_files(tmp_path: Path) -
         step = (await sandbox.history())[3]
         assert (step.gap, [Path(it).name for it in step.changed_paths]) == ("", ["new"])
         assert await output_in(cluster, str(step.snapshot), CHECK) == sums
+
+
+async def test_a_list_of_files_that_does_not_fit_in_memory_goes_to_disk(tmp_path: Path) -> None:
+    def list_files() -> list[Path]:
+        found = []
+        for each in Path(f"/proc/{agent.pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):
+                is_unnamed = each.readlink().match("steps/* (deleted)")
+                found += [each] if is_unnamed and each.stat().st_size else []
+        return found
+
+    async def read_bytes_of(command: str) -> int:
+        before_bytes = sum(it.io_counters().read_chars for it in workers(agent))
+        await run(sandbox, command)
+        await sandbox.history()
+        await asyncio.to_thread(wait_for, "the list is on disk", list_files)
+        return sum(it.io_counters().read_chars for it in workers(agent)) - before_bytes
+
+    async with start(tmp_path, "one", prelude=_NO_LISTS_IN_MEMORY) as cluster:
+        agent = cluster.agents["one"]
+        sandbox = await cluster.prism.create(history="1h")
+        await read_bytes_of(FILL)
+        assert await read_bytes_of("true") < KIB
+        assert await read_bytes_of("echo 1 > small/first") < 4 * MIB
+        (file,) = list_files()
+        file.write_bytes(file.read_bytes().replace(b"first", b"wrong"))
+        assert await read_bytes_of("echo 2 > small/second") > 24 * MIB
+        *_, first, second = await sandbox.history()
+        for step, name in ((first, "first"), (second, "second")):
+            assert [Path(it).name for it in step.changed_paths] == [name]
+            assert await output_in(cluster, str(step.snapshot), f"ls small/{name}")
+        assert await output_in(cluster, str(second.snapshot), CHECK) == await run(sandbox, CHECK)

@@ -20,11 +20,10 @@ from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.segment import HAS_FILES, Place, compress
 from prism_agent.data.logs.steps import Checkpoint, Delta, StepRecord, encode_places
-from prism_agent.data.snapshots.inodes import Tables
+from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.layer_format import data_chunk_sizes, encode_manifest
 from prism_agent.data.snapshots.levels import Levels
-from prism_agent.data.snapshots.saving import DiskAccess, DiskReader, Level
-from prism_agent.data.snapshots.scan import is_unchanged
+from prism_agent.data.snapshots.saving import DiskAccess, DiskReader, Level, ReaderState
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import (
     Change,
@@ -96,6 +95,17 @@ class ChunkSink(Grant):
         return place
 
 
+class TrackerState(NamedTuple):
+    """The fields of a `FileTracker` as plain data."""
+
+    disk_key: str
+    reader: ReaderState
+    below: Checkpoint
+    places: dict[bytes, Place]
+    deltas_left: int
+    delta_bytes_left: int
+
+
 class FileTracker:
     """Follows the files of one sandbox, on a `Seat`. For one thread at a time. Methods block.
 
@@ -136,19 +146,43 @@ class FileTracker:
         return max(0, self._reader.memory_bytes - self.shared_bytes) if self._reader else 0
 
     @property
-    def tables(self) -> Tables:
-        """As `DiskReader.tables`."""
-        return self._reader.tables if self._reader else {}
+    def fingerprint(self) -> Fingerprint | None:
+        """As `DiskReader.fingerprint`."""
+        return self._reader.fingerprint if self._reader else None
 
     @property
     def is_cut(self) -> bool:
         """As `DiskReader.is_cut`."""
         return self._reader is not None and self._reader.is_cut
 
-    def is_unchanged(self, source: SourceDisk) -> bool:
-        """Return True if a running sandbox surely has the files of the last `read`."""
-        is_same = source.guest is not None and source.key == self._disk_key
-        return is_same and is_unchanged(source.path, self.tables)
+    def dump(self) -> TrackerState | None:
+        """Return its state; None if it has stored no files."""
+        if self._reader is None or self._tree is None:
+            return None
+        return TrackerState(
+            disk_key=self._disk_key,
+            reader=self._reader.dump(self._tree),
+            below=self._below,
+            places=self._places,
+            deltas_left=self._deltas_left,
+            delta_bytes_left=self._delta_bytes_left,
+        )
+
+    def load(self, state: TrackerState, source: SourceDisk) -> None:
+        """Undo `dump` in a new tracker. No changes of files may have been appended since then."""
+        self._places = state.places
+        if state.disk_key == source.key:  # the layers of an earlier disk may be gone
+            self._reader = self._new_reader(source)
+            self._tree = self._reader.load(state.reader)
+            self._below = state.below
+            self._deltas_left = state.deltas_left
+            self._delta_bytes_left = state.delta_bytes_left
+
+    def _new_reader(self, source: SourceDisk) -> DiskReader:
+        self._levels = self._layers.each(source.layers)
+        self._disk_key = source.key
+        self.shared_bytes = memory_bytes_of(self.shared_tree)
+        return DiskReader(source.key, self.shared_tree, deduplicates=True)
 
     def read(
         self,
@@ -171,10 +205,7 @@ class FileTracker:
             OSError, PrismError: See `DiskReader.reading`.
         """
         if self._reader is None or self._disk_key != source.key:
-            self._levels = self._layers.each(source.layers)
-            self._disk_key = source.key
-            self._reader = DiskReader(source.key, self.shared_tree, deduplicates=True)
-            self.shared_bytes = memory_bytes_of(self.shared_tree)
+            self._reader = self._new_reader(source)
             self._deltas_left = self._delta_bytes_left = 0
         with tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=str(self._directory)) as spool:
 

@@ -11,6 +11,8 @@ from array import array
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from blake3 import blake3
+
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
 
 #: Superblock fields: all inodes, log2 of the block size, inodes of a group, the magic number, bytes
@@ -38,6 +40,13 @@ class ChangeTimes(NamedTuple):
 
 #: By the number of the first inode of a group.
 Tables = dict[int, ChangeTimes]
+
+
+class Fingerprint(NamedTuple):
+    """Stands for `Tables` where it only matters whether any inode has changed."""
+
+    inode_count: int
+    digest: bytes
 
 
 def read_tables(disk: int, inodes_max: int) -> Tables | None:
@@ -95,9 +104,14 @@ def _read_times(device: int, offset: int, count: int, buffer: "array[int]") -> C
     return ChangeTimes(seconds.tobytes(), extra.tobytes())
 
 
-def count_inodes(tables: Tables) -> int:
-    """Return the number of inodes in some tables."""
-    return sum(len(each.seconds) for each in tables.values()) // 4
+def fingerprint_of(tables: Tables) -> Fingerprint:
+    """Return the fingerprint of some tables."""
+    digest = blake3()
+    for first, times in tables.items():
+        digest.update(b"%d %d " % (first, len(times.seconds)))
+        digest.update(times.seconds)
+        digest.update(times.extra)
+    return Fingerprint(sum(len(each.seconds) for each in tables.values()) // 4, digest.digest())
 
 
 def changed_inodes(old: Tables, new: Tables) -> dict[int, int]:

@@ -15,7 +15,7 @@ from prism_agent.data.disks.disk import Disks
 from prism_agent.data.disks.disk_copy import check_reserve, run_copy
 from prism_agent.data.images.layer_files import LayerFiles, StoredLayer
 from prism_agent.data.snapshots.filling import new_disk, new_guest_disk
-from prism_agent.data.snapshots.inodes import Tables
+from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.machines import SavedBlob, save_machine
 from prism_agent.data.snapshots.saving import DiskAccess, Saved
@@ -49,7 +49,7 @@ class _Saver:
     memory_bytes: int = 0
     used_s: float = 0.0
     #: If the last save was exact: the disk's inodes then, and the result of saving them again.
-    unchanged: tuple[Tables, Saved] | None = None
+    unchanged: tuple[Fingerprint | None, Saved] | None = None
 
 
 class SnapshotLayers:
@@ -189,7 +189,7 @@ class SnapshotLayers:
             if source.guest and saver.unchanged and is_unchanged(source.path, saver.unchanged[0]):
                 return saver.unchanged[1]
             saver.unchanged = None
-            saved, saver.memory_bytes, tables = saver.seat.call(
+            saved, saver.memory_bytes, fingerprint = saver.seat.call(
                 Levels.save_disk,
                 self.levels,
                 saver.seat,
@@ -201,7 +201,8 @@ class SnapshotLayers:
             )
             saver.blobs = [blob_id for blob_id, _ in saved.layers]
             if source.needed is None and not source.may_omit:
-                saver.unchanged = tables, saved._replace(added_bytes=0, added_to=(*saver.blobs,))
+                again = saved._replace(added_bytes=0, added_to=(*saver.blobs,))
+                saver.unchanged = fingerprint, again
             return saved
 
         for blob_id in (*source.layers, *saver.blobs):

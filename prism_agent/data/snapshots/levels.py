@@ -12,7 +12,7 @@ from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError
 from prism_agent.data.snapshots.filling import files_needed_on_disk, fill, is_refused_by_disk
-from prism_agent.data.snapshots.inodes import Tables, count_inodes
+from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.saving import (
     DiskAccess,
     Level,
@@ -145,18 +145,19 @@ class Levels:
         access: DiskAccess,
         layer: NewBlob,
         progress: Progress,
-    ) -> tuple[Saved, int, Tables]:
+    ) -> tuple[Saved, int, Fingerprint | None]:
         """Run `Saver.save` after the save with the layers `last`.
 
-        Also return the size of its cache, and `DiskReader.tables` unless they are large.
+        Also return the size of its cache, and `DiskReader.fingerprint` unless the disk is large.
         """
         if seat.state is None or seat.state.blobs != [*last]:
             seat.state = Saver(self.chunks, source.key, self.each(source.layers), self.each(last))
         saved = seat.state.save(source, access, layer.hold, progress.report)
         self._cache_all(seat.state.levels)
         reader = seat.state.reader
-        tables = reader.tables if count_inodes(reader.tables) <= _INODES_MAX else {}
-        return saved, reader.memory_bytes, tables
+        if (fingerprint := reader.fingerprint) and fingerprint.inode_count > _INODES_MAX:
+            fingerprint = None
+        return saved, reader.memory_bytes, fingerprint
 
     def save_tree(
         self,

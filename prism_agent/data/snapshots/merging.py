@@ -36,6 +36,11 @@ class MergedDisk:
         #: The sum of `_memory_bytes_at` for all of them.
         self._memory_bytes = 0
 
+    @property
+    def directories(self) -> Tree:
+        """The files without the effects of indexes. Before the first update, those of `base`."""
+        return self._tree if self.known else self._base
+
     def updated(self, known: ScannedDisk, budget: Budget) -> "MergedDisk":
         """Return the disk after a consistent scan pass. Only changed directories are merged.
 

@@ -21,20 +21,22 @@ from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
 from prism_agent.data.snapshots.guest_disk import open_in_guest
 from prism_agent.data.snapshots.image_links import ImageLinks
-from prism_agent.data.snapshots.inodes import Tables
+from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.merging import MergedDisk, with_image_links
 from prism_agent.data.snapshots.reading import ScannedDisk, ScanPass
-from prism_agent.data.snapshots.scan import OpenDisk, Scanner
+from prism_agent.data.snapshots.scan import OpenDisk, Scanner, ScannerState
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import (
     MOUNTS,
     UPPERS,
     Change,
+    Directory,
     Tree,
     apply,
     changes_between,
     file_bytes_of,
     memory_bytes_of,
+    unshared_paths,
 )
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
 from prism_agent.data.workers.grants import Amount
@@ -251,6 +253,18 @@ def save_tree(
         return [*levels, draft.finish(changes, tree, hold)]
 
 
+class ReaderState(NamedTuple):
+    """What a `DiskReader` has read, and a tree, as plain data.
+
+    Attributes:
+        differences: Where the tree differs from `MergedDisk.directories`. None means removed.
+    """
+
+    known: ScannedDisk
+    scanner: ScannerState | None
+    differences: dict[bytes, Directory | None]
+
+
 class DiskReader:
     """Reads the files of one disk incrementally. For one thread at a time. Methods block.
 
@@ -273,17 +287,33 @@ class DiskReader:
         self.memory_bytes = 0
 
     @property
-    def tables(self) -> Tables:
-        """With these, `scan.is_unchanged` says that a disk has the files of the last `reading`.
+    def fingerprint(self) -> Fingerprint | None:
+        """With this, `scan.is_unchanged` says that a disk has the files of the last `reading`.
 
         That needs no flush. The last pass has left no page dirty, so each write has set a ctime.
         """
-        return self._scanner.tables if self._is_current else {}
+        return self._scanner.fingerprint if self._is_current else None
 
     @property
     def is_cut(self) -> bool:
         """Whether the last `reading` has left out directories that are too deep or too large."""
         return self._scanner.is_cut
+
+    def dump(self, tree: Tree) -> ReaderState:
+        """Return its state together with a tree. That of the last `reading` adds almost nothing."""
+        known = self._merged.known
+        scanner = self._scanner.dump(known) if self._is_current else None
+        paths = unshared_paths(self._merged.directories, tree)
+        return ReaderState(known, scanner, {path: tree.get(path) for path in paths})
+
+    def load(self, state: ReaderState) -> Tree:
+        """Undo `dump` in a new reader with the same arguments, and return the tree."""
+        with Budget(need) as budget:
+            self._merged = self._merged.updated(state.known, budget)
+        if state.scanner is not None:
+            self._scanner.load(state.scanner, (it.listing for it in state.known.values()))
+        tree = {**self._merged.directories, **state.differences}
+        return {path: it for path in sorted(tree) if (it := tree[path]) is not None}
 
     @contextlib.contextmanager
     def reading(

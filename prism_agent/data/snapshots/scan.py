@@ -12,15 +12,16 @@ import struct
 import subprocess
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.inodes import (
+    Fingerprint,
     Tables,
     changed_inodes,
-    count_inodes,
+    fingerprint_of,
     read_device,
     read_tables,
 )
@@ -194,6 +195,15 @@ class OpenDisk:
         """Check a tree that was read after `earlier`. The node's own kernel needs no check."""
 
 
+class ScannerState(NamedTuple):
+    """The fields of a `Scanner` as plain data."""
+
+    listings: list[Listing]
+    tables: Tables
+    recently_changed: set[int]
+    file_count: int
+
+
 class Scanner:
     """Lists one disk incrementally. For one thread at a time.
 
@@ -222,9 +232,24 @@ class Scanner:
         return max(_INODES_MIN, _INODES_PER_FILE * self._file_count)
 
     @property
-    def tables(self) -> Tables:
-        """The argument of `is_unchanged` for the last scan; empty if it would prove nothing."""
-        return self._tables if self._listings.by_path and not self._recently_changed else {}
+    def fingerprint(self) -> Fingerprint | None:
+        """The argument of `is_unchanged` for the last scan; None if it would prove nothing."""
+        is_settled = self._listings.by_path and not self._recently_changed
+        return fingerprint_of(self._tables) if is_settled else None
+
+    def dump(self, known: Container[bytes]) -> ScannerState | None:
+        """Return the last scan without the listings at `known`; None if the next one lists all."""
+        if not self._listings.by_path:
+            return None
+        listings = [it for it in self._listings.by_path.values() if it.path not in known]
+        return ScannerState(listings, self._tables, self._recently_changed, self._file_count)
+
+    def load(self, state: ScannerState, known: Iterable[Listing]) -> None:
+        """Undo `dump`, given the listings that it has left out."""
+        self._listings = _Listings(sorted((*state.listings, *known)))
+        self._tables = state.tables
+        self._recently_changed = state.recently_changed
+        self._file_count = state.file_count
 
     def scan(
         self, disk: OpenDisk, began_ns: int, budget: Budget
@@ -272,12 +297,13 @@ class Scanner:
         return {each.path: each for each in listings}, not status & CHANGED
 
 
-def is_unchanged(path: Path, tables: Tables) -> bool:
+def is_unchanged(path: Path, fingerprint: Fingerprint | None) -> bool:
     """Return True if no inode of a mounted disk has changed since a scan began."""
-    if not tables or (device := open_device(path)) is None:
+    if fingerprint is None or (device := open_device(path)) is None:
         return False
     try:
-        return read_device(device, count_inodes(tables)) == tables
+        tables = read_device(device, fingerprint.inode_count)
+        return tables is not None and fingerprint_of(tables) == fingerprint
     finally:
         os.close(device)
 

@@ -2,26 +2,35 @@
 
 import asyncio
 import contextlib
+import logging
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Final
 
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.snapshots.layers import SnapshotLayers
+from prism_agent.data.workers.allowance import WORKER_MEMORY_BYTES
+from prism_agent.linux.node_size import MEMORY_BYTES
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.marks import MarkServer
 from prism_agent.sandboxes.history.recorder import Recorder
+from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.secret_store import SecretStore
 from prism_contract.errors import StepPendingError
-from prism_contract.limits import GIB
+
+logger = logging.getLogger(__name__)
 
 #: How long a read waits for the latest steps of a sandbox. Then its caller must ask again.
 _STORE_WAIT_S: Final = 10.0
-#: Memory for the lists of files of all recorders, and how often it is checked. A recorder that has
-#: lost its list reads its whole disk again.
-_MEMORY_BYTES_MAX, _MEMORY_CHECK_S = 2 * GIB, 1.0
+#: Memory for the lists of files of all recorders. Further lists go to disk.
+_MEMORY_BYTES_MAX: Final = MEMORY_BYTES // 16
+#: The same for one process. A worker needs the rest for its other caches and for running calls.
+_PROCESS_BYTES_MAX: Final = WORKER_MEMORY_BYTES // 4
+#: How often these limits are checked while sandboxes make steps.
+_MEMORY_CHECK_S: Final = 1.0
 
 
 @contextlib.asynccontextmanager
@@ -112,19 +121,36 @@ class Histories:
                 await asyncio.sleep(_MEMORY_CHECK_S)
                 if all(each.is_idle.is_set() for each in self._recorders.values()):
                     self._has_worked.clear()
-                self._limit_memory()
+                await self._limit_memory()
 
-    def _limit_memory(self) -> None:
-        """Drop the largest lists of files, so that those who need the memory pay for it."""
-        trackers = [(it.tracker, it) for it in self._recorders.values() if it.tracker is not None]
-        trackers.sort(key=lambda each: each[0].cache.own_bytes + each[0].cache.shared_bytes)
-        size_bytes, shared = 0, set[object]()
-        for tracker, recorder in trackers:
-            cache, key = tracker.cache, (tracker.seat.worker, tracker.cache.shared_id)
-            size_bytes += cache.own_bytes + cache.shared_bytes * (key not in shared)
-            shared.add(key)
-            if size_bytes > _MEMORY_BYTES_MAX:
-                recorder.tracker = None
+    async def _limit_memory(self) -> None:
+        """Move the largest lists of files to disk, so that those who need the memory pay for it."""
+        # Lists that are in use count first, because only the others can make room.
+        loaded = [
+            (it.is_idle.is_set(), it.tracker)
+            for it in self._recorders.values()
+            if it.tracker is not None and it.tracker.is_loaded
+        ]
+        loaded.sort(key=lambda it: (it[0], it[1].cache.own_bytes + it[1].cache.shared_bytes))
+        node_bytes = 0
+        process_bytes = Counter[object]()
+        shared = set[object]()
+        excess = defaultdict[object, list[Tracking]](list)
+        for _, tracker in loaded:
+            process = tracker.seat.worker
+            size_bytes = tracker.cache.own_bytes
+            if (key := (process, tracker.cache.shared_id)) not in shared:
+                size_bytes += tracker.cache.shared_bytes
+            room_bytes = _PROCESS_BYTES_MAX - process_bytes[process]
+            if size_bytes > min(room_bytes, _MEMORY_BYTES_MAX - node_bytes):
+                excess[process].append(tracker)
+            else:
+                shared.add(key)
+                node_bytes += size_bytes
+                process_bytes[process] += size_bytes
+        async with asyncio.TaskGroup() as group:
+            for trackers in excess.values():
+                group.create_task(_unload(trackers))
 
     def wake(self, recorder: Recorder) -> None:
         """Start a task that runs `Recorder.work`."""
@@ -157,3 +183,11 @@ class Histories:
         used = {key: it - self.quota_left[key] for key, it in self._reported_quota_left.items()}
         self.quota_left = {key: max(0, room - used.get(key, 0)) for key, room in quota_left.items()}
         self._reported_quota_left = dict(self.quota_left)
+
+
+async def _unload(trackers: list[Tracking]) -> None:
+    for each in reversed(trackers):
+        try:
+            await asyncio.to_thread(each.unload)
+        except Exception:  # a history must never end the agent
+            logger.exception("cannot move a list of files to disk")

@@ -240,7 +240,7 @@ class Levels(levels.Levels):
 class Saver:
     """Replaces `Saver`. All that a sandbox has written is one layer, on top of those it had."""
 
-    reader, levels = SimpleNamespace(memory_bytes=1, tables={}), ()
+    reader, levels = SimpleNamespace(memory_bytes=1, fingerprint=None), ()
 
     def __init__(self, chunks: Chunks, key: str, base: list[Any], last: list[Any]) -> None:
         self._chunks = chunks
@@ -279,7 +279,7 @@ class DiskReader:
     memory_bytes = 1
 
     def __init__(self, key: str, lower: Tree, *, deduplicates: bool = False) -> None:
-        self._lower, self.tables = lower, None
+        self._lower, self.fingerprint = lower, None
 
     @contextlib.contextmanager
     def reading(self, source: Any, _: object, add: Callable[[bytes], bytes]) -> Iterator[Tree]:
@@ -288,7 +288,7 @@ class DiskReader:
         for each in text.split():
             add(each)
         yield _add_files(self._lower, text)
-        self.tables = text
+        self.fingerprint = text
 
 
 def read_level(chunks: Chunks, blob_id: str, lower: Tree) -> Level:

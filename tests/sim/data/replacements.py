@@ -63,7 +63,6 @@ def _replacements(
         },
         "prism_agent.sandboxes.history.tracking": {
             "is_unchanged": lambda path, text: path.read_bytes() == text,
-            "count_inodes": lambda _: 0,
             "list_changed_paths": lambda *_: ChangedPaths([], is_complete=False),
         },
         "prism_agent.": {

@@ -143,7 +143,7 @@ int open_on_disk(const char *path)
 
 /* Only the host's root can use the extended attributes with which overlayfs normally marks its
  * files. The kernel needs these attributes to rename a directory of a layer, because it records the
- * old path in them (snapshots/reading.py). */
+ * old path in them (snapshots/merging.py). */
 static const char *attributes = ",redirect_dir=on";
 
 /* Mount the overlay of one tree. With `xino`, all its files have the same device number, even if

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock, patch
 
+import msgspec
 import pytest
 from blake3 import blake3
 from msgspec.structs import replace
@@ -24,7 +25,7 @@ from prism_agent.data.images.image import Image
 from prism_agent.data.logs.tracker import Trees
 from prism_agent.data.snapshots import plain_files
 from prism_agent.data.snapshots.budget import Budget
-from prism_agent.data.snapshots.saving import DiskReader
+from prism_agent.data.snapshots.saving import DiskReader, ReaderState
 from prism_agent.data.snapshots.scan import Listing, OpenDisk, Scanner, Status
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import (
@@ -193,6 +194,10 @@ def test_steps_after_random_changes_equal_a_fresh_read(
         shutil.rmtree(reads.top / path)
     reader = new_reader(base)
     for _ in range(80):
+        if choice.random() < 0.2:
+            data = msgspec.msgpack.encode(reader.dump(tree := choice.choice((old, base))))
+            reader = new_reader(base)
+            assert reader.load(msgspec.msgpack.decode(data, type=ReaderState)) == tree
         change_as_overlayfs(reads.top, choice)
         for _ in range(choice.randint(1, 12)):
             change(reads.top, choice)
