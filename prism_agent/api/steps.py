@@ -17,8 +17,8 @@ from prism_agent.api.step_files import StepOpener, check_whole, read_programs
 from prism_agent.data.logs import drafts, segment, summaries
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import READ_PLACES_MAX
-from prism_agent.data.logs.sending import STORE_THREADS
 from prism_agent.data.logs.store import READERS_MAX, LogStore, in_thread
+from prism_agent.data.logs.targets import STORE_THREADS
 from prism_agent.data.object_store.bucket import ObjectStoreError
 from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import Snapshot, explain
@@ -87,14 +87,15 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         recorder = self._histories.find(request.sandbox_id)
         if recorder is None or recorder.stream.id != request.stream or recorder.is_abandoned:
             raise SandboxGoneError(f"sandbox {request.sandbox_id} is not on this node")
-        response = steps_pb2.SyncStreamResponse(segments=request.segments)
-        if not request.segments:
+        response = steps_pb2.SyncStreamResponse(last_step=request.last_step)
+        if not request.HasField("last_step"):
             recorder.raise_if_recovered()
             async with or_pending():
                 await recorder.wait_until_stored()
             response.last_step, response.gap = recorder.last_stored, recorder.gap or ""
-            response.segments = recorder.segments
-        await self._logs.flush(recorder.stream.log, response.segments, _SYNC_WAIT_S)
+        response.segments = await recorder.flush(response.last_step, _SYNC_WAIT_S)
+        if not response.gap and recorder.may_lack_data(response.last_step):
+            response.gap = "its log has lost data; the next step stores all files again"
         response.status.CopyFrom(self._logs.status(recorder.stream.log))
         return response
 
@@ -117,9 +118,10 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
 
         def summarize(log: LogReader) -> steps_pb2.SummarizeLogResponse:
             log.refresh(request.log.version, request.log.size_bytes_min)
-            is_sending = isinstance(log, LogWriter) and not request.log.version
-            sent = sent_segments if is_sending else None
-            response = Seat(request.log.owner).call(summaries.summarize, log, request, sent)
+            unsent = None
+            if isinstance(log, LogWriter) and not request.log.version:
+                unsent = log.first_unsent((it.id for it in request.streams), sent_segments)
+            response = Seat(request.log.owner).call(summaries.summarize, log, request, unsent)
             for stream, summary in zip(request.streams, response.streams, strict=True):
                 summary.problem = problems.get(stream.id) or ""
                 summary.gap = gaps.get(stream.id) or ""
@@ -210,13 +212,20 @@ class SegmentService(steps_pb2_grpc.SegmentServiceServicer):
     def __init__(self, logs: LogStore) -> None:
         self._logs = logs
 
-    async def CountSegments(
-        self, request: steps_pb2.CountSegmentsRequest, context: _Context
-    ) -> steps_pb2.CountSegmentsResponse:
-        """Return how many segments of a log this node has."""
+    async def ListSegments(
+        self, request: steps_pb2.ListSegmentsRequest, context: _Context
+    ) -> steps_pb2.FileSizes:
+        """Return which files of a log this node has."""
         with _explained():
-            count = await self._logs.count_received(request.log, request.epoch)
-        return steps_pb2.CountSegmentsResponse(segments=count)
+            return await self._logs.list_received(request.log, request.epoch)
+
+    async def GetSegment(
+        self, request: steps_pb2.GetSegmentRequest, context: _Context
+    ) -> steps_pb2.GetSegmentResponse:
+        """Return a file of a log, for a check or a repair."""
+        with _explained():
+            data = await self._logs.read_received(request.log, request.secret, request.number)
+        return steps_pb2.GetSegmentResponse(data=data)
 
     async def WriteSegment(
         self, request: steps_pb2.WriteSegmentRequest, context: _Context

@@ -311,8 +311,8 @@ class AgentParts:
                 "data_wait_seconds": self.content.fetcher.waited_s,
                 "steps": histories.steps,
                 "step_gaps": histories.gaps,
-                "segment_writes": histories.logs.writes,
-                "segment_write_seconds": histories.logs.write_s,
+                "segment_writes": histories.logs.traffic.writes,
+                "segment_write_seconds": histories.logs.traffic.write_s,
             }
 
         def limit_uses() -> Iterator[LimitUse]:

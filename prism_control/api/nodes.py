@@ -217,6 +217,8 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
                 # Without a drain, open logs stay open and do not move.
                 logs = LogPlanner(machine).count_moving(row.id) if row.drain_ms else 0
                 node.moving = count_moving(machine)[row.id] + logs
+            elif row.drain_ms:
+                node.moving = LogPlanner(machine).count_unchecked(row.id)
             progress = self._api.memory.moves.progress(machine, [row.id])[row.id]
             node.moving += progress.moving
             node.staying.extend(progress.staying)

@@ -19,6 +19,10 @@ from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 
 #: A log always gets a second replica, whatever `prismd --copies` is.
 _COPIES_MIN: Final = 2
+#: All replicas of a log are read again after this time, as chunks are.
+_CHECK_INTERVAL_MS: Final = 24 * 3_600_000
+#: The same for a damaged log, of which a good copy may have come back.
+_DAMAGED_CHECK_INTERVAL_MS: Final = 300_000
 
 
 class Progress(NamedTuple):
@@ -98,7 +102,7 @@ class LogPlanner:
         roles = self.roles
         safe = [it for it in log.holders if it in roles.sources and self._stays(it, failing)]
         if self._stays(STORE + log.store):
-            kept = [STORE + log.store]
+            kept = [STORE + log.store, *(safe if log.is_damaged else ())]
         elif len(safe) >= (self._copies if log.is_complete else _COPIES_MIN):
             safe.sort(key=lambda it: it in roles.grouped if log.is_complete else it != log.writer)
             kept = safe[: self._copies]
@@ -163,8 +167,34 @@ class LogPlanner:
         states = ", ".join(f"{it.name} is {_condition(it)}" for it in others[:3])
         return f"no other node takes a replica ({states}), and there is no object store"
 
+    def can_check(self, log: LogRow) -> bool:
+        """Return whether a log has several replicas, and its source can read all of them."""
+        nodes = [it for it in log.holders if self._machine.node(it)]
+        if (source := self.source_of(log)) is None or not self.roles.sources.issuperset(nodes):
+            return False
+        return log.is_in_use and (
+            log.store == object_store_of(source) if log.store else len(nodes) > 1
+        )
+
+    def is_check_due(self, log: LogRow, now_ms: int) -> bool:
+        """Return whether it is time for the routine check of a log."""
+        if log.is_damaged:
+            return now_ms > log.checked_ms + _DAMAGED_CHECK_INTERVAL_MS and self.can_check(log)
+        last_ms = max(log.checked_ms, log.create_ms)
+        return now_ms > last_ms + _CHECK_INTERVAL_MS and self.can_check(log)
+
+    def unchecked_drains(self, log: LogRow) -> int:
+        """Return new `checked_drains` if a drained holder may have the only good copy; else 0."""
+        nodes = filter(None, map(self._machine.node, log.holders))
+        drains = sum(it.drain_ms for it in nodes)
+        return drains if drains != log.checked_drains and self.can_check(log) else 0
+
+    def count_unchecked(self, node_id: str) -> int:
+        """Count the logs of a drained node whose other replicas have not been read since."""
+        return len([*filter(self.unchecked_drains, self._machine.histories.logs.held_by(node_id))])
+
     def count_moving(self, node_id: str) -> int:
-        """Count the logs of a node that are on their way to a place that stays."""
+        """Count the logs of a node that are on their way to a place that stays, or are checked."""
         histories = self._machine.histories
         # A stopped sandbox keeps its log open, and may be unable to move. Moves are counted apart.
         is_at_rest = all(map(keeps_files_in_drain, self._machine.sandboxes_on(node_id)))
@@ -172,12 +202,16 @@ class LogPlanner:
         def will_complete(log: LogRow) -> bool:
             return not (log.is_complete or (is_at_rest and histories.is_written(log.id)))
 
-        return sum(
-            bool(log.joining or self.next_place(log))
-            or (will_complete(log) and any(map(self._stays, set(log.holders) - {node_id})))
-            for log in histories.logs.held_by(node_id)
-            if log.writer == node_id or not self._stays(log.writer) or log.is_complete
-        )
+        def is_moving(log: LogRow) -> bool:
+            has_successor = any(map(self._stays, set(log.holders) - {node_id}))
+            if has_successor and self.unchecked_drains(log):
+                return True
+            if log.writer != node_id and self._stays(log.writer) and not log.is_complete:
+                return False
+            is_copied = bool(log.joining or self.next_place(log))
+            return is_copied or (has_successor and will_complete(log))
+
+        return len([*filter(is_moving, histories.logs.held_by(node_id))])
 
 
 def _give_up(log: LogRow, places: list[str]) -> LogRow:

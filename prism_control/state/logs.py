@@ -76,6 +76,10 @@ class LogRow(Struct, frozen=True, array_like=True, gc=False):
         garbage_ms: Since when it has the data of a removed history; 0 if it has none.
         expire_ms: When its last archived history expires, or when it was retired.
         origin: For a compacted copy: the id of the first log, which its streams name.
+        checked_ms: When the last finished check of its replicas began.
+        checked_drains: Identifies the drains that had begun by then: the sum of their `drain_ms`.
+        is_damaged: A replica has damage that could not be repaired, so each holder may have the
+            only good copy of some steps. Only a check clears this.
     """
 
     id: str
@@ -98,6 +102,9 @@ class LogRow(Struct, frozen=True, array_like=True, gc=False):
     garbage_ms: int = 0
     expire_ms: int = 0
     origin: str = ""
+    checked_ms: int = 0
+    checked_drains: int = 0
+    is_damaged: bool = False
 
     @property
     def is_in_use(self) -> bool:
@@ -150,6 +157,9 @@ class ChangeLog(Struct, frozen=True, array_like=True, gc=False, tag=135):
     size_bytes: int
     problem: str
     lag_since_ms: int
+    checked_ms: int = 0
+    checked_drains: int = 0
+    is_damaged: bool = False
 
     @classmethod
     def to(cls, log: LogRow) -> ChangeLog:
@@ -214,6 +224,7 @@ class LogTable:
         if (
             log is None
             or writer.id not in log.holders
+            or log.is_damaged
             or log.key != writer.log_key
             or log.streams >= STREAMS_MAX
             or now_ms >= log.create_ms + OPEN_MS

@@ -74,6 +74,8 @@ class OnlyCopies:
         """Return whether steps of a log would be lost with one of its holders."""
         if not log.is_in_use:
             return False
+        if log.is_damaged:
+            return True
         if not log.is_complete and log.writer == node.id and node.state is not NodeState.LOST:
             return True
         return log.store not in self._stores and self._staying.isdisjoint(

@@ -35,7 +35,7 @@ from tests.registry import Registry
 from tests.stores import records_in
 
 #: For agents: while their directory has the file `mute`, they send no segment. While it has `deaf`,
-#: they load only the metadata of snapshots.
+#: they load only the metadata of snapshots. While it has `no-packs`, they send only segments.
 _SWITCHES = """
 import asyncio, os, sys
 from prism_agent.data.logs.sending import Sender
@@ -46,7 +46,9 @@ def held(function, name):
             await asyncio.sleep(0.02)
         return await function(*arguments, **options)
     return call
-Sender._send_next = held(Sender._send_next, "mute")
+from prism_agent.data.logs.segment import is_pack
+send = held(Sender._send, "mute")
+Sender._send = lambda self, it: (held(send, "no-packs") if is_pack(it) else send)(self, it)
 Loader.fetch_all = held(Loader.fetch_all, "deaf")
 from prism_agent.sandboxes.history import recorder
 recorder._LEAVE_WAIT_S = 1.0
@@ -402,6 +404,6 @@ async def test_a_replica_that_has_vanished_is_not_an_empty_log(
             shutil.rmtree(path)
         for key in store.objects() if store else ():
             store.bucket().remove(key)
-        wait_for("it says why", lambda: "has lost segments" in lab.row(sandbox).message)
+        wait_for("it says why", lambda: "has lost segment" in lab.row(sandbox).message)
         await lab.agents[owner].start()
         assert await recovered(sandbox) == (2, "12")

@@ -33,6 +33,11 @@ OUTAGES = {
         Step("lose", version=1, lasts_s=60),
     ],
     "a drained node ends early": calls("write evict"),
+    "a replica is damaged, and the owner is lost": [
+        *calls("write sync"),
+        Step("damage"),
+        *calls("lose"),
+    ],
     "two recoveries": calls("lose write sync lose"),
     "a node ends whose log has no replica yet": [
         *(silent("two", 20), silent("one", 20, after_s=8)),

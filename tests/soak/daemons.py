@@ -5,6 +5,7 @@ Leases, elections and timeouts keep their real values. As a program, this module
 
 import asyncio
 import os
+import time
 from datetime import timedelta
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -94,13 +95,14 @@ def _send_steps_late() -> None:
     """Alone this is no bug. It lets a short run meet the moment in which steps have one replica."""
     from prism_agent.data.logs.sending import Sender
 
-    original = vars(Sender)["_send_next"]
+    original = vars(Sender)["_send"]
 
-    async def send(sender: Sender) -> None:
-        await asyncio.sleep(10)
-        await original(sender)
+    async def send(sender: Sender, number: int) -> None:
+        written_s = vars(sender)["_own"].replica.time_of(number)
+        await asyncio.sleep(written_s + 10 - time.time())
+        await original(sender, number)
 
-    mock.patch.object(Sender, "_send_next", send).start()
+    mock.patch.object(Sender, "_send", send).start()
 
 
 if __name__ == "__main__":

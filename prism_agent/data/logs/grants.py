@@ -69,7 +69,8 @@ class LogForm(Form):
 
 class _WorkerLog(LogReader):
     def __init__(self, form: LogForm) -> None:
-        replica = LocalReplica(form.directory) if form.directory else _AgentReplica(form.access)
+        in_agent = _AgentReplica(form.access)
+        replica = LocalReplica(form.directory, in_agent) if form.directory else in_agent
         super().__init__(form.id, form.key, replica)
         self._form = form
 
@@ -90,7 +91,7 @@ class _AgentReplica:
     def __init__(self, access: LogAccess) -> None:
         self._access = access
 
-    def sizes(self) -> list[int]:
+    def sizes(self) -> dict[int, int]:
         raise TypeError("only the agent refreshes a log")
 
     def read(self, places: Sequence[Place]) -> Iterator[bytes]:

@@ -5,6 +5,7 @@ import errno
 import os
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +14,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.logs import segment
-from prism_agent.data.logs.replica import UNSYNCED, LocalReplica, Replica
+from prism_agent.data.logs.packs import PackTable
+from prism_agent.data.logs.replica import DRAFT, UNSYNCED, LocalReplica, Replica, count_segments
 from prism_agent.data.logs.segment import ENTRY, TEXT_BYTES_MAX, Entry, Footer, Place, damaged
 from prism_agent.data.workers.allowance import need
 from prism_agent.storage.directory import sync_path
@@ -26,6 +28,9 @@ _TAIL_BYTES: Final = 64 * KIB
 _FOOTER_ENTRIES_MAX, INDEX_BYTES_MAX = 4096, 256 * MIB
 #: Number of chunks that a writer remembers, so that other sandboxes need not store them again.
 _KNOWN_CHUNKS_MAX: Final = 50_000
+#: The suffix of an empty file whose name is the writer's number of durable segments. Without it, a
+#: writer whose disk has lost the last segments would sign others with the same numbers.
+_END: Final = ".end"
 
 
 class LogReader:
@@ -38,6 +43,7 @@ class LogReader:
         self.id, self.key, self.replica = log_id, key, replica
         #: The size of each durable segment.
         self.sizes: list[int] = []
+        self._packs: dict[int, int] = {}
         #: By the id of a stream: its entries, in order.
         self._index: dict[str, bytearray] = {}
         self._version = 0
@@ -46,7 +52,20 @@ class LogReader:
     @property
     def size_bytes(self) -> int:
         """Size of the log."""
-        return sum(self.sizes)
+        return sum(self.sizes) + sum(self._packs.values())
+
+    @property
+    def confirmed_packs(self) -> dict[int, int]:
+        """The sizes of the packs that each replica with all segments must have, by number."""
+        return self._packs
+
+    def pack_sizes(self) -> dict[int, int]:
+        """Return the sizes of all packs, by number. Does not block."""
+        return self._packs
+
+    def files(self) -> dict[int, int]:
+        """Return the least size of each durable file, by number. Does not block."""
+        return dict(enumerate(self.sizes)) | self.pack_sizes()
 
     def refresh(self, version: int = 0, size_bytes_min: int = 0) -> None:
         """Read the index of new segments. The arguments are as in prism.agent.v1.Log."""
@@ -58,11 +77,36 @@ class LogReader:
     def _refresh_index(self, version: int) -> None:
         with self._lock:
             if not version or version != self._version:
-                if len(sizes := self.replica.sizes()) != len(self.sizes):
-                    self._load_index(sizes)
+                self._load(self.replica.sizes())
                 self._version = version
 
-    def _load_index(self, sizes: list[int]) -> list[Footer]:
+    def _load(self, found: dict[int, int]) -> None:
+        count = max(count_segments(found), len(self.sizes))
+        self._require(found, ((it, 1) for it in range(count)))
+        if (sizes := [found[it] for it in range(count)]) == self.sizes:
+            self._require(found, self._packs.items())
+            return
+        footers = self._read_footers(sizes)
+        packs = PackTable(footers).confirmed
+        self._require(found, packs.items())
+        index = _join(it.index for it in footers)
+        for stream, step in footers[-1].held.items():
+            entries = index.get(stream, bytearray())
+            while entries and ENTRY.unpack(entries[-ENTRY.size :])[0] >= step:
+                del entries[-ENTRY.size :]
+        self._index = index
+        self._packs = packs
+        self.sizes = sizes
+
+    def _require(self, found: dict[int, int], sizes: Iterable[tuple[int, int]]) -> None:
+        """Raise an OSError unless the replica has files with at least these sizes."""
+        for number, size in sizes:
+            if not found.get(number):  # a list can skip a file that arrives while it is made
+                found.update(self.replica.sizes())
+            if not 0 < size <= found.get(number, 0) <= segment.SEGMENT_BYTES_MAX:
+                raise damaged(f"a replica has lost {segment.name_of(number)}")
+
+    def _read_footers(self, sizes: list[int]) -> list[Footer]:
         footers, number, index_bytes = list[Footer](), len(sizes) - 1, 0
         while number >= 0:
             tail = self._read_tail(number, sizes[number], _TAIL_BYTES)
@@ -70,11 +114,11 @@ class LogReader:
                 tail = self._read_tail(number, sizes[number], segment.footer_bytes(tail))
             footers.append(footer := segment.decode_footer(tail, self.id, number, self.key))
             index_bytes += sum(len(key) + len(it) + 200 for key, it in footer.index.items())
+            index_bytes += 200 * (len(footer.packs) + len(footer.held))
             if index_bytes > 8 * INDEX_BYTES_MAX:
                 raise damaged("its index is too large")
             number = footer.first - 1
         footers.reverse()
-        self._index, self.sizes = _join(it.index for it in footers), sizes
         return footers
 
     def _read_tail(self, number: int, segment_bytes: int, size: int) -> bytes:
@@ -131,17 +175,50 @@ class LogWriter(LogReader):
         self._private_key, self._commit_lock, self._is_removed = key, threading.Lock(), False
         #: By digest: chunks that the log has.
         self.known_chunks: dict[bytes, Place] = {}
-        sizes = replica.sizes()
+        #: Whether a step has not fitted on the disk since files were last freed.
+        self.lacks_room = False
+        found = replica.sizes()
+        self._end = max((int(it.stem) for it in replica.directory.glob(f"*{_END}")), default=0)
+        count = max(count_segments(found), self._end)
+        self._require(found, ((it, 1) for it in range(count)))
+        sizes = self.sizes = [found[it] for it in range(count)]
         while self._is_sealed(len(sizes)):
             sizes.append(self._make_durable(len(sizes)))
         #: The footers that cover all sealed segments, the oldest first.
-        self._footers = self._load_index(sizes)
+        self._footers = self._read_footers(sizes)
+        self._index = _join(it.index for it in self._footers)
+        #: As in `Footer`.
+        self.lost_before = self._footers[-1].lost_before if sizes else 0
         self.index_bytes = sum(map(len, self._index.values()))
         #: The open segment: its number, size, entries and digest.
         self._number, self._open_bytes = len(sizes), 0
         self._open_entries, self._hash = list[dict[str, bytes]](), blake3()
         self._recover_open_segment()
-        self._size_bytes = sum(sizes) + self._open_bytes
+        self.packs = self._recover_packs(found)
+        self._pack_lock = threading.Lock()
+        self._next_pack = max((it + 1 for it in self.pack_sizes()), default=segment.FIRST_PACK)
+        #: Any of this many segments may have confirmed the packs of an earlier process's step.
+        self._earlier_segments = len(sizes) if self.packs.confirmed else 0
+        #: The next commit makes the log this long, if necessary with an empty segment.
+        self._segments_min = 0
+        #: By stream: the files with chunks of its next step, and `lost_before` when the step began.
+        self._needs: dict[str, set[int]] = {}
+        self._began: dict[str, int] = {}
+        self._size_bytes = sum(self.files().values()) + self._open_bytes
+
+    def _recover_packs(self, found: dict[int, int]) -> PackTable:
+        for path in self.replica.directory.glob(f"*{DRAFT}"):
+            path.unlink()
+        packs = PackTable(self._footers)
+        listed = packs.confirmed | packs.unconfirmed
+        packs.add({it: found[it] for it in found if segment.is_pack(it) and it not in listed})
+        # Nothing says which packs these steps need, so they wait for all.
+        held = dict(self._footers[-1].held) if self._footers else {}
+        for stream, entries in _join(self._open_entries).items():
+            held.setdefault(stream, ENTRY.unpack_from(entries)[0])
+        for stream, step in held.items():
+            packs.hold(stream, step, packs.unconfirmed)
+        return packs
 
     def _path(self, number: int) -> Path:
         return self.replica.directory / f"{number}{UNSYNCED}"
@@ -175,23 +252,128 @@ class LogWriter(LogReader):
     @property
     def is_committed(self) -> bool:
         """Whether all that was appended is in durable segments."""
-        return not self._open_bytes and self._number == len(self.sizes)
+        return not self._must_seal() and self._number == len(self.sizes)
+
+    def _must_seal(self) -> bool:
+        return bool(self._open_bytes) or self.packs.has_events or self._number < self._segments_min
+
+    @property
+    def confirmed_packs(self) -> dict[int, int]:
+        """The sizes of the packs that each replica with all segments must have, by number."""
+        return self.packs.confirmed
+
+    def pack_sizes(self) -> dict[int, int]:
+        """Return the sizes of all packs, by number. Does not block."""
+        return self.packs.unconfirmed | self.packs.confirmed
+
+    def index_segments(self) -> set[int]:
+        """Return the segments whose footers are needed to open the log, also after a crash."""
+        with self._commit_lock:
+            return {it.number for it in self._read_footers(self.sizes)}
+
+    def _latest_first(self, stream: str) -> Iterator[Entry]:
+        data = self._index.get(stream, b"")
+        for end in range(len(data), 0, -ENTRY.size):
+            yield Entry._make(ENTRY.unpack(data[end - ENTRY.size : end]))
+
+    def segments_for(self, stream: str, step: int) -> int:
+        """Return how many segments make a stream count up to a step, or `NEVER`. Does not block."""
+        entry = next((it for it in self._latest_first(stream) if it.number <= step), None)
+        if entry is None:
+            return 0
+        return max(entry.segment + 1, self.packs.segments_for(stream, step), self._earlier_segments)
+
+    def first_unsent(self, streams: Iterable[str], segments: int) -> dict[str, int]:
+        """Return the first step of each stream that a replica with so many segments lacks."""
+        found = {}
+        for stream in streams:
+            later = takewhile(lambda it: it.segment >= segments, self._latest_first(stream))
+            steps = [it.number for it in later]
+            if (held := self.packs.first_held(stream, segments)) is not None:
+                steps.append(held)
+            if steps:
+                found[stream] = min(steps)
+        return found
+
+    def extend_beyond(self, segments: int) -> None:
+        """Let another segment follow these, so that the loss of their last one leaves a hole."""
+        self._segments_min = max(self._segments_min, segments + 1)
+
+    def may_lack_data(self, stream: str, step: int) -> bool:
+        """Return whether the files of a step may need data that was lost. Does not block."""
+        entries = self._latest_first(stream) if self.lost_before else ()
+        checkpoints = (it for it in entries if it.flags & segment.CHECKPOINT)
+        checkpoint = next((it for it in checkpoints if it.number <= step), None)
+        return checkpoint is not None and checkpoint.segment < self.lost_before
+
+    def begin_step(self, stream: str) -> None:
+        """Let the next `append_step` of a stream fail if data is lost before it. Does not block."""
+        self._began[stream] = self.lost_before
 
     def last_entry(self, stream: str) -> Entry | None:
         """Return the last step of a stream. Does not block."""
-        data = self._index.get(stream)
-        return Entry._make(ENTRY.unpack(data[-ENTRY.size :])) if data else None
+        return next(self._latest_first(stream), None)
+
+    def find_chunks(self, stream: str, digests: Iterable[bytes]) -> list[tuple[bytes, Place]]:
+        """Return those chunks that the log is known to have, for the next step of a stream."""
+        found = [(it, place) for it in digests if (place := self.known_chunks.get(it))]
+        self._needs.setdefault(stream, set()).update(place.segment for _, place in found)
+        return found
+
+    def known_place(self, digest: bytes) -> Place | None:
+        """Return the place of a chunk that a step can use without being held."""
+        place = self.known_chunks.get(digest)
+        return None if place is None or place.segment in self.packs.unconfirmed else place
 
     def append_chunk(self, digest: bytes, compressed: bytes) -> Place:
-        """Append a chunk, unless the log is known to have it. Raises an OSError."""
+        """Append a chunk, unless it has a `known_place`. Raises an OSError."""
         with self._lock:
-            if (place := self.known_chunks.get(digest)) is None:
+            if (place := self.known_place(digest)) is None:
                 place = self._next_place(len(compressed))
                 self._append(segment.frame(compressed))
-                if len(self.known_chunks) >= _KNOWN_CHUNKS_MAX:
-                    self.known_chunks.clear()
-                self.known_chunks[digest] = place
+                self._remember({digest: place})
         return place
+
+    def _remember(self, places: dict[bytes, Place]) -> None:
+        if len(self.known_chunks) >= _KNOWN_CHUNKS_MAX:
+            self.known_chunks.clear()
+        self.known_chunks.update(places)
+
+    def sign_pack(self, digest: bytes) -> tuple[int, bytes]:
+        """Return the number and the footer for a draft with this digest. Raises an OSError."""
+        with self._lock:
+            if self._is_removed:
+                raise OSError(errno.ENOENT, "the history was removed")
+            if not self._number:
+                self.replica.create()
+            number = self._next_pack
+            self._next_pack += 1
+        footer = Footer(self.id, number, number, {}, digest)
+        return number, segment.encode_footer(footer, self._private_key)
+
+    def add_packs(self, stream: str, drafts: dict[int, dict[bytes, Place]]) -> list[int]:
+        """Make packs of the drafts that have no known chunk, and return them. Raises an OSError.
+
+        Args:
+            stream: The stream whose next step needs them.
+            drafts: By the number of a durable draft: the places of its chunks.
+        """
+        directory = self.replica.directory
+        sizes = {}
+        with self._pack_lock:
+            for number, places in drafts.items():
+                if not any(it in self.known_chunks for it in places):
+                    sizes[number] = (path := directory / f"{number}{DRAFT}").stat().st_size
+                    path.rename(directory / str(number))
+            if sizes:
+                sync_directory(directory)
+            with self._lock:
+                self.packs.add(sizes)
+                self._needs.setdefault(stream, set()).update(sizes)
+                self._size_bytes += sum(sizes.values())
+                for number in sizes:
+                    self._remember(drafts[number])
+        return [*sizes]
 
     def append_step(self, stream: str, entry: Entry, record: bytes) -> None:
         """Append a step. Its `entry` lacks the place and the digest. Raises an OSError."""
@@ -199,11 +381,14 @@ class LogWriter(LogReader):
         if self.index_bytes > INDEX_BYTES_MAX or len(record) > TEXT_BYTES_MAX:
             raise OSError(errno.EFBIG, "the history is too large")
         with self._lock:
+            if self._began.pop(stream, self.lost_before) != self.lost_before:
+                raise damaged("data was lost while the step was read")
             place = self._next_place(len(compressed))
             usage = entry.cpu_us, entry.peak_memory_bytes
             packed = ENTRY.pack(*entry[:4], entry.added_bytes + place.size, *place, digest, *usage)
             entry_frame = segment.frame(packed + stream.encode(), is_entry=True)
             self._append(segment.frame(compressed) + entry_frame)
+            self.packs.hold(stream, entry.number, self._needs.pop(stream, ()))
             self._add_entry(stream, packed)
 
     def _add_entry(self, stream: str, entry: bytes) -> None:
@@ -239,23 +424,29 @@ class LogWriter(LogReader):
     def _seal(self) -> None:
         """End the open segment. Footers are merged like the digits of a binary counter."""
         first, parts, earlier = self._number, [*self._open_entries], [*self._footers]
-        count = len(parts)
+        events, confirmed = self.packs.events(self._number)
+        count = len(parts) + len(events)
         while earlier and earlier[-1].number - earlier[-1].first <= self._number - first:
             count += sum(map(len, earlier[-1].index.values())) // ENTRY.size
+            count += len(earlier[-1].packs)
             if count > _FOOTER_ENTRIES_MAX:
                 break
+            events[:0] = earlier[-1].packs
             first, parts = earlier[-1].first, [earlier.pop().index, *parts]
         index = {key: bytes(entries) for key, entries in _join(parts).items()}
-        footer = Footer(self.id, self._number, first, index, self._hash.digest())
+        footer = Footer(self.id, self._number, first, index, self._hash.digest(), tuple(events))
+        footer.held = self.packs.held(confirmed)
+        footer.lost_before = self.lost_before
         self._append(segment.encode_footer(footer, self._private_key))
         self._footers, self._number = [*earlier, footer], self._number + 1
+        self.packs.sealed(footer.number, confirmed)
         self._open_bytes, self._open_entries, self._hash = 0, [], blake3()
 
     def commit(self) -> None:
         """Make all steps so far durable: the group commit. Raises an OSError."""
         with self._commit_lock:
             with self._lock:
-                if self._open_bytes:
+                if self._must_seal():
                     self._seal()
                 end = self._number
             while len(self.sizes) < end:
@@ -267,7 +458,44 @@ class LogWriter(LogReader):
             sync_path(self._path(number))
             self._path(number).rename(final)
         sync_directory(self.replica.directory)
+        end = self.replica.directory / f"{number + 1}{_END}"
+        if (before := end.with_name(f"{self._end}{_END}")).exists():
+            before.rename(end)
+        else:
+            end.touch()
+        self._end = number + 1
         return final.stat().st_size
+
+    def give_up(self, number: int) -> bytes:
+        """Sign and return what is left of a file without a good copy. Raises an OSError.
+
+        The log can then be sent again. Each record and chunk has its own digest, so reads of the
+        damaged ones still fail. New steps use no earlier data (see `may_lack_data`).
+        """
+        with self._lock:
+            self.known_chunks.clear()
+            self.lost_before = self._number + 1
+            self._seal()
+            held = self.packs.held()
+        self.commit()
+        size = self.files()[number]
+        data = self.replica.read_file(number)[:size].ljust(size, b"\0")
+        footer = Footer(self.id, number, number, {}, blake3(data).digest())
+        if not segment.is_pack(number):
+            covering = next(it for it in self._footers if it.number >= number)
+            for stream, entries in covering.index.items():
+                each = map(Entry._make, ENTRY.iter_unpack(entries))
+                if own := b"".join(ENTRY.pack(*it) for it in each if it.segment == number):
+                    footer.index[stream] = own
+            footer.packs = tuple(it for it in covering.packs if it.segment == number)
+            footer.held = held
+        data += segment.encode_footer(footer, self._private_key)
+        self.replica.write(number, data)
+        if not segment.is_pack(number):
+            with self._lock:
+                self.sizes[number] = len(data)
+                self._size_bytes += len(data) - size
+        return data
 
     def close(self) -> None:
         """Refuse all further appends, because the log is removed."""

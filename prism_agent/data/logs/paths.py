@@ -33,7 +33,7 @@ def append_paths(log: LogWriter, data: bytes) -> tuple[bytes, int]:
     places, added_bytes = [], 0
     for start in range(0, len(data), CHUNK_BYTES):
         digest = blake3(part := data[start : start + CHUNK_BYTES]).digest()
-        if (place := log.known_chunks.get(digest)) is None:
+        if (place := log.known_place(digest)) is None:
             check_reserve(log.replica.directory.parent)
             place = log.append_chunk(digest, compress(part))
             added_bytes += place.size

@@ -1,4 +1,4 @@
-"""One replica of a log: numbered segments in a directory, in the object store, or on a peer."""
+"""One replica of a log: numbered files in a directory, in the object store, or on a peer."""
 
 import contextlib
 import errno
@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import chain
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -15,51 +15,82 @@ from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 
 from prism_agent.data.chunks.neighbours import Channels
 from prism_agent.data.disks.disk_copy import check_reserve
-from prism_agent.data.logs.segment import SEGMENT_BYTES_MAX, Place, damaged
-from prism_agent.data.object_store.bucket import Bucket
+from prism_agent.data.logs.segment import SEGMENT_BYTES_MAX, Place, damaged, is_pack
+from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
 from prism_agent.data.object_store.upload import remove_folder
 from prism_agent.storage.file_remover import remove_tree
 from prism_contract.limits import MIB
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.files import sync_directory, write_atomically
 
-#: Segments of one log that are sent at the same time. So some can arrive before an earlier one.
-WRITES_MAX: Final = 4
 #: Reads of the object store that one call makes at the same time.
 _READS_MAX: Final = 16
 #: Limits of one read from another node, and the timeout of a call, for which it may sync its disk.
 READ_BYTES_MAX, READ_PLACES_MAX, TIMEOUT_S = 3 * MIB, 256, 20.0
 #: The suffix of the writer's segments that may not survive a crash of the machine yet.
 UNSYNCED: Final = ".open"
+#: The suffix of a pack whose step is still being read.
+DRAFT: Final = ".draft"
+#: The suffix of a file that only the object store has. It keeps its size, but has no data.
+_FREED: Final = ".freed"
+#: Packs that a replica writes at a time, at most.
+_PACK_LOCKS: Final = 16
+#: More sizes of segments do not fit into a gRPC message.
+_SEGMENTS_MAX: Final = 4_000_000
 
 
 class Replica(Protocol):
     """Methods block, and raise an OSError or an ObjectStoreError."""
 
-    def sizes(self) -> list[int]:
-        """Return the size of each segment, up to the first missing one."""
+    def sizes(self) -> dict[int, int]:
+        """Return the size of each file, by its number."""
 
     def read(self, places: Sequence[Place]) -> Iterator[bytes]:
         """Yield the data at each place."""
 
 
 class LocalReplica:
-    """A `Replica` in a directory, which is created with the first segment."""
+    """A `Replica` in a directory, which is created with the first file.
 
-    def __init__(self, directory: Path) -> None:
+    Args:
+        directory: The directory.
+        stored: The log's folder in the node's object store, for the files that were freed.
+    """
+
+    def __init__(self, directory: Path, stored: Replica | None = None) -> None:
         self.directory = directory
-        #: A sender that has timed out may send a segment again while it is still being written.
-        self._lock = threading.Lock()
+        self.stored = stored
+        #: A sender that has timed out may send a file again while it is still being written.
+        #: The last lock is for segments.
+        self._locks = [threading.Lock() for _ in range(_PACK_LOCKS + 1)]
+        self._is_removed = False
 
-    def sizes(self) -> list[int]:
-        """Return the size of each segment, up to the first missing one."""
-        if not self.directory.exists():
-            return []
-        with os.scandir(self.directory) as entries:
-            return _prefix({it.name: it.stat().st_size for it in entries if it.name.isdigit()})
+    def sizes(self, *, with_freed: bool = True) -> dict[int, int]:
+        """Return the size of each file, by its number."""
+        sizes: dict[int, int] = {}
+        with contextlib.suppress(FileNotFoundError), os.scandir(self.directory) as entries:
+            for entry in entries:
+                if (name := entry.name.removesuffix(_FREED if with_freed else "")).isdigit():
+                    with contextlib.suppress(FileNotFoundError):  # it was freed just now
+                        sizes[int(name)] = max(entry.stat().st_size, sizes.get(int(name), 0))
+        return sizes
 
     def read(self, places: Sequence[Place]) -> Iterator[bytes]:
         """Yield the data at each place."""
+        done = 0
+        while done < len(places):
+            try:
+                for data in self._read_here(places[done:]):
+                    done += 1
+                    yield data
+            except FileNotFoundError:
+                freed = [*takewhile(lambda it: self.is_freed(it.segment), places[done:])]
+                if self.stored is None or not freed:
+                    raise
+                yield from self.stored.read(freed)
+                done += len(freed)
+
+    def _read_here(self, places: Sequence[Place]) -> Iterator[bytes]:
         for number, offset, size in places:
             try:
                 file = os.open(f"{self.directory}/{number}{UNSYNCED}", os.O_RDONLY | os.O_CLOEXEC)
@@ -71,8 +102,44 @@ class LocalReplica:
                 os.close(file)
             yield data
 
+    def read_file(self, number: int, *, from_disk: bool = False) -> bytes:
+        """Return a durable file; a lost one is empty. `from_disk` bypasses the page cache."""
+        try:
+            file = os.open(f"{self.directory}/{number}", os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            if not self.is_freed(number):
+                return b""
+            if not isinstance(self.stored, StoredReplica):
+                raise ObjectStoreError("the node does not have this object store") from None
+            return self.stored.read_file(number)
+        try:
+            if from_disk:
+                os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+            return os.pread(file, min(os.fstat(file).st_size, SEGMENT_BYTES_MAX), 0)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            return b""
+        finally:
+            os.close(file)
+
+    def has(self, number: int) -> bool:
+        """Return whether `sizes` lists a file."""
+        return (self.directory / str(number)).exists() or self.is_freed(number)
+
+    def is_freed(self, number: int) -> bool:
+        """Return whether `free` was called for a file."""
+        return (self.directory / f"{number}{_FREED}").exists()
+
+    def free(self, sizes: Mapping[int, int]) -> None:
+        """Remove the data of files that the object store has, given their sizes."""
+        for number, size in sizes.items():
+            (marker := self.directory / f"{number}{_FREED}").touch()
+            os.truncate(marker, size)
+            (self.directory / str(number)).unlink()
+
     def time_of(self, number: int) -> float:
-        """Return the wall clock time of the last write to a segment; 0 if there was none."""
+        """Return the wall clock time of the last write to a file; 0 if there was none."""
         for name in (f"{number}{UNSYNCED}", str(number)):
             with contextlib.suppress(OSError):
                 status = (self.directory / name).stat()
@@ -86,18 +153,21 @@ class LocalReplica:
             sync_directory(self.directory.parent)
 
     def write(self, number: int, data: bytes) -> None:
-        """Store a segment durably."""
-        with self._lock:
-            if number >= WRITES_MAX and not (self.directory / "0").exists():
-                raise damaged("a replica has lost segments")  # the sender begins again
+        """Store a file durably."""
+        with self._locks[number % _PACK_LOCKS if is_pack(number) else -1]:
+            if self._is_removed:
+                raise OSError(errno.ENOENT, "the history was removed")
             self.create()
             check_reserve(self.directory)
             write_atomically(self.directory / str(number), data, durable=True)
 
     def remove(self) -> None:
-        """Remove all segments. After a crash, the replica is whole or gone."""
+        """Remove all files. After a crash, the replica is whole or gone."""
         trash = self.directory.with_suffix(".removed")
-        with self._lock:
+        self._is_removed = True
+        with contextlib.ExitStack() as stack:
+            for lock in self._locks:
+                stack.enter_context(lock)
             if trash.exists():
                 remove_tree(trash)
             if self.directory.exists():
@@ -112,9 +182,19 @@ class StoredReplica:
     def __init__(self, bucket: Bucket, log_id: str) -> None:
         self._bucket, self._folder = bucket, log_id
 
-    def sizes(self) -> list[int]:
-        """Return the size of each segment, up to the first missing one."""
-        return _prefix(self._bucket.sizes(self._folder))
+    def sizes(self) -> dict[int, int]:
+        """Return the size of each file, by its number."""
+        found = self._bucket.sizes(self._folder)
+        return {int(name): size for name, size in found.items() if name.isdecimal()}
+
+    def read_file(self, number: int) -> bytes:
+        """Return a file; a lost one is empty."""
+        try:
+            return self._bucket.read(f"{self._folder}/{number}", SEGMENT_BYTES_MAX, 0)
+        except ObjectStoreError:
+            if self.sizes().get(number):
+                raise
+            return b""
 
     def read(self, places: Sequence[Place]) -> Iterator[bytes]:
         """Yield the data at each place."""
@@ -127,11 +207,11 @@ class StoredReplica:
                 yield from threads.map(read_one, places[start : start + 2 * _READS_MAX])
 
     def write(self, number: int, data: bytes) -> None:
-        """Store a segment durably."""
+        """Store a file durably."""
         self._bucket.write(f"{self._folder}/{number}", data)
 
     def remove(self) -> None:
-        """Remove all segments."""
+        """Remove all files."""
         remove_folder(self._bucket, self._folder)
 
 
@@ -141,9 +221,9 @@ class RemoteReplica:
     def __init__(self, channels: Channels, wanted: steps_pb2.Log) -> None:
         self._channels, self._node, self._ticket = channels, wanted.node, wanted.ticket
 
-    def sizes(self) -> list[int]:
-        """Return the size of each segment, up to the first missing one."""
-        return _prefix({str(number): size for number, size in enumerate(self._call([]).sizes)})
+    def sizes(self) -> dict[int, int]:
+        """Return the size of each file, by its number."""
+        return decode_sizes(self._call([]).sizes)
 
     def read(self, places: Sequence[Place]) -> Iterator[bytes]:
         """Yield the data at each place."""
@@ -167,13 +247,21 @@ class RemoteReplica:
         raise OSError(errno.EIO, f"node {node.name} does not send the steps")
 
 
-def _prefix(by_name: Mapping[str, int]) -> list[int]:
-    sizes: list[int] = []
-    while (size := by_name.get(str(len(sizes)))) is not None:
-        sizes.append(size)
-    # Otherwise a lost segment would look like the end of the log.
-    if len(by_name) >= len(sizes) + WRITES_MAX:
-        raise damaged(f"segment {len(sizes)} is missing")
-    if not all(0 < it <= SEGMENT_BYTES_MAX for it in sizes):
-        raise damaged("a segment has an invalid size")
-    return sizes
+def encode_sizes(sizes: Mapping[int, int]) -> steps_pb2.FileSizes:
+    """Encode the result of `Replica.sizes`. Raises an OSError."""
+    if (count := count_segments(sizes)) > _SEGMENTS_MAX:
+        raise damaged("it has too many segments")
+    return steps_pb2.FileSizes(
+        segments=(sizes.get(it, 0) for it in range(count)),
+        packs={number: size for number, size in sizes.items() if is_pack(number)},
+    )
+
+
+def decode_sizes(sizes: steps_pb2.FileSizes) -> dict[int, int]:
+    """Undo `encode_sizes`."""
+    return dict(enumerate(sizes.segments)) | dict(sorted(sizes.packs.items()))
+
+
+def count_segments(sizes: Mapping[int, int]) -> int:
+    """Return the number after that of the last segment."""
+    return max((it + 1 for it in sizes if not is_pack(it)), default=0)

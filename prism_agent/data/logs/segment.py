@@ -1,6 +1,7 @@
-"""The format of a segment: one immutable piece of a log.
+"""The format of the immutable, numbered files of a log: segments and packs.
 
-    | frame | frame | … | footer | signature | size of the footer |
+    segment: | frame | frame | … | footer | signature | size of the footer |
+    pack:    | chunk | chunk | … | footer | signature | size of the footer |
 
 A frame has a compressed chunk, the record of a step, or that step's `Entry`. The footer repeats the
 entries of its segment and of some earlier ones, so a reader gets the whole index from a few
@@ -26,6 +27,8 @@ from prism_contract.limits import MIB
 
 #: A segment ends after the frame that passes the first size. It then fits into one gRPC message.
 SEGMENT_BYTES, SEGMENT_BYTES_MAX = 5 * MIB // 2, 4 * MIB
+#: Segments have the numbers from 0, without a hole. Packs have some of the numbers from this one.
+FIRST_PACK: Final = 1 << 31
 #: Maximum size of a decompressed footer or record.
 TEXT_BYTES_MAX: Final = MIB
 #: The flags of an entry. A *checkpoint* describes its files without the earlier steps.
@@ -42,7 +45,7 @@ _TRAILER: Final = struct.Struct("<64sI")
 
 
 class Place(NamedTuple):
-    """Where the data of a frame is in a log."""
+    """Where a chunk or a record is in a log. `segment` can also be the number of a pack."""
 
     segment: int
     offset: int
@@ -70,13 +73,25 @@ class Entry(NamedTuple):
         return Place(self.segment, self.offset, self.size)
 
 
+class PackEvent(NamedTuple):
+    """A segment says that the log has a new pack, or confirms that all replicas have the pack."""
+
+    number: int
+    size: int
+    segment: int
+    is_confirmed: bool
+
+
 class Footer(msgspec.Struct, array_like=True):
-    """The end of a segment.
+    """The end of a segment. That of a pack has only its names and its digest.
 
     Attributes:
         first: The first segment that `index` covers. The last one is this segment.
         index: By the id of a stream: its entries, each an `ENTRY`.
         digest: The digest of the frames.
+        packs: What the covered segments say about packs.
+        held: By the id of a stream: its first step that does not count yet (see `packs.py`).
+        lost_before: Checkpoints in earlier segments may need data that no replica has any more.
     """
 
     log_id: str
@@ -84,6 +99,19 @@ class Footer(msgspec.Struct, array_like=True):
     first: int
     index: dict[str, bytes]
     digest: bytes
+    packs: tuple[PackEvent, ...] = ()
+    held: dict[str, int] = {}
+    lost_before: int = 0
+
+
+def is_pack(number: int) -> bool:
+    """Return whether a file is a pack."""
+    return number >= FIRST_PACK
+
+
+def name_of(number: int) -> str:
+    """Return the name of a file for a message."""
+    return f"pack {number}" if is_pack(number) else f"segment {number}"
 
 
 def frame(data: bytes, *, is_entry: bool = False) -> bytes:
@@ -121,18 +149,27 @@ def decode_footer(tail: bytes, log_id: str, number: int, key: bytes) -> Footer:
         Ed25519PublicKey.from_public_bytes(key).verify(tail[-_TRAILER.size : -4], data)
         footer = msgspec.msgpack.decode(decompress(data, TEXT_BYTES_MAX), type=Footer)
     except (InvalidSignature, ValueError, msgspec.MsgspecError, RecursionError):
-        raise damaged(f"segment {number} does not have the signature of its writer") from None
+        raise damaged(f"{name_of(number)} does not have the signature of its writer") from None
     is_valid = (footer.log_id, footer.number) == (log_id, number) and 0 <= footer.first <= number
     if not is_valid or any(len(it) % ENTRY.size for it in footer.index.values()):
-        raise damaged(f"segment {number} has an invalid footer")
+        raise damaged(f"{name_of(number)} has an invalid footer")
     return footer
 
 
 def check_segment(data: bytes, log_id: str, number: int, key: bytes) -> None:
-    """Raise an OSError unless a segment is exactly what the writer of a log has sealed."""
+    """Raise an OSError unless a file is exactly what the writer of a log has sealed."""
     footer = decode_footer(data, log_id, number, key)
     if blake3(memoryview(data)[: -footer_bytes(data)]).digest() != footer.digest:
-        raise damaged(f"segment {number} has another digest")
+        raise damaged(f"{name_of(number)} has another digest")
+
+
+def is_authentic(data: bytes, log_id: str, number: int, key: bytes) -> bool:
+    """Return whether a file passes `check_segment`."""
+    try:
+        check_segment(data, log_id, number, key)
+    except OSError:
+        return False
+    return True
 
 
 def compress(data: bytes) -> bytes:

@@ -1,129 +1,133 @@
-"""Sends the segments of a log to one other replica: the object store, or another node."""
+"""Sends the files of a log to one other replica, and checks that this replica keeps them.
+
+Segments go one after the other, so a hole is always damage. Packs go in parallel beside them.
+"""
 
 import asyncio
+import contextlib
+import logging
 import time
-from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
-from typing import Final, Protocol, TypeVar
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Final
 
-import grpc.aio
-from prism.agent.v1 import steps_pb2, steps_pb2_grpc
+from prism.agent.v1 import steps_pb2
 
-from prism_agent.data.logs.log import LogReader, LogWriter
-from prism_agent.data.logs.replica import TIMEOUT_S, WRITES_MAX, LocalReplica, StoredReplica
-from prism_agent.data.logs.segment import Place, check_segment
-from prism_contract.errors import PrismError, WrongStateError
-from prism_contract.rpc.channels import ChannelPool
+from prism_agent.data.logs.log import LogWriter
+from prism_agent.data.logs.repair import WHOLE_LOG, Repairer
+from prism_agent.data.logs.segment import damaged, is_pack
+from prism_agent.data.logs.targets import PACKS_MAX, Target
+from prism_contract.errors import PrismError
+from prism_contract.limits import MIB
+from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.notifier import Notifier
 
-#: Pause after a failure. It doubles up to the second value.
-_RETRY_MIN_S, _RETRY_MAX_S = 0.02, 1.0
+logger = logging.getLogger(__name__)
+
+#: The first pause after a failure.
+_RETRY_MIN_S: Final = 0.02
+#: The pause doubles up to this time.
+_RETRY_MAX_S: Final = 1.0
 #: How long a new target may need to get its own order from the leader.
 _GRACE_S: Final = 10.0
-#: Separate threads, so that an object store that hangs delays nothing else.
-STORE_THREADS: Final = ThreadPoolExecutor(16, "log-store")
-_Result = TypeVar("_Result")
+#: A `sync` trusts a list of the target's files for this time.
+_TRUSTED_S: Final = 2.0
+#: A long list is trusted longer, so that lists take about 1 % of a core.
+_LISTED_FILES_PER_S: Final = 50
+#: Without a `sync`, the files are listed this many times less often.
+_IDLE_FACTOR: Final = 15
+#: What all routine checks of a node read together, as the scrub of chunks does.
+_CHECKED_BYTES_PER_S: Final = 8 * MIB
 
 
-class Target(Protocol):
-    """What the sender needs of a replica. Methods raise a PrismError or an OSError."""
+class Traffic:
+    """What all senders of a node share."""
 
-    name: str
-
-    async def count(self) -> int:
-        """Return the number of segments, up to the first missing one."""
-
-    async def write(self, number: int, data: bytes) -> None:
-        """Store a segment durably."""
-
-
-class StoreTarget:
-    """The object store as a `Target`. `replica` returns the folder of the log."""
-
-    name = "the object store"
-
-    def __init__(self, replica: Callable[[], LocalReplica | StoredReplica]) -> None:
-        self._replica = replica
-
-    async def count(self) -> int:
-        """Return the number of segments, up to the first missing one."""
-        loop = asyncio.get_running_loop()
-        return len(await loop.run_in_executor(STORE_THREADS, self._replica().sizes))
-
-    async def write(self, number: int, data: bytes) -> None:
-        """Store a segment durably."""
-        loop = asyncio.get_running_loop()
-        await loop.run_in_executor(STORE_THREADS, self._replica().write, number, data)
-
-
-class NodeTarget:
-    """Another node as a `Target`."""
-
-    def __init__(
-        self, channels: ChannelPool, order: steps_pb2.LogOrder, target: steps_pb2.LogTarget
-    ) -> None:
-        self.name, self._node = f"node {target.node.name}", target.node
-        self._channels, self._log_id, self._epoch = channels, order.log.id, order.epoch
-
-    def _stub(self) -> "steps_pb2_grpc.SegmentServiceAsyncStub":
-        name = self._node.name if self._node.is_certified else ""
-        return steps_pb2_grpc.SegmentServiceStub(self._channels.get(self._node.address, name))
-
-    async def count(self) -> int:
-        """Return the number of segments, up to the first missing one."""
-        request = steps_pb2.CountSegmentsRequest(log=self._log_id, epoch=self._epoch)
-        return (await _answer(self._stub().CountSegments(request, timeout=TIMEOUT_S))).segments
-
-    async def write(self, number: int, data: bytes) -> None:
-        """Store a segment durably."""
-        request = steps_pb2.WriteSegmentRequest(
-            log=self._log_id, epoch=self._epoch, number=number, data=data
-        )
-        await _answer(self._stub().WriteSegment(request, timeout=TIMEOUT_S))
-
-
-async def _answer(call: Awaitable[_Result | None]) -> _Result:
-    try:
-        if (answer := await call) is not None:
-            return answer
-    except grpc.aio.AioRpcError as error:
-        # Tenants see the message, and those of gRPC itself have addresses.
-        if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
-            raise WrongStateError(str(error.details())[:200]) from None
-    raise WrongStateError("it does not answer")
+    def __init__(self) -> None:
+        #: By the name of a target, so that one that hangs delays no other.
+        self.pack_turns = defaultdict[str, SharedSlots](lambda: SharedSlots(PACKS_MAX))
+        self.check_turn = asyncio.Lock()
+        #: For metrics: the writes to other replicas, and the time that they took.
+        self.writes = 0
+        self.write_s = 0.0
 
 
 class Sender:
-    """Keeps one target up to date, for one epoch of a log.
+    """Keeps one target up to date, for one order.
 
     Args:
-        log: The replica of this node.
+        own: The replica of this node.
         target: The other replica.
-        changed: Notified when the log has new durable segments, and when a target has.
-        on_write: Called with the duration of each write to the target, in seconds.
+        order: The order.
+        changed: Notified when the log has new durable files, and when a target has.
+        traffic: The limits of this node.
+        on_progress: Called when the target has more files. It must notify `changed`.
     """
 
     def __init__(
-        self, log: LogReader, target: Target, changed: Notifier, on_write: Callable[[float], None]
+        self,
+        own: Repairer,
+        target: Target,
+        order: steps_pb2.LogOrder,
+        changed: Notifier,
+        traffic: Traffic,
+        on_progress: Callable[[], None],
     ) -> None:
-        self._log, self._target, self._changed = log, target, changed
-        self._on_write = on_write
-        #: How many segments the target has, as far as it has said.
-        self.segments = 0
-        #: Each `sync` of an earlier epoch was for one of this many segments; None: not known yet.
-        self._earlier_segments: int | None = None
+        self._own = own
+        self._log = own.log
+        self._target = target
+        self._order = order
+        self._changed = changed
+        self._traffic = traffic
+        self._on_progress = on_progress
+        #: The files that the target has, as far as it has said, and the first segment not in them.
+        self.files: set[int] = set()
+        self._next_segment = 0
+        #: The confirmed packs that the target lacks.
+        self._lacking: set[int] = set()
+        #: The files that the target has damaged or lost, whatever it lists.
+        self._damaged: set[int] = set()
+        #: Each `sync` of an earlier epoch was for one of this many segments.
+        self._earlier_segments = len(self._log.sizes)
+        #: The files that the order's check has yet to compare.
+        self._unchecked = [*self._log.files()] if order.check_ms else []
+        self._has_answered = False
+        self._must_list = asyncio.Event()
+        self._began_s = self._listed_s = time.monotonic()
         self.problem: str | None = None
-        self._began_s = time.monotonic()
+
+    @property
+    def segments(self) -> int:
+        """How many segments the target has, without a hole, and with their packs."""
+        return 0 if self._lacking else self._next_segment
 
     @property
     def is_informed(self) -> bool:
         """Whether the target has answered, or has failed for longer than it may after a change."""
-        return self._earlier_segments is not None or time.monotonic() > self._began_s + _GRACE_S
+        return self._has_answered or time.monotonic() > self._began_s + _GRACE_S
 
     @property
     def has_caught_up(self) -> bool:
         """Whether the target has all steps that were synced in earlier epochs."""
-        return self._earlier_segments is not None and self.segments >= self._earlier_segments
+        return self._has_answered and self.segments >= self._earlier_segments
+
+    @property
+    def is_checked(self) -> bool:
+        """Whether the order's check has ended, and all damage is repaired."""
+        return self.has_caught_up and not (self._unchecked or self._damaged)
+
+    @property
+    def is_listing(self) -> bool:
+        """Whether the list that `list_if_old` has asked for is still missing."""
+        return self._must_list.is_set()
+
+    def list_if_old(self) -> None:
+        """Look for lost files now, unless that was done a moment ago."""
+        if time.monotonic() > self._listed_s + self._trusted_s():
+            self._must_list.set()
+
+    def _trusted_s(self) -> float:
+        return max(_TRUSTED_S, len(self.files) / _LISTED_FILES_PER_S)
 
     async def run(self) -> None:
         """Send until cancelled."""
@@ -131,43 +135,126 @@ class Sender:
         while True:
             try:
                 await self._begin()
-                while True:
-                    if self.segments < len(self._log.sizes):
-                        await self._send_next()
-                    self.problem, pause_s = None, _RETRY_MIN_S
-                    self._changed.notify()
-                    while self.segments >= len(self._log.sizes):
-                        await self._changed.wait()
-            except (PrismError, OSError) as error:
-                why = error.strerror if isinstance(error, OSError) else error.message
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(self._send_segments())
+                    group.create_task(self._send_packs(group))
+                    group.create_task(self._watch())
+                    group.create_task(self._check())
+            except* (PrismError, OSError) as errors:
+                error = errors.exceptions[0]
+                why = error.strerror if isinstance(error, OSError) else error
+                why = error.message if isinstance(error, PrismError) else why
+                pause_s = min(2 * pause_s, _RETRY_MAX_S) if self.problem else _RETRY_MIN_S
                 self.problem = f"{self._target.name}: {why}"
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _RETRY_MAX_S)
 
     async def _begin(self) -> None:
-        await asyncio.to_thread(self._log.refresh)
-        count, own = await self._target.count(), len(self._log.sizes)
-        if count > own and isinstance(self._log, LogWriter):
-            raise WrongStateError("it has segments that the writer of the log lacks")
-        self.segments = min(max(0, count), own)
-        if self._earlier_segments is None:
-            self._earlier_segments = own
+        found = await self._target.sizes()
+        own = self._log.files()
+        for number, size in found.items():
+            if size != own.get(number) and await self._is_fork(number):
+                self._own.report(WHOLE_LOG)
+                raise damaged("a replica has segments that the writer of the log lacks")
+        self.files = {it for it, size in own.items() if found.get(it, 0) >= size} - self._damaged
+        self._lacking = self._log.confirmed_packs.keys() - self.files
+        self._next_segment = 0
+        self._has_answered = True
+        if len(self.files) == len(own) and not self._unchecked:
+            self.problem = None
+        self._advance()
 
-    async def _send_next(self) -> None:
+    async def _is_fork(self, number: int) -> bool:
+        """Return whether the writer has forgotten a segment that it has signed."""
         log = self._log
-        numbers = range(self.segments, min(len(log.sizes), self.segments + WRITES_MAX))
+        if not isinstance(log, LogWriter) or is_pack(number) or number < log.lost_before:
+            return False
+        return await self._own.is_authentic(number, await self._target.read(number))
 
-        def read(number: int) -> bytes:
-            (data,) = log.replica.read([Place(number, 0, log.sizes[number])])
-            check_segment(data, log.id, number, log.key)  # a damaged copy must not count
-            return data
+    def _advance(self) -> None:
+        while self._next_segment in self.files:
+            self._next_segment += 1
+        self._on_progress()
+
+    async def _send_segments(self) -> None:
+        while True:
+            if self._next_segment < len(self._log.sizes):
+                # Only a new or a damaged target lacks confirmed packs.
+                self._lacking = self._log.confirmed_packs.keys() - self.files
+                if not self._lacking:
+                    await self._send(self._next_segment)
+                    continue
+            await self._changed.wait()
+
+    async def _send_packs(self, group: asyncio.TaskGroup) -> None:
+        sending: set[int] = set()
 
         async def send(number: int) -> None:
-            data, began_s = await asyncio.to_thread(read, number), time.monotonic()
-            await self._target.write(number, data)
-            self._on_write(time.monotonic() - began_s)
+            async with self._traffic.pack_turns[self._target.name].turn(self._log.id):
+                await self._send(number)
+                sending.remove(number)
 
-        for result in await asyncio.gather(*map(send, numbers), return_exceptions=True):
-            if isinstance(result, BaseException):
-                raise result
-        self.segments = numbers.stop
+        turn = 0
+        while True:
+            while len(sending) < PACKS_MAX // 2 and (numbers := self._next_packs(sending)):
+                turn += 1
+                sending.add(number := numbers[turn % len(numbers)])
+                group.create_task(send(number))
+            await self._changed.wait()
+
+    def _next_packs(self, sending: set[int]) -> list[int]:
+        """Return the next pack of each sandbox that waits, or else any pack that is missing."""
+        log = self._log
+        awaited = log.packs.awaited() if isinstance(log, LogWriter) else []
+        queues = [left for it in (self._lacking, *awaited) if (left := it - self.files - sending)]
+        if queues:
+            return [*map(min, queues)]
+        return sorted(log.pack_sizes().keys() - self.files - sending)[:1]
+
+    async def _send(self, number: int) -> None:
+        data = await self._own.read(number)
+        began_s = time.monotonic()
+        await self._target.write(number, data)
+        self._traffic.writes += 1
+        self._traffic.write_s += time.monotonic() - began_s
+        self.files.add(number)
+        self._lacking.discard(number)
+        self._damaged.discard(number)
+        self.problem = None
+        self._advance()
+
+    def _send_again(self, number: int) -> None:
+        extra = {"log": self._log.id, "file": number, "replica": self._target.name}
+        logger.warning("a replica of a log is damaged", extra=extra)
+        self.files.discard(number)
+        self._damaged.add(number)
+        self._next_segment = min(self._next_segment, number)
+        if number in self._log.confirmed_packs:
+            self._lacking.add(number)
+        self._changed.notify()
+
+    async def _watch(self) -> None:
+        """Look for lost files on both sides."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_IDLE_FACTOR * self._trusted_s()):
+                    await self._must_list.wait()
+            sent = {key: size for key, size in self._log.files().items() if key in self.files}
+            found = await self._target.sizes()
+            for number in (it for it, size in sent.items() if found.get(it, 0) < size):
+                self._send_again(number)
+            await self._own.restore_missing()
+            self._listed_s = time.monotonic()
+            self._must_list.clear()
+            self._changed.notify()
+
+    async def _check(self) -> None:
+        """Read both copies of each file. The target is not trusted to check its own."""
+        while self._unchecked:
+            number = self._unchecked[-1]
+            data = await self._own.read(number, from_disk=True)
+            if number in self.files and await self._target.read(number) != data:
+                self._send_again(number)
+            self._unchecked.pop()
+            if not self._order.is_check_urgent:
+                async with self._traffic.check_turn:
+                    await asyncio.sleep(len(data) / _CHECKED_BYTES_PER_S)

@@ -8,31 +8,37 @@ import asyncio
 import contextlib
 import logging
 import re
+import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from prism.agent.v1 import steps_pb2
 
 from prism_agent.data.chunks.neighbours import Channels
+from prism_agent.data.logs.freeing import free_files, is_short
 from prism_agent.data.logs.log import INDEX_BYTES_MAX, LogReader, LogWriter
+from prism_agent.data.logs.packs import NEVER
+from prism_agent.data.logs.repair import Repairer
 from prism_agent.data.logs.replica import (
     READ_BYTES_MAX,
     READ_PLACES_MAX,
     LocalReplica,
     RemoteReplica,
     StoredReplica,
+    encode_sizes,
 )
-from prism_agent.data.logs.segment import Place, check_segment
-from prism_agent.data.logs.sending import STORE_THREADS, NodeTarget, Sender, StoreTarget, Target
+from prism_agent.data.logs.segment import Place, check_segment, damaged, is_pack
+from prism_agent.data.logs.sending import Sender, Traffic
+from prism_agent.data.logs.targets import STORE_THREADS, NodeTarget, StoreTarget, Target, on_disk
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
 from prism_agent.linux.node_size import pool_size
-from prism_contract.errors import InvalidArgumentError, NotFoundError, WrongStateError
+from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.files import write_atomically
@@ -58,6 +64,12 @@ _LOCAL_READERS, _REMOTE_READERS = (ThreadPoolExecutor(READERS_MAX, "log-reader")
 _DRAFT_WRITERS: Final = ThreadPoolExecutor(16, "log-draft")
 #: How long such a call waits for the order of its log.
 _ORDER_WAIT_S: Final = 10.0
+#: The first pause after an attempt to restore a log that cannot be opened.
+_RESTORE_PAUSE_MIN_S: Final = 0.25
+#: The pause doubles up to this time, because each attempt can read the whole log.
+_RESTORE_PAUSE_MAX_S: Final = 30.0
+#: The shortest time between two searches for files to free.
+_FREE_INTERVAL_S: Final = 0.5
 _Result = TypeVar("_Result")
 
 
@@ -70,26 +82,38 @@ class _OpenLog:
     #: Number of sandboxes that write to it.
     users: int = 0
     order: steps_pb2.LogOrder | None = None
-    #: By place.
-    senders: dict[str, tuple[Sender, asyncio.Task[None]]] = field(default_factory=dict)
+    #: Why a log that this node has written cannot be opened. `log` is then an empty reader.
+    failure: OSError | None = None
+    #: If the order says to send the log: the task for that, and its parts. Senders are by place.
+    sending: asyncio.Task[None] | None = None
+    repairer: Repairer | None = None
+    senders: dict[str, Sender] = field(default_factory=dict)
     committing: asyncio.Task[None] | None = None
     is_urgent: asyncio.Event = field(default_factory=asyncio.Event)
     changed: Notifier = field(default_factory=Notifier)
 
     @property
     def sent_segments(self) -> int:
-        return min((sender.segments for sender, _ in self.senders.values()), default=0)
+        return min((sender.segments for sender in self.senders.values()), default=0)
 
     @property
     def is_sent(self) -> bool:
-        is_committed = not isinstance(self.log, LogWriter) or self.log.is_committed
-        count, senders = len(self.log.sizes), self.senders.values()
-        return is_committed and all(it.has_caught_up and it.segments >= count for it, _ in senders)
+        log = self.log
+        if isinstance(log, LogWriter) and (log.packs.unconfirmed or not log.is_committed):
+            return False
+        senders = self.senders.values()
+        has_all = all(it.has_caught_up and it.segments >= len(log.sizes) for it in senders)
+        return has_all and not self.is_opening
+
+    @property
+    def is_opening(self) -> bool:
+        return self.order is not None and len(self.senders) < len(self.order.targets)
 
     def cancel_order(self) -> None:
-        for _, task in self.senders.values():
-            task.cancel()
-        self.order, self.senders = None, {}
+        if self.sending is not None:
+            self.sending.cancel()
+        self.order = self.sending = self.repairer = None
+        self.senders = {}
 
 
 class LogStore:
@@ -120,8 +144,8 @@ class LogStore:
         #: By id: the latest epoch of each log for which this process has had an order.
         self._epochs: dict[str, int] = {}
         self._group: asyncio.TaskGroup | None = None
-        #: For metrics: the writes to other replicas, and the time that they took.
-        self.writes, self.write_s = 0, 0.0
+        self.traffic = Traffic()
+        self._may_free = asyncio.Event()
 
     async def run(self) -> None:
         """Commit and send logs until cancelled."""
@@ -130,12 +154,30 @@ class LogStore:
                 for each in self._open.values():
                     self.commit_soon(each.log)
                 try:
-                    await asyncio.Event().wait()
+                    await self._keep_room()
                 finally:
                     self._group = None
         finally:
             self._blocking_channels.close()
             await self._channels.close()
+
+    async def _keep_room(self) -> None:
+        while await self._may_free.wait():
+            self._may_free.clear()
+            logs = (it.log for it in self._open.values())
+            writers = {it.id: it for it in logs if isinstance(it, LogWriter)}
+            lacking = [it for it in writers.values() if it.lacks_room]
+            try:
+                if self._bucket is not None and (lacking or is_short(self.directory)):
+                    free = partial(free_files, frees_all=bool(lacking))
+                    await asyncio.get_running_loop().run_in_executor(
+                        STORE_THREADS, free, self.directory, self._bucket, writers
+                    )
+                for each in lacking:
+                    each.lacks_room = False
+            except (PrismError, OSError) as error:
+                logger.warning("cannot free files of logs", extra={"error": str(error)})
+            await asyncio.sleep(_FREE_INTERVAL_S)
 
     def open(self, wanted: steps_pb2.Log) -> LogReader:
         """Return a log; call its `refresh` before you read. Raises a PrismError or an OSError."""
@@ -144,6 +186,24 @@ class LogStore:
         return self._find(wanted).log
 
     def _find(self, wanted: steps_pb2.Log) -> _OpenLog:
+        found = self._find_even_damaged(wanted)
+        if found.failure is not None:
+            raise OSError(found.failure.errno, found.failure.strerror)
+        return found
+
+    def _open_writer(self, found: _OpenLog, size_bytes_min: int) -> None:
+        try:
+            log = LogWriter(found.log.id, self._key, cast("LocalReplica", found.replica))
+            log.refresh(0, size_bytes_min)
+        except OSError as error:
+            found.failure = error
+        except ObjectStoreError as error:
+            found.failure = damaged(error.message)
+        else:
+            found.log = log
+            found.failure = None
+
+    def _find_even_damaged(self, wanted: steps_pb2.Log) -> _OpenLog:
         key = wanted.id, wanted.store
         if key in self._removals and not self._removals[key].done():
             raise WrongStateError("it is removing its replica of the log")
@@ -155,10 +215,11 @@ class LogStore:
             for each in idle[:-_CACHED_MAX]:
                 del self._open[each]
             replica = self._replica(*key)
+            found = _OpenLog(LogReader(wanted.id, wanted.key, replica), replica)
             if isinstance(replica, LocalReplica) and wanted.key == self.public_key:
-                found = _OpenLog(LogWriter(wanted.id, self._key, replica), replica)
-            else:
-                found = _OpenLog(LogReader(wanted.id, wanted.key, replica), replica)
+                self._open_writer(found, wanted.size_bytes_min)
+        elif found.failure is not None and found.sending is None:
+            self._open_writer(found, wanted.size_bytes_min)
         self._open[key] = found
         self.commit_soon(found.log)
         return found
@@ -167,7 +228,8 @@ class LogStore:
         if not _ID.fullmatch(log_id):
             raise InvalidArgumentError("log: the id is invalid", field="log")
         if not store:
-            return LocalReplica(self.directory / log_id)
+            stored = StoredReplica(self._bucket, log_id) if self._bucket else None
+            return LocalReplica(self.directory / log_id, stored)
         if self._bucket is None or self._bucket.name != store:
             raise ObjectStoreError("the node does not have this object store")
         return StoredReplica(self._bucket, log_id)
@@ -190,9 +252,17 @@ class LogStore:
     def commit_soon(self, log: LogReader) -> None:
         """Let the next group commit include all that was appended to a log."""
         found = self._open.get((log.id, ""))
-        if found is None or found.log is not log or found.committing or self._group is None:
+        if found is None or found.log is not log or not isinstance(log, LogWriter):
             return
-        if isinstance(log, LogWriter) and not log.is_committed:
+        if log.packs.unconfirmed and found.sending is not None and not found.is_opening:
+            sent = (it.files for it in found.senders.values())
+            log.packs.arrived = frozenset(log.packs.unconfirmed).intersection(*sent)
+            if log.packs.can_release:
+                found.is_urgent.set()
+            found.changed.notify()  # new packs need not wait for the commit
+        # A node that is getting its own finished log back has packs that it must not list again.
+        may_write = found.users or found.sending or not log.packs.unconfirmed
+        if may_write and not (log.is_committed or found.committing or self._group is None):
             found.committing = self._group.create_task(self._commit(found, log))
 
     async def _commit(self, found: _OpenLog, log: LogWriter) -> None:
@@ -209,12 +279,29 @@ class LogStore:
             await asyncio.sleep(_URGENT_INTERVAL_S)
         found.committing = None
 
-    async def flush(self, log_id: str, segments: int, timeout_s: float) -> None:
-        """Commit now, and wait until all targets have some segments, or until a timeout."""
-        if (found := self._open.get((log_id, ""))) is not None:
-            if len(found.log.sizes) < segments:
-                found.is_urgent.set()
-            await _wait(found, lambda: found.sent_segments >= segments, timeout_s)
+    async def flush(self, log_id: str, stream: str, step: int, timeout_s: float) -> int:
+        """Commit now, and wait until all targets have a stream up to a step, or until a timeout.
+
+        Returns:
+            How many segments a target needs for that, or `NEVER` if that is not known yet.
+        """
+        found = self._open.get((log_id, ""))
+        if found is None or not isinstance(log := found.log, LogWriter):
+            return NEVER
+        if len(log.sizes) < log.segments_for(stream, step):
+            found.is_urgent.set()
+        for sender in found.senders.values():
+            sender.list_if_old()
+
+        def is_done() -> bool:
+            is_listing = any(it.is_listing for it in found.senders.values())
+            return not is_listing and found.sent_segments >= log.segments_for(stream, step)
+
+        await _wait(found, is_done, timeout_s)
+        if 0 < (segments := log.segments_for(stream, step)) < NEVER and found.users:
+            log.extend_beyond(segments)
+            self.commit_soon(log)
+        return segments
 
     async def flush_all(self, timeout_s: float) -> None:
         """Send all logs to their targets, because the agent stops."""
@@ -242,25 +329,60 @@ class LogStore:
             return
         by_id = {it.log.id: it for it in orders}
         for each in self._open.values():
+            if each.order is not None and (new := by_id.get(each.log.id)) is not None:
+                # The senders can go on with these. They read the order that they began with.
+                each.order.secret = new.secret
+                each.order.log.size_bytes_min = new.log.size_bytes_min
             if each.order is not None and each.order != by_id.get(each.log.id):
                 each.cancel_order()
         for order in by_id.values():
             try:
-                found = self._find(order.log)
+                found = self._find_even_damaged(order.log)
             except (WrongStateError, OSError) as error:
                 logger.warning(
                     "cannot open a log", extra={"log": order.log.id, "error": str(error)}
                 )
                 continue
             self._epochs[order.log.id] = max(order.epoch, self._epochs.get(order.log.id, 0))
-            for target in order.targets if found.order is None else ():
-                sender = Sender(found.log, self._target(order, target), found.changed, self._count)
-                found.senders[target.place] = sender, group.create_task(sender.run())
-            found.order = order
-            found.changed.notify()
+            if found.order is None and order.is_source:
+                found.sending = group.create_task(self._send(found, order))
+            found.order = found.order or order
+            self._on_progress(found)
 
-    def _count(self, write_s: float) -> None:
-        self.writes, self.write_s = self.writes + 1, self.write_s + write_s
+    async def _send(self, found: _OpenLog, order: steps_pb2.LogOrder) -> None:
+        targets = {it.place: self._target(order, it) for it in order.targets}
+        replica = cast("LocalReplica", found.replica)
+        found.repairer = repairer = Repairer(found.log, replica, [*targets.values()])
+        pause_s = _RESTORE_PAUSE_MIN_S
+        while not await self._load(found, order.log.size_bytes_min):
+            with contextlib.suppress(PrismError, OSError):
+                await repairer.restore_all()
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _RESTORE_PAUSE_MAX_S)
+        found.repairer = repairer = Repairer(found.log, replica, [*targets.values()])
+        on_progress = partial(self._on_progress, found)
+        async with asyncio.TaskGroup() as group:
+            for place, target in targets.items():
+                sender = Sender(repairer, target, order, found.changed, self.traffic, on_progress)
+                found.senders[place] = sender
+                group.create_task(sender.run())
+
+    async def _load(self, found: _OpenLog, size_bytes_min: int) -> bool:
+        """Read the index of a log. Return False if the replica is too damaged for that."""
+        if found.failure is not None:
+            self._open_writer(found, size_bytes_min)
+        elif not isinstance(found.log, LogWriter):
+            try:
+                await asyncio.to_thread(found.log.refresh, 0, size_bytes_min)
+            except (PrismError, OSError):
+                return False
+        return found.failure is None
+
+    def _on_progress(self, found: _OpenLog) -> None:
+        self.commit_soon(found.log)
+        found.changed.notify()
+        if self._bucket is not None:
+            self._may_free.set()
 
     def _target(self, order: steps_pb2.LogOrder, target: steps_pb2.LogTarget) -> Target:
         if target.HasField("node"):
@@ -271,17 +393,25 @@ class LogStore:
         """Return how far a log was sent. Without an order, the epoch is 0."""
         if (found := self._open.get((log_id, ""))) is None or found.order is None:
             return steps_pb2.LogStatus()
-        log, is_complete = found.log, found.is_sent and not found.users
+        log, is_complete = found.log, found.is_sent and not (found.users or found.failure)
         status = steps_pb2.LogStatus(
             epoch=found.order.epoch, is_complete=is_complete, size_bytes=log.size_bytes
         )
-        for place, (sender, _) in found.senders.items():
+        for place, sender in found.senders.items():
             target = status.targets[place]
             target.segments, target.problem = sender.segments, sender.problem or ""
             target.has_caught_up = sender.has_caught_up
+        status.is_damaged = found.repairer is not None and found.repairer.has_failed
+        if found.is_opening:
+            return status
+        if all(it.is_checked for it in found.senders.values()):
+            status.checked_ms = found.order.check_ms
         # A new sender first has to ask what its target has.
-        if all(it.is_informed for it, _ in found.senders.values()):
-            since_s = LocalReplica(self.directory / log_id).time_of(found.sent_segments)
+        if all(it.is_informed for it in found.senders.values()):
+            packs = log.packs.unconfirmed if isinstance(log, LogWriter) else ()
+            oldest = (found.sent_segments, *sorted(packs)[:1])
+            times_s = map(cast("LocalReplica", found.replica).time_of, oldest)
+            since_s = min(filter(None, times_s), default=0)
             status.lag_ms = max(0, int(1000 * (time.time() - since_s))) if since_s else 0
         return status
 
@@ -343,23 +473,34 @@ class LogStore:
             raise NotFoundError("there is no such ticket")
         if len(places) > READ_PLACES_MAX or sum(it.size for it in places) > READ_BYTES_MAX:
             raise InvalidArgumentError("places: they are too many or too large", field="places")
-        sizes = () if places else replica.sizes()
+        sizes = None if places else encode_sizes(replica.sizes())
         return steps_pb2.ReadSegmentsResponse(parts=[*replica.read(places)], sizes=sizes)
 
-    async def count_received(self, log_id: str, epoch: int) -> int:
-        """Return the number of segments of a replica. Raises a PrismError or an OSError."""
-        return len(await asyncio.to_thread(self._receiving(log_id, epoch).replica.sizes))
+    async def list_received(self, log_id: str, epoch: int) -> steps_pb2.FileSizes:
+        """Return the files of a replica. Raises a PrismError or an OSError."""
+        return encode_sizes(await asyncio.to_thread(self._receiving(log_id, epoch).replica.sizes))
+
+    async def read_received(self, log_id: str, secret: bytes, number: int) -> bytes:
+        """Return a file to a node with another replica. Raises a PrismError or an OSError."""
+        found = self._receiving(log_id, 0)
+        if not (secret and found.order and secrets.compare_digest(secret, found.order.secret)):
+            raise WrongStateError("the leader has not told it of the log yet")
+        replica = cast("LocalReplica", found.replica)
+        return await on_disk(number, partial(replica.read_file, number, from_disk=True))
 
     async def receive(self, log_id: str, epoch: int, number: int, data: bytes) -> None:
-        """Store a segment that the log's writer has signed. Raises a PrismError or an OSError."""
+        """Store a file that the log's writer has signed. Raises a PrismError or an OSError."""
         found = self._receiving(log_id, epoch)
-        await asyncio.to_thread(check_segment, data, log_id, number, found.log.key)
-        if isinstance(found.log, LogWriter):
-            if number < len(found.log.sizes) or found.users:
+        await on_disk(number, check_segment, data, log_id, number, found.log.key)
+        if isinstance(found.log, LogWriter) and found.log.files().get(number) != len(data):
+            if found.users:
                 return
             # This node gets back a finished log whose replica it had given up.
             found.log = LogReader(log_id, found.log.key, found.replica)
-        await asyncio.to_thread(self._receiving(log_id, epoch).replica.write, number, data)
+        replica = cast("LocalReplica", self._receiving(log_id, epoch).replica)
+        if number and not (is_pack(number) or replica.has(number - 1)):
+            raise damaged("a replica has lost segments")  # the sender begins again
+        await on_disk(number, replica.write, number, data)
 
     def _receiving(self, log_id: str, epoch: int) -> _OpenLog:
         found = self._open.get((log_id, ""))
@@ -377,12 +518,12 @@ def in_thread(
 
 
 def _is_sent_or_failing(found: _OpenLog) -> bool:
-    return found.is_sent or any(sender.problem for sender, _ in found.senders.values())
+    return found.is_sent or any(sender.problem for sender in found.senders.values())
 
 
 async def _wait(found: _OpenLog, is_done: Callable[[], bool], timeout_s: float) -> None:
     """Wait for a condition, unless the log has no target."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
-            while not is_done() and (found.senders or (found.order is None and found.users)):
+            while not is_done() and (found.users if found.order is None else found.order.targets):
                 await found.changed.wait()

@@ -28,19 +28,22 @@ def entries_in(log: LogReader, stream: steps_pb2.StreamRange) -> list[Entry]:
 
 @job()
 def summarize(
-    log: LogReader, request: steps_pb2.SummarizeLogRequest, sent_segments: int | None = None
+    log: LogReader,
+    request: steps_pb2.SummarizeLogRequest,
+    first_unsent: dict[str, int] | None = None,
 ) -> steps_pb2.SummarizeLogResponse:
     """Return the summaries. Only the fields about paths need more than the log's index.
 
     Args:
         log: A log whose index is up to date.
         request: Names the streams and the fields.
-        sent_segments: On the writer of an open log: how many segments all replicas have.
+        first_unsent: On the writer of an open log, by stream: the first step that a replica lacks.
     """
     response, changing = steps_pb2.SummarizeLogResponse(size_bytes=log.size_bytes), []
     for stream in request.streams:
         summary = _count(entries := entries_in(log, stream))
-        unsent = [it for it in entries if sent_segments is not None and it.segment >= sent_segments]
+        first = (first_unsent or {}).get(stream.id)
+        unsent = [it for it in entries if first is not None and it.number >= first]
         if unsent:
             summary.unsent_steps, summary.unsent_ms = len(unsent), unsent[0].time_ms
         if request.with_paths or request.changed:

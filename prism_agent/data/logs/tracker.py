@@ -2,23 +2,21 @@
 
 import contextlib
 import errno
-import os
-import tempfile
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
-from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.logs import steps
-from prism_agent.data.logs.log import LogReader, LogWriter
-from prism_agent.data.logs.segment import HAS_FILES, Place, compress
+from prism_agent.data.logs.log import LogReader
+from prism_agent.data.logs.new_chunks import ChunkSink, NewChunks
+from prism_agent.data.logs.segment import HAS_FILES, Place
 from prism_agent.data.logs.steps import Checkpoint, Delta, StepRecord, encode_places
 from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.layer_format import data_chunk_sizes, encode_manifest
@@ -33,13 +31,10 @@ from prism_agent.data.snapshots.tree import (
     memory_bytes_of,
 )
 from prism_agent.data.workers.allowance import need
-from prism_agent.data.workers.jobs import Grant, request
-from prism_contract.limits import KIB, MIB
+from prism_contract.limits import KIB
 
 #: A larger delta is stored as chunks, so that a list of steps need not read it.
 _INLINE_BYTES_MAX: Final = 16 * KIB
-#: More new chunks than this wait in a file until the step is complete.
-_SPOOL_BYTES: Final = 8 * MIB
 #: A checkpoint follows after this many deltas, if they are larger than the last checkpoint. So a
 #: reader replays few steps, and checkpoints at most double the size of the metadata.
 _DELTAS_MAX: Final = 128
@@ -65,34 +60,6 @@ class Changes(NamedTuple):
     record: StepRecord = StepRecord()
     added_bytes: int = 0
     is_cut: bool = False
-
-
-class ChunkSink(Grant):
-    """Appends the chunks of one sandbox to its log. Only the agent writes logs."""
-
-    def __init__(self, log: LogWriter) -> None:
-        self._log = log
-        #: Size of the chunks that no step has counted yet, also those of an attempt that failed.
-        self.added_bytes = 0
-
-    @request
-    def directory(self) -> str:
-        """Return a directory on the disk of the log."""
-        return str(self._log.replica.directory.parent)
-
-    @request
-    def find(self, digest: bytes) -> Place | None:
-        """Return the place of a chunk that the log is known to have."""
-        return self._log.known_chunks.get(digest)
-
-    @request
-    def append(self, digest: bytes, compressed: bytes) -> Place:
-        """Append a chunk, unless another sandbox has done that meanwhile. Raises an OSError."""
-        if (place := self.find(digest)) is None:
-            check_reserve(self._log.replica.directory.parent, self.added_bytes)
-            place = self._log.append_chunk(digest, compressed)
-            self.added_bytes += len(compressed)
-        return place
 
 
 class TrackerState(NamedTuple):
@@ -207,14 +174,9 @@ class FileTracker:
         if self._reader is None or self._disk_key != source.key:
             self._reader = self._new_reader(source)
             self._deltas_left = self._delta_bytes_left = 0
-        with tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=str(self._directory)) as spool:
-
-            def check_space(size_bytes: int) -> None:
-                check(size_bytes)
-                check_reserve(self._directory)
-
-            base = self._levels[: len(below.layers)]
-            draft = _Draft(self._sink, base, self._places, spool, check_space)
+        chunks = NewChunks(self._sink, self._directory, self._places, check)
+        with contextlib.closing(chunks):
+            draft = _Draft(chunks, self._levels[: len(below.layers)])
             if access is None:
                 return self._store(self.shared_tree, below, draft)
             with self._reader.reading(source, access, draft.add) as tree:
@@ -234,11 +196,11 @@ class FileTracker:
         sizes, blobs = data_chunk_sizes(changes), [it.blob for it in self._levels]
         named = {} if checkpoint else self._places
         new = [it for it in sizes if it not in named and not draft.is_in_base(it)]
-        for digest in (it for it in new if not draft.has(it)):
+        for digest in draft.chunks.missing(new):
             data = self._layers.read(blobs, Piece(0, sizes[digest], digest, sizes[digest]))
             if draft.add(data) != digest:
                 raise OSError(errno.EIO, "a chunk of its snapshot is damaged")
-        places = {it: draft.append(it) for it in new}
+        places = draft.chunks.store(new)
         absent = b"\0".join(_absent_paths(changes, tree))
         delta = msgspec.msgpack.encode(Delta(manifest, encode_places(places.items()), absent))
         record = draft.record_of(checkpoint, delta)
@@ -288,51 +250,21 @@ def _absent_paths(changes: Sequence[Change], tree: Tree) -> Iterator[bytes]:
 
 
 class _Draft:
-    """The new chunks of a step. A log cannot take data back, so they wait in a spool file."""
+    """The data of a step that is being read. The log does not repeat the chunks of `base`."""
 
-    def __init__(
-        self,
-        sink: ChunkSink,
-        base: Sequence[Level],
-        named: dict[bytes, Place],
-        spool: IO[bytes],
-        check: Callable[[int], None],
-    ) -> None:
-        self._sink, self._base, self._named = sink, base, named
-        self._spool, self._check = spool, check
-        #: By digest: the offset and the size in the spool, and the chunks that the log has.
-        self._waiting: dict[bytes, tuple[int, int]] = {}
-        self._found: dict[bytes, Place] = {}
+    def __init__(self, chunks: NewChunks, base: Sequence[Level]) -> None:
+        self.chunks = chunks
+        self._base = base
 
     def is_in_base(self, digest: bytes) -> bool:
         return any(digest.hex() in each.chunks for each in self._base)
 
-    def has(self, digest: bytes) -> bool:
-        if digest in self._found or digest in self._waiting:
-            return True
-        if place := self._named.get(digest) or self._sink.find(digest):
-            self._found[digest] = place
-        return place is not None
-
     def add(self, data: bytes) -> bytes:
         need()
         digest = blake3(data).digest()
-        if not (self.is_in_base(digest) or self.has(digest)):
-            self._put(digest, data)
+        if not self.is_in_base(digest):
+            self.chunks.add(digest, data)
         return digest
-
-    def _put(self, digest: bytes, data: bytes) -> None:
-        compressed, offset = compress(data), self._spool.seek(0, os.SEEK_END)
-        self._check(offset + len(compressed))
-        self._spool.write(compressed)
-        self._waiting[digest] = offset, len(compressed)
-
-    def append(self, digest: bytes) -> Place:
-        if digest not in self._found:
-            offset, size = self._waiting[digest]
-            self._spool.seek(offset)
-            self._found[digest] = self._sink.append(digest, self._spool.read(size))
-        return self._found[digest]
 
     def record_of(self, checkpoint: Checkpoint | None, delta: bytes) -> StepRecord:
         if len(delta) <= _INLINE_BYTES_MAX:
@@ -342,6 +274,7 @@ class _Draft:
         digests = []
         for start in range(0, len(delta), CHUNK_BYTES):
             digests.append(blake3(part := delta[start : start + CHUNK_BYTES]).digest())
-            self._put(digests[-1], part)
-        places = encode_places((it, self.append(it)) for it in digests)
+            self.chunks.add(digests[-1], part)
+        stored = self.chunks.store(digests)
+        places = encode_places((it, stored[it]) for it in digests)
         return StepRecord(b"", checkpoint, delta_chunks=places)

@@ -163,11 +163,13 @@ class Recorder:
         """The number of the last step that is in a log, unless there is a `gap`."""
         return max(0, self._processed_number)
 
-    @property
-    def segments(self) -> int:
-        """The number of segments that a replica needs to have all stored steps."""
-        entry = self._log and self._log.last_entry(self.stream.id)
-        return entry.segment + 1 if entry else 0
+    async def flush(self, step: int, timeout_s: float) -> int:
+        """Call `LogStore.flush` for the steps up to this one."""
+        return await self._node.logs.flush(self.stream.log, self.stream.id, step, timeout_s)
+
+    def may_lack_data(self, step: int) -> bool:
+        """Return whether the files of a step may need data that all replicas have lost."""
+        return self._log is not None and self._log.may_lack_data(self.stream.id, step)
 
     @property
     def problem(self) -> str | None:
@@ -387,7 +389,7 @@ class Recorder:
             self._add(step)
         await self.is_idle.wait()
         if self.stream.is_leaving:
-            await self._node.logs.flush(self.stream.log, self.segments, _LEAVE_WAIT_S)
+            await self.flush(self.last_stored, _LEAVE_WAIT_S)
 
     def _begin(self, key: object) -> None:
         self._mark_unread_as_overlapping()
@@ -458,6 +460,12 @@ class Recorder:
         ended, log = self._unread[:1], None
         try:
             log = self._open_log()
+            if last := log.last_entry(self.stream.id):
+                # If the log needed a repair after a restart, `adopt` has repeated stored steps.
+                appender.unstored = [it for it in appender.unstored if it.number > last.number]
+                self.next_number = max(self.next_number, last.number + 1)
+                if ended[0].step.number <= last.number:
+                    return ended
             self._check_quota(1)
             # They also share a failure. Otherwise a broken machine would boot for each of them.
             ended = self._unread[: max(1, self._count_steps_sharing_files(ended[0]))]
@@ -495,6 +503,9 @@ class Recorder:
         self, log: LogWriter, ended: list[PendingStep], source: SourceDisk
     ) -> str | None:
         node, project, stream = self._node, self.handle.record.wanted.project, self.stream.id
+        log.begin_step(stream)
+        if self.may_lack_data(ended[0].step.number):
+            self.tracker = None
         tracker = self.tracker = self.tracker or Tracking(node.layers, log, stream, project)
         below = self._disk.below(source, self.stream.base_layers)
         is_new, spec = ended[0].layers is not None, self.handle.spec

@@ -10,8 +10,9 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.images.image import Image
 from prism_agent.data.logs.log import LogReader, LogWriter
+from prism_agent.data.logs.new_chunks import ChunkSink
 from prism_agent.data.logs.steps import Checkpoint, StepRecord
-from prism_agent.data.logs.tracker import Changes, ChunkSink, FileTracker
+from prism_agent.data.logs.tracker import Changes, FileTracker
 from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.levels import Levels
@@ -41,7 +42,7 @@ class Tracking:
     """Runs the `FileTracker` of one sandbox, and has the same rules for its caller."""
 
     def __init__(self, layers: SnapshotLayers, log: LogWriter, stream: str, project: str) -> None:
-        self._markers, self._sink = layers.marker_directory, ChunkSink(log)
+        self._markers, self._sink = layers.marker_directory, ChunkSink(log, stream)
         self._arguments = layers.levels, log, self._sink, stream
         self.seat = Seat(project)
         self.cache = _Cache("", None)
@@ -90,7 +91,8 @@ class Tracking:
             added_bytes, self._sink.added_bytes = self._sink.added_bytes, 0
             return Changes(record, added_bytes, self.cache.is_cut), paths
 
-        with self._lock:
+        with self._lock, contextlib.ExitStack() as stack:
+            stack.callback(self._sink.remove_drafts)
             self.cache = self.cache._replace(fingerprint=None)
             self.is_loaded = True
             with contextlib.suppress(WorkerLostError):  # no client could repeat a step

@@ -6,7 +6,9 @@ Its work depends on the number of nodes and open logs, not on the number of step
 
 import asyncio
 import contextlib
+import hmac
 import logging
+import secrets
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection
@@ -23,6 +25,7 @@ from prism_control.calls.agent_calls import AGENT_TIMEOUT_S, call_agent, call_op
 from prism_control.calls.context import ApiContext, commit
 from prism_control.data import records
 from prism_control.data.copies.sources import find_by_digest
+from prism_control.data.histories.log_checks import LogChecks
 from prism_control.data.histories.readers import ask_readers, steps_of, summarize_on
 from prism_control.data.quota import stored_amounts
 from prism_control.encoding.logs import peer_proto
@@ -101,6 +104,9 @@ class LogKeeper:
         #: By the id of a node with logs to send: the loop time of the first call that it has not
         #: answered with the status of each log that it writes.
         self._unanswered: dict[str, float] = {}
+        self._checks = LogChecks()
+        #: Makes the secrets of orders.
+        self._key = secrets.token_hex(16).encode()
         api.memory.single_logs = {}
 
     async def run(self) -> None:
@@ -170,6 +176,8 @@ class LogKeeper:
         copies = sum(logs.rows[it].is_complete and bool(logs.rows[it].joining) for it in logs.busy)
         for _ in range(min(len(self._unchecked), _CHANGES_MAX)):
             self._watched.add(self._unchecked.popitem()[0])
+        self._checks.begin_routine(planner, logs.rows, now_ms)
+        self._watched.update(self._checks.running)
         watched, self._watched = sorted(self._watched | logs.busy), set()
         for log in filter(None, map(logs.rows.get, watched)):
             known, progress = self._apply_news(planner, log, news.get(log.id), now_ms)
@@ -180,7 +188,7 @@ class LogKeeper:
             is_deferred = begins_copy and copies > _COPIES_MAX
             if new != log and not is_deferred:
                 changes.append((ChangeLog.to(new), 512))
-            if is_deferred:
+            if is_deferred or not self._checks.begin_for_drain(planner, new, now_ms):
                 self._unchecked[log.id] = None
             elif new != log or log.id in logs.busy or avoided or planner.is_recent(log, now_ms):
                 self._watched.add(log.id)
@@ -218,6 +226,8 @@ class LogKeeper:
         if news is None or news.log.epoch != log.epoch:
             return log, Progress()
         log = replace(log, stale=tuple(it for it in log.stale if it not in news.removed))
+        if news.status is not None and news.status.epoch == log.epoch:
+            log = self._checks.with_result(log, news.status)
         if (status := news.status) is None or not _describes(status, log):
             return log, Progress()
         others = [it for it in log.places if it != log.writer]
@@ -244,9 +254,12 @@ class LogKeeper:
         machine = self._api.machine()
         planner, logs = LogPlanner(machine), machine.histories.logs
         orders = defaultdict(_Orders, {key: _Orders() for key in self._delivered})
-        for log in map(logs.rows.__getitem__, sorted(logs.busy)):
+        checked = self._checks.running
+        for log in filter(None, map(logs.rows.get, sorted(logs.busy.union(checked)))):
             source = planner.source_of(log)
-            for place in log.places if log.joining or not log.is_complete else ():
+            for place in (
+                log.places if log.joining or log.id in checked or not log.is_complete else ()
+            ):
                 is_source = source is not None and place == source.id
                 (orders[place].sent if is_source else orders[place].received).append(log)
             for place in log.stale if planner.may_remove_stale(log) else ():
@@ -282,12 +295,15 @@ class LogKeeper:
         room = {key: rooms[key] for it in written if (key := project_of_owner(it.owner)) in rooms}
         epochs = [[(it.id, it.epoch) for it in each] for each in (orders.received, orders.sent)]
         # The room changes all the time. Nodes get it early only if it has doubled or halved.
-        summary = node.incarnation, epochs, {key: it.bit_length() for key, it in room.items()}
+        rough_room = {key: it.bit_length() for key, it in room.items()}
+        checks = [self._checks.running.get(it.id) for it in orders.sent]
+        summary = node.incarnation, epochs, checks, rough_room
         delivered, until_s = self._delivered.get(node.id, (None, 0.0))
         is_awaited = any(it.joining for it in orders.sent) or not all(
             machine.histories.is_written(it.id) for it in written
         )
         is_awaited |= any(len(it.holders) > 1 and not it.size_bytes for it in written)
+        is_awaited |= any(it is not None and it.drains for it in checks)
         is_old = any(epochs) and now_s >= until_s
         if summary != delivered or is_old or is_awaited or orders.removals:
             self._start(node.id, partial(self._deliver, node, orders, room, summary), 0)
@@ -297,15 +313,8 @@ class LogKeeper:
     ) -> None:
         machine = self._api.machine()
         request = steps_pb2.UpdateLogsRequest(room_bytes=room, term=self._api.leader_term())
-        request.orders.extend(map(_order, orders.received))
-        for log in orders.sent:
-            request.orders.append(_order(log))
-            # Nobody sends to the writer, unless it has given up its replica.
-            for place in log.joining + tuple(it for it in log.holders if it != log.writer):
-                if place.startswith(STORE):
-                    request.orders[-1].targets.add(place=place)
-                elif place != node.id and (peer := machine.node(place)) is not None:
-                    request.orders[-1].targets.add(place=place, node=peer_proto(peer))
+        request.orders.extend(map(self._order_to_keep, orders.received))
+        request.orders.extend(self._order_to_send(it, node) for it in orders.sent)
         removals = orders.removals[:_REMOVALS_MAX]
         request.removals.extend(_order(log, place) for log, place in removals)
         final = {
@@ -328,6 +337,26 @@ class LogKeeper:
         for number, (log, place) in enumerate(removals):
             if number in answer.removed:
                 self._news_of(log).removed.append(place)
+
+    def _order_to_keep(self, log: LogRow) -> steps_pb2.LogOrder:
+        order = _order(log)
+        order.secret = hmac.digest(self._key, f"{log.id} {log.epoch}".encode(), "sha256")
+        return order
+
+    def _order_to_send(self, log: LogRow, source: NodeRow) -> steps_pb2.LogOrder:
+        order = self._order_to_keep(log)
+        order.is_source = True
+        order.log.size_bytes_min = log.size_bytes
+        if check := self._checks.running.get(log.id):
+            order.check_ms = check.begin_ms
+            order.is_check_urgent = bool(check.drains)
+        # Nobody sends to the writer, unless it has given up its replica, or that is checked.
+        for place in log.joining + tuple(it for it in log.holders if check or it != log.writer):
+            if place.startswith(STORE):
+                order.targets.add(place=place)
+            elif place != source.id and (peer := self._api.machine().node(place)) is not None:
+                order.targets.add(place=place, node=peer_proto(peer))
+        return order
 
     def _news_of(self, log: LogRow) -> _News:
         if (news := self._news.get(log.id)) is None or news.log is not log:

@@ -54,11 +54,15 @@ async def sync(api: ApiContext, sandbox: SandboxRow, end_s: float) -> int:
     """
     attempt, pause_s = _Sync(api, sandbox, end_s), _RETRY_MIN_S
     why = "they are on their way"
+    loop = asyncio.get_running_loop()
+    asked_s = loop.time()
     try:
         async with asyncio.timeout_at(end_s - DEADLINE_MARGIN_S):
             while (waits_for := await attempt.advance()) is not None:
                 why = waits_for or why
-                await asyncio.sleep(pause_s)
+                # The time that the node has waited for the replicas counts as a pause.
+                await asyncio.sleep(asked_s + pause_s - loop.time())
+                asked_s = loop.time()
                 pause_s = min(2 * pause_s, _RETRY_MAX_S)
     except TimeoutError:
         text = f"the last steps of sandbox {sandbox.name} have no second replica yet: {why}"
@@ -87,7 +91,7 @@ class _Sync:
         api, row = self._api, await self._wait_for_sandbox()
         stream = api.machine().histories.rows[row.id].streams[-1]
         if self._request.stream != stream.id:
-            self._request.stream, self._request.segments = stream.id, 0
+            self._request = steps_pb2.SyncStreamRequest(sandbox_id=row.id, stream=stream.id)
         node = api.machine().find_node(row.node_id)
         try:
             call = steps_of(api, node).SyncStream(self._request, **call_options(READ_TIMEOUT_S))
@@ -98,10 +102,9 @@ class _Sync:
             if error.reason not in _UNDECIDED:
                 raise
             return f"node {node.name} does not answer"
-        if not self._request.segments:
-            if answer.gap:
-                raise _not_replicated(row, answer.gap[:500])
-            self._request.segments, self.last_step = answer.segments, answer.last_step
+        if answer.gap:
+            raise _not_replicated(row, answer.gap[:500])
+        self._request.last_step = self.last_step = answer.last_step
         # The fence: a recovery or a new replica reads the log only after its commit. If the state
         # has no such commit even now, each later one finds the segments.
         await wait_for_writes(api.read_barrier, READ_TIMEOUT_S)
@@ -110,7 +113,9 @@ class _Sync:
         if history is None or not history.is_open or history.streams[-1] != stream:
             return ""
         log = log_of(machine, stream)
-        if not _has_segments(log, answer.status, self._request.segments):
+        if not _has_segments(log, answer.status, answer.segments):
+            if answer.status.is_damaged:
+                raise _not_replicated(row, "its log is damaged, and no good copy can be reached")
             if obstacle := LogPlanner(machine).obstacle(log):
                 if any(it.state is NodeState.SUSPECT for it in machine.nodes()):
                     return obstacle  # soon that node answers again, or is lost

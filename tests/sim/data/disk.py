@@ -92,6 +92,9 @@ class MemoryPath:
         self.unlink()
         self.files[self.path] = _Content(data)
 
+    def touch(self) -> None:
+        self.write_bytes(b"")
+
     def unlink(self, **_: object) -> None:
         self.files.pop(self.path, None)
 

@@ -4,9 +4,12 @@ import asyncio
 import contextlib
 from collections import defaultdict
 from random import Random
+from typing import Any
 
+from prism_agent.data.logs.segment import is_pack
 from prism_contract.errors import PrismError
 from prism_control.state import commands
+from prism_control.state.logs import STORE, LogRow
 from prism_control.state.machine import Machine
 from prism_control.state.saved_copies import DistrustCopies
 from prism_control.state.snapshot import encode_snapshot
@@ -60,6 +63,43 @@ class Faults:
             self._cluster.bucket.outages += 1
             await self._stay_away(step.lasts_s)
             self._cluster.bucket.outages -= 1
+
+    def _files_at(self, log: LogRow, place: str) -> tuple[dict[str, Any], str]:
+        """Return the dict with the files of a replica, and the prefix of their names."""
+        if place.startswith(STORE):
+            return self._cluster.bucket.folders.get(log.id, {}), ""
+        nodes = (it.node for it in self._cluster.agents.values() if it.node.id == place)
+        return next((it.files for it in nodes), {}), f"/steps/{log.id}/"
+
+    async def damage(self, step: Step) -> None:
+        """Change or remove one copy of a file of a log. Like `destroy`, this happens once."""
+        cluster = self._cluster
+        random = running_loop().random
+        logs = [it for it in cluster.machine.histories.logs.rows.values() if len(it.holders) > 1]
+        if self.has_destroyed or not logs:
+            return
+        log = random.choice(logs)
+        place, other = random.sample(log.holders, 2)
+        files, prefix = self._files_at(log, place)
+        good, good_prefix = self._files_at(log, other)
+        names = (it.removeprefix(prefix) for it in files)
+        shared = [int(it) for it in names if it.isdigit() and good_prefix + it in good]
+        if not shared or not log.is_in_use:
+            return
+        self.has_destroyed = True
+        number = random.choice(shared)
+        data = files.pop(name := f"{prefix}{number}")
+        # A replica without its last segment looks like a shorter log (docs/adr/0200).
+        if random.random() < 0.5 or not (is_pack(number) or number + 1 in shared):
+            at = random.randrange(len(data))
+            files[name] = data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+
+        def is_damaged() -> bool:
+            row = cluster.machine.histories.logs.rows.get(log.id)
+            return bool(row and row.is_in_use and place in row.holders) and files.get(name) != data
+
+        with self._clients.fault():
+            await cluster.wait("a log stays damaged", is_damaged, every_s=0.25)
 
     # ── nodes ──
 

@@ -26,6 +26,8 @@ _OUTAGE_PHRASES: Final = (
     *("write. sync. write. reboot", "write. sync reboot outage", "election"),
     *("sync. late_sync look.", "late_sync", "write. sync. stall write. sync outage"),
     *("sync. store_fails write. sync. lose", "sync. lose_node lose_node write. sync. lose"),
+    *("write. sync. damage. lose", "write. sync. write. sync. damage lose look."),
+    *("write. sync. damage restart_agent. write. sync", "write. sync. damage outage write"),
 )
 #: The longest outage. It is longer than each timeout and each series of retries in the real code.
 _OUTAGE_S: Final = 70.0

@@ -167,6 +167,13 @@ def block(future: asyncio.Future[Any] | None = None) -> None:
     thread.parent.switch()
 
 
+class _Future(concurrent.futures.Future[Any]):
+    def result(self, timeout: float | None = None) -> Any:
+        while not self.done():
+            block()
+        return super().result()
+
+
 class Threads(contextlib.AbstractContextManager["Threads"]):
     """Replaces `ThreadPoolExecutor`."""
 
@@ -176,7 +183,7 @@ class Threads(contextlib.AbstractContextManager["Threads"]):
     __exit__, map = __init__, map
 
     def submit(self, work: Callable[..., Any], *arguments: Any) -> Any:
-        return _start_thread(concurrent.futures.Future(), work, arguments)
+        return _start_thread(_Future(), work, arguments)
 
     def shutdown(self, **_: object) -> None:
         pass

@@ -1,6 +1,7 @@
 """All that the simulation replaces inside the real code: clocks, threads, sockets and bytes."""
 
 import contextlib
+import copy
 import functools
 import json
 import sys
@@ -42,6 +43,12 @@ def _replacements(
             "secrets": VirtualSecrets(random),
         },
         "prism_control.data.histories.drafts": {"secrets": VirtualSecrets(random)},
+        "prism_control.data.histories.log_keeper": {"secrets": VirtualSecrets(copy.copy(random))},
+        "prism_control.data.histories.log_checks": {"_SEARCH_INTERVAL_MS": 2000},
+        "prism_control.scheduler.logs": {
+            "_CHECK_INTERVAL_MS": 20_000,
+            "_DAMAGED_CHECK_INTERVAL_MS": 10_000,
+        },
         "prism_control.data.replicator": {
             "uuid": Fake(uuid4=lambda: Fake(hex=random.randbytes(16).hex()))
         },
@@ -57,6 +64,15 @@ def _replacements(
             "write_all": system_calls.write_all,
         },
         "prism_agent.data.logs.log": {"os": system_calls},
+        "prism_agent.data.logs.new_chunks": {
+            "os": system_calls,
+            "_PACK_BYTES": 8,
+            "_INLINE_BYTES_MAX": copy.copy(random).choice((0, 8)),
+        },
+        "prism_agent.data.logs.tracker": {
+            "Path": lambda name: disk.MemoryPath(name, processes.current.get().node.files)
+        },
+        "prism_agent.data.logs.freeing": {"os": Fake(statvfs=lambda _: _DISK)},
         "prism_agent.data.logs.replica": {"os": system_calls},
         "prism_agent.sandboxes.history.recorder": {
             "logger": Fake(exception=lambda *_, **__: loop.fail(sys.exception())),

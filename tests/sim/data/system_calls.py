@@ -2,7 +2,7 @@
 
 import contextlib
 from dataclasses import dataclass
-from os import O_CLOEXEC, O_CREAT, O_RDONLY, O_WRONLY, SEEK_SET  # noqa: F401
+from os import O_CLOEXEC, O_CREAT, O_EXCL, O_RDONLY, O_WRONLY, POSIX_FADV_DONTNEED, SEEK_SET  # noqa: F401
 from typing import Any
 
 from tests.sim.data.disk import MemoryPath
@@ -24,8 +24,15 @@ def open(name: object, flags: int, mode: int = 0) -> _File:
     return _File(path)
 
 
-def close(file: _File) -> None:
+def close(file: _File, *_: int) -> None:
     pass
+
+
+fsync = posix_fadvise = close
+
+
+def fstat(file: _File) -> Any:
+    return file.path.stat()
 
 
 def lseek(file: _File, offset: int, whence: int) -> None:
@@ -39,10 +46,11 @@ def pread(file: _File, size: int, offset: int) -> bytes:
 def write_all(file: _File, data: bytes) -> None:
     old = file.path.read_bytes()
     file.path.write_bytes(old[: file.offset] + data + old[file.offset + len(data) :])
+    file.offset += len(data)
 
 
 def truncate(path: MemoryPath, size: int) -> None:
-    path.write_bytes(path.read_bytes()[:size])
+    path.write_bytes(path.read_bytes()[:size].ljust(size, b"\0"))
 
 
 def scandir(path: MemoryPath) -> Any:

@@ -109,8 +109,20 @@ class LogOrder(_message.Message):
     LOG_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
+    IS_SOURCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    CHECK_MS_FIELD_NUMBER: _builtins.int
+    IS_CHECK_URGENT_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """Rises with each change of the log's replicas."""
+    is_source: _builtins.bool
+    """Whether the agent sends the log, even if it has no target now."""
+    secret: _builtins.bytes
+    """The nodes with a replica share this secret, for GetSegment."""
+    check_ms: _builtins.int
+    """If not 0, the source reads and repairs all replicas. It is the time at which the check began."""
+    is_check_urgent: _builtins.bool
+    """Whether a drain waits for the check. Other checks read slowly."""
     @_builtins.property
     def log(self) -> Global___Log:
         """The log."""
@@ -125,10 +137,14 @@ class LogOrder(_message.Message):
         log: Global___Log | None = ...,
         epoch: _builtins.int = ...,
         targets: _abc.Iterable[Global___LogTarget] | None = ...,
+        is_source: _builtins.bool = ...,
+        secret: _builtins.bytes = ...,
+        check_ms: _builtins.int = ...,
+        is_check_urgent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "log", b"log", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_ms", b"check_ms", "epoch", b"epoch", "is_check_urgent", b"is_check_urgent", "is_source", b"is_source", "log", b"log", "secret", b"secret", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -197,6 +213,8 @@ class LogStatus(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
     GAP_MS_FIELD_NUMBER: _builtins.int
+    CHECKED_MS_FIELD_NUMBER: _builtins.int
+    IS_DAMAGED_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """The epoch of the order."""
     is_complete: _builtins.bool
@@ -207,6 +225,10 @@ class LogStatus(_message.Message):
     """Age of the oldest step that a target lacks, in milliseconds."""
     gap_ms: _builtins.int
     """The longest time for which the steps of a restorable sandbox have had no files."""
+    checked_ms: _builtins.int
+    """`LogOrder.check_ms`, as soon as all replicas are found intact, or are repaired."""
+    is_damaged: _builtins.bool
+    """Whether the agent's replica has damage that it cannot repair now."""
     @_builtins.property
     def targets(self) -> _containers.MessageMap[_builtins.str, Global___TargetStatus]:
         """By `LogTarget.place`."""
@@ -220,10 +242,12 @@ class LogStatus(_message.Message):
         size_bytes: _builtins.int = ...,
         lag_ms: _builtins.int = ...,
         gap_ms: _builtins.int = ...,
+        checked_ms: _builtins.int = ...,
+        is_damaged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "gap_ms", b"gap_ms", "is_complete", b"is_complete", "lag_ms", b"lag_ms", "size_bytes", b"size_bytes", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked_ms", b"checked_ms", "epoch", b"epoch", "gap_ms", b"gap_ms", "is_complete", b"is_complete", "is_damaged", b"is_damaged", "lag_ms", b"lag_ms", "size_bytes", b"size_bytes", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -350,25 +374,27 @@ class SyncStreamRequest(_message.Message):
 
     SANDBOX_ID_FIELD_NUMBER: _builtins.int
     STREAM_FIELD_NUMBER: _builtins.int
-    SEGMENTS_FIELD_NUMBER: _builtins.int
+    LAST_STEP_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     stream: _builtins.str
     """Id of its stream."""
-    segments: _builtins.int
-    """In a repeated call: `segments` of the first response, so that later steps do not count."""
+    last_step: _builtins.int
+    """In a repeated call: `last_step` of the first response, so that later steps do not count."""
     def __init__(
         self,
         *,
         sandbox_id: _builtins.str = ...,
         stream: _builtins.str = ...,
-        segments: _builtins.int = ...,
+        last_step: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_step", b"_last_step", "last_step", b"last_step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["sandbox_id", b"sandbox_id", "segments", b"segments", "stream", b"stream"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_step", b"_last_step", "last_step", b"last_step", "sandbox_id", b"sandbox_id", "stream", b"stream"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__last_step: _TypeAlias = _typing.Literal["last_step"]  # noqa: Y015
+    _WhichOneofArgType__last_step: _TypeAlias = _typing.Literal["_last_step", b"_last_step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_step) -> _WhichOneofReturnType__last_step | None: ...
 
 Global___SyncStreamRequest: _TypeAlias = SyncStreamRequest  # noqa: Y015
 
@@ -385,7 +411,7 @@ class SyncStreamResponse(_message.Message):
     last_step: _builtins.int
     """The number of the sandbox's last step."""
     segments: _builtins.int
-    """A replica with this many segments has that step."""
+    """A replica with this many segments has that step. Too many for any while its packs travel."""
     gap: _builtins.str
     """Why that step has no files to restore. Empty if it has files."""
     @_builtins.property
@@ -865,8 +891,8 @@ class ReadPartResponse(_message.Message):
 Global___ReadPartResponse: _TypeAlias = ReadPartResponse  # noqa: Y015
 
 @_typing.final
-class CountSegmentsRequest(_message.Message):
-    """Request for CountSegments."""
+class ListSegmentsRequest(_message.Message):
+    """Request for ListSegments."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -888,29 +914,109 @@ class CountSegmentsRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CountSegmentsRequest: _TypeAlias = CountSegmentsRequest  # noqa: Y015
+Global___ListSegmentsRequest: _TypeAlias = ListSegmentsRequest  # noqa: Y015
 
 @_typing.final
-class CountSegmentsResponse(_message.Message):
-    """Response for CountSegments."""
+class FileSizes(_message.Message):
+    """The files of a replica."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class PacksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SEGMENTS_FIELD_NUMBER: _builtins.int
-    segments: _builtins.int
-    """The number of segments."""
+    PACKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def segments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The size of each segment, up to the last one. 0 means that it is missing."""
+
+    @_builtins.property
+    def packs(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The size of each pack, by its number."""
+
     def __init__(
         self,
         *,
-        segments: _builtins.int = ...,
+        segments: _abc.Iterable[_builtins.int] | None = ...,
+        packs: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["segments", b"segments"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["packs", b"packs", "segments", b"segments"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CountSegmentsResponse: _TypeAlias = CountSegmentsResponse  # noqa: Y015
+Global___FileSizes: _TypeAlias = FileSizes  # noqa: Y015
+
+@_typing.final
+class GetSegmentRequest(_message.Message):
+    """Request for GetSegment."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOG_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    log: _builtins.str
+    """Id of the log."""
+    secret: _builtins.bytes
+    """As in LogOrder."""
+    number: _builtins.int
+    """Number of the file."""
+    def __init__(
+        self,
+        *,
+        log: _builtins.str = ...,
+        secret: _builtins.bytes = ...,
+        number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["log", b"log", "number", b"number", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSegmentRequest: _TypeAlias = GetSegmentRequest  # noqa: Y015
+
+@_typing.final
+class GetSegmentResponse(_message.Message):
+    """Response for GetSegment."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """The file. Empty if the node has lost it."""
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSegmentResponse: _TypeAlias = GetSegmentResponse  # noqa: Y015
 
 @_typing.final
 class ReadSegmentsRequest(_message.Message):
@@ -953,16 +1059,16 @@ class ReadSegmentsResponse(_message.Message):
         """The parts."""
 
     @_builtins.property
-    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """If the request has no places: the size of each segment."""
+    def sizes(self) -> Global___FileSizes:
+        """If the request has no places: the files of the replica."""
 
     def __init__(
         self,
         *,
         parts: _abc.Iterable[_builtins.bytes] | None = ...,
-        sizes: _abc.Iterable[_builtins.int] | None = ...,
+        sizes: Global___FileSizes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sizes", b"sizes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["parts", b"parts", "sizes", b"sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
@@ -983,9 +1089,9 @@ class WriteSegmentRequest(_message.Message):
     log: _builtins.str
     """Id of the log."""
     epoch: _builtins.int
-    """As in CountSegmentsRequest."""
+    """As in ListSegmentsRequest."""
     number: _builtins.int
-    """Number of the segment, from 0."""
+    """Number of the file."""
     data: _builtins.bytes
     """The segment."""
     def __init__(

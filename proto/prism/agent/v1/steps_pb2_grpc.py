@@ -394,7 +394,8 @@ class StepService(object):
 
 
 class SegmentServiceStub(object):
-    """Served by each agent, for other agents: what an object store does for a log.
+    """Served by each agent, for other agents: what an object store does for a log. All calls work
+    for both kinds of files, segments and packs.
     """
 
     def __init__(self, channel):
@@ -403,10 +404,15 @@ class SegmentServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.CountSegments = channel.unary_unary(
-                '/prism.agent.v1.SegmentService/CountSegments',
-                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsRequest.SerializeToString,
-                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsResponse.FromString,
+        self.ListSegments = channel.unary_unary(
+                '/prism.agent.v1.SegmentService/ListSegments',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.ListSegmentsRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.FileSizes.FromString,
+                _registered_method=True)
+        self.GetSegment = channel.unary_unary(
+                '/prism.agent.v1.SegmentService/GetSegment',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.GetSegmentRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.GetSegmentResponse.FromString,
                 _registered_method=True)
         self.WriteSegment = channel.unary_unary(
                 '/prism.agent.v1.SegmentService/WriteSegment',
@@ -421,11 +427,19 @@ class SegmentServiceStub(object):
 
 
 class SegmentServiceServicer(object):
-    """Served by each agent, for other agents: what an object store does for a log.
+    """Served by each agent, for other agents: what an object store does for a log. All calls work
+    for both kinds of files, segments and packs.
     """
 
-    def CountSegments(self, request, context):
-        """Returns how many segments of a log the node has, up to the first missing one.
+    def ListSegments(self, request, context):
+        """Returns which files of a log the node has.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetSegment(self, request, context):
+        """Returns a whole file to a node with another replica, for a check or a repair.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -448,10 +462,15 @@ class SegmentServiceServicer(object):
 
 def add_SegmentServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'CountSegments': grpc.unary_unary_rpc_method_handler(
-                    servicer.CountSegments,
-                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsRequest.FromString,
-                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsResponse.SerializeToString,
+            'ListSegments': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSegments,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.ListSegmentsRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.FileSizes.SerializeToString,
+            ),
+            'GetSegment': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSegment,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.GetSegmentRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.GetSegmentResponse.SerializeToString,
             ),
             'WriteSegment': grpc.unary_unary_rpc_method_handler(
                     servicer.WriteSegment,
@@ -472,11 +491,12 @@ def add_SegmentServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SegmentService(object):
-    """Served by each agent, for other agents: what an object store does for a log.
+    """Served by each agent, for other agents: what an object store does for a log. All calls work
+    for both kinds of files, segments and packs.
     """
 
     @staticmethod
-    def CountSegments(request,
+    def ListSegments(request,
             target,
             options=(),
             channel_credentials=None,
@@ -489,9 +509,36 @@ class SegmentService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/prism.agent.v1.SegmentService/CountSegments',
-            prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsRequest.SerializeToString,
-            prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsResponse.FromString,
+            '/prism.agent.v1.SegmentService/ListSegments',
+            prism_dot_agent_dot_v1_dot_steps__pb2.ListSegmentsRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_steps__pb2.FileSizes.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSegment(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.SegmentService/GetSegment',
+            prism_dot_agent_dot_v1_dot_steps__pb2.GetSegmentRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_steps__pb2.GetSegmentResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -145,14 +145,18 @@ class StepServiceServicer(metaclass=_abc_1.ABCMeta):
 def add_StepServiceServicer_to_server(servicer: StepServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class SegmentServiceStub:
-    """Served by each agent, for other agents: what an object store does for a log."""
+    """Served by each agent, for other agents: what an object store does for a log. All calls work
+    for both kinds of files, segments and packs.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> SegmentServiceAsyncStub: ...
-    CountSegments: _grpc.UnaryUnaryMultiCallable[_steps_pb2.CountSegmentsRequest, _steps_pb2.CountSegmentsResponse]
-    """Returns how many segments of a log the node has, up to the first missing one."""
+    ListSegments: _grpc.UnaryUnaryMultiCallable[_steps_pb2.ListSegmentsRequest, _steps_pb2.FileSizes]
+    """Returns which files of a log the node has."""
+    GetSegment: _grpc.UnaryUnaryMultiCallable[_steps_pb2.GetSegmentRequest, _steps_pb2.GetSegmentResponse]
+    """Returns a whole file to a node with another replica, for a check or a repair."""
     WriteSegment: _grpc.UnaryUnaryMultiCallable[_steps_pb2.WriteSegmentRequest, _empty_pb2.Empty]
     """Stores a segment durably, if it has the signature of the log's writer."""
     ReadSegments: _grpc.UnaryUnaryMultiCallable[_steps_pb2.ReadSegmentsRequest, _steps_pb2.ReadSegmentsResponse]
@@ -160,26 +164,40 @@ class SegmentServiceStub:
 
 @_typing.type_check_only
 class SegmentServiceAsyncStub(SegmentServiceStub):
-    """Served by each agent, for other agents: what an object store does for a log."""
+    """Served by each agent, for other agents: what an object store does for a log. All calls work
+    for both kinds of files, segments and packs.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    CountSegments: _aio.UnaryUnaryMultiCallable[_steps_pb2.CountSegmentsRequest, _steps_pb2.CountSegmentsResponse]  # type: ignore[assignment]
-    """Returns how many segments of a log the node has, up to the first missing one."""
+    ListSegments: _aio.UnaryUnaryMultiCallable[_steps_pb2.ListSegmentsRequest, _steps_pb2.FileSizes]  # type: ignore[assignment]
+    """Returns which files of a log the node has."""
+    GetSegment: _aio.UnaryUnaryMultiCallable[_steps_pb2.GetSegmentRequest, _steps_pb2.GetSegmentResponse]  # type: ignore[assignment]
+    """Returns a whole file to a node with another replica, for a check or a repair."""
     WriteSegment: _aio.UnaryUnaryMultiCallable[_steps_pb2.WriteSegmentRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Stores a segment durably, if it has the signature of the log's writer."""
     ReadSegments: _aio.UnaryUnaryMultiCallable[_steps_pb2.ReadSegmentsRequest, _steps_pb2.ReadSegmentsResponse]  # type: ignore[assignment]
     """Reads parts of the segments of a log, for a node that has a ticket."""
 
 class SegmentServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by each agent, for other agents: what an object store does for a log."""
+    """Served by each agent, for other agents: what an object store does for a log. All calls work
+    for both kinds of files, segments and packs.
+    """
 
     @_abc_1.abstractmethod
-    def CountSegments(
+    def ListSegments(
         self,
-        request: _steps_pb2.CountSegmentsRequest,
+        request: _steps_pb2.ListSegmentsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_steps_pb2.CountSegmentsResponse, _abc.Awaitable[_steps_pb2.CountSegmentsResponse]]:
-        """Returns how many segments of a log the node has, up to the first missing one."""
+    ) -> _typing.Union[_steps_pb2.FileSizes, _abc.Awaitable[_steps_pb2.FileSizes]]:
+        """Returns which files of a log the node has."""
+
+    @_abc_1.abstractmethod
+    def GetSegment(
+        self,
+        request: _steps_pb2.GetSegmentRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_steps_pb2.GetSegmentResponse, _abc.Awaitable[_steps_pb2.GetSegmentResponse]]:
+        """Returns a whole file to a node with another replica, for a check or a repair."""
 
     @_abc_1.abstractmethod
     def WriteSegment(

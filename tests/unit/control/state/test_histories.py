@@ -47,6 +47,20 @@ def plan(state: Driver, *progress: object) -> LogRow:
     return first_log(state)
 
 
+def end_check(state: Driver, *, is_damaged: bool = False) -> None:
+    drains = LogPlanner(state.machine).unchecked_drains(log := first_log(state))
+    state.run(ChangeLog.to(replace(log, checked_drains=drains, is_damaged=is_damaged)))
+
+
+def test_a_damaged_log_fails_the_drain_of_a_holder_and_takes_no_new_sandbox(state: Driver) -> None:
+    state.run(c.DrainNode("n2", 0))
+    assert LogPlanner(state.machine).count_moving("n2") == 1
+    end_check(state, is_damaged=True)
+    assert state.machine.only_copies().on(state.machine.find_node("n2")) == ["histories"]
+    start(state, "sb-2")
+    assert [it.writer for it in state.machine.histories.logs.rows.values()] == ["n1", "n1"]
+
+
 def test_a_lost_replica_is_given_up_only_when_its_successor_has_caught_up(state: Driver) -> None:
     state.run(c.LoseNode("n2", "i1", 0))
     for _ in range(2):
@@ -163,6 +177,7 @@ def test_a_lost_sandbox_does_not_keep_a_node_that_has_returned_without_it(state:
     for _ in range(2):
         plan(state, ["n3"], 100)
     assert state.machine.only_copies().on(state.machine.find_node("n1")) == []
+    end_check(state)
     assert LogPlanner(state.machine).count_moving("n1") == 0
 
 
@@ -171,6 +186,7 @@ def test_a_drain_does_not_wait_for_the_log_of_a_stopped_sandbox_that_stays(state
     state.run(c.DrainNode("n1", 0))
     for _ in range(2):
         plan(state, ["n3"], 100)
+    end_check(state)
     assert LogPlanner(state.machine).count_moving("n1") == 0
     delete(state, "sb-1")
     assert LogPlanner(state.machine).count_moving("n1") == 1

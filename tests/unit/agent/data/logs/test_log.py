@@ -112,6 +112,33 @@ def test_a_replica_cannot_replace_or_skip_a_segment(tmp_path: Path, forgery: str
     if forgery == "other number":
         shutil.copy(tmp_path / "4", tmp_path / "5")
     if forgery == "missing":
-        (tmp_path / "1").unlink()
+        (tmp_path / "4").unlink()
     with pytest.raises(OSError, match="damaged"):
         reader(log.replica)
+
+
+def test_a_writer_that_has_lost_its_last_segment_does_not_sign_another_one(tmp_path: Path) -> None:
+    append(log := writer(tmp_path), b"step")
+    log.commit()
+    (tmp_path / "0").unlink()
+    with pytest.raises(OSError, match="has lost segment 0"):
+        writer(tmp_path)
+
+
+@pytest.mark.parametrize("number", range(4))
+def test_a_segment_that_was_given_up_costs_only_its_own_records(
+    tmp_path: Path, number: int
+) -> None:
+    log = writer(tmp_path)
+    for stream in "0123":
+        append(log, b"step", stream)
+        log.commit()
+    (tmp_path / str(number)).unlink()
+    log.begin_step("0")
+    check_segment(log.give_up(number), "log", number, log.key)
+    with pytest.raises(OSError, match="while the step was read"):
+        append(log, b"it may need the lost data", "0")
+    found = reader(log.replica)
+    assert all(records(found, it) == [b"step"] for it in "0123" if it != str(number))
+    with pytest.raises(OSError, match="damaged"):
+        records(found, str(number))
