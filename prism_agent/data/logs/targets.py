@@ -10,13 +10,14 @@ from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 
 from prism_agent.data.logs.replica import TIMEOUT_S, LocalReplica, StoredReplica, decode_sizes
 from prism_agent.data.logs.segment import is_pack
+from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import WrongStateError
 from prism_contract.rpc.channels import ChannelPool
 
 #: Separate threads, so that an object store that hangs delays nothing else.
-STORE_THREADS: Final = ThreadPoolExecutor(16, "log-store")
+STORE_THREADS: Final = ThreadPoolExecutor(pool_size(16), "log-store")
 #: Packs that a node sends to one place at a time. One log gets half of them.
-PACKS_MAX: Final = 16
+PACKS_MAX: Final = pool_size(16)
 #: Packs have their own threads for the store and for the disk, so that no segment waits for one.
 _PACK_STORE_THREADS: Final = ThreadPoolExecutor(PACKS_MAX, "pack-store")
 _PACK_DISK_THREADS: Final = ThreadPoolExecutor(PACKS_MAX, "pack-disk")
