@@ -197,6 +197,8 @@ class Container:
                 spec.network.private.name = network.private
                 spec.network.private.segments.append(network.id[:12])
                 spec.network.private.hostnames[:] = list(hostnames)[:HOSTNAMES_MAX]
+        if spec.network.private.name and (rest := list(hostnames)[HOSTNAMES_MAX:]):
+            self._context.warn(f"{self.name} has too many names: Prism ignores {', '.join(rest)}")
         return request
 
     async def _get_box(self) -> Box:

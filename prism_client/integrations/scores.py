@@ -31,10 +31,12 @@ async def record_scores(
         if key and value is not None and math.isfinite(value)
     ]
     texts = {key: str(it)[:_TEXT_LENGTH_MAX] for key, it in metadata.items() if it is not None}
+    kept = dict(numbers[:_SCORES_MAX])
+    if lost := len(numbers) - len(kept):
+        text = "Prism: %d scores of %s are not saved: they are too many, or have similar names"
+        logger.warning(text, lost, sandbox_id)
     try:
-        await AsyncHistories(Connection.shared()).annotate(
-            sandbox_id, scores=dict(numbers[:_SCORES_MAX]), metadata=texts
-        )
+        await AsyncHistories(Connection.shared()).annotate(sandbox_id, scores=kept, metadata=texts)
     except PrismError as error:
         logger.warning("Prism: the scores of %s were not saved: %s", sandbox_id, error)
         return False

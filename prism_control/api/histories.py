@@ -112,10 +112,13 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         self, request: pb.ListStepsRequest, context: Context
     ) -> pb.ListStepsResponse:
         """Return a page of steps. A page never spans two streams."""
+        if len(request.search) > _SEARCH_LENGTH_MAX:
+            text = f"search: use at most {_SEARCH_LENGTH_MAX} characters"
+            raise InvalidArgumentError(text, field="search")
         page = pb.ListStepsRequest(
             page_size=validation.parse_page_size(request.page_size),
             first_step=max(request.first_step, _parse_number(request.page_token)),
-            search=request.search[:_SEARCH_LENGTH_MAX], brief=request.brief,
+            search=request.search, brief=request.brief,
             all_paths=request.all_paths,
         )  # fmt: skip
         row, machine = await self._find(request.sandbox, context), self._api.machine()

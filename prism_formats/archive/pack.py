@@ -71,6 +71,7 @@ class Packer(PartBuilder):
         #: For each file with hard links: its first path, and the number of links not seen yet.
         self._linked: dict[tuple[int, int], tuple[bytes, int]] = {}
         self._linked_bytes = 0
+        self._has_split_links = False
         self._waiting_bytes = 0
 
     def parts(self) -> Generator[Part, None, None]:
@@ -266,6 +267,10 @@ class Packer(PartBuilder):
             if len(self._linked) < _LINKED_FILES_MAX and size <= _LINKED_BYTES_MAX:
                 self._linked[key] = (entry.path, status.st_nlink - 1)
                 self._linked_bytes = size
+            elif not self._has_split_links:
+                self._has_split_links = True
+                message = "too many hard links: this one and others were copied as separate files"
+                self._add_problem(Problem(entry.path, message, is_warning=True))
             return False
         if links_remaining > 1:
             self._linked[key] = (first, links_remaining - 1)
@@ -281,7 +286,11 @@ def _read_all(descriptor: int, size: int) -> bytes:
     data = system.read(descriptor, size or CHUNK_BYTES_MAX)
     if not size and data:
         # The file is in a virtual file system such as /proc, which does not report its size.
-        while (more := system.read(descriptor, CHUNK_BYTES_MAX)) and len(data) < CHUNK_BYTES_MAX:
+        while more := system.read(descriptor, CHUNK_BYTES_MAX):
+            if len(data) >= CHUNK_BYTES_MAX:
+                if system.fstat(descriptor).st_size:
+                    break  # an ordinary file that was empty a moment ago
+                raise OSError(errno.EFBIG, "it reports no size, and has more than 1 MiB")
             data += more
     return data
 

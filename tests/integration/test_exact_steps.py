@@ -152,3 +152,17 @@ async def test_a_history_that_cannot_be_read_is_not_empty(tmp_path: Path) -> Non
         await sandbox.exec("true")
         with pytest.raises(PrismError, match=r"cannot be read.*full"):
             await sandbox.history()
+
+
+async def test_a_slow_comparison_finds_the_same_changes(tmp_path: Path) -> None:
+    prelude = """
+import itertools, time, types
+from prism_agent.sandboxes.history import changed_paths
+hours = itertools.count(step=3600)
+changed_paths.time = types.SimpleNamespace(monotonic=hours.__next__, thread_time=time.thread_time)
+"""
+    async with start(tmp_path, "one", prelude=prelude) as cluster:
+        sandbox = await cluster.prism.create(history="1h")
+        await sandbox.exec("echo 1 > /a; echo 1 > /b")
+        await sandbox.exec("echo 1 > /a; echo 2 > /b")
+        assert (await sandbox.history())[2].changed_paths == ["/b"]

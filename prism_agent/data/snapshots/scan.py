@@ -49,7 +49,7 @@ _RANGE_INODES: Final = 64
 _DEPTH_MAX, _PATH_BYTES_MAX = 64, 4095
 #: Smaller listings are below WEIGHT_MAX of the C scanner, unless they have long symbolic links.
 _LIGHT_BYTES: Final = (400 << 20) // 10
-#: Maximum wait for a loop device to become idle. After it, earlier writes are assumed complete.
+#: Maximum wait for a loop device to become idle. After it, the disk is frozen for a moment.
 _DEVICE_WAIT_S, _LOOP_MAJOR = 1.0, 7
 #: The clock with which the kernel stamps files.
 _CLOCK_REALTIME_COARSE: Final = 5
@@ -185,7 +185,9 @@ class OpenDisk:
     def sync(self) -> None:
         """Flush all dirty pages."""
         check(libc.syncfs(self.top), "sync the sandbox's disk")
-        _wait_for_device(self.top)
+        if not _wait_for_device(self.top) and self.frozen is not None:
+            with self.frozen():  # a freeze waits for those writes, and lets no new ones begin
+                pass
 
     def list_all(self, budget: Budget, option: str) -> tuple[list[Listing], int]:
         """Run the scanner in C. Return all directories, and its exit status."""
@@ -308,14 +310,17 @@ def is_unchanged(path: Path, fingerprint: Fingerprint | None) -> bool:
         os.close(device)
 
 
-def _wait_for_device(disk: int) -> None:
-    """Wait for the asynchronous writes that have begun. They hold no lock."""
+def _wait_for_device(disk: int) -> bool:
+    """Wait for asynchronous writes, which hold no lock. Return whether all have ended."""
     device, end_s = os.fstat(disk).st_dev, time.monotonic() + _DEVICE_WAIT_S
     if os.major(device) == _LOOP_MAJOR:
         in_flight = Path(f"/sys/dev/block/{_LOOP_MAJOR}:{os.minor(device)}/inflight")
         with contextlib.suppress(FileNotFoundError):
-            while int(in_flight.read_bytes().split()[1]) and time.monotonic() < end_s:
+            while int(in_flight.read_bytes().split()[1]):
+                if time.monotonic() >= end_s:
+                    return False
                 time.sleep(0.001)
+    return True
 
 
 def _update(disk: int, listings: _Listings, stale: set[int], entries_max: int) -> bool:

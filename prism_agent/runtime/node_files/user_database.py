@@ -48,7 +48,7 @@ def find_user(root: int, text: str, field: str = "start.user") -> User:
         field: The request's field with this text, for the error.
 
     Raises:
-        InvalidArgumentError: There is no such user or group.
+        InvalidArgumentError: There is no such user or group, or the user has too many groups.
     """
     if is_root(text):
         return ROOT
@@ -69,7 +69,13 @@ def find_user(root: int, text: str, field: str = "start.user") -> User:
             raise _not_found(root, "group", group, "/etc/group", field)
         return User(uid, int(entry[2] if entry is not None else group), (), home)
     supplementary = [int(entry[2]) for entry in groups if name in entry[3].split(",")]
-    return User(uid, gid, tuple(supplementary[:_GROUPS_MAX]), home)
+    if len(supplementary) > _GROUPS_MAX:
+        raise InvalidArgumentError(
+            f"{field}: the user {shorten(name)} is in more than {_GROUPS_MAX} groups; choose one "
+            "with USER:GROUP",
+            field=field,
+        )
+    return User(uid, gid, tuple(supplementary), home)
 
 
 class OwnerNames:

@@ -19,9 +19,6 @@ from prism_agent.data.workers.allowance import need
 from prism_agent.sandboxes.file_layout import find_layout
 from prism_contract.errors import PrismError
 
-#: After this time, a file that was written counts as changed without a look at its data, because
-#: the next command is waiting.
-_DATA_S: Final = 3.0
 #: The CPU time after which the list ends. A cheap command can rename a huge directory.
 _CPU_S_MAX: Final = 10.0
 #: The limits of the list are checked after this many paths of one directory.
@@ -36,9 +33,8 @@ class ChangedPaths(NamedTuple):
 
 
 class _QuickComparison(Comparison):
-    """A comparison in which files differ if their data cannot be compared before `end_s`."""
+    """A comparison that needs only paths. Files differ if their data cannot be read."""
 
-    end_s = 0.0
     #: Gets the paths in added and removed directories that `below` does not yield.
     on_paths: Callable[[list[bytes]], None]
 
@@ -84,7 +80,7 @@ class _QuickComparison(Comparison):
 
     def is_same(self, old: Node, new: Node) -> bool:
         with contextlib.suppress(OSError, PrismError):
-            return new.is_directory or (time.monotonic() < self.end_s and super().is_same(old, new))
+            return new.is_directory or super().is_same(old, new)
         return False
 
 
@@ -113,7 +109,6 @@ def list_changed_paths(image: Image, spec: sandbox_pb2.SandboxSpec, trees: Trees
             layout, ignored, prepared = find_layout(files, image, spec, check)
             before, after = (View(files, image, it, read, layout, check) for it in (old, new))
             comparison = _QuickComparison(before, after, ignored, prepared)
-            comparison.end_s = time.monotonic() + _DATA_S
             comparison.omits = lambda path: len(path) > PATH_BYTES_MAX
             comparison.is_required = lambda _: False
             comparison.on_paths = add

@@ -45,12 +45,13 @@ def parse_claim(body: bytes) -> list[str]:
     try:
         call = msgspec.json.decode(body, type=_ToolCall)
         # Texts stay as they are, so that the values of secrets can be found in them.
-        return [call.tool_name] + [
+        claim = [call.tool_name] + [
             f"{key}={value if isinstance(value, str) else msgspec.json.encode(value).decode()}"
             for key, value in itertools.islice(call.tool_input.items(), _FIELDS_MAX)
         ]
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return [body.decode(errors="replace") + "…" * (len(body) >= _KEPT_BYTES)]
+    return [*claim, "…"] if len(call.tool_input) > _FIELDS_MAX else claim
 
 
 class MarkServer:

@@ -49,6 +49,8 @@ class Events:
         self._project = project
         self._sizes = sizes
         self._events: deque[bytes] = deque()
+        #: Whether `add` has dropped an event.
+        self.has_overflowed = False
 
     def __len__(self) -> int:
         """Return the number of events."""
@@ -64,6 +66,7 @@ class Events:
                 self._sizes[self._project], self._sizes.total(), _EVENTS_BYTES_MAX
             )
         ):
+            self.has_overflowed = True
             self._drop()
 
     def take(self) -> list[_Message]:
@@ -177,11 +180,14 @@ class Watchers:
         """Return the events since the last call. Wait a moment if there are none.
 
         Raises:
-            PrismError: The watch has ended.
+            PrismError: The watch has ended, or it has dropped events since the last call.
         """
         watcher = self._find(call, request)
         watcher.used_at_s = time.monotonic()
         await watcher.wait_changed()
+        if watcher.events.has_overflowed:
+            watcher.events.has_overflowed = False
+            raise QueueFullError("older events of the watch were dropped: fetch them more often")
         events = watcher.events.take()
         if not events and watcher.error is not None:
             raise watcher.error

@@ -116,6 +116,7 @@ def test_hostile_passwd_file_has_no_entries(
     assert find_user(root, "5") == User(5, 0, (), "/")
 
 
-def test_user_gets_at_most_as_many_groups_as_the_supervisor_sets(etc: Path, root: int) -> None:
+def test_user_with_more_groups_than_the_supervisor_sets_is_refused(etc: Path, root: int) -> None:
     (etc / "group").write_text("".join(f"g{number}:x:{number}:node\n" for number in range(100)))
-    assert find_user(root, "node").groups == tuple(range(64))
+    with pytest.raises(InvalidArgumentError, match="more than 64 groups"):
+        find_user(root, "node")
