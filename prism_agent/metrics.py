@@ -98,7 +98,7 @@ class DataMetrics(Collector):
         received = CounterMetricFamily(
             "prism_agent_data_received_bytes",
             "Data of images and snapshots on the network, by source: registry, neighbour, "
-            "object_store, leader, region.",
+            "object_store, leader, region, log.",
             labels=["source"],
         )
         # Start the counters at 0: Prometheus needs an earlier sample to compute a rate.

@@ -139,6 +139,9 @@ class Services(
         await self._sandboxes.find(request.sandbox_id)
         return Empty()
 
+    async def ShareStep(self, request: Any, _: Any) -> steps_pb2.ShareStepResponse:
+        return steps_pb2.ShareStepResponse()
+
     async def SaveStep(self, request: Any, _: Any) -> snapshot_pb2.Snapshot:
         await self._snapshots.fetch(request.step.base)
         below = [it.blob for it in self._snapshots.stored[request.step.base].layers]

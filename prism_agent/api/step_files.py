@@ -1,47 +1,44 @@
-"""Opens the files after a step: to read them, or to store them as the layers of a snapshot."""
+"""Opens the files after a step, and gets the image and the snapshot below them."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from prism.agent.v1 import steps_pb2
 
-from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.images.image import Image
 from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader
-from prism_agent.data.logs.segment import HAS_FILES, IS_CUT, Entry, damaged
+from prism_agent.data.logs.segment import HAS_FILES, Entry, damaged
 from prism_agent.data.logs.steps import Checkpoint, Step, StepTrees
 from prism_agent.data.logs.store import in_thread
-from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import SnapshotUnusableError, key_of, plain_name
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.data.workers.seat import Seat
 from prism_agent.sandboxes.history.histories import Histories
 from prism_contract.errors import PrismError
 from prism_contract.image_names import parse_step_name, split_owner
 from prism_daemon_base.objects import no_step
-from prism_daemon_base.programs import limit_programs
 
-#: For how many steps the checkpoint is remembered, and for how many the layers.
+#: For how many steps the checkpoint is remembered.
 _REMEMBERED_MAX: Final = 256
 
 
-def read_programs(log: LogReader, wanted: steps_pb2.StepFiles) -> tuple[str, ...]:
-    """Return the programs of a step. Blocking. Raises like `LogReader`."""
-    _, number = parse_step_name(plain_name(wanted.name)) or ("", 0)
-    entries = [it for it in log.entries(wanted.stream) if it.number == number]
-    found = map(steps.parse_step, steps.read_records(log, entries[:1]))
-    return limit_programs(it for step in found for it in step.programs)
+def find_entries(entries: Sequence[Entry], name: str) -> list[Entry]:
+    """Return the entries that the step with a name needs, its own one last; none if it is missing.
 
-
-def check_whole(log: LogReader, wanted: steps_pb2.StepFiles) -> None:
-    """Raise a SnapshotUnusableError if a start from a step would have other files. Blocking."""
-    sandbox_id, number = parse_step_name(plain_name(wanted.name)) or ("", 0)
-    if any(it.number == number and it.flags & IS_CUT for it in log.entries(wanted.stream)):
-        text = f"step {number} of sandbox {sandbox_id} lacks some directories: use another one"
+    Raises:
+        SnapshotUnusableError: The step is a gap.
+        OSError: The log is damaged.
+    """
+    sandbox_id, number = parse_step_name(plain_name(name)) or ("", 0)
+    if (entry := next((it for it in entries if it.number == number), None)) is None:
+        return []
+    if not entry.flags & HAS_FILES:
+        text = f"step {number} of sandbox {sandbox_id} has no files: use another one"
         raise SnapshotUnusableError(text, reason="STEP_HAS_GAP")
+    needed = steps.steps_to_replay(entries, number)
+    return needed if needed[-1] == entry else [*needed, entry]
 
 
 class StepOpener:
@@ -59,37 +56,30 @@ class StepOpener:
         self._histories, self._snapshots, self._images = histories, snapshots, images
         self._layers = snapshots.layers
         self.trees = StepTrees(self._layers.levels)
-        #: By the id of a log and a step: its checkpoint, and the layers that were made of its
-        #: files. The latest is last.
+        #: By the id of a log and a step. The latest is last.
         self._checkpoints: dict[tuple[str, Entry], Checkpoint] = {}
-        self._saved: dict[tuple[str, Entry], tuple[str, ...]] = {}
 
     async def open(
         self, wanted: steps_pb2.StepFiles, hold: Callable[[str], None]
     ) -> tuple[Step, Image]:
         """Return a step and its image. `hold` pins the layers that its files need."""
         log = self._histories.logs.open(wanted.log)
-        needed = await self._find(log, wanted)
+        entries = await self.find(log, wanted)
+        needed = steps.steps_to_replay(entries, entries[-1].number)
         if (below := self._checkpoints.get((log.id, needed[0]))) is None:
             below = await in_thread(log, steps.read_checkpoint, log, needed[0])
-        await self._get_base(wanted, below, hold)
-        image = await self._get_image(wanted, below)
+        image = await self.get_below(wanted, below, hold)
         self._checkpoints[log.id, needed[0]] = below
         if len(self._checkpoints) > _REMEMBERED_MAX:
             del self._checkpoints[next(iter(self._checkpoints))]
         return Step(log, needed, below), image
 
-    async def _find(self, log: LogReader, wanted: steps_pb2.StepFiles) -> list[Entry]:
+    async def find(self, log: LogReader, wanted: steps_pb2.StepFiles) -> list[Entry]:
+        """Like `find_entries`, but wait for a step that is being stored, or raise an error."""
         sandbox_id, number = parse_step_name(plain_name(wanted.name)) or ("", 0)
 
         def find() -> list[Entry]:
-            entries = log.entries(wanted.stream)
-            if (entry := next((it for it in entries if it.number == number), None)) is None:
-                return []
-            if not entry.flags & HAS_FILES:
-                text = f"step {number} of sandbox {sandbox_id} has no files: use another one"
-                raise SnapshotUnusableError(text, reason="STEP_HAS_GAP")
-            return steps.steps_to_replay(entries, number)
+            return find_entries(log.entries(wanted.stream), wanted.name)
 
         if not (needed := await in_thread(log, find)):
             problem = await self._histories.wait_until_stored(wanted.stream)
@@ -97,6 +87,13 @@ class StepOpener:
             if not (needed := await in_thread(log, find)):
                 raise no_step(sandbox_id, number, problem or "")
         return needed
+
+    async def get_below(
+        self, wanted: steps_pb2.StepFiles, below: Checkpoint, hold: Callable[[str], None]
+    ) -> Image:
+        """Get the layers of a checkpoint, which `hold` pins, and return its image."""
+        await self._get_base(wanted, below, hold)
+        return await self._get_image(wanted, below)
 
     async def _get_base(
         self, wanted: steps_pb2.StepFiles, below: Checkpoint, hold: Callable[[str], None]
@@ -129,21 +126,3 @@ class StepOpener:
             text = "this node cannot get the image that the sandbox had, or has other data for it"
             raise SnapshotUnusableError(f"snapshot {plain_name(wanted.name)}: {text}")
         return image
-
-    async def save(self, step: Step, owner: str, hold: Callable[[str], None]) -> Saved:
-        """Store the files of a step as layers, which `hold` pins."""
-        log = step.log
-        # The layers of an earlier step are reused, so the cost depends on the changes since then.
-        earlier = (self._saved.get((log.id, it)) for it in reversed(step.steps))
-        base = step.checkpoint.layers
-        lower = next((it for it in earlier if it and self._layers.loader.has_all(it)), base)
-        for blob_id in lower:
-            hold(blob_id)
-        layer = NewBlob(self._layers.chunks, hold)
-        saved = await self._layers.save_tree(
-            owner, lambda: Seat(owner).call(StepTrees.save, self.trees, step, lower, layer)
-        )
-        self._saved[log.id, step.steps[-1]] = tuple(blob_id for blob_id, _ in saved.layers)
-        if len(self._saved) > _REMEMBERED_MAX:
-            del self._saved[next(iter(self._saved))]
-        return saved

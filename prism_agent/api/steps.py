@@ -5,6 +5,7 @@ import contextlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from itertools import starmap
 from typing import Any, Final
 
 import grpc.aio
@@ -13,7 +14,7 @@ from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 from prism.history.v1 import history_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_agent.api.step_files import StepOpener, check_whole, read_programs
+from prism_agent.api.step_snapshots import StepSnapshots
 from prism_agent.data.logs import drafts, segment, summaries
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import READ_PLACES_MAX
@@ -21,21 +22,21 @@ from prism_agent.data.logs.store import READERS_MAX, LogStore, in_thread
 from prism_agent.data.logs.targets import STORE_THREADS
 from prism_agent.data.object_store.bucket import ObjectStoreError
 from prism_agent.data.snapshots.messages import to_proto
-from prism_agent.data.snapshots.snapshot import Snapshot, explain
+from prism_agent.data.snapshots.snapshot import explain
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
-from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.workers.seat import Seat
 from prism_agent.sandboxes.history.histories import Histories, or_pending
 from prism_agent.sandboxes.history.pages import read_page
 from prism_contract.errors import SandboxGoneError, WrongStateError
-from prism_contract.image_names import add_owner, split_owner
-from prism_contract.names import generate_id
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
+from prism_daemon_base.objects import is_object
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: How long SyncStream waits for the replicas. The caller then looks at the state, and asks again.
 _SYNC_WAIT_S: Final = 1.0
+#: This many entries fit into a message. With more, the reader gets them from the log's index.
+_SHARED_ENTRIES_MAX: Final = 30_000
 
 
 class StepService(steps_pb2_grpc.StepServiceServicer):
@@ -43,8 +44,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
 
     Args:
         histories: The histories and the logs of this node.
-        opener: Reads the files of steps.
-        store: Stores the snapshots of steps.
+        snapshots: Makes the snapshots of steps.
         images: The images of this node.
         term: Returns the highest term of a leader that this node has seen.
     """
@@ -52,13 +52,13 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
     def __init__(
         self,
         histories: Histories,
-        opener: StepOpener,
-        store: SnapshotStore,
+        snapshots: StepSnapshots,
         images: ImagesAndSnapshots,
         term: Callable[[], int],
     ) -> None:
         self._histories, self._logs, self._term = histories, histories.logs, term
-        self._opener, self._store, self._images = opener, store, images
+        self._snapshots = snapshots
+        self._images = images
         #: By the kind of replica, so that an object store that hangs delays no local read.
         self._turns = defaultdict[type, SharedSlots](lambda: SharedSlots(READERS_MAX))
 
@@ -128,8 +128,6 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             return response
 
         with _explained():
-            if request.ticket:
-                self._logs.allow_reads(request.log, request.ticket)
             log = self._logs.open(request.log)
             async with self._turns[type(log.replica)].turn(request.log.owner):
                 return await join_thread(in_thread(log, summarize, log))
@@ -177,29 +175,34 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             await in_thread(log, log.refresh, request.log.version, request.log.size_bytes_min)
             return steps_pb2.ReadPartResponse(part=await in_thread(log, drafts.read_part, log))
 
+    async def ShareStep(
+        self, request: steps_pb2.ShareStepRequest, context: _Context
+    ) -> steps_pb2.ShareStepResponse:
+        """Let another node read a log, and look for a step in it."""
+        with _explained(request.step.name):
+            if request.ticket:
+                self._logs.allow_reads(request.step.log, request.ticket)
+            log = self._logs.open(request.step.log)
+            entries = await self._snapshots.opener.find(log, request.step)
+        response = steps_pb2.ShareStepResponse()
+        if isinstance(log, LogWriter):
+            segments = log.segments_for(request.step.stream, entries[-1].number)
+            response.is_sent = segments <= self._logs.sent_segments(log.id)
+            response.may_lack_data = log.may_lack_data(request.step.stream, entries[-1].number)
+        if len(entries) <= _SHARED_ENTRIES_MAX:
+            response.entries = b"".join(starmap(segment.ENTRY.pack, entries))
+        return response
+
     async def SaveStep(
         self, request: steps_pb2.SaveStepRequest, context: _Context
     ) -> snapshot_pb2.Snapshot:
         """Make a snapshot of the files after a step."""
-        owner = split_owner(request.step.name)[0]
-        with _explained(request.step.name), self._store.layers.content.lease() as lease:
-            step, image = await self._opener.open(request.step, lease.hold)
-            await in_thread(step.log, check_whole, step.log, request.step)
-            programs = await in_thread(step.log, read_programs, step.log, request.step)
-            saved = await self._opener.save(step, owner, lease.hold)
-            if not isinstance(step.log, LogWriter):  # other nodes get the image from here too
+        with _explained(request.step.name):
+            snapshot, image, programs = await self._snapshots.make(request.step, request.name)
+            sources = (it.reference for it in request.step.images if it.digest == image.digest)
+            if request.step.log.key != self._logs.public_key and not any(map(is_object, sources)):
+                # Other nodes will get the image from here.
                 await self._images.complete(image, lambda _: None)
-            snapshot = Snapshot(
-                id=generate_id("snap"), name=request.name, kind=snapshot_pb2.SNAPSHOT_KIND_STEP,
-                image=add_owner(owner, image.reference), image_digest=image.digest,
-                image_content_digest=image.content_digest, image_bytes=image.size_bytes,
-                host_directories=tuple(image.directories), disk_bytes=0,
-                data_bytes=saved.data_bytes, layers=saved.layers, needs_disk=saved.needs_disk,
-                hole_bytes=saved.hole_bytes, file_bytes=saved.file_bytes, sandbox_id="",
-                sandbox_name="", create_time_s=time.time(), spec=request.step.spec,
-            )  # fmt: skip
-            await self._store.put(snapshot, waits_for_disk=False)  # as for a fork
-        self._store.content.on_change()
         proto = to_proto(snapshot)
         proto.ClearField("spec")
         proto.programs.extend(programs)
@@ -238,7 +241,7 @@ class SegmentService(steps_pb2_grpc.SegmentServiceServicer):
     async def ReadSegments(
         self, request: steps_pb2.ReadSegmentsRequest, context: _Context
     ) -> steps_pb2.ReadSegmentsResponse:
-        """Send parts of a log to a node that restores a sandbox from it."""
+        """Send parts of a log to a node that starts a sandbox from it."""
         numbers = request.places[: 3 * (READ_PLACES_MAX + 1)]
         places = [*map(segment.Place, numbers[::3], numbers[1::3], numbers[2::3])]
         with _explained():

@@ -28,6 +28,7 @@ from prism_agent.api.services import add_services
 from prism_agent.api.snapshot_files import SnapshotFileService
 from prism_agent.api.snapshots import SnapshotService
 from prism_agent.api.step_files import StepOpener
+from prism_agent.api.step_snapshots import StepSnapshots
 from prism_agent.api.steps import SegmentService, StepService
 from prism_agent.api.views import Views
 from prism_agent.cluster.moves import Moves
@@ -117,6 +118,7 @@ class _LocalParts:
     reports: ReportQueue
     sandboxes: SandboxManager
     downloads: DownloadManager
+    steps: StepSnapshots
 
 
 class AgentParts:
@@ -231,7 +233,13 @@ class AgentParts:
         sandboxes.mounted.wait_for_pin = cluster_images.wait_for_pin
         store.forgeries.stop_users = sandboxes.stop_users_of_forged
         downloads = self._open_downloads(machine, cluster_images)
-        return _LocalParts(machine, metrics, snapshots, images, reports, sandboxes, downloads)
+        histories = sandboxes.access.histories
+        opener = StepOpener(histories, snapshots, images)
+        steps = StepSnapshots(histories.logs, opener, snapshots, cluster_images.find_from_thread)
+        fetcher.steps = steps
+        return _LocalParts(
+            machine, metrics, snapshots, images, reports, sandboxes, downloads, steps
+        )
 
     def _create_sandboxes(
         self,
@@ -345,7 +353,7 @@ class AgentParts:
         transfers = ImageTransferService(store, snapshots, self._bucket, self._settings.name)
         transfers.find_moving = moves.find_disk
         committer = Committer(store, snapshots, sandboxes)
-        steps = StepOpener(sandboxes.histories, snapshots, images)
+        steps = local.steps
         runtimes = local.sandboxes.working_runtimes
         machines = MachineFiles(snapshots.layers, local.machine.journal, runtimes)
         add_services(
@@ -355,10 +363,8 @@ class AgentParts:
             node_service,
             ImageService(store, id_and_name, committer, images),
             SnapshotService(snapshots, sandboxes, images, id_and_name),
-            SnapshotFileService(Views(snapshots, sandboxes, images, store, steps, machines)),
-            StepService(
-                sandboxes.histories, steps, snapshots, images, lambda: sandboxes.reconciler.term
-            ),
+            SnapshotFileService(Views(snapshots, sandboxes, images, store, steps.opener, machines)),
+            StepService(sandboxes.histories, steps, images, lambda: sandboxes.reconciler.term),
             SegmentService(sandboxes.histories.logs),
             transfers,
             ObjectStoreService(self._bucket, store, snapshots),

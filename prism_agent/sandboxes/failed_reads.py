@@ -32,7 +32,7 @@ class FailedReads:
 
     def since(self, handle: SandboxHandle, since_s: float) -> str | None:
         """Return why a read has failed after a wall clock time; None if none has."""
-        if not (handle.record.image or handle.record.mounted):
+        if not _has_layers(handle.record):
             return None
         reason = self.find(handle.record, since_s)
         if reason:
@@ -53,12 +53,16 @@ class FailedReads:
     def update(self, handle: SandboxHandle) -> None:
         """Report a sandbox when reads of its image begin to fail, or have recovered."""
         record = handle.record
-        is_running = (record.image or record.mounted) and record.phase is Phase.READY
+        is_running = _has_layers(record) and record.phase is Phase.READY
         reason = self.find(record, None) if is_running else None
         # Each report adds an entry to the control plane's log, so a changed reason is not reported.
         if bool(reason) != bool(handle.failed_read):
             handle.failed_read = reason and _message(reason)
             self._report(record.sandbox_id)
+
+
+def _has_layers(record: Record) -> bool:
+    return bool(record.image or record.layers or record.mounted)
 
 
 def _message(reason: str) -> str:

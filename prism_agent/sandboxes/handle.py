@@ -106,8 +106,6 @@ class SandboxHandle:
     may_be_frozen: bool = True
     #: Whether the limits or the network rules of `spec` may not be in force yet.
     is_resizing: bool = False
-    #: For a recovery: whether this node has loaded all files, so that no other node is needed.
-    has_all_data: bool = False
     #: Whether a pull has made its disk from a snapshot, and no start has used that disk yet.
     has_unused_disk: bool = False
     #: The journal must be synced up to this position before the sandbox is reported as READY.

@@ -109,7 +109,6 @@ class PullHandler:
                         pulled = await despite_outages(pull, on_outage)
                         if pulled.make_guest_disk and await state.is_machine(handle):
                             pulled, fills_disk = pulled.for_machine(), True
-                        if is_recovering or fills_disk:
                             await self._images.complete(pulled, record)
                     if pulled.make_disk:
                         await self._copy_disk(sandbox_id, pulled)
@@ -132,7 +131,6 @@ class PullHandler:
             reason = DATA_UNAVAILABLE
             state.perform(state.reconciler.pull_progressed(sandbox_id, f"{message}; trying again"))
             await asyncio.sleep(_RETRY_S)
-        handle.has_all_data = is_recovering and not reason
         self._tasks.pop(sandbox_id, None)
         if reason:
             logger.warning("pull failed", extra={"sandbox": sandbox_id, "error": message})

@@ -125,8 +125,6 @@ class StartHandler:
         record.disk_number += is_copy
         history = self._histories.find(record.sandbox_id)
         has_new_disk = history is not None and (handle.has_unused_disk or not disk.exists())
-        if record.wanted.is_recovering and is_copy and not handle.has_all_data:
-            return False
         is_machine = await runtime.check_and_mark_guest_disk(record)
         image = self._choose_image(handle, is_copy, is_machine)
         if image is None:

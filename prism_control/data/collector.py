@@ -36,7 +36,7 @@ from prism_control.state.archive_commands import RemoveHistories
 from prism_control.state.catalogue import Status
 from prism_control.state.commands import Command
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
-from prism_control.state.objects import EndLeases, Kind, RemoveNames, SavedRow
+from prism_control.state.objects import EndLeases, RemoveNames, SavedRow
 from prism_control.state.stored import Folder, ForgetFolders
 
 logger = logging.getLogger(__name__)
@@ -125,17 +125,10 @@ class Collector:
         if not (row.is_cache or row.expire_ms):
             return False
         catalogue = self._api.machine().catalogue
-        if row.kind is Kind.STEP and not self._is_reachable(row):
-            return True  # the next start makes it again from the log
         may_exist = catalogue.reporters(row.reference) or catalogue.unlisted(row.node_id)
         return 0 < row.expire_ms <= now_ms or (
             not may_exist and now_ms > row.create_ms + _REPORT_TIMEOUT_MS
         )
-
-    def _is_reachable(self, row: SavedRow) -> bool:
-        machine = self._api.machine()
-        nodes = map(machine.node, machine.catalogue.holders(row) or [row.node_id])
-        return any(it is not None and it.state is NodeState.READY for it in nodes)
 
     # ── nodes ──
 

@@ -377,7 +377,7 @@ def _is_missing(machine: Machine, nodes: NodeRoles, gap: _Gap) -> bool:
         return False
     if not gap.in_store:
         return _needs_node_replica(machine, nodes, row)
-    if not nodes.stores or catalogue.store_of(row) in nodes.stores:
+    if row.kind is Kind.STEP or not nodes.stores or catalogue.store_of(row) in nodes.stores:
         return False
     users = chain((row,), catalogue.children(row))
     return any(each.is_durable or catalogue.is_kept_for_history(each) for each in users)
@@ -388,6 +388,8 @@ def _copies_of(catalogue: Catalogue, row: SavedRow) -> int:
 
 
 def _needs_node_replica(machine: Machine, nodes: NodeRoles, row: SavedRow) -> bool:
+    if row.kind is Kind.STEP:  # its log has replicas
+        return False
     is_cache = row.origin or row.kind is Kind.BUILD_CACHE
     if is_cache and not machine.catalogue.is_kept_for_history(row):
         return False

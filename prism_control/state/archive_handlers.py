@@ -172,7 +172,7 @@ def replace_log(tables: Tables, command: ReplaceLog) -> Applied | Refused:
         return _LOG_CHANGED
     new = replace(
         new, phase=Phase.CLOSED, origin=old.origin or old.id, removed=old.removed,
-        garbage_ms=new.create_ms * (old.removed != command.removed), images=old.images,
+        garbage_ms=new.create_ms * (logs.garbage_of(old) != command.removed), images=old.images,
         expire_ms=old.expire_ms,
     )  # fmt: skip
     logs.put(new)

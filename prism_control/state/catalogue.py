@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -105,6 +105,8 @@ class Catalogue:
         self._reporters: dict[str, set[str]] = {}
         #: The references that nodes report, and that have no rows.
         self._without_rows: set[str] = set()
+        #: Called with 1 when the snapshot of a step is added, and with -1 when it is removed.
+        self.count_step: Callable[[SavedRow, int], None] = lambda _row, _sign: None
 
     # ── Names ────────────────────────────────────────────────────────────────────────────────
 
@@ -339,10 +341,11 @@ class Catalogue:
             self.awaited.add(row.reference)
         if row.parent:
             self._children.setdefault(row.parent, {})[row.reference] = None
-        for reference in row.mounted:
+        if row.kind is Kind.STEP:
+            self.count_step(row, 1)
+        for reference in row.pins:
             self.pin(reference)
-            # Otherwise a step, or a snapshot with a TTL, that is mounted would have only one
-            # replica.
+            # Otherwise a snapshot with a TTL that is mounted would have only one replica.
             if (mounted := self.rows.get(reference)) and mounted.copies < row.copies:
                 self._put(replace(mounted, copies=row.copies))
         if row.kind is Kind.BASE:
@@ -393,7 +396,7 @@ class Catalogue:
             has_name = row.is_named and row.kind not in SANDBOX_OWNED_KINDS
             if not (has_name or reference in self._pins or reference in self._children):
                 self._remove(row)
-                candidates += (row.parent, *filter(self._drop_pin, row.mounted))
+                candidates += (row.parent, *filter(self._drop_pin, row.pins))
 
     def _remove(self, row: SavedRow) -> None:
         del self.rows[row.reference], self._by_owner[row.owner][row.reference]
@@ -415,6 +418,8 @@ class Catalogue:
             self._without_rows.add(row.reference)
         self.awaited.discard(row.reference)
         self.stored.remove(row.reference)
+        if row.kind is Kind.STEP:
+            self.count_step(row, -1)
 
     def _put(self, row: SavedRow) -> None:
         self.rows[row.reference] = self._by_owner.setdefault(row.owner, {})[row.reference] = row

@@ -162,9 +162,9 @@ def forget_folders(tables: Tables, command: ForgetFolders) -> Applied:
 
 def remove_owner(tables: Tables, owner: str) -> None:
     """Remove all names and histories of a project that is deleted."""
-    archive_handlers.remove_owner(tables, owner)
     for row in list(tables.catalogue.of_owner(owner)):
         tables.catalogue.remove_name(row.reference)
+    archive_handlers.remove_owner(tables, owner)
 
 
 def snapshot_exists(name: str) -> Refused:

@@ -9,7 +9,7 @@ See `state.commands` before you change a command, and `state.model` before you c
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ from prism_control.state.catalogue import Catalogue
 from prism_control.state.logs import LogRow, LogTable, Phase, PulledImage
 from prism_control.state.model import SandboxRow, SandboxState, is_placed
 from prism_control.state.nodes import NodeRow
-from prism_control.state.objects import Kind
+from prism_control.state.objects import Kind, SavedRow
 from prism_control.state.sizes import spec_bytes
 from prism_control.state.specs import OnNodeLoss, Pairs, Spec, mounted_by
 from prism_daemon_base.limit_use import LimitUse, of_projects
@@ -55,6 +55,11 @@ class Stream(Struct, frozen=True, array_like=True, gc=False):
     def may_have(self, step: int) -> bool:
         """Return whether a step of this stream would count."""
         return self.last_step is None or step <= self.last_step
+
+
+def stream_until(step: SavedRow) -> Stream:
+    """Return the steps from which the snapshot of a step is made."""
+    return Stream(step.stream, step.log_id, generation=0, last_step=step.step_number)
 
 
 class HistoryRow(Struct, frozen=True, array_like=True, gc=False):
@@ -145,12 +150,14 @@ class DelayHistory(Struct, frozen=True, array_like=True, gc=False, tag=139):
 class HistoryTable:
     """All histories, and their logs. Only commands may change them."""
 
-    def __init__(self, catalogue: Catalogue, nodes: Mapping[str, NodeRow]) -> None:
+    def __init__(
+        self, catalogue: Catalogue, nodes: Mapping[str, NodeRow], now_ms: Callable[[], int]
+    ) -> None:
         self._catalogue, self._nodes = catalogue, nodes
         # Durable.
         #: By the id of the sandbox, the oldest first.
         self.rows: dict[str, HistoryRow] = {}
-        self.logs = LogTable(catalogue)
+        self.logs = LogTable(catalogue, now_ms)
         self.archive = Archive(catalogue)
 
         # Derived.
@@ -178,8 +185,9 @@ class HistoryTable:
         return self._open_streams[log_id] > 0 or (log is not None and log.phase is Phase.DRAFT)
 
     def has_rows_in(self, log: LogRow) -> bool:
-        """Return whether a history that is not archived needs a log."""
-        return log.is_in_use and (log.origin or log.id) in self._streams
+        """Return whether a history that is not archived, or a step's snapshot, needs a log."""
+        has_histories = log.is_in_use and (log.origin or log.id) in self._streams
+        return has_histories or self.logs.is_pinned(log)
 
     def is_recoverable_from(self, log: LogRow) -> bool:
         """Return whether a sandbox with steps in a log exists. It trusts only the first writer."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from prism_contract.image_names import SNAPSHOT, parse_step_name
+from prism_contract.image_names import SNAPSHOT
 from prism_control.state.histories import DelayHistory, ResumeHistory
 from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import (
@@ -123,23 +123,16 @@ def _recovered(earlier: Recovery, step: int, pin: str) -> Recovery:
 def remove_step_names(tables: Tables, owner: str, first_steps: Mapping[str, int]) -> None:
     """Remove the names of the snapshots of steps. `first_steps` has a number for each sandbox."""
     for row in [it for it in tables.catalogue.of_owner(owner) if it.sandbox_id in first_steps]:
-        if row.kind is Kind.STEP and _number_of(row) >= first_steps[row.sandbox_id]:
+        if row.kind is Kind.STEP and row.step_number >= first_steps[row.sandbox_id]:
             tables.catalogue.remove_name(row.reference)
 
 
 def is_in_history(tables: Tables, step: SavedRow) -> bool:
     """Return whether a new snapshot of a step shows a step that still counts."""
-    if step.log_id:
-        log = tables.histories.logs.find(step.log_id)
-        return log is not None and not has_bit(log.removed, stream_position(step.stream))
-    history = tables.histories.rows.get(step.sandbox_id)
-    return history is not None and any(
-        it.id == step.stream and it.may_have(_number_of(step)) for it in history.streams
-    )
-
-
-def _number_of(step: SavedRow) -> int:
-    return (parse_step_name(step.plain_name) or ("", 0))[1]
+    if (history := tables.histories.rows.get(step.sandbox_id)) is not None:
+        return any(it.id == step.stream and it.may_have(step.step_number) for it in history.streams)
+    log = tables.histories.logs.find(step.log_id)
+    return log is not None and not has_bit(log.removed, stream_position(step.stream))
 
 
 def change_log(tables: Tables, command: ChangeLog) -> Applied:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from msgspec import Struct
@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 from prism_control.state.objects import SavedRow
-from prism_daemon_base.bitmaps import count_bits, with_bit
+from prism_daemon_base.bitmaps import count_bits, has_bit, with_bit, without_bits
+from prism_daemon_base.objects import stream_position
 
 #: A *place* is the id of a node, or this prefix and the name of an object store.
 STORE: Final = "store:"
@@ -183,8 +184,9 @@ def rank_for(log_id: str, node: NodeRow) -> bytes:
 class LogTable:
     """All logs. Only commands may change them."""
 
-    def __init__(self, catalogue: Catalogue) -> None:
+    def __init__(self, catalogue: Catalogue, now_ms: Callable[[], int]) -> None:
         self._catalogue = catalogue
+        self._now_ms = now_ms
         #: Durable. By id, the oldest first.
         self.rows: dict[str, LogRow] = {}
 
@@ -201,6 +203,9 @@ class LogTable:
         self._by_writer: dict[tuple[str, str], dict[str, None]] = {}
         #: By `LogRow.origin`: the id of the copy.
         self._copies: dict[str, str] = {}
+        #: By `Stream.log_id` and `Stream.position`: how many snapshots of steps need the stream.
+        self._pinned: dict[str, Counter[int]] = {}
+        catalogue.count_step = self._count_step
 
     def find(self, log_id: str) -> LogRow | None:
         """Return the log that now has the streams that were written to a log."""
@@ -240,10 +245,34 @@ class LogTable:
         """Record that no history needs a stream. A log goes with its last stream."""
         if (log := self.find(log_id)) is None:
             return
-        if count_bits(removed := with_bit(log.removed, position)) == log.streams:
+        removed = with_bit(log.removed, position)
+        if position in self._pinned.get(log_id, ()):
+            self.put(replace(log, removed=removed))
+        elif count_bits(removed) == log.streams and not self.is_pinned(log):
             self.release(log.id, now_ms)
         else:
             self.put(replace(log, removed=removed, garbage_ms=log.garbage_ms or now_ms * has_data))
+
+    def _count_step(self, step: SavedRow, sign: int) -> None:
+        """Keep the stream of a step for as long as its snapshot, even without its history."""
+        position = stream_position(step.stream)
+        pinned = self._pinned.setdefault(step.log_id, Counter())
+        pinned[position] += sign
+        if pinned[position]:
+            return
+        del pinned[position]
+        if not pinned:
+            del self._pinned[step.log_id]
+        if (log := self.find(step.log_id)) is not None and has_bit(log.removed, position):
+            self.remove_stream(step.log_id, position, self._now_ms(), has_data=True)
+
+    def is_pinned(self, log: LogRow) -> bool:
+        """Return whether the snapshot of a step needs a log."""
+        return log.is_in_use and (log.origin or log.id) in self._pinned
+
+    def garbage_of(self, log: LogRow) -> bytes:
+        """Return a bitmap with the streams of a log that neither a history nor a snapshot needs."""
+        return without_bits(log.removed, self._pinned.get(log.origin or log.id, ()))
 
     def keep_unpinned_image(self, log_id: str, digest: str) -> None:
         """Keep a pulled image for as long as a log, if it is no object yet."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
+from prism_contract.image_names import SNAPSHOT, parse_step_name, split_owner, without_owner
 from prism_control.state.nodes import Inventory
 
 _ROW_BYTES, _ITEM_BYTES = 1024, 256
@@ -26,7 +26,8 @@ class Kind(enum.IntEnum):
     PAUSED = 2
     #: A template whose program is already running. The gateway can build it again.
     TEMPLATE = 3
-    #: The files after one step of a history, for the sandboxes that start from them.
+    #: The files after one step of a history, for the sandboxes that start from them. Its
+    #: replicas are those of its log, from which each node makes its own layers.
     STEP = 5
     #: An image that was imported, committed or built.
     IMAGE = 10
@@ -69,12 +70,13 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
         is_named: Whether `name` still points to it.
         stream: For a step: the id of its stream.
         mounted: For a snapshot: the references of the objects that its sandbox had mounted.
-        log_id: For a step of a finished history: the log that its stream names.
+        log_id: For a step: the log that its stream names.
         layers: For a snapshot: the id and the size of each layer.
         save_ms: For a snapshot: when its node has saved it.
         added_to: As in prism.snapshot.v1.Snapshot, and so are `added_bytes` and `programs`.
         replaces: The references of older objects whose data it contains. They stop counting for
             the quota, and lose their names when this object has as many replicas.
+        base: For a step: the reference of the snapshot whose data the log does not repeat.
     """
 
     reference: str
@@ -103,6 +105,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     added_bytes: int = 0
     programs: tuple[str, ...] = ()
     replaces: tuple[str, ...] = ()
+    base: str = ""
 
     @property
     def owner(self) -> str:
@@ -113,6 +116,16 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     def plain_name(self) -> str:
         """The name for messages: without the owner, and without snapshot://."""
         return without_owner(self.name).removeprefix(SNAPSHOT)
+
+    @property
+    def step_number(self) -> int:
+        """For a step: its number in its history."""
+        return (parse_step_name(self.plain_name) or ("", 0))[1]
+
+    @property
+    def pins(self) -> tuple[str, ...]:
+        """The objects that it keeps besides its parent."""
+        return (*self.mounted, self.base) if self.base else self.mounted
 
     @property
     def is_snapshot(self) -> bool:
@@ -127,7 +140,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     @property
     def is_cache(self) -> bool:
         """Whether the object can be built or copied again, so that losing it loses no data."""
-        return bool(self.origin) or self.kind in (Kind.BUILD_CACHE, Kind.TEMPLATE)
+        return bool(self.origin) or self.kind in (Kind.BUILD_CACHE, Kind.TEMPLATE, Kind.STEP)
 
     @property
     def is_durable(self) -> bool:

@@ -94,6 +94,8 @@ class OnlyCopies:
         if status is Status.UNKNOWN:
             return f"{_describe(unknown_name(item.reference))} (not in the catalogue)"
         row = catalogue.rows[item.reference]
+        if row.kind is Kind.STEP:  # its log has the data
+            return None
         others = [each for each in catalogue.holders(row) if each != node_id]
         # Each replica of a snapshot has its base too. So a base counts only while a node loads it.
         is_covered = row.kind is Kind.BASE and not (

@@ -111,7 +111,7 @@ class Tables:
         self.secrets: dict[str, SecretRow] = {}
         self.usage = UsageTable()
         self.catalogue = Catalogue()
-        self.histories = HistoryTable(self.catalogue, self.nodes)
+        self.histories = HistoryTable(self.catalogue, self.nodes, lambda: self.now_ms)
         #: By id, in the order of their beginning.
         self.moves: dict[str, MoveRow] = {}
 

@@ -74,6 +74,16 @@ class Lab(Cluster):
     def other(self, *names: str) -> str:
         return next(it for it in self.agents if it not in names)
 
+    @contextlib.contextmanager
+    def only(self, node: str) -> Iterator[None]:
+        """Place the sandboxes of the block on one node, without binding them to it."""
+        others = [it for it in self.agents if it != node]
+        for name in others:
+            self.control.call("CordonNode", node=name)
+        yield
+        for name in others:
+            self.control.call("UncordonNode", node=name)
+
     def switch(self, node: str, name: str) -> Path:
         return self.agents[node].data_dir / name
 
@@ -209,7 +219,7 @@ async def test_a_drained_node_ends_before_the_new_one_has_all_files(
         lab.switch(new, "deaf").touch()
         await sandbox.exec("echo 2 >> a; head -c 20M /dev/urandom > big")
         lab.control.call("DrainNode", node=old)
-        wait_for("the metadata", lambda: records_in(lab.switch(new, "store"), "snapshot"))
+        wait_for("the metadata", lambda: any(lab.switch(new, "store").glob("chunks/blobs/*")))
         await lab.agents[old].kill()
         lab.switch(new, "deaf").unlink()
         assert await recovered(sandbox) == (1, "1")

@@ -101,7 +101,7 @@ class Fetcher:
         self._fetches: dict[str, _BlobFetch] = {}
         self._failures: dict[str, tuple[float, str]] = {}
         self._sockets: set[socket.socket] = set()
-        self._is_closed = False
+        self.is_closed = False
         #: Bytes received over the network, by kind of source.
         self.received_bytes = Counter[str]()
         #: Total time that programs have waited for chunks, and the number of failed reads.
@@ -135,7 +135,7 @@ class Fetcher:
     def __exit__(self, *_: object) -> None:
         """Stop. Pending reads resume when the next agent process has started."""
         with self._changed:
-            self._is_closed = True
+            self.is_closed = True
             for each in self._sockets:
                 with contextlib.suppress(OSError):
                     each.shutdown(socket.SHUT_RDWR)
@@ -272,7 +272,7 @@ class Fetcher:
             remaining.pop(number, None)
 
         for source in sorted(sources, key=lambda each: each.has_failed):
-            if remaining and not self._is_closed:
+            if remaining and not self.is_closed:
                 problem = self._receive(source, blob, [*remaining], keep)
                 problems.append(f"{source.name}: {problem or 'it does not have the data'}")
         if remaining:
@@ -318,7 +318,7 @@ class Fetcher:
             received.add(number)  # if it is evicted at once, that is not the fault of the source
 
         for source in self._sources(blob.id):
-            if self._is_closed:
+            if self.is_closed:
                 break
             if source.is_sequential and min(numbers) >= blob.index.content_chunks:
                 continue  # it would send the whole content, but it has no metadata
@@ -349,7 +349,7 @@ class Fetcher:
                     with self._changed:
                         self.received_bytes[source.kind] += received_bytes
                         self._changed.notify_all()
-                        if self._is_closed:
+                        if self.is_closed:
                             break
         except SourceError as error:
             return str(error)
@@ -393,7 +393,7 @@ class Fetcher:
         def run() -> None:
             try:
                 with contextlib.suppress(OSError):
-                    if not self._is_closed:
+                    if not self.is_closed:
                         serve(each)
             finally:
                 with self._changed:
@@ -406,12 +406,12 @@ class Fetcher:
         _start_thread(run)
 
     def _accept(self, listener: socket.socket) -> None:
-        while not self._is_closed:
+        while not self.is_closed:
             try:
                 self._serve_socket(listener.accept()[0], self._read_requests)
             except OSError:  # such as: too many open files
                 with self._changed:
-                    self._changed.wait_for(lambda: self._is_closed, _FAIL_FAST_S)
+                    self._changed.wait_for(lambda: self.is_closed, _FAIL_FAST_S)
 
     def _read_requests(self, server: socket.socket) -> None:
         while message := server.recv(MESSAGE.size):
@@ -447,7 +447,7 @@ class Fetcher:
             except Exception:  # a source can send anything, and the worker must continue
                 logger.exception("cannot fetch data")
                 problem = "see the log of prism-agent on the node"
-            if self._is_closed:
+            if self.is_closed:
                 continue  # the next agent process is asked again
             with self._changed:
                 self.waited_s += time.monotonic() - began_s

@@ -47,6 +47,9 @@ class LogReader:
         #: By the id of a stream: its entries, in order.
         self._index: dict[str, bytearray] = {}
         self._version = 0
+        #: How many lists of the replica's files have begun, and the last one that has succeeded.
+        self._lists_begun = 0
+        self._last_list = 0
         self._lock = threading.Lock()
 
     @property
@@ -75,9 +78,13 @@ class LogReader:
             raise damaged("a replica has lost segments")
 
     def _refresh_index(self, version: int) -> None:
+        begun = self._lists_begun
         with self._lock:
-            if not version or version != self._version:
+            # All sandboxes of a lost node ask at once. A list that began after this call will do.
+            if self._last_list <= begun and (not version or version != self._version):
+                self._lists_begun += 1
                 self._load(self.replica.sizes())
+                self._last_list = self._lists_begun
                 self._version = version
 
     def _load(self, found: dict[int, int]) -> None:

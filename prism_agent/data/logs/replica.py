@@ -19,12 +19,16 @@ from prism_agent.data.logs.segment import SEGMENT_BYTES_MAX, Place, damaged, is_
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
 from prism_agent.data.object_store.upload import remove_folder
 from prism_agent.storage.file_remover import remove_tree
-from prism_contract.limits import MIB
+from prism_contract.limits import KIB, MIB
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.files import sync_directory, write_atomically
 
 #: Reads of the object store that one call makes at the same time.
 _READS_MAX: Final = 16
+#: One such read ends after this size, so that a large range is read in parallel.
+_RUN_BYTES: Final = 1 * MIB
+#: It includes unwanted bytes up to this number between two places. They cost less than a request.
+_SKIPPED_BYTES_MAX: Final = 16 * KIB
 #: Limits of one read from another node, and the timeout of a call, for which it may sync its disk.
 READ_BYTES_MAX, READ_PLACES_MAX, TIMEOUT_S = 3 * MIB, 256, 20.0
 #: The suffix of the writer's segments that may not survive a crash of the machine yet.
@@ -199,12 +203,17 @@ class StoredReplica:
     def read(self, places: Sequence[Place]) -> Iterator[bytes]:
         """Yield the data at each place."""
 
-        def read_one(place: Place) -> bytes:
-            return self._bucket.read(f"{self._folder}/{place.segment}", place.size, place.offset)
+        def read_run(run: Sequence[Place]) -> list[bytes]:
+            start = run[0].offset
+            size = run[-1].offset + run[-1].size - start
+            data = self._bucket.read(f"{self._folder}/{run[0].segment}", size, start)
+            return [data[it.offset - start : it.offset - start + it.size] for it in run]
 
+        runs = _runs(places)
         with ThreadPoolExecutor(_READS_MAX, "log-reader") as threads:
-            for start in range(0, len(places), 2 * _READS_MAX):
-                yield from threads.map(read_one, places[start : start + 2 * _READS_MAX])
+            for first in range(0, len(runs), _READS_MAX):
+                for parts in threads.map(read_run, runs[first : first + _READS_MAX]):
+                    yield from parts
 
     def write(self, number: int, data: bytes) -> None:
         """Store a file durably."""
@@ -245,6 +254,19 @@ class RemoteReplica:
             if len((answer := stub.ReadSegments(request, timeout=TIMEOUT_S)).parts) == len(places):
                 return answer
         raise OSError(errno.EIO, f"node {node.name} does not send the steps")
+
+
+def _runs(places: Sequence[Place]) -> list[list[Place]]:
+    """Group places that follow each other in a file, so that one request can read each group."""
+    runs: list[list[Place]] = []
+    for place in places:
+        if runs and place.segment == (last := runs[-1][-1]).segment:
+            is_near = 0 <= place.offset - last.offset - last.size <= _SKIPPED_BYTES_MAX
+            if is_near and place.offset - runs[-1][0].offset < _RUN_BYTES:
+                runs[-1].append(place)
+                continue
+        runs.append([place])
+    return runs
 
 
 def encode_sizes(sizes: Mapping[int, int]) -> steps_pb2.FileSizes:

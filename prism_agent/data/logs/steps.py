@@ -35,6 +35,8 @@ from prism_contract.limits import MIB
 
 #: The digest of a chunk, and its `Place`.
 _CHUNK: Final = struct.Struct("<32sIII")
+#: A `Place` in the table of a layer. A size of 0 means that the log does not have the chunk.
+_PLACE: Final = struct.Struct("<III")
 #: Maximum size of an encoded `Delta`, and maximum chunks that the steps of a checkpoint name.
 DELTA_BYTES_MAX, _CHUNKS_MAX = 2 * MANIFEST_BYTES_MAX, 8_000_000
 #: Chunks that a reader keeps decompressed. Many small files share one.
@@ -103,12 +105,6 @@ class StepFiles(NamedTuple):
     tree: Tree
     places: dict[bytes, Place]
 
-    def read(self, log: LogReader, digests: Sequence[bytes]) -> Iterator[bytes]:
-        """Yield chunks that have a place. Blocking. Raises like `LogReader`."""
-        if not self.places.keys() >= {*digests}:
-            raise damaged("it lacks a chunk")
-        return log.chunks([(it, self.places[it]) for it in digests])
-
 
 def piece_reader(
     log: LogReader, places: Mapping[bytes, Place], read_lower: Callable[[Piece], bytes]
@@ -137,6 +133,14 @@ def decode_places(data: bytes) -> list[tuple[bytes, Place]]:
     if len(data) % _CHUNK.size:
         raise damaged("a list of chunks is invalid")
     return [(digest, Place(*place)) for digest, *place in _CHUNK.iter_unpack(data)]
+
+
+def place_in_table(table: bytes, number: int) -> Place | None:
+    """Return the place of a layer's chunk, given a table from `StepTrees.locate`."""
+    if _PLACE.size * (number + 1) > len(table):
+        return None
+    place = Place._make(_PLACE.unpack_from(table, _PLACE.size * number))
+    return place if place.size else None
 
 
 def _decode(data: bytes, kind: type[_Decoded]) -> _Decoded:
@@ -248,11 +252,35 @@ class StepTrees:
         return sum({files.steps[0]: size for files, size in by_size}.values())
 
     @job()
-    def save(self: "StepTrees", step: Step, lower: Sequence[str], layer: NewBlob) -> Saved:
-        """Store the files of a step on top of some layers with earlier files of its sandbox."""
+    def save(
+        self: "StepTrees", step: Step, lower: Sequence[str], layer: NewBlob
+    ) -> tuple[Saved, dict[str, bytes]]:
+        """Make layers of a step, without the data that its log has. Also `locate` that data.
+
+        Args:
+            step: The step.
+            lower: Some layers with earlier files of its sandbox.
+            layer: Pins the new layer.
+        """
         files = self.files(step)
-        read = functools.partial(files.read, step.log)
-        return self.levels.save_tree(files.tree, lower, step.checkpoint.layers, read, layer.hold)
+        saved = self.levels.save_tree(
+            files.tree, lower, step.checkpoint.layers, files.places, layer.hold
+        )
+        return saved, self._tables(files, [blob_id for blob_id, _ in saved.layers])
+
+    @job()
+    def locate(self: "StepTrees", step: Step, blobs: Sequence[str]) -> dict[str, bytes]:
+        """Return a table for each layer that `save` has made; see `place_in_table`."""
+        return self._tables(self.files(step), blobs)
+
+    def _tables(self, files: StepFiles, blobs: Sequence[str]) -> dict[str, bytes]:
+        tables = {}
+        for blob_id in (it for it in blobs if it not in files.checkpoint.layers):
+            index = self.levels.chunks.open(blob_id).index
+            digests = (bytes.fromhex(index.name(it)) for it in range(index.content_chunks))
+            places = (files.places.get(it, (0, 0, 0)) for it in digests)
+            tables[blob_id] = b"".join(_PLACE.pack(*it) for it in places)
+        return tables
 
 
 @form_of(StepTrees)

@@ -181,9 +181,13 @@ class LogStore:
 
     def open(self, wanted: steps_pb2.Log) -> LogReader:
         """Return a log; call its `refresh` before you read. Raises a PrismError or an OSError."""
+        return self._find(wanted).log
+
+    def reader(self, wanted: steps_pb2.Log) -> LogReader:
+        """Like `open`, but without a cached index, and also for another node. Thread-safe."""
         if wanted.HasField("node"):
             return LogReader(wanted.id, wanted.key, RemoteReplica(self._blocking_channels, wanted))
-        return self._find(wanted).log
+        return LogReader(wanted.id, wanted.key, self._replica(wanted.id, wanted.store))
 
     def _find(self, wanted: steps_pb2.Log) -> _OpenLog:
         found = self._find_even_damaged(wanted)

@@ -280,6 +280,17 @@ class ClusterImages:
             self._leader_source(reference, "", "region" if found.sender else "leader"),
         ]
 
+    def find_from_thread(self, reference: str) -> image_pb2.FindImageResponse:
+        """Return what the leader says about a snapshot. Blocking. Raises a PrismError."""
+        request = image_pb2.FindImageRequest(image=reference, node_id=self._node_id)
+        try:
+            leader = image_pb2_grpc.ImageTransferServiceStub(self._channel_to_leader())
+            return leader.FindImage(request, timeout=_FIND_TIMEOUT_S)
+        except grpc.RpcError as error:
+            raise from_peer_error(error, "the leader") from None
+        except (SourceError, ValueError):  # the channel may be closed
+            raise NodeUnreachableError("this node has no session with the control plane") from None
+
     def through_leader(self, reference: str) -> Source:
         """Return a source that reads a snapshot through the leader, from any node that has it."""
         return self._leader_source(reference, "")

@@ -1,12 +1,13 @@
-"""Gets snapshots from other nodes, from the object store, or from other regions."""
+"""Gets snapshots from other nodes, from the object store, from other regions, or from logs."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 import grpc
 import msgspec
+from prism.agent.v1 import steps_pb2
 from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
@@ -38,6 +39,16 @@ _PAUSED: Final = snapshot_pb2.SNAPSHOT_KIND_PAUSED
 _UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE.value[0]
 
 
+class Steps(Protocol):
+    """Gets the snapshots of steps from their logs. `StepSnapshots` implements this."""
+
+    async def make(self, wanted: steps_pb2.StepFiles, name: str, image_object: str) -> object:
+        """Store the snapshot of a step. Raises a PrismError or an OSError."""
+
+    def source(self, snapshot: Snapshot) -> Source:
+        """Return the source for the layers of a step. Thread-safe."""
+
+
 class SnapshotFetcher:
     """Gets the snapshots that this node does not have.
 
@@ -62,6 +73,8 @@ class SnapshotFetcher:
         self._arriving: set[str] = set()
         store.find_sources = self._sources
         self._fetches = Fetches()
+        #: Set after the parts that need this fetcher are created.
+        self.steps: Steps | None = None
 
     def _sources(self, blob_id: str) -> Iterator[Source]:
         """Yield the sources of a layer. Sources that failed recently come last."""
@@ -76,12 +89,18 @@ class SnapshotFetcher:
         names = [name for name in reversed(offers) if blob_id in offers[name][0]]
         names.sort(key=lambda name: name not in self._arriving and name not in in_use)
         for name in names[:_ASKED_SNAPSHOTS_MAX]:
-            for source in offers[name][1] or [self._through_leader(SNAPSHOT + name)]:
+            for source in offers[name][1] or [self._default_source(name)]:
                 if source.has_failed:
                     failed.append(source)
                 else:
                     yield source
         yield from failed
+
+    def _default_source(self, name: str) -> Source:
+        snapshot = self._store.find(name)
+        if self.steps and snapshot and snapshot.kind == snapshot_pb2.SNAPSHOT_KIND_STEP:
+            return self.steps.source(snapshot)
+        return self._through_leader(SNAPSHOT + name)
 
     def _open_offers(self) -> dict[str, tuple[Sequence[str], Sequence[Source]]]:
         """Return the offers of the snapshots that are arriving or partial. Thread-safe."""
@@ -119,6 +138,9 @@ class SnapshotFetcher:
 
     async def _fetch(self, name: str, on_progress: OnProgress) -> None:
         found, sources = await self._locate(f"{SNAPSHOT}{name}")
+        if found.step and self.steps:
+            await self.steps.make(steps_pb2.StepFiles.FromString(found.step), name, found.parent)
+            return
         snapshot = from_proto(snapshot_pb2.Snapshot.FromString(found.config), found.parent)
         if snapshot.name != name:
             raise SnapshotError(f"snapshot {plain_name(name)}: the leader has sent another one")

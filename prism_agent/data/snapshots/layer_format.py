@@ -37,7 +37,6 @@ from prism_agent.data.snapshots.tree import (
     is_root,
 )
 from prism_agent.data.workers.allowance import need
-from prism_formats.archive.entry import Entry, Kind
 
 _SIZE: Final = struct.Struct("<Q")
 #: Enough for a million files.
@@ -49,7 +48,6 @@ _DATABASES_MAX, _DATABASE_BYTES_MAX = 64, 256 * 1024 * 1024
 _PATH_BYTES_MAX: Final = 4095
 _REDIRECT: Final = b"trusted.overlay.redirect"
 _DEFAULT_DIRECTORY: Final = File(stat.S_IFDIR | 0o755)
-_NO_ENTRY: Final = Entry(b"", Kind.OTHER)
 _decoder: Final = msgspec.msgpack.Decoder(list[Change])
 
 
@@ -70,24 +68,33 @@ class Encoded(NamedTuple):
 class _Node(nodes.Node):
     """A file whose data can be scattered over the chunks of a blob."""
 
-    __slots__ = ("parts",)
+    __slots__ = ("_pieces", "_positions")
 
     def __init__(self, file: File, positions: dict[bytes, int]) -> None:
-        super().__init__(file.mode, _NO_ENTRY)
-        self.uid, self.gid, self.modified_ns = file.uid, file.gid, file.modified_ns
+        # A start from a step waits for this, once for each file. So it sets each field only once.
+        self._pieces = file.pieces
+        self._positions = positions
+        self.mode = file.mode
+        self.uid = file.uid
+        self.gid = file.gid
+        self.modified_ns = file.modified_ns
+        self.target = file.target
+        self.device = (0, 0)
+        self.children = {} if stat.S_ISDIR(file.mode) else None
         # No layer with digests is mounted, and huge sparse files would exceed its size limit.
-        self.size, self.target = 0 if file.digest else file.size, file.target
-        self.attributes = dict(file.attributes)
+        self.size = 0 if file.target and file.digest else file.size
+        self.attributes = dict(file.attributes) if file.attributes else None
         if file.link:
-            self.attributes[LINK_ATTRIBUTE] = file.link.to_bytes(8)
-        self.parts = [(it.offset, positions[it.chunk] + it.start, it.size) for it in file.pieces]
-        if sum(each.size for each in file.pieces) < self.size:
-            self.extents = array(
-                "q", [it for each in file.pieces for it in (each.offset, each.size)]
-            )
+            self.attributes = {**dict(file.attributes), LINK_ATTRIBUTE: file.link.to_bytes(8)}
+        self.extents = None
+        is_one_piece = file.pieces and file.pieces[0].size == self.size
+        if not is_one_piece and file.data_bytes < self.size:
+            extents = (it for each in file.pieces for it in (each.offset, each.size))
+            self.extents = array("q", extents)
 
     def data(self) -> Iterator[tuple[int, int, int]]:
-        return iter(self.parts)
+        for each in self._pieces:
+            yield each.offset, self._positions[each.chunk] + each.start, each.size
 
 
 def encode(changes: Sequence[Change], tree: Tree) -> Encoded:

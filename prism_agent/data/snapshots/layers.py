@@ -73,6 +73,8 @@ class SnapshotLayers:
         self._save_turns = SharedSlots(TURNS_MAX, PROJECT_TURNS_MAX)
         #: By `SourceDisk.key`; the latest is last.
         self._savers: dict[str, _Saver] = {}
+        #: Returns whether some layers were made of a step in the log with an id.
+        self.is_in_log: Callable[[Sequence[str], str], bool] = lambda _blobs, _log: False
 
     # ── the bases of the next saves ──
 
@@ -228,13 +230,11 @@ class SnapshotLayers:
             saving = asyncio.get_running_loop().run_in_executor(self._readers, work)
             return await join_thread(saving, source.stop.set)
 
-    async def save_tree(self, owner: str, save: Callable[[], Saved]) -> Saved:
+    async def save_tree(self, owner: str, save: Callable[[], _Result]) -> _Result:
         """Run a function that ends with `Levels.save_tree`, in the turn of a project."""
         self.loader.run_ahead(self.files.prepare)
         async with self.loader.turn(owner):
-            saved = await join_thread(self.loader.run(save))
-        self.chunks.complete.update(blob_id for blob_id, _ in saved.layers)
-        return saved
+            return await join_thread(self.loader.run(save))
 
     async def save_machine(
         self,

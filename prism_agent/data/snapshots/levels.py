@@ -4,7 +4,7 @@ import errno
 import functools
 import os
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Final, Self
 
 from prism_agent.data.chunks.blob import read_chunk
@@ -44,7 +44,7 @@ _CACHE_BYTES_MAX: Final = cache_bytes(256 * MIB, 512 * MIB)
 
 
 class Levels:
-    """The trees of pinned and complete layers. Thread-safe. Methods raise an OSError."""
+    """The trees of pinned layers. Thread-safe. Methods raise an OSError."""
 
     def __init__(self, chunks: ChunkStore) -> None:
         self.chunks = chunks
@@ -164,12 +164,12 @@ class Levels:
         tree: Tree,
         lower: Sequence[str],
         others: Sequence[str],
-        read: Callable[[Sequence[bytes]], Iterable[bytes]],
+        in_log: Container[bytes],
         hold: Callable[[str], None],
     ) -> Saved:
         """Store files as layers; see `saving.save_tree`."""
         earlier = self.each(lower)
-        levels = save_tree(self.chunks, tree, earlier, self.each(others), read, hold)
+        levels = save_tree(self.chunks, tree, earlier, self.each(others), in_log, hold)
         self._cache_all(levels)
         return describe(levels, earlier) if levels else Saved((), 0, 0, (), False)
 

@@ -4,7 +4,7 @@ import contextlib
 import errno
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence, Set
 from operator import attrgetter
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -38,7 +38,7 @@ from prism_agent.data.snapshots.tree import (
     memory_bytes_of,
     unshared_paths,
 )
-from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
+from prism_agent.data.workers.allowance import need
 from prism_agent.data.workers.grants import Amount
 from prism_agent.data.workers.jobs import (
     Descriptor,
@@ -218,7 +218,7 @@ def save_tree(
     tree: Tree,
     lower: Sequence[Level],
     others: Sequence[Level],
-    read: Callable[[Sequence[bytes]], Iterable[bytes]],
+    in_log: Container[bytes],
     hold: Callable[[str], None],
 ) -> list[Level]:
     """Store files as layers. Blocking. Nothing is synced.
@@ -227,8 +227,8 @@ def save_tree(
         chunks: Stores the layers.
         tree: The files, which may come from a hostile node.
         lower: The layers with earlier files of the same sandbox.
-        others: More layers that have some of the chunks.
-        read: Takes the digests of the remaining chunks, and returns their verified data.
+        others: Complete layers that have some of the chunks.
+        in_log: The digests of the remaining chunks. The new layer lacks them until they are read.
         hold: Pins the new blob.
 
     Raises:
@@ -241,16 +241,18 @@ def save_tree(
     levels, changes = _plan(lower, tree)
     if not changes:
         return levels
-    need(_data_bytes(changes) // DATA_DISCOUNT)
+    sizes = {name: size for each in others for name, size in each.chunks.items()}
+    files = (file for each in changes for file in each.directory.files.values())
+    later_names = set[str]()
+    for digest, size in {(it.chunk, it.chunk_bytes) for file in files for it in file.pieces}:
+        if (name := digest.hex()) not in sizes and digest in in_log:
+            sizes[name] = size
+            later_names.add(name)
+        if sizes.get(name) != size:
+            raise OSError(errno.EIO, "a chunk is missing, or has another size")
     with chunks.drafting() as path:
-        draft = _Draft(chunks, path, [*lower, *others], lambda _: check_reserve(chunks.directory))
-        sizes = {name: size for each in (*lower, *others) for name, size in each.chunks.items()}
-        missing = [it for it in layer_format.data_chunk_sizes(changes) if it.hex() not in sizes]
-        sizes.update((draft.store(data).hex(), len(data)) for data in read(missing))
-        files = (file for each in changes for file in each.directory.files.values())
-        if any(sizes[it.chunk.hex()] != it.chunk_bytes for file in files for it in file.pieces):
-            raise OSError(errno.EIO, "a chunk has another size")
-        return [*levels, draft.finish(changes, tree, hold)]
+        draft = _Draft(chunks, path, others, lambda _: check_reserve(chunks.directory))
+        return [*levels, draft.finish(changes, tree, hold, later_names)]
 
 
 class ReaderState(NamedTuple):
@@ -425,7 +427,13 @@ class _Draft:
             self._names.add(name)
         return bytes.fromhex(name)
 
-    def finish(self, changes: list[Change], tree: Tree, hold: Callable[[str], None]) -> Level:
+    def finish(
+        self,
+        changes: list[Change],
+        tree: Tree,
+        hold: Callable[[str], None],
+        missing: Set[str] = frozenset(),
+    ) -> Level:
         try:
             encoded = layer_format.encode(changes, tree)
         except ValueError as error:
@@ -436,7 +444,7 @@ class _Draft:
             self._check(self._size_bytes)
         for name in self._names - sizes.keys():  # its file has changed again
             self._chunks.remove_chunk(self.directory, name)
-        for name in sizes.keys() - self._names:
+        for name in sizes.keys() - self._names - missing:
             source_level = next(each for each in self._earlier if name in each.chunks)
             self._chunks.share_chunk(source_level.blob, self.directory, name)
         self._chunks.put_index(self.directory, encoded.listed)

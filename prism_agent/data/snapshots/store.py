@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 import msgspec
-from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
+from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK, SNAPSHOT_KIND_STEP
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Source
 from prism_agent.data.content.database import Record
@@ -214,7 +214,9 @@ class SnapshotStore(Kind):
 
     def _write(self, snapshot: Snapshot) -> None:
         record = Record(_KIND, snapshot.name, msgspec.json.encode(snapshot), snapshot.blobs)
-        has_data = snapshot.layers and not snapshot.is_partial
+        # No other node has the metadata of a step's layers.
+        is_step = snapshot.kind == SNAPSHOT_KIND_STEP
+        has_data = snapshot.layers and (is_step or not snapshot.is_partial)
         self._records.put(record, sync_in_s=0 if has_data else None)
 
     async def fetch_missing_chunks(

@@ -73,7 +73,7 @@ class RecordedDisk:
         state, handle, record = self._state, self._handle, self._handle.record
         key = step.disk_key
         while True:
-            await self._layers.loader.complete(record.layers, record.wanted.project)
+            await self._load_layers()
             if step.layers is not None:
                 yield SourceDisk(self._directory, None, threading.Event(), False, step.layers, key)
                 return
@@ -96,6 +96,15 @@ class RecordedDisk:
                             yield SourceDisk(path, guest, stop, False, record.layers, key)
                     return
             await asyncio.sleep(_POLL_INTERVAL_S)
+
+    async def _load_layers(self) -> None:
+        """Get the data below the disk, which a checkpoint copies unless its log has that data."""
+        record = self._handle.record
+        if self._layers.loader.has_all(record.layers):
+            return
+        stream = record.wanted.stream
+        if stream is None or not self._layers.is_in_log(record.layers, stream.log):
+            await self._layers.loader.complete(record.layers, record.wanted.project)
 
     @contextlib.asynccontextmanager
     async def _machine(self, guest: Guest | None, stop: threading.Event) -> AsyncIterator[Guest]:

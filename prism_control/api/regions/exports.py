@@ -36,7 +36,7 @@ from prism_control.data.copies.regions import PROJECT_ID, check_policy
 from prism_control.data.snapshots.messages import from_row, without_owners
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NODE_LABEL
-from prism_control.state.objects import SavedRow
+from prism_control.state.objects import Kind, SavedRow
 from prism_daemon_base import caller, tokens
 
 
@@ -101,8 +101,8 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         else:
             row = catalogue.resolve(add_owner(owner, name))
         # Do not export an imported copy by name: its original may be newer, or may have been
-        # removed on purpose.
-        if row is None or (row.origin and not digest):
+        # removed on purpose. Only the nodes of this region can read the log of a step.
+        if row is None or row.kind is Kind.STEP or (row.origin and not digest):
             raise sources.not_found(name)
         if not shared:
             check_policy(machine, current_project(), reader)

@@ -79,7 +79,7 @@ async def _restore(
         row = await _check_recovery(api, row, deadline_s)
         name = add_owner(image_owner(machine), SNAPSHOT + request.snapshot)
         with _retry_outages(row):
-            await save_step(api, name, copies.pulling)
+            await save_step(api, name, copies.pulling, api.machine().node(row.node_id))
         pin = _find_snapshot(api.machine(), request.snapshot, row)
         await waiter.wait_if_starting(row, time_left_s(context))
         if (api.machine().sandbox_by_id(row.id) or row).generation != row.generation:

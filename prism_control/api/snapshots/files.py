@@ -97,7 +97,7 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
             responses = call_leader(leader, path, request, context)
         else:
             for field, step in remote.items():
-                found[field] = await make_snapshot(self._api, step, self._copies.pulling)
+                found[field] = await make_snapshot(self._api, step, self._copies.pulling, node)
             for field, each in found.items():
                 setattr(agent_request, field, _reference_for(machine, node, each))
             rows = _needs(machine, found.values())

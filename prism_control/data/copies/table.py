@@ -72,6 +72,8 @@ class CopyTable:
             if (downloads := owned_downloads(text)).recording:
                 versions = versions_of(machine, downloads.owner, downloads.recording)
                 uses += ((key, row.reference) for row in versions)
+        rows = machine.catalogue.rows
+        uses += [(key, rows[it].base) for key, it in uses if it in rows and rows[it].base]
         needs: dict[str, list[str]] = {}
         for key, image in uses:
             while image not in ("", HOST_IMAGE):

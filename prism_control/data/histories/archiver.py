@@ -236,6 +236,7 @@ class Archiver:
     async def _compact(self, log_id: str) -> None:
         api = self._api
         if (source := api.machine().histories.logs.rows.get(log_id)) and source.is_compactable:
+            source = replace(source, removed=api.machine().histories.logs.garbage_of(source))
             node = self._drafts.choose_writer(
                 source, is_retry=("compact", log_id) in self._pauses_s
             )

@@ -21,7 +21,12 @@ from prism_control.calls.waiter import DEADLINE_MARGIN_S, SandboxWaiter, gone_er
 from prism_control.data.histories.readers import READ_TIMEOUT_S, log_of, steps_of, summarize
 from prism_control.encoding.rows import timestamp
 from prism_control.scheduler.logs import LogPlanner
-from prism_control.state.histories import OWNER_HISTORIES_BYTES_MAX, HistoryRow, Stream
+from prism_control.state.histories import (
+    OWNER_HISTORIES_BYTES_MAX,
+    HistoryRow,
+    Stream,
+    stream_until,
+)
 from prism_control.state.history_handlers import HISTORY_UNREACHABLE
 from prism_control.state.logs import LogRow
 from prism_control.state.machine import Machine
@@ -32,6 +37,7 @@ from prism_control.state.model import (
     is_recovering_from_history,
 )
 from prism_control.state.nodes import NodeState
+from prism_control.state.objects import Kind
 
 #: Pause before a node is asked again. It doubles up to the second value.
 _RETRY_MIN_S, _RETRY_MAX_S = 0.02, 0.5
@@ -121,11 +127,12 @@ class _Sync:
                     return obstacle  # soon that node answers again, or is lost
                 raise _not_replicated(row, obstacle)
             return next((it.problem[:200] for it in answer.status.targets.values()), "")
-        earlier = (
-            it for it in history.streams[:-1] if _is_being_sent(machine, log_of(machine, it))
-        )
+        pinned = filter(None, map(machine.catalogue.rows.get, history.pins))
+        mounted = (stream_until(it) for it in pinned if it.kind is Kind.STEP)
+        needed = (*history.streams[:-1], *mounted)
+        earlier = (it for it in needed if _is_being_sent(machine, log_of(machine, it)))
         if any(it.unsent_steps for it in (await summarize(api, [*earlier])).values()):
-            return "its last node still sends earlier steps"
+            return "a node still sends earlier steps that it needs"
         return _describe_single_copy(machine, history)
 
     async def _wait_for_sandbox(self) -> SandboxRow:
@@ -165,6 +172,8 @@ def _describe_single_copy(machine: Machine, history: HistoryRow) -> str | None:
                 return "its image has no second replica yet"
             pins.append(image.pin)
     for row in filter(None, map(catalogue.rows.get, pins)):
+        if row.kind is Kind.STEP:  # its log has the data
+            continue
         if not catalogue.store_of(row) and _count_alive(machine, catalogue.holders(row)) < 2:
             return f"{row.plain_name}, which it needs, has no second replica yet"
     return None

@@ -7,6 +7,7 @@ is in sync can be read, a restorable sandbox waits for one, without a time limit
 import asyncio
 import contextlib
 from typing import Final
+from weakref import WeakValueDictionary
 
 from prism.agent.v1 import steps_pb2
 
@@ -19,15 +20,19 @@ from prism_control.data.histories.readers import (
     unreachable,
 )
 from prism_control.data.histories.steps import Pulling, Step, make_snapshot
-from prism_control.state.histories import DelayHistory, ResumeHistory, Stream
+from prism_control.state.histories import DelayHistory, ResumeHistory, Stream, stream_until
 from prism_control.state.logs import LogRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow
-from prism_control.state.nodes import NodeState
+from prism_control.state.nodes import NodeRow, NodeState
+from prism_control.state.objects import Kind, SavedRow
 from prism_daemon_base.fairness import SharedSlots
 
-#: Recoveries that read at the same time. One project gets half of them.
-_READS_MAX: Final = 64
+#: Recoveries that one target node prepares at the same time, for each of its cores. They mostly
+#: wait for a replica. One project gets half of them.
+_READS_PER_CORE: Final = 4
+#: The same limit for a small node.
+_READS_MIN: Final = 32
 #: Pause after a failure. It doubles up to the second value.
 _RETRY_MIN_S, _RETRY_MAX_S = 0.25, 4.0
 #: A sandbox that starts without its files does not wait for a stream. It skips this many numbers.
@@ -39,7 +44,8 @@ class Recoveries:
 
     def __init__(self, api: ApiContext, pulling: Pulling) -> None:
         self._api, self._pulling = api, pulling
-        self._turns = SharedSlots(_READS_MAX)
+        #: By the id of a target node.
+        self._turns = WeakValueDictionary[str, SharedSlots]()
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -55,11 +61,16 @@ class Recoveries:
                     running[key] = running.get(key) or group.create_task(self._recover(row))
                 await (asyncio.sleep(_RETRY_MIN_S / 5) if running else self._api.changed.wait())
 
+    def _turns_on(self, node_id: str) -> SharedSlots:
+        cores = self._api.machine().find_node(node_id).capacity.cpu_millicores // 1000
+        limit = max(_READS_MIN, _READS_PER_CORE * cores)
+        return self._turns.setdefault(node_id, SharedSlots(limit))
+
     async def _recover(self, row: SandboxRow) -> None:
         pause_s, shown = _RETRY_MIN_S, row.message
         while True:
             try:
-                async with self._turns.turn(row.project):
+                async with self._turns_on(row.node_id).turn(row.project):
                     command = await self._find_start(row)
                 await commit(self._api, command, 512)
             except PrismError as error:
@@ -100,13 +111,11 @@ class Recoveries:
             if summary.steps and not restores:
                 break
             if history and summary.HasField("files_step"):
-                step, node = (
-                    Step(history, stream, log, summary.files_step),
-                    machine.node(row.node_id),
-                )
-                pin = (await make_snapshot(self._api, step, self._pulling, node)).reference
-                return ResumeHistory(row.id, row.generation, tuple(ends), step.number, pin)
-        if restores and not _has_first_files(self._api.machine(), row):
+                step = Step(history, stream, log, summary.files_step)
+                node = machine.find_node(row.node_id)
+                saved = await make_snapshot(self._api, step, self._pulling, node, is_recovery=True)
+                return ResumeHistory(row.id, row.generation, (*ends,), step.number, saved.reference)
+        if restores and not await self._has_first_files(row):
             text = "it cannot be restored: no step was replicated, and no node has its first files"
             return DelayHistory(row.id, row.generation, text, is_final=True)
         return ResumeHistory(row.id, row.generation, tuple(ends))
@@ -121,22 +130,41 @@ class Recoveries:
             return await self._read(log_of(api.machine(), stream), stream)
         return answer.streams[0]
 
+    async def _has_first_files(self, row: SandboxRow) -> bool:
+        """Return False if a sandbox has started from a snapshot of which no replica is left.
 
-def _has_first_files(machine: Machine, row: SandboxRow) -> bool:
-    """Return False if a sandbox has started from a snapshot of which no replica is left.
+        Raises:
+            PrismError: The replicas cannot be reached now.
+        """
+        machine = self._api.machine()
+        first = machine.catalogue.rows.get(row.spec.image_object)
+        if first is None or first.kind is not Kind.STEP:
+            return first is None or _has_replica(machine, first)
+        stream = stream_until(first)
+        log = log_of(machine, stream)
+        if not (log.store or any(map(machine.node, log.holders))):
+            return False
+        summary = await self._read(log, stream)
+        if summary.steps and summary.last_step == first.step_number:
+            return True
+        if not log.is_complete and (writer := machine.node(log.writer)) is not None:
+            raise _only_on(writer)
+        return False
 
-    Raises:
-        WrongStateError: The replicas cannot be reached now.
-    """
+
+def _only_on(node: NodeRow) -> WrongStateError:
+    where = f"on node {node.name}, which is {node.state.name}"
+    return WrongStateError(f"no step was replicated, and its first files are {where}")
+
+
+def _has_replica(machine: Machine, first: SavedRow) -> bool:
     catalogue = machine.catalogue
-    first = catalogue.rows.get(row.spec.image_object)
-    if first is None or not first.is_snapshot or first.origin or catalogue.store_of(first):
+    if not first.is_snapshot or first.origin or catalogue.store_of(first):
         return True
     holders = catalogue.holders(first)
     if first.reference in catalogue.awaited or catalogue.unlisted(first.node_id):
         holders.append(first.node_id)
     nodes = [*filter(None, map(machine.node, holders))]
     if nodes and all(it.state is not NodeState.READY for it in nodes):
-        where = f"on node {nodes[0].name}, which is {nodes[0].state.name}"
-        raise WrongStateError(f"no step was replicated, and its first files are {where}")
+        raise _only_on(nodes[0])
     return bool(nodes)

@@ -1,7 +1,6 @@
 """Finds steps in the logs, and makes snapshots of them."""
 
 import contextlib
-import secrets
 import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias
@@ -23,14 +22,12 @@ from prism_control.data import records
 from prism_control.data.histories.episodes import find_history, image_name
 from prism_control.data.histories.readers import (
     ask_readers,
-    can_read,
     log_of,
-    readers_of,
     steps_of,
-    summarize_on,
     summarize_stored,
 )
-from prism_control.encoding.logs import log_proto, peer_proto
+from prism_control.data.histories.sharing import with_replicas
+from prism_control.encoding.logs import log_proto
 from prism_control.encoding.rows import assignment_proto, timestamp
 from prism_control.state.histories import HistoryRow, Stream
 from prism_control.state.logs import LogRow, PulledImage
@@ -44,7 +41,7 @@ from prism_daemon_base.objects import known_as, no_step, object_reference
 Pulling: TypeAlias = Callable[[str, str], contextlib.AbstractContextManager[None]]
 #: The snapshot of a step keeps its name for this time. It is created again when it is needed.
 _STEP_SNAPSHOT_TTL_MS: Final = 600_000
-#: Timeout for saving a step. The node may first have to get its data from the object store.
+#: Timeout for saving a step. The node may first have to get the snapshot below it.
 _SAVE_TIMEOUT_S: Final = 600.0
 #: The fields of a step's snapshot that its node provides. The leader sets all others.
 _DATA_FIELDS: Final = (
@@ -164,51 +161,47 @@ def describe_step(machine: Machine, step: Step) -> snapshot_pb2.Snapshot:
     return snapshot
 
 
-async def save_step(api: ApiContext, name: str, pulling: Pulling) -> None:
+async def save_step(api: ApiContext, name: str, pulling: Pulling, target: NodeRow | None) -> None:
     """If `name` is a step, call `make_snapshot`; else do nothing. Raises a PrismError."""
     if (step := await find_step(api, name)) is not None:
-        await make_snapshot(api, step, pulling)
+        await make_snapshot(api, step, pulling, target)
 
 
 async def make_snapshot(
-    api: ApiContext, step: Step, pulling: Pulling, target: NodeRow | None = None
+    api: ApiContext,
+    step: Step,
+    pulling: Pulling,
+    target: NodeRow | None,
+    *,
+    is_recovery: bool = False,
 ) -> SavedRow:
-    """Return a snapshot of a step that a READY node has. Its name lasts some minutes.
+    """Return the snapshot of a step, which each node can get. Its name lasts some minutes.
 
     Args:
         api: The leader.
         step: The step.
         pulling: Lets the node fetch what it lacks.
-        target: The node of a recovery. Only it and the writer are trusted with the files, so it
-            reads the other replicas itself, and checks their signatures.
+        target: The node that will need the files. It describes them for the catalogue.
+        is_recovery: Only `target` and the writer are then trusted with that description.
 
     Raises:
         PrismError: There is no such step, it has no files, or no node can read them.
     """
     machine = api.machine()
+    # The writer also has an image that no other node can get yet.
+    nodes = {it.id: it for it in (target, machine.node(step.log.writer)) if it is not None}
     if (known := machine.catalogue.named(step.name)) is not None:
-        is_new = known.reference in machine.catalogue.awaited
-        holders = map(machine.node, [known.node_id] if is_new else machine.catalogue.holders(known))
-        is_trusted = target is None or known.node_id in (target.id, step.log.writer)
-        if is_trusted and any(it is not None and it.state is NodeState.READY for it in holders):
+        if not is_recovery or known.node_id in nodes:
             return known
         with contextlib.suppress(NotFoundError):
             await commit(api, RemoveNames((known.reference,)), 128)
-    nodes = sorted(readers_of(machine, step.log), key=lambda it: bool(it.drain_ms))
-    if target is not None and can_read(target, step.log):
-        # Other nodes without a replica would only read the same object store.
-        nodes = [target, *(it for it in nodes if it.id in {*step.log.holders} - {target.id})]
 
     async def save(node: NodeRow) -> None:
-        files = step.for_node(machine, node)
-        if target is not None and node.id not in (target.id, step.log.writer):
-            files.log.ticket = secrets.token_hex(16)
-            files.log.node.CopyFrom(peer_proto(node))
-            await summarize_on(api, node, step.log, (), ticket=files.log.ticket)
-            node = target
-        await _save(api, step, files, node, pulling, is_recovery=target is not None)
+        files = await with_replicas(api, step.log, step.for_node(machine, node), node)
+        await _save(api, step, files, node, pulling, is_recovery=is_recovery)
 
-    await ask_readers(machine, step.log, save, nodes)
+    ready = [it for it in nodes.values() if it.state is NodeState.READY]
+    await ask_readers(machine, step.log, save, ready if ready or is_recovery else None)
     if (saved := api.machine().catalogue.named(step.name)) is None:
         raise no_step(step.history.id, step.number)
     return saved
@@ -251,7 +244,7 @@ async def _save(
         command = records.snapshot_save(api, lease, step.name, snapshot, node)
         row = replace(
             command.rows[0], kind=Kind.STEP, sandbox_id=history.id, stream=step.stream.id,
-            log_id=step.stream.log_id if history.expire_ms else "",
+            log_id=step.stream.log_id, base=history.base,
             parent=image.reference if image else "", save_ms=saved.create_time.ToMilliseconds(),
             mounted=tuple(it.pin for it in history.spec.image_mounts if it.pin),
         )  # fmt: skip

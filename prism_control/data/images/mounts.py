@@ -77,7 +77,7 @@ class MountPins:
         """Create an object from a step, or import it from another region. Raises as `pin` does."""
         api, note = self._api, ""
         if is_snapshot := name.startswith(SNAPSHOT):
-            await save_step(api, name, self._copies.pulling)
+            await save_step(api, name, self._copies.pulling, reader)
         if not api.machine().catalogue.to_mount(name, digest):
             imports = self._copies.imports
             note = await imports.look_up(

@@ -12,12 +12,13 @@ from prism_control.calls.context import ApiContext, commit
 from prism_control.calls.forward import Context
 from prism_control.data.copies import sources
 from prism_control.data.copies.table import CopyTable
+from prism_control.data.histories.sharing import locate_step
 from prism_control.data.histories.steps import save_step
 from prism_control.data.images.references import nearest_name
 from prism_control.state.machine import Machine
 from prism_control.state.model import has_unresolved_image, is_pending_or_starting
 from prism_control.state.nodes import NodeRow
-from prism_control.state.objects import PinSandboxes, SavedRow
+from prism_control.state.objects import Kind, PinSandboxes, SavedRow
 from prism_daemon_base.objects import is_object
 
 
@@ -36,12 +37,18 @@ class TransferHandler:
         wanted = short_name(request.image)
         if not (is_object(wanted) or request.before_pull):
             return await self._find_name(reader, wanted, after_registry=request.after_registry)
-        if not (needed_by := self._copies.needs(machine, reader.id).get(wanted)):
+        row = machine.catalogue.rows.get(wanted)
+        # The replicas of a log can change while a running sandbox still loads its step.
+        is_step = row is not None and row.kind is Kind.STEP
+        needs = self._copies.needs(machine, reader.id, with_started=is_step)
+        if not (needed_by := needs.get(wanted)):
             raise _denied(reader, wanted)
         if not is_object(wanted):
             return await self._copies.first_pulls.find(machine, reader, wanted, request.digest)
-        if (row := machine.catalogue.rows.get(wanted)) is None:
+        if row is None:
             raise sources.not_found(wanted)
+        if is_step:
+            return await locate_step(self._api, row, reader)
         await self._copies.imports.check_arrived(row, reader)
         found = await sources.find_object(self._api, row)
         has_complete_replica = any(each.is_complete for each, _ in found)
@@ -79,7 +86,7 @@ class TransferHandler:
                 found[0][0].is_cache = True
                 return sources.with_neighbours(found, reader)
             if name.startswith(SNAPSHOT):
-                await save_step(self._api, name, self._copies.pulling)
+                await save_step(self._api, name, self._copies.pulling, reader)
             if not self._api.machine().catalogue.reference_of(name):
                 # If the node will try a registry next, do not delay it by waiting for slow regions.
                 waits_for_slow_regions = after_registry or name.startswith(SNAPSHOT)

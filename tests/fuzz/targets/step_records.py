@@ -29,7 +29,7 @@ def run(data: bytes) -> None:
             entries = log.entries("s")
             start = steps.before_checkpoint(steps.read_checkpoint(log, entries[0]), lambda _: {})
             files = steps.replay(log, start, entries)
-            levels = save_tree(chunks, files.tree, [], [], lambda it: files.read(log, it), id)
+            levels = save_tree(chunks, files.tree, [], [], files.places, id)
         with contextlib.suppress(OSError):
             streams = [steps_pb2.StreamRange(id="s")]
             summarize(log, steps_pb2.SummarizeLogRequest(streams=streams, with_paths=True))

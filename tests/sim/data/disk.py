@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -20,6 +21,9 @@ from prism_agent.data.snapshots.saving import Level, Saved
 from prism_agent.data.snapshots.tree import UPPERS, Directory, File, Piece, Tree
 from tests.sim.data.processes import block, running_loop
 from tests.sim.plane.loop import EPOCH_S
+
+#: The beginning of the layer of a step, which has a chunk for each file, as its log has.
+_STEP = b"\t"
 
 
 class _Content(bytes):
@@ -109,35 +113,38 @@ class MemoryPath:
 class Index:
     """The index of a blob. Like a real one, it lists the files: here, that repeats the chunk."""
 
-    count = content_chunks = 1
-
     def __init__(self, data: bytes) -> None:
         self.data = data
         self.stored_bytes = self.size_bytes = self.content_bytes = self.device_bytes = len(data)
+        self.chunks = data.split() if data.startswith(_STEP) else [data]
+        self.count = self.content_chunks = len(self.chunks)
 
     def size(self, number: int = 0) -> int:
-        return len(self.data)
+        return len(self.chunks[number])
 
     disk_bytes = size
 
     def name(self, number: int) -> str:
-        return blake3_digest(self.data)
+        return blake3_digest(self.chunks[number])
 
 
 class Blob:
-    """Replaces `Blob`. The file with its chunk can be missing."""
+    """Replaces `Blob`. The files with its chunks can be missing."""
 
     def __init__(self, path: MemoryPath, index: bytes) -> None:
         self.path, self.index, self.id = path, Index(index), blake3_digest(index)
 
+    def file(self, number: int) -> MemoryPath:
+        return self.path / str(number) if number else self.path
+
     def has(self, number: int) -> bool:
-        return self.path.exists()
+        return self.file(number).exists()
 
     def read(self, number: int) -> bytes | None:
-        return self.path.read_bytes() if self.has(number) else None
+        return self.file(number).read_bytes() if self.has(number) else None
 
     def missing(self) -> list[int]:
-        return [] if self.has(0) else [0]
+        return [it for it in range(self.index.count) if not self.has(it)]
 
     def first_reads(self) -> list[int]:
         return []
@@ -168,14 +175,14 @@ class Chunks:
         return self.open(blob_id)
 
     def add_chunk(self, blob: Blob, number: int, data: bytes) -> None:
-        self.open(blob.id).path.write_bytes(data)
+        self.open(blob.id).file(number).write_bytes(data)
 
     def keep(self, draft: Draft, blob_id: str) -> None:
         self.add_chunk(self.add_index(blob_id, draft.data), 0, draft.data)
 
     def discard(self, blob_id: str) -> None:
         self.complete.discard(blob_id)
-        self.open(blob_id).path.unlink()
+        self.open(blob_id).path.remove_tree()
         del self._indexes[blob_id]
 
     def _do_nothing(self, *_: object) -> None:
@@ -236,8 +243,13 @@ class Mounts:
 
 class Levels(levels.Levels):
     def read(self, blobs: Any, piece: Any) -> bytes:
-        words = b" ".join(self.chunks.open(each).read(0) or b"" for each in blobs).split()
-        return next(each for each in words if blake3(each).digest() == piece.chunk)
+        self.chunks.repair(blobs)
+        opened = map(self.chunks.open, blobs)
+        parts = (it.read(number) or b"" for it in opened for number in range(it.index.count))
+        for each in b" ".join(parts).split():
+            if blake3(each).digest() == piece.chunk:
+                return each
+        raise OSError(errno.EIO, "a chunk of the snapshot is missing")
 
 
 class Saver:
@@ -295,21 +307,21 @@ class DiskReader:
 
 
 def read_level(chunks: Chunks, blob_id: str, lower: Tree) -> Level:
-    text = chunks.open(blob_id).path.read_bytes()
+    text = chunks.open(blob_id).index.data
     sizes = {blake3(each).hexdigest(): len(each) for each in text.split()}
     return Level(blob_id, _add_files(lower, text), sizes, len(sizes), len(text))
 
 
 def save_tree(
-    chunks: Chunks, tree: Tree, _: object, base: list[Level], read: Any, hold: Any
+    chunks: Chunks, tree: Tree, _: object, base: list[Level], in_log: Any, hold: Any
 ) -> list[Level]:
-    """Store the files of a step as one layer on top of its base snapshot."""
-    lower, draft = base[-1].tree if base else {}, Draft()
-    digests = [blake3(each).digest() for each in sorted(_names(tree) - _names(lower))]
-    if not digests:
+    """Make one layer of a step on top of its base snapshot, without the data."""
+    lower = base[-1].tree if base else {}
+    if not (names := sorted(_names(tree) - _names(lower))):
         return base
-    draft.data = b" " + b" ".join(read(digests))
+    assert all(blake3(each).digest() in in_log for each in names)
+    index = _STEP + b" ".join(names)
     block()
-    hold(blob_id := blake3_digest(draft.data))
-    chunks.keep(draft, blob_id)
+    hold(blob_id := blake3_digest(index))
+    chunks.add_index(blob_id, index)
     return [*base, read_level(chunks, blob_id, lower)]

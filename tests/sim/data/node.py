@@ -18,6 +18,7 @@ from prism_agent.api.images import ImageService
 from prism_agent.api.object_store import ObjectStoreService
 from prism_agent.api.snapshots import SnapshotService
 from prism_agent.api.step_files import StepOpener
+from prism_agent.api.step_snapshots import StepSnapshots
 from prism_agent.api.steps import SegmentService, StepService
 from prism_agent.cluster.assignments import to_wanted
 from prism_agent.data.content.store import ContentStore
@@ -172,6 +173,9 @@ class Agent(Process):
         self._mounted = MountedImages(self._images)
         self._mounted.wait_for_pin = others.wait_for_pin
         self.recording = Recording(root, node.sandboxes, layers, self.logs, self._images)
+        opener = StepOpener(self.recording.histories, self.snapshots, self._images)
+        self._steps = StepSnapshots(self.logs, opener, self.snapshots, others.find_from_thread)
+        fetcher.steps = self._steps
         self.start(self._run())
 
     async def _run(self) -> None:
@@ -188,11 +192,10 @@ class Agent(Process):
             transfers = ImageTransferService(store, snapshots, node.bucket, node.name)
             committer = _Committer(store, snapshots, self)
             committer.read_layer = self._read_layer
-            opener = StepOpener(histories, snapshots, self._images)
             self.services = {
                 "ImageService": _ImageService(store, me, committer, self._images),
                 "SnapshotService": SnapshotService(snapshots, self, self._images, me),
-                "StepService": StepService(histories, opener, snapshots, self._images, int),
+                "StepService": StepService(histories, self._steps, self._images, int),
                 "SegmentService": SegmentService(self.logs),
                 "ObjectStoreService": ObjectStoreService(node.bucket, store, snapshots),
                 "ImageTransferService": transfers,
@@ -213,7 +216,7 @@ class Agent(Process):
 
     def _read_layer(self, blob_id: str) -> bytes:
         layers = self.snapshots.layers
-        return b"".join(layers.loader.fetcher.read_content(layers.chunks.open(blob_id)))
+        return b" ".join(layers.loader.fetcher.read_content(layers.chunks.open(blob_id)))
 
     async def answer(self, work: asyncio.Future[Any]) -> Any:
         """Wait for work that runs in this process."""
@@ -325,7 +328,6 @@ class Agent(Process):
         pin = row.restore.pin
         try:
             image = self._images.find(pin) or await self._images.pull(pin, lambda _: None)
-            await self.snapshots.layers.loader.complete([each.blob for each in image.saved], "")
         except (PrismError, OSError) as error:
             sandbox.start_count, sandbox.restore_failure = row.start_count, str(error)
         else:

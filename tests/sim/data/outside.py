@@ -19,7 +19,7 @@ from prism_agent.data.images.remote import RemoteImage
 from prism_agent.data.object_store.bucket import ObjectStoreError
 from prism_agent.data.object_store.folders import Record
 from tests.sim.data.clients import PULLED_FILE
-from tests.sim.data.disk import Blob
+from tests.sim.data.disk import Blob, Index
 from tests.sim.data.processes import block, current
 from tests.sim.data.steps import PULLED
 
@@ -73,7 +73,9 @@ class Bucket:
         bases: Sequence[str],
         stop: threading.Event,
     ) -> list[str]:
-        content: dict[str, Any] = {blob.id: blob.path.read_bytes() for blob in blobs}
+        if any(blob.missing() for blob in blobs):
+            raise ObjectStoreError("the data on the node is damaged")
+        content: dict[str, Any] = {blob.id: blob.index.data for blob in blobs}
         for base in bases:
             for key, found in self.folders.get(base, {}).items():
                 if key in content:
@@ -105,11 +107,14 @@ class FolderSource:
         except ObjectStoreError as error:
             raise SourceError(error.message) from None
 
-    def read(self, blob: Blob, numbers: object) -> Iterator[tuple[int, bytes, int]]:
-        yield 0, self.read_index(blob.id)[0], 1
+    def read(self, blob: Blob, numbers: Sequence[int]) -> Iterator[tuple[int, bytes, int]]:
+        for number, data in self.read_frames(blob.id, numbers):
+            yield number, data, 1
 
-    def read_frames(self, blob_id: str, numbers: object) -> Iterator[tuple[int, bytes]]:
-        yield 0, self.read_index(blob_id)[0]
+    def read_frames(self, blob_id: str, numbers: Sequence[int]) -> Iterator[tuple[int, bytes]]:
+        chunks = Index(self.read_index(blob_id)[0]).chunks
+        for number in numbers:
+            yield number, chunks[number]
 
 
 class Registry:

@@ -174,6 +174,12 @@ class _Future(concurrent.futures.Future[Any]):
         return super().result()
 
 
+def sleep(time_s: float) -> None:
+    """Replaces `time.sleep`."""
+    running_loop().call_later(time_s, getcurrent().switch)
+    getcurrent().parent.switch()
+
+
 class Threads(contextlib.AbstractContextManager["Threads"]):
     """Replaces `ThreadPoolExecutor`."""
 

@@ -40,8 +40,10 @@ def _replacements(
         "prism_control.calls.leader_memory": {"secrets": VirtualSecrets(random)},
         "prism_control.data.histories.steps": {
             "_STEP_SNAPSHOT_TTL_MS": 5000,
-            "secrets": VirtualSecrets(random),
         },
+        "prism_control.data.histories.sharing": {"secrets": VirtualSecrets(random)},
+        # Only layers with one or two files are loaded before the start.
+        "prism_agent.api.step_snapshots": {"_EAGER_BYTES": 12},
         "prism_control.data.histories.drafts": {"secrets": VirtualSecrets(random)},
         "prism_control.data.histories.log_keeper": {"secrets": VirtualSecrets(copy.copy(random))},
         "prism_control.data.histories.log_checks": {"_SEARCH_INTERVAL_MS": 2000},
@@ -60,8 +62,11 @@ def _replacements(
         },
         "prism_agent.data.logs.": {
             "ChannelPool": lambda _: channels.Channels(),
-            "threading": Fake(Lock=processes.Lock),
+            "threading": Fake(Lock=processes.Lock, Condition=processes.Condition),
             "write_all": system_calls.write_all,
+        },
+        "prism_agent.data.logs.source": {
+            "time": Fake(monotonic=time.monotonic, sleep=processes.sleep),
         },
         "prism_agent.data.logs.log": {"os": system_calls},
         "prism_agent.data.logs.new_chunks": {

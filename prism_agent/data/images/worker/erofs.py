@@ -12,7 +12,7 @@ import hashlib
 import stat
 import struct
 from array import array
-from collections import Counter
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from prism_agent.data.images.worker.tree import HOLE_BYTES, LayerError, Node, Tree
@@ -66,9 +66,10 @@ def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
         LayerError: Its files or their attributes are too large.
     """
     # The files of a directory are next to each other, so that one block has many of them.
-    links, parents = Counter({tree.root: 2}), {tree.root: tree.root}
+    links = {tree.root: 2}
+    parents = {tree.root: tree.root}
     for directory, _, node in tree.walk():
-        links[node] += 1
+        links[node] = links.get(node, 0) + 1
         if node.children is not None:
             links[node] += 1
             links[directory] += 1
@@ -88,7 +89,7 @@ def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
             if data_block > _BLOCKS_MAX:
                 raise LayerError("its files have more than 16 TiB")
             for offset, in_archive, extent_bytes in node.data():
-                extents.extend((where * _BLOCK + offset, in_archive, extent_bytes))
+                extents.fromlist([where * _BLOCK + offset, in_archive, extent_bytes])
             if unit := units.get(node):
                 content, at = (
                     _block_map(node, unit, where),
@@ -113,9 +114,10 @@ def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
             major, minor = node.device
             where = (minor & 0xFF | (major & 0xFFF) << 8 | (minor & ~0xFF) << 12) & 0xFFFF_FFFF
         count = (len(attributes) - len(_ATTRIBUTES_HEADER)) // 4 + 1 if attributes else 0
+        time_s, time_ns = divmod(node.modified_ns, 10**9)
         _INODE.pack_into(
             metadata, position, layout, count, node.mode, size, where, number, node.uid, node.gid,
-            *divmod(node.modified_ns, 10**9), links[node],
+            time_s, time_ns, links[node],
         )  # fmt: skip
         if attributes:
             metadata[position + _INODE.size : position + _INODE.size + len(attributes)] = attributes
@@ -129,7 +131,7 @@ def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
     return FileSystem(metadata, data_block * _BLOCK, extents.tobytes())
 
 
-def _map_units(nodes: Counter[Node]) -> dict[Node, int]:
+def _map_units(nodes: Iterable[Node]) -> dict[Node, int]:
     """Return the files that get a block map, each with the bytes for which an entry stands."""
     holes = {
         each: each.size - sum(each.extents[1::2]) for each in nodes if each.extents is not None
@@ -150,7 +152,7 @@ def _block_map(file: Node, unit_bytes: int, first_block: int) -> bytes:
 
 
 def _place_inodes(
-    nodes: Counter[Node], units: dict[Node, int]
+    nodes: Iterable[Node], units: dict[Node, int]
 ) -> tuple[dict[Node, int], dict[Node, int], int]:
     """Return the position of each inode, the sizes of contents that need blocks, and the end."""
     positions, out_of_line_sizes, position = {}, {}, _SUPERBLOCK_AT + _SUPERBLOCK.size

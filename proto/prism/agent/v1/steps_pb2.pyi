@@ -493,13 +493,10 @@ class SummarizeLogRequest(_message.Message):
     LOG_FIELD_NUMBER: _builtins.int
     STREAMS_FIELD_NUMBER: _builtins.int
     WAITS_FIELD_NUMBER: _builtins.int
-    TICKET_FIELD_NUMBER: _builtins.int
     WITH_PATHS_FIELD_NUMBER: _builtins.int
     CHANGED_FIELD_NUMBER: _builtins.int
     waits: _builtins.bool
     """Wait some seconds for steps that have ended, but are not in the log yet."""
-    ticket: _builtins.str
-    """If set, the node that knows this secret may read the log for some minutes."""
     with_paths: _builtins.bool
     """Also set the fields of the summaries that describe changed paths."""
     changed: _builtins.str
@@ -518,13 +515,12 @@ class SummarizeLogRequest(_message.Message):
         log: Global___Log | None = ...,
         streams: _abc.Iterable[Global___StreamRange] | None = ...,
         waits: _builtins.bool = ...,
-        ticket: _builtins.str = ...,
         with_paths: _builtins.bool = ...,
         changed: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "log", b"log", "streams", b"streams", "ticket", b"ticket", "waits", b"waits", "with_paths", b"with_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "log", b"log", "streams", b"streams", "waits", b"waits", "with_paths", b"with_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -720,6 +716,9 @@ class StepFiles(_message.Message):
     BASE_FIELD_NUMBER: _builtins.int
     IMAGES_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
+    OTHER_LOGS_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    LOADS_ALL_FIELD_NUMBER: _builtins.int
     stream: _builtins.str
     """Id of the stream."""
     name: _builtins.str
@@ -728,6 +727,10 @@ class StepFiles(_message.Message):
     """Reference of the snapshot whose data the log does not repeat. Empty if there is none."""
     spec: _builtins.bytes
     """An encoded prism.sandbox.v1.SandboxSpec with the mounts and the volumes of the sandbox."""
+    entries: _builtins.bytes
+    """As in ShareStepResponse, from the log's writer or from this agent. Empty: read the log's index."""
+    loads_all: _builtins.bool
+    """No sandbox may start before the agent has all data, because that data may be lost, or soon be."""
     @_builtins.property
     def log(self) -> Global___Log:
         """The log."""
@@ -735,6 +738,10 @@ class StepFiles(_message.Message):
     @_builtins.property
     def images(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepImage]:
         """The images that the sandbox has had."""
+
+    @_builtins.property
+    def other_logs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Log]:
+        """More replicas, which the agent tries if `log` fails."""
 
     def __init__(
         self,
@@ -745,10 +752,13 @@ class StepFiles(_message.Message):
         base: _builtins.str = ...,
         images: _abc.Iterable[Global___StepImage] | None = ...,
         spec: _builtins.bytes = ...,
+        other_logs: _abc.Iterable[Global___Log] | None = ...,
+        entries: _builtins.bytes = ...,
+        loads_all: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "images", b"images", "log", b"log", "name", b"name", "spec", b"spec", "stream", b"stream"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "entries", b"entries", "images", b"images", "loads_all", b"loads_all", "log", b"log", "name", b"name", "other_logs", b"other_logs", "spec", b"spec", "stream", b"stream"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -779,6 +789,64 @@ class StepImage(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StepImage: _TypeAlias = StepImage  # noqa: Y015
+
+@_typing.final
+class ShareStepRequest(_message.Message):
+    """Request for ShareStep."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    ticket: _builtins.str
+    """If set, the node that knows this secret may read the log for some minutes."""
+    @_builtins.property
+    def step(self) -> Global___StepFiles:
+        """The step."""
+
+    def __init__(
+        self,
+        *,
+        step: Global___StepFiles | None = ...,
+        ticket: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["step", b"step", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShareStepRequest: _TypeAlias = ShareStepRequest  # noqa: Y015
+
+@_typing.final
+class ShareStepResponse(_message.Message):
+    """Response for ShareStep."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    IS_SENT_FIELD_NUMBER: _builtins.int
+    MAY_LACK_DATA_FIELD_NUMBER: _builtins.int
+    entries: _builtins.bytes
+    """The entries of the log's index that the step's files need. Empty if they are too many."""
+    is_sent: _builtins.bool
+    """From the log's writer: whether its replicas have the step."""
+    may_lack_data: _builtins.bool
+    """From the log's writer: whether the log has lost data that the step may need."""
+    def __init__(
+        self,
+        *,
+        entries: _builtins.bytes = ...,
+        is_sent: _builtins.bool = ...,
+        may_lack_data: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "is_sent", b"is_sent", "may_lack_data", b"may_lack_data"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShareStepResponse: _TypeAlias = ShareStepResponse  # noqa: Y015
 
 @_typing.final
 class SaveStepRequest(_message.Message):
@@ -1027,7 +1095,7 @@ class ReadSegmentsRequest(_message.Message):
     TICKET_FIELD_NUMBER: _builtins.int
     PLACES_FIELD_NUMBER: _builtins.int
     ticket: _builtins.str
-    """As in SummarizeLogRequest."""
+    """As in ShareStepRequest."""
     @_builtins.property
     def places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Three numbers for each part: its segment, its offset and its size. Up to 3 MiB in all."""

@@ -44,6 +44,11 @@ class StepServiceStub(object):
                 request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadStepsRequest.SerializeToString,
                 response_deserializer=prism_dot_history_dot_v1_dot_history__pb2.ListStepsResponse.FromString,
                 _registered_method=True)
+        self.ShareStep = channel.unary_unary(
+                '/prism.agent.v1.StepService/ShareStep',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.ShareStepRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.ShareStepResponse.FromString,
+                _registered_method=True)
         self.SaveStep = channel.unary_unary(
                 '/prism.agent.v1.StepService/SaveStep',
                 request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SaveStepRequest.SerializeToString,
@@ -100,8 +105,15 @@ class StepServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ShareStep(self, request, context):
+        """Looks for a step in the agent's replica of a log, and lets another node read that replica.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SaveStep(self, request, context):
-        """Makes a snapshot of the files after one step.
+        """Makes a snapshot of the files after one step. Their data stays in the log until it is read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,6 +160,11 @@ def add_StepServiceServicer_to_server(servicer, server):
                     servicer.ReadSteps,
                     request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadStepsRequest.FromString,
                     response_serializer=prism_dot_history_dot_v1_dot_history__pb2.ListStepsResponse.SerializeToString,
+            ),
+            'ShareStep': grpc.unary_unary_rpc_method_handler(
+                    servicer.ShareStep,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.ShareStepRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.ShareStepResponse.SerializeToString,
             ),
             'SaveStep': grpc.unary_unary_rpc_method_handler(
                     servicer.SaveStep,
@@ -301,6 +318,33 @@ class StepService(object):
             '/prism.agent.v1.StepService/ReadSteps',
             prism_dot_agent_dot_v1_dot_steps__pb2.ReadStepsRequest.SerializeToString,
             prism_dot_history_dot_v1_dot_history__pb2.ListStepsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ShareStep(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.StepService/ShareStep',
+            prism_dot_agent_dot_v1_dot_steps__pb2.ShareStepRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_steps__pb2.ShareStepResponse.FromString,
             options,
             channel_credentials,
             insecure,

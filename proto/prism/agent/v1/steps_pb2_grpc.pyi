@@ -46,8 +46,10 @@ class StepServiceStub:
     """Measures a log, and counts the steps of some of its streams."""
     ReadSteps: _grpc.UnaryUnaryMultiCallable[_steps_pb2.ReadStepsRequest, _history_pb2.ListStepsResponse]
     """Reads a page of the steps of one stream."""
+    ShareStep: _grpc.UnaryUnaryMultiCallable[_steps_pb2.ShareStepRequest, _steps_pb2.ShareStepResponse]
+    """Looks for a step in the agent's replica of a log, and lets another node read that replica."""
     SaveStep: _grpc.UnaryUnaryMultiCallable[_steps_pb2.SaveStepRequest, _snapshot_pb2.Snapshot]
-    """Makes a snapshot of the files after one step."""
+    """Makes a snapshot of the files after one step. Their data stays in the log until it is read."""
     WriteDraft: _grpc.UnaryUnaryMultiCallable[_steps_pb2.WriteDraftRequest, _empty_pb2.Empty]
     """Writes a new log: a part of the archive, or a compacted copy of a log (docs/adr/0230)."""
     ReadPart: _grpc.UnaryUnaryMultiCallable[_steps_pb2.ReadPartRequest, _steps_pb2.ReadPartResponse]
@@ -68,8 +70,10 @@ class StepServiceAsyncStub(StepServiceStub):
     """Measures a log, and counts the steps of some of its streams."""
     ReadSteps: _aio.UnaryUnaryMultiCallable[_steps_pb2.ReadStepsRequest, _history_pb2.ListStepsResponse]  # type: ignore[assignment]
     """Reads a page of the steps of one stream."""
+    ShareStep: _aio.UnaryUnaryMultiCallable[_steps_pb2.ShareStepRequest, _steps_pb2.ShareStepResponse]  # type: ignore[assignment]
+    """Looks for a step in the agent's replica of a log, and lets another node read that replica."""
     SaveStep: _aio.UnaryUnaryMultiCallable[_steps_pb2.SaveStepRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
-    """Makes a snapshot of the files after one step."""
+    """Makes a snapshot of the files after one step. Their data stays in the log until it is read."""
     WriteDraft: _aio.UnaryUnaryMultiCallable[_steps_pb2.WriteDraftRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Writes a new log: a part of the archive, or a compacted copy of a log (docs/adr/0230)."""
     ReadPart: _aio.UnaryUnaryMultiCallable[_steps_pb2.ReadPartRequest, _steps_pb2.ReadPartResponse]  # type: ignore[assignment]
@@ -119,12 +123,20 @@ class StepServiceServicer(metaclass=_abc_1.ABCMeta):
         """Reads a page of the steps of one stream."""
 
     @_abc_1.abstractmethod
+    def ShareStep(
+        self,
+        request: _steps_pb2.ShareStepRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_steps_pb2.ShareStepResponse, _abc.Awaitable[_steps_pb2.ShareStepResponse]]:
+        """Looks for a step in the agent's replica of a log, and lets another node read that replica."""
+
+    @_abc_1.abstractmethod
     def SaveStep(
         self,
         request: _steps_pb2.SaveStepRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.Snapshot, _abc.Awaitable[_snapshot_pb2.Snapshot]]:
-        """Makes a snapshot of the files after one step."""
+        """Makes a snapshot of the files after one step. Their data stays in the log until it is read."""
 
     @_abc_1.abstractmethod
     def WriteDraft(

@@ -1092,6 +1092,7 @@ class FindImageResponse(_message.Message):
     PARENT_FIELD_NUMBER: _builtins.int
     IS_CACHE_FIELD_NUMBER: _builtins.int
     HAS_REPLICA_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
     config: _builtins.bytes
     """The configuration of the image. Its SHA-256 digest is the digest of the image. For a snapshot: its
     prism.snapshot.v1.Snapshot, encoded.
@@ -1114,6 +1115,8 @@ class FindImageResponse(_message.Message):
     """Set by the leader: another node has the complete image, or a node has read the image from the
     object store.
     """
+    step: _builtins.bytes
+    """Set by the leader for the snapshot of a step: an encoded prism.agent.v1.StepFiles."""
     @_builtins.property
     def layer_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Disk space that each layer needs on a node, in bytes, the lowest layer first. The configuration
@@ -1152,10 +1155,11 @@ class FindImageResponse(_message.Message):
         parent: _builtins.str = ...,
         is_cache: _builtins.bool = ...,
         has_replica: _builtins.bool = ...,
+        step: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "stored", b"stored"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content_digest", b"content_digest", "create_time", b"create_time", "has_replica", b"has_replica", "is_cache", b"is_cache", "is_complete", b"is_complete", "is_from_store", b"is_from_store", "layer_blobs", b"layer_blobs", "layer_sizes", b"layer_sizes", "neighbours", b"neighbours", "parent", b"parent", "sender", b"sender", "stored", b"stored"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content_digest", b"content_digest", "create_time", b"create_time", "has_replica", b"has_replica", "is_cache", b"is_cache", "is_complete", b"is_complete", "is_from_store", b"is_from_store", "layer_blobs", b"layer_blobs", "layer_sizes", b"layer_sizes", "neighbours", b"neighbours", "parent", b"parent", "sender", b"sender", "step", b"step", "stored", b"stored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

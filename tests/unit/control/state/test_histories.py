@@ -190,3 +190,24 @@ def test_a_drain_does_not_wait_for_the_log_of_a_stopped_sandbox_that_stays(state
     assert LogPlanner(state.machine).count_moving("n1") == 0
     delete(state, "sb-1")
     assert LogPlanner(state.machine).count_moving("n1") == 1
+
+
+def test_a_branch_keeps_the_stream_of_its_step_after_that_history_is_removed(state: Driver) -> None:
+    def garbage() -> bytes:
+        return state.machine.histories.logs.garbage_of(first_log(state))
+
+    start(state, "sb-2")
+    (stream,) = state.machine.histories.rows["sb-1"].streams
+    fields = {"sandbox_id": "sb-1", "stream": stream.id, "log_id": stream.log_id}
+    step = state.save("snapshot://sb-1-step-5", kind=Kind.STEP, **fields)
+    state.run(create("branch", image=step.name))
+    state.place("branch", "n3")
+    delete(state, "sb-1")
+    delete(state, "sb-2")
+    state.machine = restored(state.machine)
+    state.run(RemoveHistories(("sb-1", "sb-2")))
+    assert first_log(state).holders == ("n1", "n2")
+    assert garbage() == b"\2"
+    assert not state.machine.histories.may_release(replace(first_log(state), expire_ms=1), 2)
+    delete(state, "branch")
+    assert first_log(state).holders == ()

@@ -1,0 +1,220 @@
+"""Makes snapshots of steps: first the metadata, and the data when it is read (docs/adr/0200)."""
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+from prism.agent.v1 import steps_pb2
+from prism.image.v1 import image_pb2
+from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_STEP
+
+from prism_agent.api.step_files import StepOpener, find_entries
+from prism_agent.data.chunks.grants import NewBlob
+from prism_agent.data.content.leases import Lease
+from prism_agent.data.images.image import Image
+from prism_agent.data.logs import steps
+from prism_agent.data.logs.log import LogReader
+from prism_agent.data.logs.segment import ENTRY, IS_CUT, Entry, damaged
+from prism_agent.data.logs.source import Claims, Location, StepSource
+from prism_agent.data.logs.steps import Step, StepTrees
+from prism_agent.data.logs.store import LogStore, in_thread
+from prism_agent.data.snapshots.saving import Saved
+from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotUnusableError, plain_name
+from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.workers.seat import Seat
+from prism_contract.errors import PrismError
+from prism_contract.image_names import add_owner, split_owner
+from prism_contract.limits import MIB
+from prism_contract.names import generate_id
+from prism_daemon_base.programs import limit_programs
+
+#: For how many steps the layers are remembered.
+_REMEMBERED_MAX: Final = 256
+#: Smaller layers are loaded before the start, because one request costs less than a lazy mount.
+_EAGER_BYTES: Final = 1 * MIB
+
+
+class StepSnapshots:
+    """The snapshots of steps on this node. Each node makes its own layers from the signed log.
+
+    Args:
+        logs: Opens the replicas of logs.
+        opener: Gets what lies below a step.
+        store: Stores the snapshots.
+        ask_leader: Calls FindImage for a reference. Blocks, and raises a PrismError.
+    """
+
+    def __init__(
+        self,
+        logs: LogStore,
+        opener: StepOpener,
+        store: SnapshotStore,
+        ask_leader: Callable[[str], image_pb2.FindImageResponse],
+    ) -> None:
+        self.opener = opener
+        self._logs = logs
+        self._store = store
+        self._layers = store.layers
+        self._ask_leader = ask_leader
+        self._claims = Claims()
+        #: By the name of a partial snapshot.
+        self._sources: dict[str, StepSource] = {}
+        #: By the id of a log and a step: the layers with its files. The latest is last.
+        self._saved: dict[tuple[str, Entry], tuple[str, ...]] = {}
+        store.layers.is_in_log = self._is_in_log
+
+    async def make(
+        self, wanted: steps_pb2.StepFiles, name: str, image_object: str = ""
+    ) -> tuple[Snapshot, Image, tuple[str, ...]]:
+        """Store the snapshot of a step. Also return its image, and the programs that were running.
+
+        Raises:
+            PrismError, OSError: No replica has the step, or it cannot be stored.
+        """
+        errors: list[PrismError | OSError] = []
+        for replica in (wanted.log, *wanted.other_logs):
+            try:
+                with self._layers.content.lease() as lease:
+                    return await self._make(wanted, replica, name, image_object, lease)
+            except (PrismError, OSError) as error:
+                errors.append(error)
+        raise errors[0]
+
+    async def _make(
+        self,
+        wanted: steps_pb2.StepFiles,
+        replica: steps_pb2.Log,
+        name: str,
+        image_object: str,
+        lease: Lease,
+    ) -> tuple[Snapshot, Image, tuple[str, ...]]:
+        owner = split_owner(wanted.name)[0]
+        log = self._logs.reader(replica)
+        step, programs = await in_thread(log, _read_step, log, replica, wanted)
+        image = await self.opener.get_below(wanted, step.checkpoint, lease.hold)
+        saved, tables = await self._save(step, owner, lease)
+        snapshot = _describe(name, owner, image, saved)
+        snapshot = replace(snapshot, spec=wanted.spec, image_object=image_object)
+        source = self._new_source(snapshot)
+        source.location = Location(self._readers(wanted, replica), tables)
+        loader = self._layers.loader
+        missing_bytes = sum(size for it, size in saved.layers if not loader.has_all([it]))
+        if wanted.loads_all or missing_bytes <= _EAGER_BYTES:
+            with loader.offered(snapshot.blobs, [source]):
+                await loader.complete(snapshot.blobs, owner)
+            snapshot = replace(snapshot, is_partial=False)
+        await self._store.put(snapshot, waits_for_disk=False)  # as for a fork
+        self._sources[name] = source
+        self._forget_sources()
+        self._store.content.on_change()
+        return snapshot, image, programs
+
+    async def _save(self, step: Step, owner: str, lease: Lease) -> tuple[Saved, dict[str, bytes]]:
+        # The layers of an earlier step are reused, so the cost depends on the changes since then.
+        kept = {it.blobs for it in self._store.all() if it.is_partial}
+        earlier = filter(None, (self._saved.get((step.log.id, it)) for it in reversed(step.steps)))
+        usable = (it for it in earlier if it in kept or self._layers.loader.has_all(it))
+        lower = next(usable, step.checkpoint.layers)
+        for blob_id in lower:
+            lease.hold(blob_id)
+        trees = self.opener.trees
+        layer = NewBlob(self._layers.chunks, lease.hold)
+        saved, tables = await self._layers.save_tree(
+            owner, lambda: Seat(owner).call(StepTrees.save, trees, step, lower, layer)
+        )
+        self._saved[step.log.id, step.steps[-1]] = tuple(blob_id for blob_id, _ in saved.layers)
+        if len(self._saved) > _REMEMBERED_MAX:
+            del self._saved[next(iter(self._saved))]
+        return saved, tables
+
+    def _is_in_log(self, blobs: Sequence[str], log_id: str) -> bool:
+        return any(key[0] == log_id and it == blobs for key, it in self._saved.items())
+
+    # ── sources ──
+
+    def source(self, snapshot: Snapshot) -> StepSource:
+        """Return the source for the layers of a step. Thread-safe."""
+        return self._sources.setdefault(snapshot.name, self._new_source(snapshot))
+
+    def _new_source(self, snapshot: Snapshot) -> StepSource:
+        source = StepSource(self._layers.chunks, self._claims, partial(self._locate, snapshot))
+        source.is_in_use = partial(self._is_in_use, snapshot)
+        return source
+
+    def _is_in_use(self, snapshot: Snapshot) -> bool:
+        if self._layers.loader.fetcher.is_closed or not self._is_partial(snapshot.name):
+            return False
+        return snapshot.blobs in self._store.users().values()
+
+    def _is_partial(self, name: str) -> bool:
+        snapshot = self._store.find(name)
+        return snapshot is not None and snapshot.is_partial
+
+    def _forget_sources(self) -> None:
+        for name in [*self._sources]:
+            if not self._is_partial(name):
+                del self._sources[name]
+
+    def _locate(self, snapshot: Snapshot) -> Location:
+        wanted = steps_pb2.StepFiles.FromString(self._ask_leader(snapshot.reference).step)
+        errors: list[PrismError | OSError] = []
+        for replica in (wanted.log, *wanted.other_logs):
+            try:
+                step, _ = _read_step(self._logs.reader(replica), replica, wanted)
+                seat = Seat(snapshot.owner)
+                tables = seat.call(StepTrees.locate, self.opener.trees, step, snapshot.blobs)
+                return Location(self._readers(wanted, replica), tables)
+            except (PrismError, OSError) as error:
+                errors.append(error)
+        raise errors[0]
+
+    def _readers(self, wanted: steps_pb2.StepFiles, first: steps_pb2.Log) -> list[LogReader]:
+        others = (it for it in (wanted.log, *wanted.other_logs) if it != first)
+        return [*map(self._logs.reader, (first, *others))]
+
+
+def _read_step(
+    log: LogReader, replica: steps_pb2.Log, wanted: steps_pb2.StepFiles
+) -> tuple[Step, tuple[str, ...]]:
+    """Return a step, and its programs. Blocking. Raises a PrismError or an OSError."""
+    if len(wanted.entries) % ENTRY.size:
+        raise damaged("its index is invalid")
+    if not (entries := [*map(Entry._make, ENTRY.iter_unpack(wanted.entries))]):
+        log.refresh(replica.version, replica.size_bytes_min)
+        entries = log.entries(wanted.stream)
+    if not (entries := find_entries(entries, wanted.name)):
+        raise damaged("a replica lacks the step")
+    if entries[-1].flags & IS_CUT:
+        text = f"{plain_name(wanted.name)} lacks some directories: use another step"
+        raise SnapshotUnusableError(text, reason="STEP_HAS_GAP")
+    first, last = steps.read_records(log, [entries[0], entries[-1]])
+    if first.checkpoint is None:
+        raise damaged("a step has no checkpoint")
+    step = Step(log, steps.steps_to_replay(entries, entries[-1].number), first.checkpoint)
+    return step, limit_programs(steps.parse_step(last).programs)
+
+
+def _describe(name: str, owner: str, image: Image, saved: Saved) -> Snapshot:
+    return Snapshot(
+        id=generate_id("snap"),
+        name=name,
+        kind=SNAPSHOT_KIND_STEP,
+        image=add_owner(owner, image.reference),
+        image_digest=image.digest,
+        image_content_digest=image.content_digest,
+        image_bytes=image.size_bytes,
+        host_directories=tuple(image.directories),
+        disk_bytes=0,
+        data_bytes=saved.data_bytes,
+        layers=saved.layers,
+        needs_disk=saved.needs_disk,
+        hole_bytes=saved.hole_bytes,
+        file_bytes=saved.file_bytes,
+        is_partial=True,
+        sandbox_id="",
+        sandbox_name="",
+        create_time_s=time.time(),
+        spec=b"",
+    )

@@ -1,0 +1,104 @@
+"""A sandbox starts from a step as from an image: its data comes later, from any replica."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from prism_client import AsyncSandbox, SandboxRestoredError
+from tests.integration.harness import wait_for
+from tests.integration.test_overlapping_faults import Lab, pytestmark, start, store  # noqa: F401
+from tests.object_store import ObjectStore
+
+_MIB = 1024 * 1024
+_FILL = "head -c 12M /dev/urandom | split -b 20K; head -c 12M /dev/urandom > big"
+_DIGEST = "cat * | sha1sum"
+
+
+async def large_step(lab: Lab) -> tuple[AsyncSandbox, str, str, str]:
+    """Return a sandbox, its node, a synced step, and that step's digest. No node loads ahead."""
+    sandbox, node = await lab.episode(0)
+    digest = (await sandbox.exec(f"{_FILL}; {_DIGEST}")).stdout
+    await sandbox.sync()
+    for name in lab.agents:
+        lab.switch(name, "deaf").touch()
+    return sandbox, node, f"{sandbox.id}-step-1", digest
+
+
+def chunk_bytes(lab: Lab, node: str) -> int:
+    return sum(it.stat().st_size for it in lab.switch(node, "store").glob("chunks/pool/*/*"))
+
+
+def log_bytes(lab: Lab, node: str) -> int:
+    return sum(it.stat().st_size for it in lab.switch(node, "steps").glob("log-*/*"))
+
+
+async def test_going_back_copies_no_data(tmp_path: Path) -> None:
+    async with start(tmp_path, None, 60) as lab:
+        sandbox, node, _, digest = await large_step(lab)
+        await sandbox.exec("rm *")
+        await sandbox.restore(1)
+        await sandbox.exec("true")
+        await sandbox.sync()
+        assert chunk_bytes(lab, node) < _MIB
+        assert log_bytes(lab, node) < 25 * _MIB
+        assert (await sandbox.exec(_DIGEST)).stdout == digest
+
+
+async def test_branches_outlive_the_node_of_their_parent(
+    tmp_path: Path,
+    store: ObjectStore | None,  # noqa: F811
+    slack: int,
+) -> None:
+    async with start(tmp_path, store, 5 * slack, nodes=3) as lab:
+        _, owner, step, digest = await large_step(lab)
+        lab.switch(owner, "mute").touch()
+        branches = {}
+        for name in (owner, *(it for it in lab.agents if it != owner)):
+            with lab.only(name):
+                branches[name] = await lab.prism.create(snapshot=step)
+            assert chunk_bytes(lab, name) < _MIB
+        await lab.lose(owner)
+        with pytest.raises(SandboxRestoredError):
+            await branches[owner].exec("true")
+        for branch in branches.values():
+            assert (await branch.exec(_DIGEST)).stdout == digest
+        for name in lab.agents:
+            lab.switch(name, "deaf").unlink()
+        for branch in branches.values():
+            await branch.sync()
+
+
+async def test_a_branch_reads_its_step_after_a_restart_and_without_that_history(
+    tmp_path: Path,
+    store: ObjectStore | None,  # noqa: F811
+) -> None:
+    async with start(tmp_path, store, 60, nodes=3) as lab:
+        parent, _, step, digest = await large_step(lab)
+        with lab.only(node := lab.other(*lab.holders())):
+            branch = await lab.prism.create(snapshot=step, on_node_loss="lost", history=0)
+        await parent.delete()
+        await lab.prism.histories.delete(parent.id)
+        await lab.agents[node].kill()
+        await lab.agents[node].start()
+        assert (await branch.exec(_DIGEST)).stdout == digest
+        lab.switch(node, "deaf").unlink()
+        await branch.delete()
+        wait_for("the log is gone", lambda: not any(tmp_path.glob("*/steps/log-*")))
+
+
+@pytest.mark.parametrize("store", ["store"], indirect=True)
+async def test_a_read_waits_for_a_replica_that_returns(
+    tmp_path: Path,
+    store: ObjectStore,  # noqa: F811
+) -> None:
+    async with start(tmp_path, store, 60) as lab:
+        _, owner, step, digest = await large_step(lab)
+        with lab.only(node := lab.other(owner)):
+            branch = await lab.prism.create(snapshot=step)
+        await lab.agents[owner].kill()
+        store.fault = "away"
+        # The fault lasts longer than all retries of one request.
+        asyncio.get_running_loop().call_later(8, setattr, store, "fault", "")
+        assert (await branch.exec(_DIGEST)).stdout == digest
+        lab.switch(node, "deaf").unlink()
