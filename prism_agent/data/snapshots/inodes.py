@@ -9,6 +9,7 @@ import os
 import struct
 from array import array
 from collections.abc import Iterator
+from itertools import starmap, zip_longest
 from typing import Final, NamedTuple
 
 from blake3 import blake3
@@ -46,7 +47,8 @@ class Fingerprint(NamedTuple):
     """Stands for `Tables` where it only matters whether any inode has changed."""
 
     inode_count: int
-    digest: bytes
+    #: One for each group, so that a comparison can end at the first change.
+    digests: tuple[bytes, ...]
 
 
 def read_tables(disk: int, inodes_max: int) -> Tables | None:
@@ -61,13 +63,21 @@ def read_tables(disk: int, inodes_max: int) -> Tables | None:
     except OSError:
         return None
     try:
-        return read_device(device, inodes_max) if os.fstat(device).st_rdev == number else None
+        groups = _read_groups(device, inodes_max) if os.fstat(device).st_rdev == number else None
+        return None if groups is None else dict(groups)
     finally:
         os.close(device)
 
 
-def read_device(device: int, inodes_max: int) -> Tables | None:
-    """Like `read_tables`, for a descriptor of the block device."""
+def has_fingerprint(device: int, fingerprint: Fingerprint) -> bool:
+    """Return whether the tables on a block device still have a fingerprint."""
+    if (groups := _read_groups(device, fingerprint.inode_count)) is None:
+        return False
+    pairs = zip_longest(starmap(_digest, groups), fingerprint.digests)
+    return all(now == before for now, before in pairs)
+
+
+def _read_groups(device: int, inodes_max: int) -> Iterator[tuple[int, ChangeTimes]] | None:
     os.posix_fadvise(device, 0, 0, os.POSIX_FADV_RANDOM)
     superblock = _SUPERBLOCK.unpack(os.pread(device, _SUPERBLOCK.size, _SUPERBLOCK_OFFSET))
     inodes, block_log, per_group, magic, inode_bytes, features, ro_compat_features, group_bytes = (
@@ -88,7 +98,7 @@ def read_device(device: int, inodes_max: int) -> Tables | None:
         return None
     need(total * _INODE_BYTES // DATA_DISCOUNT)
     buffer = array("I", [0]) * (min(total, _READ_INODES) * _WORDS)
-    return {first: _read_times(device, offset, count, buffer) for first, offset, count in used}
+    return ((first, _read_times(device, offset, count, buffer)) for first, offset, count in used)
 
 
 def _read_times(device: int, offset: int, count: int, buffer: "array[int]") -> ChangeTimes:
@@ -106,12 +116,12 @@ def _read_times(device: int, offset: int, count: int, buffer: "array[int]") -> C
 
 def fingerprint_of(tables: Tables) -> Fingerprint:
     """Return the fingerprint of some tables."""
-    digest = blake3()
-    for first, times in tables.items():
-        digest.update(b"%d %d " % (first, len(times.seconds)))
-        digest.update(times.seconds)
-        digest.update(times.extra)
-    return Fingerprint(sum(len(each.seconds) for each in tables.values()) // 4, digest.digest())
+    count = sum(len(each.seconds) for each in tables.values()) // 4
+    return Fingerprint(count, tuple(starmap(_digest, tables.items())))
+
+
+def _digest(first: int, times: ChangeTimes) -> bytes:
+    return blake3(b"".join((first.to_bytes(8), *times))).digest()
 
 
 def changed_inodes(old: Tables, new: Tables) -> dict[int, int]:

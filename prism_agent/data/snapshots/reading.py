@@ -117,7 +117,7 @@ class ScannedDirectory(msgspec.Struct, array_like=True, gc=False):
             self.digested.append(name)
 
 
-#: The scanned directories of a disk by their paths, each after its parent. The results of two
+#: The scanned directories of a disk by their paths. No two have the same inode. The results of two
 #: passes share the directories that have not changed.
 ScannedDisk = dict[bytes, ScannedDirectory]
 
@@ -227,6 +227,7 @@ class ScanPass:
             outdated += map(found.pop, known.keys() - listings.keys())
         by_inode = {it.listing.inode: it for it in outdated}
         unread = list[_Unread]()
+        arrived = list[bytes]()
         for listing in sorted(stale, key=_PATH) if self._deduplicates else stale:
             if not ((listing.path + b"/").startswith(self._saved) or listing.path in self._indexes):
                 continue
@@ -240,9 +241,13 @@ class ScanPass:
             else:  # a directory above it has a new name
                 read = replace(read, listing=listing)
             found[listing.path] = read
+            if listing.path not in known or known[listing.path].listing.inode != listing.inode:
+                arrived.append(listing.path)
         # A directory that moves during a scan can be listed twice.
-        if len(set(map(_INODE, found.values()))) < len(found):
+        if arrived and len(set(map(_INODE, found.values()))) < len(found):
             self.is_consistent = False
+            for path in arrived:  # so the next pass checks them again
+                del found[path]
         return found, unread
 
     def _add_files(self) -> None:

@@ -22,7 +22,7 @@ from prism_agent.data.snapshots.inodes import (
     Tables,
     changed_inodes,
     fingerprint_of,
-    read_device,
+    has_fingerprint,
     read_tables,
 )
 from prism_agent.data.snapshots.tree import Tree, join
@@ -304,8 +304,7 @@ def is_unchanged(path: Path, fingerprint: Fingerprint | None) -> bool:
     if fingerprint is None or (device := open_device(path)) is None:
         return False
     try:
-        tables = read_device(device, fingerprint.inode_count)
-        return tables is not None and fingerprint_of(tables) == fingerprint
+        return has_fingerprint(device, fingerprint)
     finally:
         os.close(device)
 

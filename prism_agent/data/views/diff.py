@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from prism_agent.data.snapshots.digests import digest_of
-from prism_agent.data.snapshots.tree import OMITTED, Tree, join, unshared_paths
+from prism_agent.data.snapshots.tree import Tree, join, unshared_paths
 from prism_agent.data.views.view import Node, View
 
 
@@ -42,6 +42,7 @@ class Comparison:
         ignored: Paths at and below which nothing is a change.
         prepared: Directories that Prism creates. They and their parents are not a change while they
             contain no other files.
+        may_be_cut: False saves the search for omitted directories in `new`, if it has none.
     """
 
     def __init__(
@@ -50,12 +51,16 @@ class Comparison:
         new: View,
         ignored: Collection[bytes] = (),
         prepared: Collection[bytes] = (),
+        *,
+        may_be_cut: bool = True,
     ) -> None:
         self.old, self.new = old, new
         self._ignored = frozenset(ignored)
         self._prepared = _with_parents((*ignored, *prepared))
         #: The directories of the trees in which, or below which, the trees differ.
         self._touched = _with_parents(_changed_directories(old.tree, new.tree))
+        if may_be_cut:
+            self._touched |= _with_parents(path for path, it in new.tree.items() if it.is_omitted)
         #: The mount points. Their content can differ even if the directories above are equal.
         self._mounts = old.covered | new.covered
         self._above_mounts = _with_parents(self._mounts)
@@ -207,7 +212,6 @@ def find_top(view: View, path: bytes) -> Node | None:
 def _changed_directories(old: Tree, new: Tree) -> Iterator[bytes]:
     """Yield the paths of the directories that are not the same in two trees."""
     yield from (path for path in unshared_paths(old, new) if old.get(path) != new.get(path))
-    yield from (path for path, it in new.items() if it.properties.target == OMITTED)
 
 
 def _with_parents(paths: Iterable[bytes]) -> set[bytes]:

@@ -84,8 +84,13 @@ class _QuickComparison(Comparison):
         return False
 
 
-def list_changed_paths(image: Image, spec: sandbox_pb2.SandboxSpec, trees: Trees) -> ChangedPaths:
-    """Return the paths at which two trees of a sandbox differ. Blocking."""
+def list_changed_paths(
+    image: Image, spec: sandbox_pb2.SandboxSpec, trees: Trees, is_cut: bool = True
+) -> ChangedPaths:
+    """Return the paths at which two trees of a sandbox differ. Blocking.
+
+    `is_cut` is `DiskReader.is_cut` for the new tree.
+    """
     old, new, read = trees
     paths, size_bytes, end_s = list[bytes](), 0, time.thread_time() + _CPU_S_MAX
 
@@ -108,7 +113,7 @@ def list_changed_paths(image: Image, spec: sandbox_pb2.SandboxSpec, trees: Trees
         with contextlib.closing(ImageFiles()) as files:
             layout, ignored, prepared = find_layout(files, image, spec, check)
             before, after = (View(files, image, it, read, layout, check) for it in (old, new))
-            comparison = _QuickComparison(before, after, ignored, prepared)
+            comparison = _QuickComparison(before, after, ignored, prepared, may_be_cut=is_cut)
             comparison.omits = lambda path: len(path) > PATH_BYTES_MAX
             comparison.is_required = lambda _: False
             comparison.on_paths = add

@@ -141,6 +141,6 @@ def _read(
     may_omit = spec.on_node_loss != sandbox_pb2.ON_NODE_LOSS_RESTORE
     source = replace(source, image=image, may_omit=may_omit)
     record, trees = tracker.read(source, access, checkpoint, progress.report)
-    paths = list_changed_paths(image, spec, trees) if trees else None
+    paths = list_changed_paths(image, spec, trees, tracker.is_cut) if trees else None
     memory = tracker.own_bytes, tracker.shared_bytes, id(tracker.shared_tree)
     return record, paths, _Cache(source.key, tracker.fingerprint, *memory, tracker.is_cut)

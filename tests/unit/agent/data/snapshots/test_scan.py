@@ -26,7 +26,7 @@ from prism_agent.data.logs.tracker import Trees
 from prism_agent.data.snapshots import plain_files
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.saving import DiskReader, ReaderState
-from prism_agent.data.snapshots.scan import Listing, OpenDisk, Scanner, Status
+from prism_agent.data.snapshots.scan import Listing, OpenDisk, Scanner, Status, is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import (
     WHITEOUT,
@@ -260,3 +260,20 @@ def test_a_small_step_calls_no_function_for_unchanged_directories(
     finally:
         sys.setprofile(None)
     assert events.count("call") + events.count("c_call") < count
+
+
+def test_a_fingerprint_reveals_a_change_in_any_group(disk: int, tmp_path: Path) -> None:
+    reads = Reads(disk)
+    files = [reads.top / str(number) for number in range(8300)]
+    for each in files:
+        os.mknod(each)
+    scanner = Scanner()
+    for each in (files[0], files[-1]):
+        OpenDisk(disk).next_tick()
+        scan(scanner, disk)
+        fingerprint = scanner.fingerprint
+        assert fingerprint is not None
+        assert len(fingerprint.digests) > 1
+        assert is_unchanged(tmp_path / "disk", fingerprint)
+        each.chmod(0o700)
+        assert not is_unchanged(tmp_path / "disk", fingerprint)
