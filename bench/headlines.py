@@ -12,7 +12,6 @@ import contextlib
 import gc
 import json
 import os
-import runpy
 import statistics
 import sys
 import time
@@ -23,6 +22,7 @@ from typing import Any, Final
 
 import psutil
 
+import prism_cli.bench
 from bench.clusters import CALL_TIMEOUT_S, SimulatedAgents
 from bench.faults import processor_s
 from prism_cli.bench.load import Load
@@ -50,6 +50,10 @@ _WRITTEN_MIB: Final = 64
 _EPISODE_TURNS: Final = 2
 _EPISODE_COMMANDS: Final = 12
 _EPISODE_TIME_SCALE: Final = 0.05
+#: These episodes have a quarter of the real commands, so they get a quarter of the files too.
+_EPISODE_STEP_SCALE: Final = 0.25
+#: Two of the eight episodes from this number on have an install, as in a long run.
+_FIRST_EPISODE: Final = 6
 
 
 class _Cluster:
@@ -200,15 +204,20 @@ def _episodes(cluster: _Cluster, size: Size) -> Steps:
     if not hasattr(prism, "histories") or not hasattr(prism, "create_grader"):
         yield from [{}] * (1 + _EPISODE_TURNS)  # both sides need the same number of turns
         return
-    # An import would find the file of the other commit, which may differ or be missing.
-    module = runpy.run_path(str(Path(__file__).parents[1] / "prism_cli/bench/episodes.py"))
-    options = {"labels": target.labels, "history": "1h", "on_node_loss": "restore"}
-    load = module["Episodes"](prism, run(module["make_task"](prism, target.labels)), options)
-    count = size.limit(module["GROUP_SIZE"])
+    # Both sides get the load of this checkout. The other commit's files may differ or be missing.
+    prism_cli.bench.__path__.insert(0, str(Path(__file__).parents[1] / "prism_cli/bench"))
+    from prism_cli.bench import episodes
 
-    def run_group(seed: int, length: int) -> None:
-        make_script = module["make_script"]
-        scripts = [make_script(seed, it, _EPISODE_TIME_SCALE, length) for it in range(count)]
+    assert Path(episodes.__file__).is_relative_to(Path(__file__).parents[1])
+    options = {"labels": target.labels, "history": "1h", "on_node_loss": "restore"}
+    load = episodes.Episodes(prism, run(episodes.make_task(prism, target.labels)), options)
+    count = size.limit(episodes.GROUP_SIZE)
+
+    def run_group(seed: int, length: int, step_scale: float) -> None:
+        scripts = [
+            episodes.make_script(seed, number, _EPISODE_TIME_SCALE, length, step_scale=step_scale)
+            for number in range(_FIRST_EPISODE, _FIRST_EPISODE + count)
+        ]
         run(load.run(scripts, count))
         tally = load.take_tally()
         assert not tally.errors, f"episodes have failed: {tally.errors}"
@@ -220,11 +229,11 @@ def _episodes(cluster: _Cluster, size: Size) -> Steps:
             assert time.monotonic() < deadline_s, "the histories are not replicated"
             time.sleep(0.5)
 
-    run_group(0, 1)  # loads code, and brings the task to both nodes
+    run_group(0, 1, 0)  # loads code, and brings the task to both nodes
     yield {}
     for turn in range(_EPISODE_TURNS):
         with cluster.counting_cpu(count, "leader", "followers", "nodes", "machine") as figures:
-            run_group(1 + turn, _EPISODE_COMMANDS)
+            run_group(1 + turn, _EPISODE_COMMANDS, _EPISODE_STEP_SCALE)
         yield {"episode": figures}
 
 

@@ -1,6 +1,7 @@
 """Runs episodes as a training run does, and checks their files and rewards.
 
-`bench/headlines.py` also runs this file with the SDK of other commits. So it imports only the SDK.
+`bench/headlines.py` also runs this file with the SDK of other commits. So it must use only names
+that these commits have too, besides those of `trees.py`.
 """
 
 import asyncio
@@ -12,8 +13,9 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
+from prism_cli.bench import trees
 from prism_client import (
     AsyncPrism,
     AsyncSandbox,
@@ -23,6 +25,7 @@ from prism_client import (
     Submission,
 )
 from prism_client.aio.options import SandboxOptions
+from prism_contract.image_names import step_name
 
 GROUP_SIZE: Final = 8
 #: The median, the 90th and the 99th percentile of 158 recorded episodes of a coding agent on
@@ -36,6 +39,19 @@ _FIRST_LINE: Final = "task"
 _PAUSE_AFTER_ERROR_S: Final = 1.0
 #: A grader is lost with its node. As in docs/guides/grading.md, another one does its work.
 _GRADER_RETRIES: Final = 2
+#: A branch is lost with its node too.
+_BRANCH_RETRIES: Final = 2
+#: Where large steps write. Like installed packages, these files are not submitted.
+_TREES: Final = "/workspace/trees"
+#: Prints the digest of the large steps' files in one line, and then the small edits.
+_READ: Final = f"{trees.read_command(_TREES)} && cat log"
+#: One in this many groups installs the same files in each of its episodes.
+_INSTALL_EVERY: Final = 4
+#: The very large steps in each hundred episodes, by the episode's number. Both have a check.
+_RARE_TREES: Final = {21: trees.MANY_FILES, 72: trees.DATA}
+Check = Literal["restore", "branch"]
+#: How episodes use their large steps, by turns. Five turns move through the places of a group.
+_CHECKS: Final[tuple[Check | None, ...]] = (None, "restore", "branch", None, None)
 
 
 class Command(NamedTuple):
@@ -45,6 +61,10 @@ class Command(NamedTuple):
     text: str
     #: Whether to wait afterwards until its step is replicated.
     syncs: bool = False
+    #: Whether it writes a tree, and then prints what the sandbox reads in all its files.
+    is_large: bool = False
+    #: How to get the files of this large step back, to compare them with that output.
+    check: Check | None = None
 
 
 class Script(NamedTuple):
@@ -56,9 +76,23 @@ class Script(NamedTuple):
 
 
 def make_script(
-    seed: int, number: int, time_scale: float, length: int | None = None, sync_every: int = 0
+    seed: int,
+    number: int,
+    time_scale: float,
+    length: int | None = None,
+    sync_every: int = 0,
+    step_scale: float = 0.0,
 ) -> Script:
-    """Return the script of an episode. By default, its number of commands is random too."""
+    """Return the script of an episode.
+
+    Args:
+        seed: The same seed gives the same episodes.
+        number: The number of the episode in its run.
+        time_scale: A factor for the pauses.
+        length: The number of small commands; by default, it is random.
+        sync_every: Sync after this many small commands; 0: never.
+        step_scale: A factor for the files and bytes of large steps; 0: there are none.
+    """
     source = random.Random(f"{seed}/{number}")  # noqa: S311
     reward, commands, lines = source.randrange(2), [], [_FIRST_LINE]
     for index in range(length or max(1, round(_draw(source, _COMMANDS)))):
@@ -68,13 +102,37 @@ def make_script(
             text += f"; echo {lines[-1]} >>log"
         syncs = bool(sync_every) and (index + 1) % sync_every == 0
         commands.append(Command(time_scale * _draw(source, _PAUSE_S), text, syncs))
+    if step_scale:
+        for tree, tree_seed in _choose_trees(seed, number):
+            text = f"{tree.write_command(_TREES, tree_seed, step_scale)} && {_READ}"
+            check = _CHECKS[number % len(_CHECKS)]
+            large = Command(time_scale * _draw(source, _PAUSE_S), text, is_large=True, check=check)
+            commands.insert(source.randrange(len(commands)), large)
     return Script(commands, "\n".join(lines) + "\n", reward)
+
+
+def _choose_trees(seed: int, number: int) -> Iterator[tuple[trees.Tree, int]]:
+    """Yield the large steps of an episode with their seeds. Runs of one length have one mix."""
+
+    def seed_of(name: str) -> int:
+        return random.Random(f"{seed}/{name}").getrandbits(31)  # noqa: S311
+
+    yield trees.TEST_RUN, seed_of(f"tests/{number}")
+    group = number // GROUP_SIZE
+    if group % _INSTALL_EVERY == 0:
+        yield trees.INSTALL, seed_of(f"group/{group}")
+    if rare := _RARE_TREES.get(number % 100):
+        yield rare, seed_of(f"rare/{number}")
 
 
 def _draw(source: random.Random, percentiles: tuple[float, float, float]) -> float:
     """Return a random value, by linear interpolation between 0 and three percentiles."""
     ranges = list(itertools.pairwise((0, *percentiles, percentiles[-1])))
     return source.uniform(*source.choices(ranges, weights=(50, 40, 9, 1))[0])
+
+
+def _digest_in(output: str) -> str:
+    return output.partition("\n")[0]
 
 
 async def make_task(prism: AsyncPrism, labels: Mapping[str, str], image: str = "host") -> str:
@@ -95,6 +153,8 @@ class Tally:
     restored: int = 0
     #: Number of graders that a fault of the cluster has ended, and that were replaced.
     regraded: int = 0
+    #: Number of whole trees that were compared after a restore, a branch or a recovery.
+    compared: int = 0
     #: The latencies of successful operations, by operation.
     latencies_s: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
     #: Number of episodes that an error has ended, by reason.
@@ -109,10 +169,19 @@ class Tally:
         self.graded += other.graded
         self.restored += other.restored
         self.regraded += other.regraded
+        self.compared += other.compared
         self.errors += other.errors
         self.wrong += other.wrong
         for operation, values in other.latencies_s.items():
             self.latencies_s[operation] += values
+
+
+class _Done(NamedTuple):
+    """A command whose result has arrived."""
+
+    step: int
+    #: The digest that the last large step up to this one has printed; None before the first.
+    digest: str | None
 
 
 class Episodes:
@@ -204,23 +273,24 @@ class Episodes:
 
     async def _play(self, sandbox: AsyncSandbox, script: Script) -> Submission:
         """Run the commands, and repeat those that a recovery has undone (docs/histories.md)."""
-        steps: list[int] = []  # for each command that is done: the number of its step
-        was_interrupted, synced = False, 0
+        done = [_Done(0, None)]  # the start, and then the commands
+        recovered_step: int | None = None
+        synced = 0
         while True:
             try:
-                if was_interrupted:
-                    with self._timing("restore", sandbox.id):
-                        await sandbox.restore(max(steps, default=0))
-                    was_interrupted = False
-                for command in script.commands[len(steps) :]:
-                    with self._timing("command", sandbox.id, due_in_s=command.pause_s):
-                        await asyncio.sleep(command.pause_s)
-                        result = await sandbox.exec(command.text, cwd=_DIRECTORY, check=True)
-                    steps.append(result.step or 0)
+                if recovered_step is not None:
+                    await self._resume(sandbox, done[-1], recovered_step)
+                    recovered_step = None
+                for command in script.commands[len(done) - 1 :]:
+                    result = await self._run_command(sandbox, command)
+                    digest = _digest_in(result.stdout) if command.is_large else done[-1].digest
+                    done.append(_Done(result.step or 0, digest))
+                    if command.check:
+                        await self._check_step(sandbox, command.check, result)
                     if command.syncs:
                         with self._timing("sync", sandbox.id):
                             # Whatever number `sync` returns, it promises the last command.
-                            synced = max(await sandbox.sync(), steps[-1])
+                            synced = max(await sandbox.sync(), done[-1].step)
                 with self._timing("submission", sandbox.id):
                     return await sandbox.submission(self._task, [_DIRECTORY])
             except SandboxRestoredError as restored:
@@ -228,13 +298,79 @@ class Episodes:
                 if restored.step < synced:
                     text = f"the synced step {synced} is lost: it is back at step {restored.step}"
                     self._tally.wrong.append(f"{sandbox.id}: {text}")
-                steps = [number for number in steps if number <= restored.step]
-                was_interrupted = True
+                done = [each for each in done if each.step <= restored.step]
+                recovered_step = restored.step
             except PrismError as error:
                 if synced and error.cause == "HISTORY_LOST":
                     text = f"the synced step {synced} is lost with its whole history"
                     self._tally.wrong.append(f"{sandbox.id}: {text}")
                 raise
+
+    async def _run_command(self, sandbox: AsyncSandbox, command: Command) -> Result:
+        operation = "large_step" if command.is_large else "command"
+        with self._timing(operation, sandbox.id, due_in_s=command.pause_s):
+            await asyncio.sleep(command.pause_s)
+            return await sandbox.exec(command.text, cwd=_DIRECTORY, check=True)
+
+    async def _resume(self, sandbox: AsyncSandbox, last: _Done, recovered_step: int) -> None:
+        """Go back to the last command that is done. The submission checks the small edits."""
+        # A later step can have the files of a command whose result has not arrived.
+        if last.digest and recovered_step == last.step:
+            found = _digest_in(await self._read(sandbox))
+            self._compare(f"{sandbox.id}: the recovery of step {last.step}", found, last.digest)
+        with self._timing("restore", sandbox.id):
+            await sandbox.restore(last.step)
+        if last.digest:
+            found = _digest_in(await self._read(sandbox))
+            self._compare(f"{sandbox.id}: a restore of step {last.step}", found, last.digest)
+
+    async def _check_step(self, sandbox: AsyncSandbox, check: Check, result: Result) -> None:
+        """Compare the files of a large step with what its command has read."""
+        if result.step is None:  # the sandbox has no history
+            return
+        if check == "branch":
+            found = await self._read_branch(sandbox, result.step)
+        else:
+            # Without a pause: the node may still be reading these files.
+            with self._timing("removal", sandbox.id):
+                await sandbox.exec(f"rm -r log {_TREES}", cwd=_DIRECTORY, check=True)
+            with self._timing("restore", sandbox.id):
+                await sandbox.restore(result.step)
+            found = await self._read(sandbox)
+        self._compare(f"{sandbox.id}: a {check} of step {result.step}", found, result.stdout)
+
+    async def _read_branch(
+        self, parent: AsyncSandbox, step: int, retries: int = _BRANCH_RETRIES
+    ) -> str:
+        """Return what a new sandbox reads in the files of a step."""
+        name = step_name(parent.id, step)
+        try:
+            with self._timing("branch", parent.id):
+                async with self._prism.create(snapshot=name, history=0, on_node_loss="lost") as new:
+                    found = await self._read(new)
+        except PrismError as error:
+            await self._raise_if_recovered(parent)
+            if error.origin != "cluster" or not retries:
+                raise
+            return await self._read_branch(parent, step, retries - 1)
+        await self._raise_if_recovered(parent)
+        return found
+
+    async def _raise_if_recovered(self, sandbox: AsyncSandbox) -> None:
+        """A recovery can lose a step that was not synced, and give its number to another one."""
+        await self._run_command(sandbox, Command(0, "true"))
+
+    async def _read(self, sandbox: AsyncSandbox) -> str:
+        with self._timing("read", sandbox.id):
+            result = await sandbox.exec(_READ, cwd=_DIRECTORY)
+        return result.stderr + result.stdout  # a file that cannot be read is wrong too
+
+    def _compare(self, subject: str, found: str, expected: str) -> None:
+        self._tally.compared += 1
+        if found != expected:
+            self._tally.wrong.append(
+                f"{subject} has wrong files: it reads {found!r:.200}, not {expected!r:.200}"
+            )
 
     @contextmanager
     def _timing(self, operation: str, subject: str, due_in_s: float = 0.0) -> Iterator[None]:

@@ -26,7 +26,7 @@ _DELETES_IN_FLIGHT: Final = 16
     examples=[
         "prismctl bench episodes --time-scale 0.05",
         "prismctl bench episodes --concurrency 400 --seconds 1h --window 1m --json result.json",
-        "prismctl bench episodes --count 64 --on-node-loss lost",
+        "prismctl bench episodes --count 64 --step-scale 0 --on-node-loss lost",
     ],
 )
 def episodes(
@@ -47,6 +47,12 @@ def episodes(
     time_scale: Annotated[
         float,
         typer.Option(min=0, help="Factor for the pauses. With 1, an episode takes some minutes."),
+    ] = 1.0,
+    step_scale: Annotated[
+        float,
+        typer.Option(
+            min=0, help="Factor for the size of large steps. With 0, commands only append lines."
+        ),
     ] = 1.0,
     seed: Annotated[int, typer.Option(help="The same seed gives the same episodes.")] = 1,
     image: Annotated[str, typer.Option(help="Image of the task.")] = "host",
@@ -84,8 +90,11 @@ def episodes(
     """Run graded episodes as a training run does, and check their files and rewards.
 
     Episodes start from a snapshot in groups of eight, and run commands with the pauses of a real
-    coding agent. Each window is printed to standard error, and the total to standard output. CPU
-    time and memory are measured for the daemons on this machine.
+    coding agent. Each writes 10 MB, one in four also 110 MB, and one in fifty 70,000 files or 1 GB.
+    After a restore, a branch or a recovery, all these files are compared.
+
+    Each window is printed to standard error, and the total to standard output. CPU time and memory
+    are measured for the daemons on this machine.
 
     The exit status is 1 if an episode has a wrong result or an error. Sandboxes, histories and the
     snapshot are removed at the end, also after Ctrl-C. After a wrong result, the histories stay.
@@ -108,11 +117,13 @@ def episodes(
         raise typer.BadParameter("it needs --history", param_hint="'--sync-every'")
     options: SandboxOptions = {"history": history, "on_node_loss": on_node_loss}
     numbers = itertools.count() if seconds and not count else range(count or concurrency)
-    scripts = (make_script(seed, number, time_scale, None, sync_every) for number in numbers)
+    scripts = (
+        make_script(seed, number, time_scale, None, sync_every, step_scale) for number in numbers
+    )
     machine = describe()
     machine["episodes"] = (
-        f"up to {concurrency} at a time, time scale {time_scale:g}, seed {seed}, image {image}, "
-        f"history {history:g} s, on node loss {on_node_loss}"
+        f"up to {concurrency} at a time, time scale {time_scale:g}, step scale {step_scale:g}, "
+        f"seed {seed}, image {image}, history {history:g} s, on node loss {on_node_loss}"
     )
     if json_file is not None:
         write_json(json_file, machine, ())  # an invalid path must fail before the run

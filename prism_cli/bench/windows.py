@@ -67,6 +67,7 @@ class Windows:
             "commands_per_s": len(tally.latencies_s.get("command", ())) / took_s,
             "restored": tally.restored,
             "regraded": tally.regraded,
+            "compared": tally.compared,
             "wrong": len(tally.wrong),
         }
         for operation, values in tally.latencies_s.items():

@@ -20,3 +20,13 @@ def test_scripts_have_the_lengths_and_pauses_of_recorded_episodes() -> None:
 
 def test_the_same_seed_gives_the_same_script() -> None:
     assert make_script(1, 0, 1) == make_script(1, 0, 1) != make_script(2, 0, 1)
+
+
+def test_large_steps_have_the_mix_of_real_work_and_a_group_shares_its_install() -> None:
+    scripts = [make_script(1, number, 0, length=1, step_scale=1) for number in range(800)]
+    commands = [command for each in scripts for command in each.commands if command.is_large]
+    for name, count in {"test-run": 800, "install": 200, "files": 8, "data": 8}.items():
+        found = [each for each in commands if f"trees/{name}" in each.text]
+        assert len(found) == count
+        assert any(each.check for each in found)
+    assert len({each.text for each in commands if "trees/install" in each.text}) == 200 / 8

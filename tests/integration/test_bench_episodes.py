@@ -13,12 +13,13 @@ async def test_a_run_reports_each_window_and_each_daemon_and_leaves_nothing(tmp_
     async with start(tmp_path, "one", "two") as cluster:
         file, prism = tmp_path / "result.json", cluster.prism
         flags = f"--count=3 --concurrency=2 --time-scale=0.002 --window=0.3s --json={file}"
-        flags += " --sync-every=10 --hang-after=10m"
+        flags += " --sync-every=10 --hang-after=10m --step-scale=0.01"
         assert "0 errors, 0 wrong" in cluster.run(f"bench episodes {flags}")
         data = json.loads(file.read_text())
         total = data["workloads"][0]["rounds"][0]["figures"]
         assert total["graded"] == sum(each["figures"]["graded"] for each in data["windows"]) == 3
         assert len([name for name in total if name.endswith("_cpu_s")]) == 3
+        assert total["compared"] == 4  # two steps are restored, and two are branched
         assert total["sync_p50_ms"] > 0
         assert total["prism-agent/one_memory_mb"] > 0
         assert not cluster.control.call("ListSandboxes").sandboxes
@@ -28,7 +29,8 @@ async def test_a_run_reports_each_window_and_each_daemon_and_leaves_nothing(tmp_
 
 async def test_a_changed_file_fails_the_run(tmp_path: Path) -> None:
     async with start(tmp_path, "one") as cluster, asyncio.TaskGroup() as group:
-        prism, command = cluster.prism, "bench episodes --count=1 --time-scale=0.03"
+        prism = cluster.prism
+        command = "bench episodes --count=1 --time-scale=0.03 --step-scale=0"
         running = group.create_task(asyncio.to_thread(cluster.run, command, status=1))
         await until(prism.histories.list)
         sandbox = await prism.connect((await prism.histories.list())[0].sandbox_id)
@@ -47,12 +49,27 @@ async def test_a_wrong_reward_is_counted_apart_from_errors(tmp_path: Path) -> No
         assert (tally.graded, len(tally.wrong), tally.errors.total()) == (2, 1, 1)
 
 
+async def test_a_step_with_other_files_than_its_command_has_read_is_wrong(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        load = Episodes(cluster.prism, await make_task(cluster.prism, {}), {"history": "1h"})
+        scripts = [make_script(1, it, 0, length=1, step_scale=0.01) for it in (11, 12)]
+        for script in scripts:
+            large = script.commands[0]
+            script.commands[0] = large._replace(text=f"{large.text}; chmod +x ../trees/*/0/3")
+        await load.run(scripts, concurrency=2)
+        tally = load.take_tally()
+        assert sorted(each.split(": ")[1] for each in tally.wrong) == [
+            "a branch of step 1 has wrong files",
+            "a restore of step 1 has wrong files",
+        ], tally.messages
+
+
 async def test_a_command_that_a_drain_interrupts_takes_effect_once(tmp_path: Path) -> None:
     async with start(tmp_path, "one", "two") as cluster, asyncio.TaskGroup() as group:
         prism = cluster.prism
         task = await make_task(prism, {})
         load = Episodes(prism, task, {"history": "1h", "on_node_loss": "restore"})
-        script = make_script(1, 0, time_scale=0, length=4)
+        script = make_script(1, 0, time_scale=0, length=4, step_scale=0.002)
         script.commands[-1] = Command(0, f"{script.commands[-1].text}; sleep 5")
         running = group.create_task(load.run([script], concurrency=1))
         await until(prism.histories.list)
@@ -62,3 +79,4 @@ async def test_a_command_that_a_drain_interrupts_takes_effect_once(tmp_path: Pat
         await running
         tally = load.take_tally()
         assert (tally.graded, tally.restored, tally.wrong, tally.errors) == (1, 1, [], {})
+        assert tally.compared

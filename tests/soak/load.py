@@ -71,7 +71,7 @@ class Trainer:
         whole: Any = {"figures": {}, "errors": {}}
         with suppress(FileNotFoundError, IndexError):
             whole = json.loads(self._file.read_text())["workloads"][0]["rounds"][0]
-        names = ("graded", "restored", "regraded", "wrong")
+        names = ("graded", "restored", "regraded", "compared", "wrong")
         totals = {it: whole["figures"].get(it, 0) for it in names}
         return totals | {"errors": sum(whole["errors"].values())}
 

@@ -20,6 +20,9 @@ Sample = Mapping[str, float]
 COST: Final = "CPU ms for an episode"
 #: DuckDB empties its write-ahead log at this size. Only what is beyond it counts.
 _INDEX_LOG_BYTES: Final = 16 * 2**20
+#: The largest step with the default scale. Nodes can have it four times: in its sandbox, in two
+#: replicas and in a branch.
+_STEP_MIB: Final = 48
 #: What a node without any work has in its data directory.
 _PERMANENT: Final = re.compile(
     r"(image|tls|next)/.*|steps/key|store/(records\.db.*|tmp|unpacked(/[^/]+)?)"
@@ -52,10 +55,10 @@ TOLERANCES: Final = {
     "loop devices": Tolerance(0, 4, 8),
     "cgroups": Tolerance(0, 4, 8),
     "inodes": Tolerance(0.2, 0, 500),
-    "disks of nodes, MiB": Tolerance(0.2, 0, 50),
+    "disks of nodes, MiB": Tolerance(0.2, 4 * _STEP_MIB, 50 + 4 * _STEP_MIB),
     "disks of control nodes, MiB": Tolerance(0.2, 8, 32),
     "objects in the store": Tolerance(0.2, 0, 300),
-    "object store, MiB": Tolerance(0.2, 4, 8),
+    "object store, MiB": Tolerance(0.2, 4 + _STEP_MIB, 8 + _STEP_MIB),
     COST: Tolerance(0.25, 0, 200),
 }
 

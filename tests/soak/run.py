@@ -35,6 +35,8 @@ _WARM_UP_SHARE: Final = 0.2
 _SETTLE_S: Final = 150
 #: The mean of `make_script`. Commands are counted, because episodes end in bursts.
 _COMMANDS_PER_EPISODE: Final = 51
+#: The large steps of hostile episodes must fit on their small disks.
+_HOSTILE_STEP_SCALE: Final = 0.01
 #: How often the state of the cluster is saved at most, and the pause after each time.
 _EVIDENCE_MAX, _EVIDENCE_PAUSE_S = 20, 60
 
@@ -56,10 +58,11 @@ class Soak:
         flags += (f"--time-scale={options.time_scale}", f"--window={2 * self._sample_s}s")
         # Episodes that sync stand still while the store is away, so they get slots of their own.
         many, some, few = (f"--concurrency={options.concurrency // it or 1}" for it in (1, 2, 4))
+        steps = f"--step-scale={options.step_scale}"
         self._trainers = (
-            Trainer("honest", journal, *flags, many),
-            Trainer("syncing", journal, *flags, some, "--sync-every=5"),
-            Trainer("hostile", journal, *flags, few),
+            Trainer("honest", journal, *flags, steps, many),
+            Trainer("syncing", journal, *flags, steps, some, "--sync-every=5"),
+            Trainer("hostile", journal, *flags, f"--step-scale={_HOSTILE_STEP_SCALE}", few),
         )
 
     async def run(self) -> None:
@@ -110,6 +113,8 @@ class Soak:
         graded = (it["graded"] for it in (honest, syncing, hostile))
         if not all((*graded, auditor.kept, auditor.expired)):
             journal.fail("a part of the load has never succeeded")
+        if self._options.step_scale and not honest["compared"]:
+            journal.fail("no tree was compared")
         if self._is_long and self._options.faults == "yes":
             if not syncing["restored"]:
                 journal.fail("no episode that syncs was restored, so no lost step could be found")
@@ -230,6 +235,8 @@ def _parse_options() -> argparse.Namespace:
     )
     parser.add_argument("--concurrency", type=int, default=8, help="of honest episodes")
     parser.add_argument("--time-scale", type=float, default=0.05, help="factor for their pauses")
+    # With the same factor as for the pauses, a sandbox writes as much in a second as a real one.
+    parser.add_argument("--step-scale", type=float, default=0.05, help="factor for large steps")
     default = ROOT / "build/soak" / time.strftime("%Y%m%d-%H%M%S")
     parser.add_argument("--directory", type=lambda it: Path(it).resolve(), default=default)
     return parser.parse_args()

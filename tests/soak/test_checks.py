@@ -20,7 +20,8 @@ from tests.soak.trainer import SoakEpisodes
 
 @pytest.mark.parametrize("name", TOLERANCES)
 def test_lasting_growth_is_found_and_a_peak_is_not(name: str) -> None:
-    usual, high = {name: 1000.0}, {name: 1300.0}
+    usual = {name: 1000.0}
+    high = {name: 1400.0}
     limits = limits_of([usual] * 17 + [high], is_first=False)
     assert not find_growth([usual, high, usual], limits)
     assert find_growth([usual, high, high], limits)
@@ -62,6 +63,27 @@ async def test_a_recovery_before_the_synced_step_is_wrong(step: int, wrong: int)
     sandbox.sync.return_value = 0  # the check must not trust this number
     sandbox.submission.side_effect = [restored("sb", "sb", step, "NODE_LOST", "", 1), Mock()]
     assert len((await run_one(Episodes(prism, "task", {}))).wrong) == wrong
+
+
+@pytest.mark.parametrize(
+    ("step", "reads", "wrong"),
+    [
+        (2, ["right", "right"], []),
+        (2, ["other", "right"], ["the recovery of step 2 has wrong files"]),
+        (2, ["right", "other"], ["a restore of step 2 has wrong files"]),
+        (3, ["right"], []),
+    ],
+)
+async def test_a_recovery_must_bring_back_the_tree_of_the_last_large_step(
+    step: int, reads: list[str], wrong: list[str]
+) -> None:
+    prism, sandbox = fake_cluster()
+    outputs = enumerate(["right", "of a small step", *reads], start=1)
+    sandbox.exec.side_effect = [Mock(step=it, stdout=text, stderr="") for it, text in outputs]
+    sandbox.submission.side_effect = [restored("sb", "sb", step, "NODE_LOST", "", 1), Mock()]
+    load = Episodes(prism, "task", {})
+    await load.run([make_script(1, 10, time_scale=0, length=1, step_scale=1)], concurrency=1)
+    assert [each.split(": ")[1] for each in load.take_tally().wrong] == wrong
 
 
 @pytest.mark.parametrize(("reason", "regraded"), [("NODE_LOST", 2), ("OUT_OF_MEMORY", 0)])
