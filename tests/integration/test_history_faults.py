@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from grpc.aio import AioRpcError
 
 from prism_agent.storage.journal import Journal
 from prism_client import AsyncPrism, AsyncSandbox, SandboxRestoredError, WrongStateError
@@ -132,6 +133,19 @@ async def test_a_reboot_of_the_node_is_a_recovery(tmp_path: Path) -> None:
             await sandbox.exec("true")
         assert (restored.value.step, restored.value.cause) == (1, "NODE_REBOOTED")
         assert (await sandbox.exec("cat a")).stdout == "1\n"
+
+
+async def test_a_command_that_ends_too_late_to_become_a_step_has_no_result(tmp_path: Path) -> None:
+    # As when an agent finds both the end of a command and an expired lease.
+    prelude = (
+        "from prism_agent.sandboxes.history.recorder import Recorder\n"
+        "Recorder.is_abandoned = property(lambda self: self.next_number > 1)\n"
+    )
+    async with start(tmp_path, "one", prelude=prelude) as cluster:
+        sandbox = await cluster.prism.create(on_node_loss="restore")
+        assert (await sandbox.exec("true")).step == 1
+        with pytest.raises(AioRpcError, match="the sandbox ended during the command"):
+            await cluster.agents["one"].run(sandbox.id, ["touch", "a"])
 
 
 async def test_sync_includes_a_file_that_was_written_just_before_a_restart_of_the_agent(

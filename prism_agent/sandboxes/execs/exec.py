@@ -80,7 +80,7 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     kill_on_disconnect: bool = False
     #: The exec was sent a SIGKILL because it had no client.
     disconnected: bool = False
-    #: The exec ended because its sandbox was stopped.
+    #: The exec ended because its sandbox was stopped, or too late to become a step.
     interrupted: bool = False
     #: A tool runs the exec for its own purposes. People do not see it in lists and logs.
     helper: bool = False

@@ -268,6 +268,9 @@ class Recorder:
             return
         if not exec_.record.helper and not exec_.record.step:
             exec_.record.step = self._add(self._describe(exec_), exec_)
+            if not exec_.record.step:
+                # With a result, its client could not tell that the recovery undoes the exec.
+                exec_.record.interrupted = True
 
     def exec_dropped(self, exec_: Exec) -> None:
         """Forget an exec that has never run."""
