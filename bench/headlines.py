@@ -46,8 +46,7 @@ _LIVES: Final = 10
 _COMMANDS: Final = 40
 #: What a sandbox has written before its snapshots and forks.
 _WRITTEN_MIB: Final = 64
-#: Each turn has one group of short episodes, with a twentieth of the real pauses.
-_EPISODE_TURNS: Final = 2
+#: A round has one group of short episodes, with a twentieth of the real pauses.
 _EPISODE_COMMANDS: Final = 12
 _EPISODE_TIME_SCALE: Final = 0.05
 #: These episodes have a quarter of the real commands, so they get a quarter of the files too.
@@ -202,7 +201,7 @@ def _one_node(cluster: _Cluster, size: Size) -> Steps:
 def _episodes(cluster: _Cluster, size: Size) -> Steps:
     target, prism = cluster.target, cluster.target.async_prism
     if not hasattr(prism, "histories") or not hasattr(prism, "create_grader"):
-        yield from [{}] * (1 + _EPISODE_TURNS)  # both sides need the same number of turns
+        yield from [{}, {}]  # both sides need the same number of turns
         return
     # Both sides get the load of this checkout. The other commit's files may differ or be missing.
     prism_cli.bench.__path__.insert(0, str(Path(__file__).parents[1] / "prism_cli/bench"))
@@ -231,10 +230,9 @@ def _episodes(cluster: _Cluster, size: Size) -> Steps:
 
     run_group(0, 1, 0)  # loads code, and brings the task to both nodes
     yield {}
-    for turn in range(_EPISODE_TURNS):
-        with cluster.counting_cpu(count, "leader", "followers", "nodes", "machine") as figures:
-            run_group(1 + turn, _EPISODE_COMMANDS, _EPISODE_STEP_SCALE)
-        yield {"episode": figures}
+    with cluster.counting_cpu(count, "leader", "followers", "nodes", "machine") as figures:
+        run_group(1, _EPISODE_COMMANDS, _EPISODE_STEP_SCALE)
+    yield {"episode": figures}
 
 
 def _real(control: harness.Cluster, directory: Path, image: str, size: Size) -> Steps:
