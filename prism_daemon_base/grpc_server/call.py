@@ -135,6 +135,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self._is_done = False
         #: Maximum size of a single request; 0 if only `message_bytes_max` applies.
         self._request_bytes_max = 0
+        #: The size of the last decoded message. Its `ByteSize` would encode the message again.
+        self.request_bytes = 0
 
     # ── Events from the connection ──
 
@@ -368,6 +370,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
             raise InvalidArgumentError(
                 f"the request has {len(message)} bytes; use at most {self._request_bytes_max}"
             )
+        self.request_bytes = len(message)
         return self._deserialize(message)
 
     async def read_request(self, bytes_max: int) -> Any:

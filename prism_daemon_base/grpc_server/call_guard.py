@@ -205,7 +205,7 @@ class CallGuard:
                 if record is not None:
                     request = record.watch(request)
                 # The size of a request stream is not known; gRPC limits each of its messages.
-                size = request.ByteSize() if isinstance(request, Message) else 0
+                size = context.request_bytes if isinstance(request, Message) else 0
                 self._limiter.acquire(client, size, _limit_key(identity))
                 try:
                     serve = behaviour
