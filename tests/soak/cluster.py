@@ -33,6 +33,9 @@ from tests.soak import daemons
 NODES: Final = 4
 #: The size of a node's disk, which is a sparse file.
 _DISK: Final = "32G"
+#: A real store has its own CPUs. Moto serves one request at a time, so with only the share of one
+#: busy process, requests time out in its queue, and their retries keep that queue full.
+_STORE_NICENESS: Final = -10
 
 
 class Node(Machine):
@@ -168,6 +171,14 @@ class SoakCluster:
         await shell.wait()
 
 
+def _start_store(stack: AsyncExitStack) -> ObjectStore:
+    os.nice(_STORE_NICENESS)  # only the store's threads inherit it
+    try:
+        return stack.enter_context(run_object_store(CLIENTS))
+    finally:
+        os.nice(-_STORE_NICENESS)
+
+
 @asynccontextmanager
 async def soak_cluster(directory: Path, has_store: bool, hour_s: int) -> AsyncIterator[SoakCluster]:
     """Run a cluster for the block. The caller must be in new namespaces."""
@@ -182,7 +193,7 @@ async def soak_cluster(directory: Path, has_store: bool, hour_s: int) -> AsyncIt
         )  # fmt: skip
     async with AsyncExitStack() as stack:
         stack.enter_context(hosts)
-        store = stack.enter_context(run_object_store(CLIENTS)) if has_store else None
+        store = _start_store(stack) if has_store else None
         cluster = SoakCluster(hosts, store, directory)
         stack.push_async_callback(cluster.connection.close)
         await cluster.make_leader(hosts.all[0])
