@@ -59,7 +59,8 @@ TOLERANCES: Final = {
     "disks of control nodes, MiB": Tolerance(0.2, 8, 32),
     "objects in the store": Tolerance(0.2, 0, 300),
     "object store, MiB": Tolerance(0.2, 4 + _STEP_MIB, 8 + _STEP_MIB),
-    COST: Tolerance(0.25, 0, 200),
+    # The calm period of a short run has so few episodes that one large step changes their mean.
+    COST: Tolerance(0.25, 0, 800),
 }
 
 
