@@ -191,7 +191,7 @@ def explain(
                     "of a control node, `prismctl invite laptop NAME` prints the command that logs "
                     "you in"
                 )
-    elif error.reason == "DEADLINE_EXCEEDED":
+    elif error.reason == "DEADLINE_EXCEEDED" and not error.status.details:  # else Prism says why
         error.message = f"{address} gave no answer within {timeout_s:g} s"
     return error
 

@@ -50,6 +50,8 @@ PATH_LENGTH_MAX: Final = 4096
 #: Output that a history keeps of one command. The default has room for any 30,000 characters, which
 #: is what a model sees. With the maximum, the record of a step still fits into 1 MiB.
 HISTORY_OUTPUT_BYTES_DEFAULT, HISTORY_OUTPUT_BYTES_MAX = 128 * KIB, 512 * KIB
+#: A history whose last steps are unknown skips this many numbers, so that none gets other files.
+SKIPPED_STEPS: Final = 1_000_000
 #: Number of images that the control plane tracks for one node, and the total size of their
 #: references. They are stored in the node's row.
 NODE_IMAGES_MAX: Final = 256

@@ -15,7 +15,7 @@ from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.content.leases import Lease
 from prism_agent.data.images.image import Image
 from prism_agent.data.logs import steps
-from prism_agent.data.logs.log import LogReader
+from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.segment import ENTRY, IS_CUT, Entry, damaged
 from prism_agent.data.logs.source import Claims, Location, StepSource
 from prism_agent.data.logs.steps import Step, StepTrees
@@ -121,16 +121,25 @@ class StepSnapshots:
             lease.hold(blob_id)
         trees = self.opener.trees
         layer = NewBlob(self._layers.chunks, lease.hold)
-        saved, tables = await self._layers.save_tree(
-            owner, lambda: Seat(owner).call(StepTrees.save, trees, step, lower, layer)
-        )
+        try:
+            saved, tables = await self._layers.save_tree(
+                owner, lambda: Seat(owner).call(StepTrees.save, trees, step, lower, layer)
+            )
+        except OSError:
+            # No source can repair the metadata of these layers, so the next attempt does without.
+            for each in step.steps:
+                self._saved.pop((step.log.id, each), None)
+            raise
         self._saved[step.log.id, step.steps[-1]] = tuple(blob_id for blob_id, _ in saved.layers)
         if len(self._saved) > _REMEMBERED_MAX:
             del self._saved[next(iter(self._saved))]
         return saved, tables
 
     def _is_in_log(self, blobs: Sequence[str], log_id: str) -> bool:
-        return any(key[0] == log_id and it == blobs for key, it in self._saved.items())
+        if not any(key[0] == log_id and it == blobs for key, it in self._saved.items()):
+            return False
+        log = self._logs.open(steps_pb2.Log(id=log_id, key=self._logs.public_key))
+        return isinstance(log, LogWriter) and not log.lost_before
 
     # ── sources ──
 

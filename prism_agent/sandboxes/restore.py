@@ -24,7 +24,6 @@ from prism_agent.data.disks.saved_machine import ticket_of
 from prism_agent.data.disks.snapshot_disk import check_files_fit
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.source import ImageSource
-from prism_agent.data.snapshots.snapshot import plain_name
 from prism_agent.errors import StartError
 from prism_agent.reconciler.actions import PrepareRestore
 from prism_agent.reconciler.model import BUSY
@@ -37,7 +36,6 @@ from prism_agent.sandboxes.pull import despite_outages
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError
-from prism_contract.image_names import parse_step_name
 from prism_daemon_base import tracing
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.objects import known_as
@@ -83,12 +81,12 @@ class RestoreHandler:
                 pull = partial(self._images.pull, pin, lambda _: None)
                 found = self._images.find(pin)
                 image: Image = await despite_outages(pull) if found is None else found
-                is_step = parse_step_name(plain_name(name)) is not None
-                if self._histories.find(sandbox_id) is not None and not is_step:
+                history = self._histories.find(sandbox_id)
+                if history is not None and not image.is_machine:
                     # Otherwise the sandbox would depend on the node that has the snapshot.
-                    await self._histories.layers.loader.complete(
-                        [it.blob for it in image.saved if not image.is_machine],
-                        state.project_of(sandbox_id),
+                    blobs = tuple(it.blob for it in reversed(image.saved))
+                    await self._histories.layers.load_unless_in_log(
+                        blobs, history.stream.log, state.project_of(sandbox_id)
                     )
             check_files_fit(image, parse_spec(action.restore.spec))
             await self._check(sandbox_id, image)

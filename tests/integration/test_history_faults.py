@@ -11,6 +11,7 @@ from grpc.aio import AioRpcError
 
 from prism_agent.storage.journal import Journal
 from prism_client import AsyncPrism, AsyncSandbox, SandboxRestoredError, WrongStateError
+from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.steps import kill_all
 from tests.integration.harness import until, wait_for
 from tests.integration.test_catalogue import _SHORT_LEASE, Cluster, pytestmark, start  # noqa: F401
@@ -115,20 +116,36 @@ async def test_a_diff_has_the_changes_from_before_a_recovery(tmp_path: Path) -> 
         assert refused.value.reason == "START_UNKNOWN"
 
 
+async def reboot(agent: AgentProcess, sandbox: AsyncSandbox) -> None:
+    await agent.kill()
+    record = agent.records()[sandbox.id]
+    kill_all(agent.supervised(sandbox.id))
+    wait_for("its programs end", lambda: not agent.supervised(sandbox.id))
+    journal, record.boot_id = Journal(agent.data_dir / "sandboxes"), "an-earlier-boot"
+    journal.write(record)
+    journal.close()
+    (agent.data_dir / "sandboxes" / sandbox.id / "history").unlink()
+    await agent.start()
+
+
+async def test_no_step_gets_the_number_of_one_that_a_reboot_may_have_lost(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        sandbox = await cluster.prism.create(history="1h")
+        await sandbox.exec("echo 1 > a")
+        await sandbox.history()
+        await reboot(cluster.agents["one"], sandbox)
+        await sandbox.stop()
+        await sandbox.restart()
+        numbers = [it.number for it in await sandbox.history()]
+        assert numbers[:3] == [0, 1, 1_000_002]
+
+
 async def test_a_reboot_of_the_node_is_a_recovery(tmp_path: Path) -> None:
     async with start(tmp_path, "one") as cluster:
         agent, sandbox = cluster.agents["one"], await cluster.prism.create(on_node_loss="restore")
         await sandbox.exec("echo 1 > a")
         await sandbox.history()
-        await agent.kill()
-        record = agent.records()[sandbox.id]
-        kill_all(agent.supervised(sandbox.id))
-        wait_for("its programs end", lambda: not agent.supervised(sandbox.id))
-        journal, record.boot_id = Journal(agent.data_dir / "sandboxes"), "an-earlier-boot"
-        journal.write(record)
-        journal.close()
-        (agent.data_dir / "sandboxes" / sandbox.id / "history").unlink()
-        await agent.start()
+        await reboot(agent, sandbox)
         with pytest.raises(SandboxRestoredError) as restored:
             await sandbox.exec("true")
         assert (restored.value.step, restored.value.cause) == (1, "NODE_REBOOTED")

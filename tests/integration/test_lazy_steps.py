@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncSandbox, SandboxRestoredError
+from prism_client import AsyncSandbox, PrismError, SandboxRestoredError
 from tests.integration.harness import wait_for
 from tests.integration.test_overlapping_faults import Lab, pytestmark, start, store  # noqa: F401
-from tests.object_store import ObjectStore
+from tests.object_store import ObjectStore, run_object_store
 
 _MIB = 1024 * 1024
 _FILL = "head -c 12M /dev/urandom | split -b 20K; head -c 12M /dev/urandom > big"
@@ -102,3 +102,22 @@ async def test_a_read_waits_for_a_replica_that_returns(
         asyncio.get_running_loop().call_later(8, setattr, store, "fault", "")
         assert (await branch.exec(_DIGEST)).stdout == digest
         lab.switch(node, "deaf").unlink()
+
+
+async def test_a_sync_waits_for_the_replica_of_a_mounted_step(tmp_path: Path, slack: int) -> None:
+    with run_object_store() as bucket:
+        async with start(tmp_path, bucket, 60) as lab:
+            parent, owner = await lab.episode(0)
+            lab.switch(owner, "mute").touch()
+            await parent.exec("echo 1 > a")
+            sandbox = await lab.prism.create(
+                history="1h", node=lab.other(owner), mounts=[f"snapshot://{parent.id}-step-1:/m"]
+            )
+            with pytest.raises(PrismError, match=r"a step that it mounts|no answer"):
+                await sandbox.sync(timeout=3 * slack)
+            await lab.agents[owner].kill()
+            with pytest.raises(PrismError, match=r"a step that it mounts|no answer"):
+                await sandbox.sync(timeout=3 * slack)
+            lab.switch(owner, "mute").unlink()
+            await lab.agents[owner].start()
+            await sandbox.sync()

@@ -1,6 +1,7 @@
 """The replicas of a log as a source of chunks, for the layers that a node has made of a step."""
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -80,6 +81,8 @@ class StepSource:
         self._chunks = chunks
         self._claims = claims
         self._locate = locate
+        #: During an outage: the monotonic time after which no read waits for its end.
+        self._wait_until_s = math.inf
         #: None after a restart of the agent.
         self.location: Location | None = None
         #: Returns whether sandboxes use the step, so that a read should outlast an outage.
@@ -93,10 +96,10 @@ class StepSource:
         self, blob: Blob, numbers: Sequence[int]
     ) -> Generator[tuple[int, bytes, int], None, None]:
         """Yield the given chunks, and some of their neighbours in the log."""
-        end_s = time.monotonic() + _OUTAGE_S
         must_locate = self.location is None
         while True:
             problem = None
+            began_s = time.monotonic()
             try:
                 if must_locate:  # replicas move, tickets expire, and logs are compacted
                     self.location = self._locate()
@@ -105,9 +108,11 @@ class StepSource:
             if (location := self.location) is not None:  # it may still be good without a leader
                 problem = yield from self._read_any(location, blob, numbers)
             if problem is None:
+                self._wait_until_s = math.inf
                 return
+            self._wait_until_s = min(self._wait_until_s, began_s + _OUTAGE_S)
             if must_locate:
-                if time.monotonic() > end_s or not self.is_in_use():
+                if time.monotonic() > self._wait_until_s or not self.is_in_use():
                     raise SourceError(problem)
                 time.sleep(_RETRY_S)
             must_locate = True

@@ -73,7 +73,7 @@ class SnapshotLayers:
         self._save_turns = SharedSlots(TURNS_MAX, PROJECT_TURNS_MAX)
         #: By `SourceDisk.key`; the latest is last.
         self._savers: dict[str, _Saver] = {}
-        #: Returns whether some layers were made of a step in the log with an id.
+        #: Returns whether some layers were made of a step in an intact log that this node writes.
         self.is_in_log: Callable[[Sequence[str], str], bool] = lambda _blobs, _log: False
 
     # ── the bases of the next saves ──
@@ -113,6 +113,11 @@ class SnapshotLayers:
     def stack(self, blobs: Sequence[str]) -> tuple[StoredLayer, ...]:
         """Return the given layers as an overlay needs them, the topmost first."""
         return tuple(StoredLayer(each, self.files) for each in reversed(blobs))
+
+    async def load_unless_in_log(self, blobs: tuple[str, ...], log_id: str, owner: str) -> None:
+        """Call `Loader.complete`, unless a log that this node writes has the data of the layers."""
+        if not (self.loader.has_all(blobs) or self.is_in_log(blobs, log_id)):
+            await self.loader.complete(blobs, owner)
 
     def read_failure_reason(
         self, blobs: Sequence[str], mounted_s: float, since_s: float | None

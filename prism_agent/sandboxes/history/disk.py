@@ -14,7 +14,7 @@ from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs.steps import Checkpoint
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SourceDisk
-from prism_agent.reconciler.model import UP
+from prism_agent.reconciler.model import UP, Stream
 from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.appender import PendingStep
@@ -73,7 +73,8 @@ class RecordedDisk:
         state, handle, record = self._state, self._handle, self._handle.record
         key = step.disk_key
         while True:
-            await self._load_layers()
+            log_id = (record.wanted.stream or Stream()).log
+            await self._layers.load_unless_in_log(record.layers, log_id, record.wanted.project)
             if step.layers is not None:
                 yield SourceDisk(self._directory, None, threading.Event(), False, step.layers, key)
                 return
@@ -96,15 +97,6 @@ class RecordedDisk:
                             yield SourceDisk(path, guest, stop, False, record.layers, key)
                     return
             await asyncio.sleep(_POLL_INTERVAL_S)
-
-    async def _load_layers(self) -> None:
-        """Get the data below the disk, which a checkpoint copies unless its log has that data."""
-        record = self._handle.record
-        if self._layers.loader.has_all(record.layers):
-            return
-        stream = record.wanted.stream
-        if stream is None or not self._layers.is_in_log(record.layers, stream.log):
-            await self._layers.loader.complete(record.layers, record.wanted.project)
 
     @contextlib.asynccontextmanager
     async def _machine(self, guest: Guest | None, stop: threading.Event) -> AsyncIterator[Guest]:

@@ -48,6 +48,7 @@ from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.secret_store import SecretStore
+from prism_agent.storage.journal import boot_id
 from prism_contract.causes import restored
 from prism_contract.errors import (
     NotFoundError,
@@ -57,6 +58,7 @@ from prism_contract.errors import (
     SandboxRestoredError,
 )
 from prism_contract.image_names import SNAPSHOT, without_owner
+from prism_contract.limits import SKIPPED_STEPS
 from prism_daemon_base import caller
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.notifier import Notifier
@@ -141,6 +143,11 @@ class Recorder:
                 self._appender.files_number = entry.number
             if entry.flags & segment.IS_CUT:
                 self.gap = CUT
+        has_ended = bool(entries) and self._has_ended
+        is_rebooted = self.handle.record.boot_id != boot_id()
+        # Callers may know the numbers of steps that the reboot has lost. A recovery tells them.
+        if is_rebooted and not (has_ended or self.is_restorable):
+            self.next_number += SKIPPED_STEPS
 
     def _open_log(self) -> LogWriter:
         self._log = self._log or self._node.logs.attach(self.stream.log)

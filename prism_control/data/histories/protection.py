@@ -127,12 +127,16 @@ class _Sync:
                     return obstacle  # soon that node answers again, or is lost
                 raise _not_replicated(row, obstacle)
             return next((it.problem[:200] for it in answer.status.targets.values()), "")
-        pinned = filter(None, map(machine.catalogue.rows.get, history.pins))
-        mounted = (stream_until(it) for it in pinned if it.kind is Kind.STEP)
-        needed = (*history.streams[:-1], *mounted)
-        earlier = (it for it in needed if _is_being_sent(machine, log_of(machine, it)))
+        earlier = (
+            it for it in history.streams[:-1] if _is_being_sent(machine, log_of(machine, it))
+        )
         if any(it.unsent_steps for it in (await summarize(api, [*earlier])).values()):
-            return "a node still sends earlier steps that it needs"
+            return "its last node still sends earlier steps"
+        pinned = filter(None, map(machine.catalogue.rows.get, history.pins))
+        mounted = [stream_until(it) for it in pinned if it.kind is Kind.STEP]
+        for each, summary in (await summarize(api, mounted)).items():
+            if summary.unsent_steps or not summary.steps or summary.last_step != each.last_step:
+                return "a step that it mounts has no second replica yet"
         return _describe_single_copy(machine, history)
 
     async def _wait_for_sandbox(self) -> SandboxRow:

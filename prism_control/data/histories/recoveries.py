@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 from prism.agent.v1 import steps_pb2
 
 from prism_contract.errors import PrismError, WrongStateError
+from prism_contract.limits import SKIPPED_STEPS
 from prism_control.calls.context import ApiContext, commit
 from prism_control.data.histories.readers import (
     ask_readers,
@@ -35,8 +36,6 @@ _READS_PER_CORE: Final = 4
 _READS_MIN: Final = 32
 #: Pause after a failure. It doubles up to the second value.
 _RETRY_MIN_S, _RETRY_MAX_S = 0.25, 4.0
-#: A sandbox that starts without its files does not wait for a stream. It skips this many numbers.
-_SKIPPED_STEPS: Final = 1_000_000
 
 
 class Recoveries:
@@ -105,7 +104,7 @@ class Recoveries:
                     raise
                 last_step = stream.last_step
                 if last_step is None:
-                    last_step = row.next_step + _SKIPPED_STEPS - 1
+                    last_step = row.next_step + SKIPPED_STEPS - 1
                 summary = steps_pb2.StreamSummary(steps=1, last_step=last_step)
             ends.append((stream.id, summary.last_step if summary.steps else -1))
             if summary.steps and not restores:

@@ -11,6 +11,7 @@ from prism_agent.runtime.guest import Usage
 from prism_agent.sandboxes.handle import DiskLock, parse_spec
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.secret_store import SecretStore
+from prism_agent.storage.journal import boot_id
 from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import DeadlineError, SandboxGoneError
 from prism_daemon_base import caller
@@ -65,7 +66,8 @@ class Recording:
         key, wanted = sandbox.row.id, sandbox.wanted
         record = Fake(
             sandbox_id=key, generation=wanted.generation, wanted=wanted, image=sandbox.image,
-            disk_key=sandbox.disk_key, layers=sandbox.saved, next_step=0, boot_id=not is_new,
+            disk_key=sandbox.disk_key, layers=sandbox.saved, next_step=0,
+            boot_id="" if is_new else boot_id(),
             began_with_disk=False, start_count=sandbox.start_count, runtime="",
         )  # fmt: skip
         handle: Any = Fake(
