@@ -188,7 +188,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         if isinstance(log, LogWriter):
             segments = log.segments_for(request.step.stream, entries[-1].number)
             response.is_sent = segments <= self._logs.sent_segments(log.id)
-            response.may_lack_data = log.may_lack_data(request.step.stream, entries[-1].number)
+        response.may_lack_data = log.may_lack_data(request.step.stream, entries[-1].number)
         if len(entries) <= _SHARED_ENTRIES_MAX:
             response.entries = b"".join(starmap(segment.ENTRY.pack, entries))
         return response

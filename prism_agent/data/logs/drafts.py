@@ -3,9 +3,11 @@
 Functions block, and raise an OSError or an ObjectStoreError.
 """
 
+import contextlib
+import functools
 import time
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Final, cast
 
 import msgspec
 from blake3 import blake3
@@ -13,8 +15,9 @@ from msgspec.structs import replace
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.disks.disk_copy import check_reserve
-from prism_agent.data.logs import steps
+from prism_agent.data.logs import segment, steps
 from prism_agent.data.logs.log import LogReader, LogWriter
+from prism_agent.data.logs.replica import LocalReplica, StoredReplica
 from prism_agent.data.logs.segment import TEXT_BYTES_MAX, Entry, Place, compress, damaged
 from prism_agent.data.workers.allowance import stay
 from prism_agent.data.workers.jobs import Grant, job, request
@@ -26,6 +29,8 @@ from prism_daemon_base.objects import stream_position
 _PART, _PART_RECORDS_MAX = "part", 3
 #: Number of chunks that a copy remembers, so that it stores each of them once.
 _COPIED_MAX: Final = 1_000_000
+#: Stands in a copy for a record, a delta or a chunk that was given up. It is invalid MessagePack.
+_LOST: Final = b"\xc1lost"
 
 
 def write_part(log: LogWriter, part: bytes) -> None:
@@ -43,14 +48,27 @@ def read_part(log: LogReader) -> bytes:
 
 def compact(source: LogReader, target: LogWriter, removed: bytes, owner: str) -> None:
     """Copy a log into an empty one, without the streams whose positions are in a bitmap."""
-    Seat(owner).call(_compact, source, LogCopy(target), removed)
+    if Seat(owner).call(_compact, source, LogCopy(source, target), removed):
+        target.inherit_loss()
+
+
+def _read_signed(log: LogReader, number: int) -> bytes:
+    data = cast("LocalReplica | StoredReplica", log.replica).read_file(number)
+    segment.check_segment(data, log.id, number, log.key)
+    return data
 
 
 class LogCopy(Grant):
     """Lets a job fill a new log."""
 
-    def __init__(self, log: LogWriter) -> None:
+    def __init__(self, source: LogReader, log: LogWriter) -> None:
         self._log = log
+        self._read_signed = functools.lru_cache(1)(functools.partial(_read_signed, source))
+
+    @request
+    def read_signed(self, place: Place) -> bytes:
+        """Return a frame of the source as its writer has signed it. No replica has a better one."""
+        return self._read_signed(place.segment)[place.offset : place.offset + place.size]
 
     @request
     def append_step(self, stream: str, entry: Entry, record: bytes) -> None:
@@ -66,30 +84,72 @@ class LogCopy(Grant):
 
 
 @job()
-def _compact(source: LogReader, target: LogCopy, removed: bytes) -> None:
+def _compact(source: LogReader, target: LogCopy, removed: bytes) -> bool:
+    """Return whether the copy lacks data that was given up."""
     stay(source.size_bytes)
-    copier = _Copier(source, target.append_chunk)
+    copier = _Copier(source, target)
     try:
         kept = [it for it in source.streams() if not has_bit(removed, stream_position(it))]
     except ValueError:
         raise damaged("a stream has an invalid id") from None
     for stream in kept:
         entries = source.entries(stream)
-        for entry, record in zip(entries, steps.read_records(source, entries), strict=True):
+        records = copier.read([(it.digest, it.place) for it in entries], TEXT_BYTES_MAX)
+        for entry, data in zip(entries, records, strict=True):
             own = entry._replace(added_bytes=max(0, entry.added_bytes - entry.size))
-            target.append_step(stream, own, msgspec.msgpack.encode(copier.record(record)))
+            target.append_step(stream, own, _LOST if data is None else copier.record(data))
+    return copier.lacks_data
 
 
 class _Copier:
     """Copies the chunks that records name, also those that a removed stream has written."""
 
-    def __init__(self, source: LogReader, store: Callable[[bytes, bytes], Place]) -> None:
-        self.source, self._store, self._copied = source, store, dict[bytes, Place]()
+    def __init__(self, source: LogReader, target: LogCopy) -> None:
+        self.source = source
+        self.lacks_data = False
+        self._target = target
+        self._copied: dict[bytes, Place] = {}
 
-    def record(self, record: steps.StepRecord) -> steps.StepRecord:
+    def read(self, items: Sequence[tuple[bytes, Place]], size_max: int) -> Iterator[bytes | None]:
+        """Like `LogReader.frames`, but yield None for a frame that was given up."""
+        done = 0
+        while done < len(items):
+            try:
+                for data in self.source.frames(items[done:], size_max):
+                    done += 1
+                    yield data
+            except OSError:
+                if not self.source.losses:
+                    raise
+                file = items[done][1].segment
+                while done < len(items) and items[done][1].segment == file:
+                    yield self._salvage(*items[done], size_max)
+                    done += 1
+
+    def _salvage(self, digest: bytes, place: Place, size_max: int) -> bytes | None:
+        frame = self._target.read_signed(place)
+        with contextlib.suppress(OSError):
+            return segment.decode_frame(frame, digest, size_max)
+        self.lacks_data = True
+        return None
+
+    def record(self, data: bytes) -> bytes:
+        if data == _LOST:
+            self.lacks_data = True
+            return data
+        return msgspec.msgpack.encode(self._record(steps.decode_record(data)))
+
+    def _has_lost_delta(self, record: steps.StepRecord) -> bool:
+        parts = steps.decode_places(record.delta_chunks)
+        return record.delta == _LOST or None in self.read(parts, CHUNK_BYTES)
+
+    def _record(self, record: steps.StepRecord) -> steps.StepRecord:
         record = replace(record, path_chunks=self._chunks(record.path_chunks))
         if not (record.delta or record.delta_chunks):
             return record
+        if self.source.losses and self._has_lost_delta(record):
+            self.lacks_data = True
+            return replace(record, delta=_LOST, delta_chunks=b"")
         delta = steps.read_delta(self.source, record)
         data = msgspec.msgpack.encode(replace(delta, chunks=self._chunks(delta.chunks)))
         if record.delta:
@@ -102,9 +162,15 @@ class _Copier:
         if len(self._copied) > _COPIED_MAX:
             self._copied.clear()
         places = steps.decode_places(encoded)
-        if new := {digest: place for digest, place in places if digest not in self._copied}:
-            self._copied.update(map(self._append, new, self.source.chunks([*new.items()])))
-        return steps.encode_places((digest, self._copied[digest]) for digest, _ in places)
+        new = {digest: place for digest, place in places if digest not in self._copied}
+        # These are not remembered, because a later step may have stored the same chunk again.
+        lost = {}
+        for digest, data in zip(new, self.read([*new.items()], CHUNK_BYTES), strict=True):
+            if data is None:
+                _, lost[digest] = self._append(blake3(_LOST).digest(), _LOST)
+            else:
+                _, self._copied[digest] = self._append(digest, data)
+        return steps.encode_places((it, lost.get(it) or self._copied[it]) for it, _ in places)
 
     def _append(self, digest: bytes, data: bytes) -> tuple[bytes, Place]:
-        return digest, self._store(digest, compress(data))
+        return digest, self._target.append_chunk(digest, compress(data))

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.replica import LocalReplica
-from prism_agent.data.logs.segment import Place, damaged
+from prism_agent.data.logs.segment import Loss, Place, damaged
 from prism_agent.data.workers.jobs import Form, Grant, form_of, request
 from prism_contract.limits import MIB
 
@@ -52,6 +52,7 @@ class LogForm(Form):
     id: str
     key: bytes
     size_bytes: int
+    losses: tuple[Loss, ...]
     #: The directory of a replica on this node, whose files the worker reads itself.
     directory: Path | None
     access: LogAccess
@@ -60,7 +61,7 @@ class LogForm(Form):
     def of(cls, log: LogReader) -> Self:
         """Describe a log."""
         directory = log.replica.directory if isinstance(log.replica, LocalReplica) else None
-        return cls(log.id, log.key, log.size_bytes, directory, LogAccess(log))
+        return cls(log.id, log.key, log.size_bytes, log.losses, directory, LogAccess(log))
 
     def build(self) -> LogReader:
         """Return the log for a job."""
@@ -73,6 +74,7 @@ class _WorkerLog(LogReader):
         replica = LocalReplica(form.directory, in_agent) if form.directory else in_agent
         super().__init__(form.id, form.key, replica)
         self._form = form
+        self.losses = form.losses
 
     @property
     def size_bytes(self) -> int:

@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.logs import segment
-from prism_agent.data.logs.packs import PackTable
+from prism_agent.data.logs.packs import NEVER, PackTable
 from prism_agent.data.logs.replica import DRAFT, UNSYNCED, LocalReplica, Replica, count_segments
-from prism_agent.data.logs.segment import ENTRY, TEXT_BYTES_MAX, Entry, Footer, Place, damaged
+from prism_agent.data.logs.segment import ENTRY, TEXT_BYTES_MAX, Entry, Footer, Loss, Place, damaged
 from prism_agent.data.workers.allowance import need
 from prism_agent.storage.directory import sync_path
 from prism_contract.limits import KIB, MIB
@@ -43,6 +43,8 @@ class LogReader:
         self.id, self.key, self.replica = log_id, key, replica
         #: The size of each durable segment.
         self.sizes: list[int] = []
+        #: As in `Footer`.
+        self.losses: tuple[Loss, ...] = ()
         self._packs: dict[int, int] = {}
         #: By the id of a stream: its entries, in order.
         self._index: dict[str, bytearray] = {}
@@ -101,6 +103,7 @@ class LogReader:
             entries = index.get(stream, bytearray())
             while entries and ENTRY.unpack(entries[-ENTRY.size :])[0] >= step:
                 del entries[-ENTRY.size :]
+        self.losses = _losses_in(footers)
         self._index = index
         self._packs = packs
         self.sizes = sizes
@@ -116,17 +119,21 @@ class LogReader:
     def _read_footers(self, sizes: list[int]) -> list[Footer]:
         footers, number, index_bytes = list[Footer](), len(sizes) - 1, 0
         while number >= 0:
-            tail = self._read_tail(number, sizes[number], _TAIL_BYTES)
-            if segment.footer_bytes(tail) > len(tail):
-                tail = self._read_tail(number, sizes[number], segment.footer_bytes(tail))
-            footers.append(footer := segment.decode_footer(tail, self.id, number, self.key))
+            footers.append(footer := self._read_footer(number, sizes[number]))
             index_bytes += sum(len(key) + len(it) + 200 for key, it in footer.index.items())
             index_bytes += 200 * (len(footer.packs) + len(footer.held))
+            index_bytes += 200 * sum(1 + len(it.held) for it in footer.losses)
             if index_bytes > 8 * INDEX_BYTES_MAX:
                 raise damaged("its index is too large")
             number = footer.first - 1
         footers.reverse()
         return footers
+
+    def _read_footer(self, number: int, segment_bytes: int) -> Footer:
+        tail = self._read_tail(number, segment_bytes, _TAIL_BYTES)
+        if segment.footer_bytes(tail) > len(tail):
+            tail = self._read_tail(number, segment_bytes, segment.footer_bytes(tail))
+        return segment.decode_footer(tail, self.id, number, self.key)
 
     def _read_tail(self, number: int, segment_bytes: int, size: int) -> bytes:
         size = min(size, segment_bytes)
@@ -145,24 +152,39 @@ class LogReader:
         """Return the steps of a stream, each as an `ENTRY`. Does not block."""
         return bytes(self._index.get(stream, b""))
 
+    def _latest_first(self, stream: str) -> Iterator[Entry]:
+        data = self._index.get(stream, b"")
+        for end in range(len(data), 0, -ENTRY.size):
+            yield Entry._make(ENTRY.unpack(data[end - ENTRY.size : end]))
+
+    @property
+    def lost_before(self) -> int:
+        """Checkpoints in earlier segments may need data that no replica has any more."""
+        return self.losses[-1].before if self.losses else 0
+
+    def may_lack_data(self, stream: str, step: int) -> bool:
+        """Return whether the files of a step may need data that was lost. Does not block."""
+        entries = self._latest_first(stream) if self.losses else ()
+        checkpoints = (it for it in entries if it.flags & segment.CHECKPOINT)
+        checkpoint = next((it for it in checkpoints if it.number <= step), None)
+        return checkpoint is not None and checkpoint.segment < self.lost_before
+
     def records(self, entries: Sequence[Entry]) -> Iterator[bytes]:
         """Yield the records of some steps."""
-        return self._read([(it.digest, it.place) for it in entries], TEXT_BYTES_MAX)
+        return self.frames([(it.digest, it.place) for it in entries], TEXT_BYTES_MAX)
 
     def chunks(self, chunks: Sequence[tuple[bytes, Place]]) -> Iterator[bytes]:
         """Yield some chunks, given their digests and places."""
-        return self._read(chunks, CHUNK_BYTES)
+        return self.frames(chunks, CHUNK_BYTES)
 
-    def _read(self, items: Sequence[tuple[bytes, Place]], size_max: int) -> Iterator[bytes]:
+    def frames(self, items: Sequence[tuple[bytes, Place]], size_max: int) -> Iterator[bytes]:
+        """Yield some records or chunks, given their digests and places."""
         if not all(0 < place.size <= 2 * size_max for _, place in items):
             raise damaged("a frame has an invalid size")
         frames = self.replica.read([place for _, place in items])
         for (digest, _), frame in zip(items, frames, strict=True):
             need()
-            data = segment.decompress(frame, size_max)
-            if blake3(data).digest(len(digest)) != digest:
-                raise damaged("a frame has another digest")
-            yield data
+            yield segment.decode_frame(frame, digest, size_max)
 
 
 class LogWriter(LogReader):
@@ -194,8 +216,11 @@ class LogWriter(LogReader):
         #: The footers that cover all sealed segments, the oldest first.
         self._footers = self._read_footers(sizes)
         self._index = _join(it.index for it in self._footers)
-        #: As in `Footer`.
-        self.lost_before = self._footers[-1].lost_before if sizes else 0
+        self.losses = _losses_in(self._footers)
+        #: The files from before the last loss. No later checkpoint needs them.
+        self._distrusted: set[int] = set()
+        #: No other replica has ever had more segments. An earlier process may have sent all.
+        self._sent_segments_max = len(sizes)
         self.index_bytes = sum(map(len, self._index.values()))
         #: The open segment: its number, size, entries and digest.
         self._number, self._open_bytes = len(sizes), 0
@@ -278,11 +303,6 @@ class LogWriter(LogReader):
         with self._commit_lock:
             return {it.number for it in self._read_footers(self.sizes)}
 
-    def _latest_first(self, stream: str) -> Iterator[Entry]:
-        data = self._index.get(stream, b"")
-        for end in range(len(data), 0, -ENTRY.size):
-            yield Entry._make(ENTRY.unpack(data[end - ENTRY.size : end]))
-
     def segments_for(self, stream: str, step: int) -> int:
         """Return how many segments make a stream count up to a step, or `NEVER`. Does not block."""
         entry = next((it for it in self._latest_first(stream) if it.number <= step), None)
@@ -305,13 +325,6 @@ class LogWriter(LogReader):
     def extend_beyond(self, segments: int) -> None:
         """Let another segment follow these, so that the loss of their last one leaves a hole."""
         self._segments_min = max(self._segments_min, segments + 1)
-
-    def may_lack_data(self, stream: str, step: int) -> bool:
-        """Return whether the files of a step may need data that was lost. Does not block."""
-        entries = self._latest_first(stream) if self.lost_before else ()
-        checkpoints = (it for it in entries if it.flags & segment.CHECKPOINT)
-        checkpoint = next((it for it in checkpoints if it.number <= step), None)
-        return checkpoint is not None and checkpoint.segment < self.lost_before
 
     def begin_step(self, stream: str) -> None:
         """Let the next `append_step` of a stream fail if data is lost before it. Does not block."""
@@ -443,7 +456,7 @@ class LogWriter(LogReader):
         index = {key: bytes(entries) for key, entries in _join(parts).items()}
         footer = Footer(self.id, self._number, first, index, self._hash.digest(), tuple(events))
         footer.held = self.packs.held(confirmed)
-        footer.lost_before = self.lost_before
+        footer.losses = self.losses
         self._append(segment.encode_footer(footer, self._private_key))
         self._footers, self._number = [*earlier, footer], self._number + 1
         self.packs.sealed(footer.number, confirmed)
@@ -473,21 +486,47 @@ class LogWriter(LogReader):
         self._end = number + 1
         return final.stat().st_size
 
+    def begin_sending(self, number: int) -> None:
+        """Record that another replica may have a file from now on. Does not block."""
+        if not segment.is_pack(number):
+            self._sent_segments_max = max(self._sent_segments_max, number + 1)
+
+    def inherit_loss(self) -> None:
+        """Record that the steps so far are copies of steps that may lack data."""
+        with self._lock:
+            self.losses = (*self.losses, Loss(self._number + 1, NEVER, {}))
+            self.extend_beyond(self._number)
+
+    def _record_loss(self) -> None:
+        self.known_chunks.clear()
+        self._distrusted = {*self.files()}
+        earlier = self.losses
+        # Senders do not take the lock. So `sync` must fail before we look how far they are.
+        self.losses = (*earlier, Loss(self._number + 1, NEVER, {}))
+        sent = self._sent_segments_max
+        held = {}
+        for stream, step in self.first_unsent(self._index, sent).items():
+            if next(it for it in self._latest_first(stream) if it.number <= step).segment < sent:
+                held[stream] = step
+        self.losses = (*earlier, Loss(self._number + 1, sent, held))
+
     def give_up(self, number: int) -> bytes:
         """Sign and return what is left of a file without a good copy. Raises an OSError.
 
         The log can then be sent again. Each record and chunk has its own digest, so reads of the
         damaged ones still fail. New steps use no earlier data (see `may_lack_data`).
+        After a failure, the call can be repeated.
         """
         with self._lock:
-            self.known_chunks.clear()
-            self.lost_before = self._number + 1
-            self._seal()
+            if number not in self._distrusted:
+                self._record_loss()
+            if self._number < self.lost_before:
+                self._seal()
             held = self.packs.held()
         self.commit()
         size = self.files()[number]
         data = self.replica.read_file(number)[:size].ljust(size, b"\0")
-        footer = Footer(self.id, number, number, {}, blake3(data).digest())
+        footer = Footer(self.id, number, number, {}, b"")
         if not segment.is_pack(number):
             covering = next(it for it in self._footers if it.number >= number)
             for stream, entries in covering.index.items():
@@ -496,18 +535,48 @@ class LogWriter(LogReader):
                     footer.index[stream] = own
             footer.packs = tuple(it for it in covering.packs if it.segment == number)
             footer.held = held
+            footer.losses = self.losses
+            if number >= self._sent_segments_max:
+                self._add_losses_after(number)
+        return self._sign_again(data, footer)
+
+    def _add_losses_after(self, lost: int) -> None:
+        """Add the losses to the footers that a reader uses instead of that of an unsent segment.
+
+        Otherwise a replica would not know of the loss until it has the latest segment.
+        """
+        for number in range(lost + 1, self.lost_before - 1):
+            try:
+                footer = self._read_footer(number, self.sizes[number])
+            except OSError:
+                continue  # it is given up before it is sent
+            if footer.first <= lost and footer.losses != self.losses:
+                data = self.replica.read_file(number)
+                if segment.is_authentic(data, self.id, number, self.key):
+                    footer.losses = self.losses
+                    self._sign_again(data, footer)
+
+    def _sign_again(self, data: bytes, footer: Footer) -> bytes:
+        """Replace a file by some data with a new footer, and return the result."""
+        number = footer.number
+        footer.digest = blake3(data).digest()
         data += segment.encode_footer(footer, self._private_key)
         self.replica.write(number, data)
         if not segment.is_pack(number):
             with self._lock:
+                self._size_bytes += len(data) - self.sizes[number]
                 self.sizes[number] = len(data)
-                self._size_bytes += len(data) - size
         return data
 
     def close(self) -> None:
         """Refuse all further appends, because the log is removed."""
         with self._commit_lock, self._lock:
             self._is_removed = True
+
+
+def _losses_in(footers: Iterable[Footer]) -> tuple[Loss, ...]:
+    """Return all losses. A segment that was signed again can know more than the later ones."""
+    return max((it.losses for it in footers), key=len, default=())
 
 
 def _join(parts: Iterable[Mapping[str, bytes]]) -> dict[str, bytearray]:

@@ -82,6 +82,25 @@ class PackEvent(NamedTuple):
     is_confirmed: bool
 
 
+class Loss(msgspec.Struct, frozen=True, array_like=True):
+    """The writer has given up data of which no replica had a good copy.
+
+    Attributes:
+        before: Checkpoints in earlier segments may need that data.
+        sent_segments: No other replica has had more segments until then.
+        held: As in `Footer`, for a replica with that many segments.
+    """
+
+    before: int
+    sent_segments: int
+    held: dict[str, int]
+
+    def was_unsent(self, stream: str, entry: Entry) -> bool:
+        """Return whether no other replica had a step until then."""
+        is_held = stream in self.held and entry.number >= self.held[stream]
+        return is_held or entry.segment >= self.sent_segments
+
+
 class Footer(msgspec.Struct, array_like=True):
     """The end of a segment. That of a pack has only its names and its digest.
 
@@ -91,7 +110,7 @@ class Footer(msgspec.Struct, array_like=True):
         digest: The digest of the frames.
         packs: What the covered segments say about packs.
         held: By the id of a stream: its first step that does not count yet (see `packs.py`).
-        lost_before: Checkpoints in earlier segments may need data that no replica has any more.
+        losses: All losses until the footer was signed, the oldest first.
     """
 
     log_id: str
@@ -101,7 +120,7 @@ class Footer(msgspec.Struct, array_like=True):
     digest: bytes
     packs: tuple[PackEvent, ...] = ()
     held: dict[str, int] = {}
-    lost_before: int = 0
+    losses: tuple[Loss, ...] = ()
 
 
 def is_pack(number: int) -> bool:
@@ -183,6 +202,14 @@ def decompress(data: bytes, size_max: int) -> bytes:
         return neighbours.decompress(data, size_max)
     except SourceError:
         raise damaged("it cannot be decompressed") from None
+
+
+def decode_frame(compressed: bytes, digest: bytes, size_max: int) -> bytes:
+    """Return a chunk or a record. Raises an OSError unless it has this digest."""
+    data = decompress(compressed, size_max)
+    if blake3(data).digest(len(digest)) != digest:
+        raise damaged("a frame has another digest")
+    return data
 
 
 def damaged(why: str) -> OSError:

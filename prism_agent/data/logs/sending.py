@@ -212,6 +212,8 @@ class Sender:
 
     async def _send(self, number: int) -> None:
         data = await self._own.read(number)
+        if isinstance(self._log, LogWriter):
+            self._log.begin_sending(number)
         began_s = time.monotonic()
         await self._target.write(number, data)
         self._traffic.writes += 1

@@ -150,9 +150,14 @@ def _decode(data: bytes, kind: type[_Decoded]) -> _Decoded:
         raise damaged(str(error)) from None
 
 
+def decode_record(data: bytes) -> StepRecord:
+    """Decode a record. Raises an OSError."""
+    return _decode(data, StepRecord)
+
+
 def read_records(log: LogReader, entries: Sequence[Entry]) -> Iterator[StepRecord]:
     """Yield the records of some steps. Blocking. Raises like `LogReader`."""
-    return (_decode(data, StepRecord) for data in log.records(entries))
+    return map(decode_record, log.records(entries))
 
 
 def parse_step(record: StepRecord) -> history_pb2.Step:

@@ -41,7 +41,8 @@ def summarize(
     """
     response, changing = steps_pb2.SummarizeLogResponse(size_bytes=log.size_bytes), []
     for stream in request.streams:
-        summary = _count(entries := entries_in(log, stream))
+        entries = entries_in(log, stream)
+        summary = _count(entries, _unfit_for_recovery(log, stream.id, entries))
         first = (first_unsent or {}).get(stream.id)
         unsent = [it for it in entries if first is not None and it.number >= first]
         if unsent:
@@ -85,16 +86,30 @@ def _join_paths(
     return dict.fromkeys(joined), size_bytes <= _LISTS_BYTES_MAX
 
 
-def _count(entries: Sequence[Entry]) -> steps_pb2.StreamSummary:
+def _unfit_for_recovery(log: LogReader, stream: str, entries: Sequence[Entry]) -> set[int]:
+    """Return the steps that may lack data, and for which no `sync` can have succeeded."""
+    unfit = set()
+    for loss in log.losses:
+        need()
+        for entry in entries:
+            if entry.flags & segment.CHECKPOINT and entry.segment >= loss.before:
+                break
+            if loss.was_unsent(stream, entry):
+                unfit.add(entry.number)
+    return unfit
+
+
+def _count(entries: Sequence[Entry], unfit: set[int]) -> steps_pb2.StreamSummary:
     if not entries:
         return steps_pb2.StreamSummary()
     whole = (it for it in entries if not it.flags & segment.IS_CUT)
     with_files = [it.number for it in whole if it.flags & segment.HAS_FILES]
+    files_step = next((it for it in reversed(with_files) if it not in unfit), None)
     commands = (it for it in entries if it.flags & segment.COMMAND)
     codes = [it.exit_code if it.flags & segment.HAS_EXIT_CODE else None for it in commands]
     return steps_pb2.StreamSummary(
         steps=len(entries), first_step=entries[0].number, last_step=entries[-1].number,
-        files_step=with_files[-1] if with_files else None, steps_with_files=len(with_files),
+        files_step=files_step, steps_with_files=len(with_files),
         commands=len(codes), failed_commands=len(codes) - codes.count(0),
         last_exit_code=codes[-1] if codes else None, update_ms=min(entries[-1].time_ms, AMOUNT_MAX),
         size_bytes=min(sum(it.added_bytes for it in entries), AMOUNT_MAX),

@@ -560,7 +560,7 @@ class StreamSummary(_message.Message):
     last_step: _builtins.int
     """Number of the last step."""
     files_step: _builtins.int
-    """Number of the last step that has files."""
+    """Number of the last step with files from which a recovery can start."""
     steps_with_files: _builtins.int
     """Number of steps that have files."""
     commands: _builtins.int
@@ -832,7 +832,7 @@ class ShareStepResponse(_message.Message):
     is_sent: _builtins.bool
     """From the log's writer: whether its replicas have the step."""
     may_lack_data: _builtins.bool
-    """From the log's writer: whether the log has lost data that the step may need."""
+    """Whether the log has lost data that the step may need."""
     def __init__(
         self,
         *,
