@@ -14,7 +14,7 @@ from tests.chaos.waiting import wait_until
 
 async def test_an_old_leader_neither_makes_nor_removes_replicas() -> None:
     histories = Mock(unprotected=tuple)
-    service = StepService(histories, Mock(), Mock(), Mock(), lambda: 7)
+    service = StepService(histories, Mock(), Mock(), lambda: 7)
     with pytest.raises(WrongStateError):
         await service.UpdateLogs(UpdateLogsRequest(removals=[LogOrder()], term=6), Mock())
     assert not histories.mock_calls
