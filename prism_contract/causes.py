@@ -16,6 +16,8 @@ Error = TypeVar("Error", bound=PrismError)
 REQUESTED: Final = "REQUESTED"
 #: The reason for a failed sandbox, command or call if the node could not fetch image data in time.
 DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
+#: The reason of a restorable sandbox that needs steps of which no replica can be read now.
+HISTORY_UNREACHABLE: Final = "HISTORY_UNREACHABLE"
 #: The reason of a command that has used more than its `cpu_time`.
 CPU_TIME_EXCEEDED: Final = "CPU_TIME_EXCEEDED"
 #: The reason of a command that has reached its timeout because it had to wait for a CPU.
@@ -71,7 +73,7 @@ class Condition:
     @property
     def advice(self) -> str:
         """The cause and the next step, for users; empty if the state needs no explanation."""
-        if self.cause == "HISTORY_UNREACHABLE" and self.retry == REPEAT:
+        if self.cause == HISTORY_UNREACHABLE and self.retry == REPEAT:
             return f"{self.cause}: the sandbox comes back when its history can be read again"
         if self.cause in CLUSTER_FAULTS and self.retry == REPEAT:
             return f"{self.cause}: the sandbox comes back by itself, so try again"

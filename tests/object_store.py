@@ -62,7 +62,9 @@ class ObjectStore:
         from moto.s3.models import s3_backends
 
         keys = s3_backends[DEFAULT_ACCOUNT_ID]["aws"].buckets[self._name].keys
-        return {name: sum(it.size for it in versions) for name, versions in [*dict.items(keys)]}
+        # Unlike a list of items, a list of keys is made without a switch to the server's threads.
+        names = [*dict.keys(keys)]
+        return {name: sum(it.size for it in dict.get(keys, name, ())) for name in names}
 
     def folders(self) -> set[str]:
         return {key.partition("/")[0] for key in self.objects()}

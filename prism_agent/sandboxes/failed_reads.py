@@ -1,6 +1,7 @@
 """Reports failed reads of a sandbox's image in its status and in the results of its commands.
 
 A failed read does not stop a sandbox, because most sandboxes never need the missing data.
+`Histories.read_failed` has the exception.
 """
 
 import contextlib
@@ -29,6 +30,8 @@ class FailedReads:
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
         self.find: FindFailure = lambda _record, _since_s: None
+        #: Called with a sandbox whose read may have failed, and the reason.
+        self.on_failure: Callable[[SandboxHandle, str], None] = lambda _handle, _why: None
 
     def since(self, handle: SandboxHandle, since_s: float) -> str | None:
         """Return why a read has failed after a wall clock time; None if none has."""
@@ -36,6 +39,7 @@ class FailedReads:
             return None
         reason = self.find(handle.record, since_s)
         if reason:
+            self.on_failure(handle, reason)
             self.update(handle)
         return reason and _message(reason)
 
@@ -55,6 +59,8 @@ class FailedReads:
         record = handle.record
         is_running = _has_layers(record) and record.phase is Phase.READY
         reason = self.find(record, None) if is_running else None
+        if reason:
+            self.on_failure(handle, reason)
         # Each report adds an entry to the control plane's log, so a changed reason is not reported.
         if bool(reason) != bool(handle.failed_read):
             handle.failed_read = reason and _message(reason)

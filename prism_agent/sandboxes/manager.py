@@ -150,6 +150,7 @@ class SandboxManager:
         self._leases = Leases(state.handles)
         self._reporter = Reporter(state, reports)
         self.failed_reads = FailedReads(self._reporter.report)
+        self.failed_reads.on_failure = self.histories.read_failed
         self._monitor = SandboxMonitor(state, self._leases, self.histories.crashed)
         self._start_handler = StartHandler(
             state, self._monitor, dependencies, self.failed_reads, metrics, self.histories

@@ -19,6 +19,7 @@ from prism_control.state.commands import (
     Report,
     ReportSandboxes,
 )
+from prism_control.state.history_handlers import HISTORY_UNREACHABLE
 from prism_control.state.loss_handlers import is_meant_to_run, lose_sandbox, reschedule
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
@@ -55,7 +56,11 @@ from prism_control.state.transitions import (
 _TEMPORARY_REASONS: Final = frozenset({LIMITS_NOT_HELD, DATA_UNAVAILABLE})
 NODE_FORGOT: Final = "NODE_FORGOT"
 #: The reasons for which a node ends a sandbox that is then restored, and what the node has done.
-_CRASHES: Final = {"NODE_REBOOTED": "was rebooted", "PROCESS_LOST": "has lost its processes"}
+_CRASHES: Final = {
+    "NODE_REBOOTED": "was rebooted",
+    "PROCESS_LOST": "has lost its processes",
+    HISTORY_UNREACHABLE: "could not get the data of its files",
+}
 #: Maximum length of a message from an agent, so that rows stay small.
 _MESSAGE_LENGTH_MAX: Final = 500
 #: The highest `start_count` that is accepted from a report. Later counts must still fit into

@@ -104,6 +104,30 @@ async def test_a_read_waits_for_a_replica_that_returns(
         lab.switch(node, "deaf").unlink()
 
 
+async def test_a_longer_outage_is_a_recovery_and_no_other_result(tmp_path: Path) -> None:
+    impatient = "from prism_agent.data.logs import source; source._OUTAGE_S = 0"
+    async with start(tmp_path, None, 60, nodes=3, prelude=impatient) as lab:
+        _, _, step, digest = await large_step(lab)
+        holders = lab.holders()
+        with lab.only(node := lab.other(*holders)):
+            branch = await lab.prism.create(snapshot=step)
+            for name in holders:
+                await lab.agents[name].kill()
+            lab.switch(node, "deaf").unlink()
+
+            async def end_the_outage() -> None:
+                await asyncio.to_thread(
+                    wait_for, "it waits", lambda: "waits for its history" in lab.row(branch).message
+                )
+                await lab.agents[holders[0]].start()
+
+            async with asyncio.TaskGroup() as group:
+                group.create_task(end_the_outage())
+                with pytest.raises(SandboxRestoredError):
+                    await branch.exec(f"{_DIGEST} > wrong")
+        assert (await branch.exec(_DIGEST)).stdout == digest
+
+
 async def test_a_sync_waits_for_the_replica_of_a_mounted_step(tmp_path: Path, slack: int) -> None:
     with run_object_store() as bucket:
         async with start(tmp_path, bucket, 60) as lab:

@@ -106,12 +106,18 @@ class Lab(Cluster):
 
 @contextlib.asynccontextmanager
 async def start(
-    directory: Path, store: ObjectStore | None, lease_s: int, *flags: str, nodes: int = 2
+    directory: Path,
+    store: ObjectStore | None,
+    lease_s: int,
+    *flags: str,
+    nodes: int = 2,
+    prelude: str = "",
 ) -> AsyncIterator[Lab]:
     lease, names = _SHORT_LEASE.format(seconds=lease_s), ("one", "two", "three")[:nodes]
     flags += (f"--object-store={store.url}",) if store else ()
     with harness.cluster(directory / "control", 1, prelude=lease) as made:
-        control, prelude = made.leader(), QUICK_RETRIES + _SWITCHES
+        control = made.leader()
+        prelude = QUICK_RETRIES + _SWITCHES + prelude
         async with (
             run_agents(control, directory, *flags, names=names, prelude=prelude) as agents,
             AsyncPrism(control.api, request_timeout=60) as prism,

@@ -106,7 +106,8 @@ class StepSource:
             except (PrismError, OSError) as error:
                 problem = _describe(error)
             if (location := self.location) is not None:  # it may still be good without a leader
-                problem = yield from self._read_any(location, blob, numbers)
+                failure = yield from self._read_any(location, blob, numbers)
+                problem = failure and (problem or failure)
             if problem is None:
                 self._wait_until_s = math.inf
                 return

@@ -8,6 +8,9 @@ from collections.abc import AsyncIterator, Sequence
 from itertools import takewhile
 from typing import Final
 
+from prism.sandbox.v1.sandbox_pb2 import ON_NODE_LOSS_RESTORE
+
+from prism_agent.data.chunks.fetcher import DataUnavailableError
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.source import ImageSource
@@ -27,6 +30,10 @@ from prism_contract.image_names import split_owner
 _POLL_INTERVAL_S: Final = 0.01
 #: How long the files of a machine that has ended may take. Its stop or delete waits for them.
 _BOOTED_S: Final = 300.0
+#: How long steps wait for the data below the disk. After that they are gaps, until it has come.
+_OUTAGE_S: Final = 600.0
+#: Pause between two attempts to get that data.
+_RETRY_S: Final = 1.0
 
 
 class RecordedDisk:
@@ -46,6 +53,8 @@ class RecordedDisk:
         self._path = self._directory / DISK
         #: A `Record.disk_key`, and the result of `below` for that disk.
         self._below: tuple[str, Image, Checkpoint] | None = None
+        #: During an outage: the loop time after which no step waits for its end.
+        self._wait_until_s = math.inf
 
     def below(self, source: SourceDisk, base_layers: Sequence[str]) -> tuple[Image, Checkpoint]:
         """Return the image, and a checkpoint with the disk's layers that the cluster keeps.
@@ -73,8 +82,7 @@ class RecordedDisk:
         state, handle, record = self._state, self._handle, self._handle.record
         key = step.disk_key
         while True:
-            log_id = (record.wanted.stream or Stream()).log
-            await self._layers.load_unless_in_log(record.layers, log_id, record.wanted.project)
+            await self._load_layers()
             if step.layers is not None:
                 yield SourceDisk(self._directory, None, threading.Event(), False, step.layers, key)
                 return
@@ -97,6 +105,25 @@ class RecordedDisk:
                             yield SourceDisk(path, guest, stop, False, record.layers, key)
                     return
             await asyncio.sleep(_POLL_INTERVAL_S)
+
+    async def _load_layers(self) -> None:
+        """Get the data that a checkpoint copies. A restorable sandbox waits through an outage."""
+        record = self._handle.record
+        log_id = (record.wanted.stream or Stream()).log
+        clock = asyncio.get_running_loop().time
+        while True:
+            try:
+                await self._layers.load_unless_in_log(record.layers, log_id, record.wanted.project)
+            except DataUnavailableError:
+                self._wait_until_s = min(self._wait_until_s, clock() + _OUTAGE_S)
+                phase = self._state.reconciler.sandboxes[record.sandbox_id].phase
+                is_restorable = self._handle.spec.on_node_loss == ON_NODE_LOSS_RESTORE
+                if not (is_restorable and phase in UP and clock() < self._wait_until_s):
+                    raise
+            else:
+                self._wait_until_s = math.inf
+                return
+            await asyncio.sleep(_RETRY_S)
 
     @contextlib.asynccontextmanager
     async def _machine(self, guest: Guest | None, stop: threading.Event) -> AsyncIterator[Guest]:

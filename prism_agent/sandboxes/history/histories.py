@@ -5,21 +5,27 @@ import contextlib
 import logging
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from functools import partial
 from typing import Final
 
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.snapshots.layers import SnapshotLayers
+from prism_agent.data.snapshots.snapshot import plain_name
 from prism_agent.data.workers.allowance import WORKER_MEMORY_BYTES
 from prism_agent.linux.node_size import MEMORY_BYTES
+from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.marks import MarkServer
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.history.tracking import Tracking
+from prism_agent.sandboxes.monitor import kill_immediately
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.secret_store import SecretStore
+from prism_contract.causes import HISTORY_UNREACHABLE
 from prism_contract.errors import StepPendingError
+from prism_contract.image_names import parse_step_name
 
 logger = logging.getLogger(__name__)
 
@@ -106,6 +112,19 @@ class Histories:
                 if not await self.state.is_machine(recorder.handle):
                     return
             recorder.give_up_files("the machine has ended before these files were read")
+
+    def read_failed(self, handle: SandboxHandle, why: str) -> None:
+        """End a restorable sandbox that cannot read the step from which it has started.
+
+        Its programs would go on with other results. Its recovery waits for a replica instead.
+        """
+        recorder = self.find(handle.record.sandbox_id)
+        if recorder is None or not recorder.is_restorable or handle.end_reason is not None:
+            return
+        is_running = self.state.reconciler.sandboxes[handle.record.sandbox_id].phase is Phase.READY
+        if is_running and handle.footprint and parse_step_name(plain_name(handle.spec.image)):
+            handle.end_reason = HISTORY_UNREACHABLE, why  # from now on, no exec gets a result
+            self._start(partial(kill_immediately, handle, HISTORY_UNREACHABLE, why))
 
     def unprotected(self) -> list[Recorder]:
         """Return the recorders of the restorable sandboxes whose last step has no files."""

@@ -73,7 +73,7 @@ class Recording:
         handle: Any = Fake(
             record=record, spec=parse_spec(wanted.spec), disk=DiskLock(), running=_RUNNING,
             has_processes=False, footprint=None, execs=Fake(listed=lambda **_: ()),
-            execs_or_none=None, grace=None,
+            execs_or_none=None, grace=None, end_reason=None,
         )  # fmt: skip
         (self._directory(key) / DISK).write_bytes(sandbox.disk)
         if recorder := self.histories.find(key):  # after a restore
