@@ -96,6 +96,8 @@ class Bucket:
                 # Many other servers do not know the newer checksums of AWS.
                 request_checksum_calculation="when_required",
                 response_checksum_validation="when_required",
+                # The signature covers the MD5 of a body. A SHA-256 too would double the CPU time.
+                s3={"payload_signing_enabled": False},
             )
             return session.client("s3", endpoint_url=location.endpoint or None, config=settings)
 
