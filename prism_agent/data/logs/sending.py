@@ -244,10 +244,10 @@ class Sender:
             found = await self._target.sizes()
             for number in (it for it, size in sent.items() if found.get(it, 0) < size):
                 self._send_again(number)
-            await self._own.restore_missing()
             self._listed_s = time.monotonic()
             self._must_list.clear()
             self._changed.notify()
+            await self._own.restore_missing()
 
     async def _check(self) -> None:
         """Read both copies of each file. The target is not trusted to check its own."""
