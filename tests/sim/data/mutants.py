@@ -165,7 +165,17 @@ async def _unreachable_is_empty(original: Any, *arguments: Any) -> Any:
         return steps_pb2.StreamSummary()
 
 
-@history_bug("data: the late steps of a lost node count", 300, summaries, "entries_in")
+def lose_twice(seed: int) -> Result:
+    """Let a lost node return with a late step. Crash the next node before it syncs a step."""
+    steps = [Step(it, waits=True) for it in ("record", "write", "sync", "write")]
+    steps.append(Step("lose", version=3, waits=True))
+    return run_data(seed, [*steps, Step("reboot", version=3, lasts_s=10)])
+
+
+late_bug = collect(DATA_MUTANTS, lose_twice)
+
+
+@late_bug("data: the late steps of a lost node count", 100, summaries, "entries_in")
 def _no_end(original: Any, log: Any, stream: Any) -> Any:
     return log.entries(stream.id)
 
