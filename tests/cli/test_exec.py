@@ -221,7 +221,7 @@ def test_run_removes_its_sandbox_when_the_answer_to_the_create_was_lost(
 ) -> None:
     fake.lost_answers.append(errors.DeadlineError("too late"))
     result = inline("sandbox", "run", "--", "exit", "0")
-    assert (result.returncode, b"gave no answer" in result.stderr) == (125, True)
+    assert (result.returncode, b"too late" in result.stderr) == (125, True)
     assert b"may exist" not in result.stderr
     assert set(fake.sandboxes) == {"sb-web"}
     assert len({one.request_id for one in fake.requests("CreateSandbox")}) == 1

@@ -65,6 +65,7 @@ async def test_a_machine_that_does_not_boot_is_tried_once_for_all_its_steps() ->
     steps = [PendingStep(history_pb2.Step(), "disk", None, None) for _ in range(3)]
     recorder = Mock(_unread=steps, _find_programs=AsyncMock())
     recorder.handle.spec.secrets = ()
+    recorder._open_log().last_entry.return_value = None
     recorder._count_steps_sharing_files.return_value = len(steps)
     recorder._disk.hold.side_effect = WrongStateError("it does not boot")
     assert await Recorder._store(recorder) == steps
