@@ -3,6 +3,7 @@
 # ruff: noqa: SLF001
 
 import json
+import runpy
 from collections import Counter
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock, Mock
@@ -12,6 +13,9 @@ from prism.history.v1 import history_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.snapshots import scan
+from prism_agent.data.views.git_ignore import parse_rules
+from prism_agent.guest.files import certificates
+from prism_agent.runtime.node_files.user_database import find_user
 from prism_agent.sandboxes.history.appender import PendingStep, StepAppender
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.history.marks import parse_claim
@@ -110,3 +114,36 @@ async def test_a_poll_fails_once_after_dropped_events(monkeypatch: pytest.Monkey
     with pytest.raises(QueueFullError):
         await watchers.Watchers.fetch(service, Mock(), {})
     assert await watchers.Watchers.fetch(service, Mock(), {}) == {"events": [{"name": "new"}]}
+
+
+def test_a_user_does_not_lose_the_groups_at_the_end_of_a_large_file(tmp_path: Path) -> None:
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/passwd").write_text("ann:x:7:7::/:\n")
+    (tmp_path / "etc/group").write_text("\n" * (128 << 10) + "late:x:9:ann\n")
+    with trees.opened(tmp_path) as top:
+        with pytest.raises(InvalidArgumentError, match="larger than 128 KiB"):
+            find_user(top, "ann")
+        assert find_user(top, "7:9").gid == 9
+
+
+def test_a_long_rule_of_gitignore_is_not_skipped() -> None:
+    assert not [*parse_rules(b"#" * 2000)]
+    with pytest.raises(OSError, match="too long"):
+        list(parse_rules(b"!" + b"a/" * 1000))
+
+
+async def test_a_skipped_ca_bundle_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    files = MagicMock()
+    files.read().__aiter__.return_value = [bytes(5 << 20)]
+    assert await certificates._read(files, "/bundle") == b""
+    assert "too large" in caplog.text
+
+
+def test_a_long_output_for_smolagents_keeps_both_ends() -> None:
+    # Importing the package would need smolagents.
+    module = runpy.run_path(str(Path(scores.__file__).with_name("smolagents") / "session.py"))
+    sandbox = MagicMock()
+    output = Mock(stream="stderr", data=b"first" + bytes(2 << 20) + b"last")
+    sandbox.start_exec().__iter__.return_value = [output]
+    with pytest.raises(module["SessionEndedError"], match=r"^first\x00+last"):
+        module["PythonSession"](sandbox)._run("")

@@ -12,7 +12,7 @@ from prism_agent.data.views.view import PATH_BYTES_MAX, View
 from prism_agent.data.workers.allowance import need
 from prism_contract.limits import MIB
 
-#: Longer patterns and larger files are skipped. Such an index has about a million files.
+#: A longer pattern is an error; larger files are skipped. Such an index has about a million files.
 _PATTERN_BYTES_MAX, _RULES_BYTES_MAX, _INDEX_BYTES_MAX = 1024, MIB, 128 * MIB
 #: The CPU time for all paths of a view. Hostile rules could otherwise hold a worker for an hour.
 _CPU_S: Final = 30.0
@@ -167,7 +167,10 @@ def parse_rules(text: bytes) -> Iterator[Rule]:
         line = whole.rstrip(b" ")
         line = whole[: len(line) + (len(line) - len(line.rstrip(b"\\"))) % 2]  # an escaped space
         body = line.removeprefix(b"!").removesuffix(b"/")
-        if body and not line.startswith(b"#") and len(line) <= _PATTERN_BYTES_MAX:
+        if body and not line.startswith(b"#"):
+            if len(line) > _PATTERN_BYTES_MAX:
+                problem = "a rule of what git ignores is too long: ask for the ignored files too"
+                raise OSError(errno.E2BIG, problem)
             path = body.removeprefix(b"/") if b"/" in body else b"**/" + body
             yield Rule(re.compile(_translate(path)), line.startswith(b"!"), line.endswith(b"/"))
 

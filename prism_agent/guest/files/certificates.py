@@ -1,6 +1,7 @@
 """Writes the CA bundle of a sandbox: the certificate authorities that its programs trust."""
 
 import asyncio
+import logging
 from pathlib import Path
 from typing import Final
 
@@ -8,6 +9,8 @@ from prism_agent.guest.files.base import Files
 from prism_agent.network.proxy.trust import CERTIFICATES, TRUST_DIRECTORY, trust_files
 from prism_contract.downloads import Mode
 from prism_contract.errors import NotServedError, PrismError
+
+logger = logging.getLogger(__name__)
 
 #: The paths at which Linux distributions store their CA bundle.
 _BUNDLE_PATHS: Final = (
@@ -57,6 +60,8 @@ async def _read(files: Files, path: str) -> bytes:
         async for block in files.read(path):
             content += block
             if len(content) > _BYTES_MAX:
+                # With an error, a sandbox could keep its copies from starting.
+                logger.warning("the CA bundle %r of a sandbox is too large, and is not used", path)
                 return b""
     except NotServedError:
         raise

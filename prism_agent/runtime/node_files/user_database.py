@@ -48,12 +48,15 @@ def find_user(root: int, text: str, field: str = "start.user") -> User:
         field: The request's field with this text, for the error.
 
     Raises:
-        InvalidArgumentError: There is no such user or group, or the user has too many groups.
+        InvalidArgumentError: There is no such user or group, the user has too many groups, or a
+            file is too large.
     """
     if is_root(text):
         return ROOT
     name, separator, group = text.partition(":")
-    user = _find_by_name_or_id(_read_entries(root, "etc/passwd", _PASSWD), name)
+    # A number needs no entry, so a sandbox cannot stop such a grader with a large file.
+    strict_field = "" if _is_id(name) else field
+    user = _find_by_name_or_id(_read_entries(root, "etc/passwd", _PASSWD, strict_field), name)
     if user is not None:
         uid, gid, home = int(user[2]), int(user[3]), user[5] or "/"
         name = user[0]
@@ -62,7 +65,7 @@ def find_user(root: int, text: str, field: str = "start.user") -> User:
         uid, gid, home = int(name), 0, "/"
     else:
         raise _not_found(root, "user", name, "/etc/passwd", field)
-    groups = _read_entries(root, "etc/group", _GROUP)
+    groups = _read_entries(root, "etc/group", _GROUP, strict_field)
     if separator:
         entry = _find_by_name_or_id(groups, group)
         if entry is None and not _is_id(group):
@@ -134,20 +137,23 @@ def _find_by_name_or_id(entries: list[tuple[str, ...]], text: str) -> tuple[str,
     return None
 
 
-def _read_entries(root: int, path: str, pattern: re.Pattern[str]) -> list[tuple[str, ...]]:
+def _read_entries(
+    root: int, path: str, pattern: re.Pattern[str], field: str = ""
+) -> list[tuple[str, ...]]:
     """Return the fields of the valid lines of a passwd or group file."""
-    entries: list[tuple[str, ...]] = pattern.findall(_read(root, path))
+    entries: list[tuple[str, ...]] = pattern.findall(_read(root, path, field))
     return [each for each in entries if _is_id(each[2]) and (len(each) == 4 or _is_id(each[3]))]
 
 
-def _read(root: int, path: str) -> str:
+def _read(root: int, path: str, field: str = "") -> str:
+    """Return the first lines of a file. With the `field` of a request, fail if there are more."""
     content = b""
     try:
         # The agent runs as root and could read /proc, so symlinks into /proc are refused.
         file = open_inside(root, path, os.O_RDONLY | os.O_NONBLOCK, one_mount=True)
         try:
             if stat.S_ISREG(system.fstat(file).st_mode):
-                content = system.read(file, _FILE_BYTES_MAX)
+                content = system.read(file, _FILE_BYTES_MAX + 1)
         finally:
             system.close(file)
     except OSError as error:
@@ -155,4 +161,9 @@ def _read(root: int, path: str) -> str:
         if error.errno == errno.EIO:
             text = f"the node cannot read {path} of the sandbox"
             raise explain_unavailable_data(WrongStateError(text, reason=DATA_UNAVAILABLE)) from None
+    if len(content) > _FILE_BYTES_MAX:
+        if field:
+            text = f"/{path} of the sandbox is larger than {_FILE_BYTES_MAX >> 10} KiB"
+            raise InvalidArgumentError(f"{field}: {text}; use UID:GID", field=field)
+        content = content.rpartition(b"\n")[0]
     return content.decode("utf-8", "replace")

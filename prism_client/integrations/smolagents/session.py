@@ -13,7 +13,9 @@ _PROGRAM: Final = Path(__file__).with_name("program.py")
 _SIGINT: Final = 2
 #: Time that interrupted code has to end. Afterwards the process is killed.
 _GRACE_S: Final = 5.0
-#: Maximum output that is kept for one piece of code. Beyond it, the beginning is dropped.
+#: The beginning of a long output that is kept. smolagents shows less of it, and marks the gap.
+_HEAD_BYTES: Final = 128 << 10
+#: The end of a long output that is kept.
 _OUTPUT_BYTES_MAX: Final = 1 << 20
 #: Maximum size of a result, such as an image. A larger one could fill this program's memory.
 _RESULT_BYTES_MAX: Final = 64 << 20
@@ -89,7 +91,7 @@ class PythonSession:
                 result += output.data
             else:
                 self._output += output.data
-                del self._output[:-_OUTPUT_BYTES_MAX]
+                del self._output[_HEAD_BYTES:-_OUTPUT_BYTES_MAX]
             if len(result) > _RESULT_BYTES_MAX:
                 self._process.kill()
                 raise SessionEndedError(f"The result is larger than {_RESULT_BYTES_MAX >> 20} MiB")

@@ -110,7 +110,9 @@ def test_hostile_passwd_file_has_no_entries(
         if replace is not Path.unlink:
             (etc / name).unlink()
         replace(etc / name)
-    with pytest.raises(InvalidArgumentError, match=r"has no user 'alice'|'alice' is too large"):
+    with pytest.raises(
+        InvalidArgumentError, match=r"has no user 'alice'|'alice' is too large|128 KiB"
+    ):
         find_user(root, "alice")
     assert find_user(root, "root") == ROOT
     assert find_user(root, "5") == User(5, 0, (), "/")
