@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple, TypeAlias
 
 from prism_control.scaling.schedules import scheduled_minimum
+from prism_control.scheduler.logs import LogPlanner
 from prism_control.scheduler.pending import Diagnosis
 from prism_control.scheduler.placement import Uniform
 from prism_control.scheduler.views import NodeView, Shape, shape_of_stopped, view_of_group
@@ -174,6 +175,7 @@ class Fleet:
 
     def stop_empty(self) -> None:
         """Stop the machines that are leaving and empty, that never registered, or that are lost."""
+        logs = LogPlanner(self._machine)
         for row in list(self._instances.values()):
             view = self._views.get(row.name)
             is_leaving = row.state is not InstanceState.WANTED
@@ -190,8 +192,16 @@ class Fleet:
                     InstanceState.STOPPING,
                     "not needed" if is_leaving else "the node does not answer",
                 )
+            elif row.state is InstanceState.LEAVING and self._awaits_check(logs, view):
+                continue  # it may have the only good copy of a log
             elif not self._machine.sandboxes_on(view.row.id):
                 self.set(row, InstanceState.STOPPING, "no sandboxes are left")
+
+    def _awaits_check(self, logs: LogPlanner, view: NodeView) -> bool:
+        """Return whether the other replicas of a leaving node's logs have yet to be read."""
+        if view.row.name in self.changes:  # checks begin when this decision is committed
+            return any(map(logs.can_check, self._machine.histories.logs.held_by(view.row.id)))
+        return logs.count_unchecked(view.row.id) > 0
 
     def _has_only_copies(self, row: InstanceRow) -> bool:
         node = self._machine.node(row.name)

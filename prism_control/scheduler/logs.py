@@ -15,6 +15,7 @@ from prism_control.scheduler.replicas import NodeRoles
 from prism_control.state.logs import OPEN_MS, STORE, LogRow, Phase, rank_for
 from prism_control.state.machine import Machine
 from prism_control.state.model import keeps_files_in_drain
+from prism_control.state.node_groups import InstanceState
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 
 #: A log always gets a second replica, whatever `prismd --copies` is.
@@ -186,8 +187,15 @@ class LogPlanner:
     def unchecked_drains(self, log: LogRow) -> int:
         """Return new `checked_drains` if a drained holder may have the only good copy; else 0."""
         nodes = filter(None, map(self._machine.node, log.holders))
-        drains = sum(it.drain_ms for it in nodes)
+        drains = sum(map(self._drain_ms, nodes))
         return drains if drains != log.checked_drains and self.can_check(log) else 0
+
+    def _drain_ms(self, node: NodeRow) -> int:
+        """Return the time that identifies a node's drain, or else its scale-down; 0 for neither."""
+        instance = self._machine.instance(node.name)
+        if instance is not None and instance.state is InstanceState.LEAVING:
+            return node.drain_ms or instance.change_ms
+        return node.drain_ms
 
     def count_unchecked(self, node_id: str) -> int:
         """Count the logs of a drained node whose other replicas have not been read since."""

@@ -78,7 +78,7 @@ class LogRow(Struct, frozen=True, array_like=True, gc=False):
         expire_ms: When its last archived history expires, or when it was retired.
         origin: For a compacted copy: the id of the first log, which its streams name.
         checked_ms: When the last finished check of its replicas began.
-        checked_drains: Identifies the drains that had begun by then: the sum of their `drain_ms`.
+        checked_drains: Identifies the drains that had begun by then: the sum of their times.
         is_damaged: A replica has damage that could not be repaired, so each holder may have the
             only good copy of some steps. Only a check clears this.
     """

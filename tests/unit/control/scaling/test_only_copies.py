@@ -4,13 +4,16 @@ import dataclasses
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
 from prism_control.api.nodes import NodeServicer
 from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.dispatch.inventory import InventoryTracker
+from prism_control.scheduler.logs import LogPlanner
 from prism_control.state import commands as c
+from prism_control.state.logs import ChangeLog
 from prism_control.state.node_groups import ChangeInstances, InstanceChange, PutNodeGroup
 from prism_control.state.nodes import OBJECT_STORE_LABEL, Inventory
 from prism_control.state.objects import (
@@ -84,6 +87,26 @@ def test_a_node_with_a_volume_takes_sandboxes_until_the_volume_is_removed():
     assert not fleet.driver.machine.node("a").cordoned
     fleet.run(RemoveVolume("data"))
     assert idle(fleet) == []
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_node_stops_only_after_a_check_of_its_logs(is_damaged: bool):
+    fleet = fleet_with()
+    fleet.run(register("n1"))
+    fleet.run(create("s", history_ms=1000))
+    assert fleet.placed(1000)
+    fleet.run(ChangeInstances((InstanceChange("a", "cpu", WANTED),)))
+    fleet.run(register("a", name="a", capacity=SMALL))
+    machine = fleet.driver.machine
+    (log,) = machine.histories.logs.rows.values()
+    log = replace(log, holders=("n1", "a"), joining=())
+    fleet.run(ChangeLog.to(log))
+    assert idle(fleet) == ["a"]
+    assert machine.instance("a").state is LEAVING
+    log = machine.histories.logs.rows[log.id]
+    drains = LogPlanner(machine).unchecked_drains(log)
+    fleet.run(ChangeLog.to(replace(log, checked_drains=drains, is_damaged=is_damaged)))
+    assert idle(fleet) == (["a"] if is_damaged else [])
 
 
 def test_the_cache_of_builds_goes_with_its_node():
