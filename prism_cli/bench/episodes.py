@@ -279,7 +279,7 @@ class Episodes:
         while True:
             try:
                 if recovered_step is not None:
-                    await self._resume(sandbox, done[-1], recovered_step)
+                    await self._resume_any(sandbox, done, recovered_step, synced)
                     recovered_step = None
                 for command in script.commands[len(done) - 1 :]:
                     result = await self._run_command(sandbox, command)
@@ -311,6 +311,23 @@ class Episodes:
         with self._timing(operation, sandbox.id, due_in_s=command.pause_s):
             await asyncio.sleep(command.pause_s)
             return await sandbox.exec(command.text, cwd=_DIRECTORY, check=True)
+
+    async def _resume_any(
+        self, sandbox: AsyncSandbox, done: list[_Done], recovered_step: int, synced: int
+    ) -> None:
+        """Go back to the last command in `done`, or else remove those that were not synced.
+
+        A recovery can use steps that only the old node has, and that node can then be destroyed.
+        """
+        try:
+            await self._resume(sandbox, done[-1], recovered_step)
+        except PrismError as error:
+            is_synced = 0 < done[-1].step <= synced
+            if is_synced or error.reason not in ("SNAPSHOT_NOT_FOUND", "RESTORE_FAILED"):
+                raise
+            done[:] = [each for each in done if each.step <= synced]
+            with self._timing("restore", sandbox.id):
+                await sandbox.restore(done[-1].step or self._task)
 
     async def _resume(self, sandbox: AsyncSandbox, last: _Done, recovered_step: int) -> None:
         """Go back to the last command that is done. The submission checks the small edits."""

@@ -107,7 +107,7 @@ class StepSource:
                 problem = _describe(error)
             if (location := self.location) is not None:  # it may still be good without a leader
                 failure = yield from self._read_any(location, blob, numbers)
-                problem = failure and (problem or failure)
+                problem = failure and "; ".join(filter(None, (failure, problem)))
             if problem is None:
                 self._wait_until_s = math.inf
                 return
