@@ -77,8 +77,8 @@ _CLIENT_CONFIGURATION: Final = """\
 | `PRISM_API` | `api` | control nodes to try in turn: `HOST:PORT[,HOST:PORT…]` |
 | `PRISM_TOKEN` | none | the token; by default the one that `prismctl login` has stored for these addresses, or else that of a control node of this machine |
 | `PRISM_PROJECT` | `project` | the project of all calls; by default that of the token |
-| `PRISM_ON_NODE_LOSS` | `lost` | the option `on_node_loss` in the SDK, MCP and E2B's API, unless a sandbox is tied to a node or has `history=0` |
-| `PRISM_REPEAT_WITH_NETWORK` | none | `1` sets the option `repeat_with_network` there |
+| `PRISM_ON_NODE_LOSS` | none | `restore` or `lost`: the [default](histories.md#turn-it-on) of the option `on_node_loss`; by default that of the project |
+| `PRISM_REPEAT_WITH_NETWORK` | none | `1` sets the option `repeat_with_network` of new sandboxes |
 | `PRISM_HISTORY` | none | the option `history` of new sandboxes, such as `7d`; 0 records nothing; by default that of the project |
 | `PRISM_GATEWAY` | `gateway` | URL of the gateway, for the URLs of ports; `http://localhost:8080` by default. Add `/ports` if it has no wildcard DNS entry |
 | `PRISM_TLS_CA` | `tls-ca` | PEM file with the only certificate authorities to trust; by default the one that the token names |

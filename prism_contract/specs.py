@@ -15,23 +15,24 @@ PUBLIC_PORT_LABEL: Final = "public.prism/"
 _RESETS_MAX: Final = 512
 
 
-def inherit(
-    original: pb.SandboxSpec, changes: pb.SandboxSpec, *, is_near: bool = False
-) -> pb.SandboxSpec:
+def inherit(original: pb.SandboxSpec, changes: pb.SandboxSpec) -> pb.SandboxSpec:
     """Return the spec of a copy. It inherits neither the original's public ports nor its node.
 
     Args:
         original: The spec of the original.
         changes: The overrides. Environment variables, labels, limits, volumes and secrets are
             merged with the original's.
-        is_near: Whether the copy is placed near another sandbox.
     """
     reset(original := copy.copy(original), changes.reset)
     spec = copy.copy(original)
     spec.without_memory = False  # this applied only to the original's snapshot
     spec.node_selector.pop(NODE_LABEL, None)  # a snapshot outlives that node
-    if NODE_LABEL in changes.node_selector or is_near:
-        spec.ClearField("on_node_loss")  # the copy cannot start on another node
+    # Protection is inherited as a default, because the changes may rule it out. Its absence is not
+    # inherited, so that the project's default reaches the copies of an older snapshot.
+    if spec.on_node_loss > pb.ON_NODE_LOSS_LOST:
+        spec.default_on_node_loss = spec.on_node_loss
+    spec.ClearField("on_node_loss")
+    spec.ClearField("unprotected_reason")
     for key in original.labels:
         if key.startswith(PUBLIC_PORT_LABEL):
             del spec.labels[key]

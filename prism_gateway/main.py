@@ -11,8 +11,9 @@ from typing import Any, Final, NoReturn
 
 import click
 import uvloop
+from prism.sandbox.v1.sandbox_pb2 import SandboxSpec
 
-from prism_client.aio.options import history_option, to_seconds
+from prism_client.aio.options import apply_environment, to_seconds
 from prism_client.config import SOCKET_PREFIX, ClientConfig, load_config
 from prism_contract.addresses import parse_address
 from prism_contract.errors import InvalidArgumentError, StartupError
@@ -208,7 +209,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
 
 
 def _parse_history(text: str) -> float | None:
-    history_option()  # a wrong PRISM_HISTORY would fail each create
+    apply_environment(SandboxSpec())  # a wrong variable would fail each create
     if not text:
         return None
     if (seconds := to_seconds("--e2b-history", text)) > TTL_S_MAX:

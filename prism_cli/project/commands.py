@@ -72,6 +72,14 @@ _History = Annotated[
         may_be_zero=True,
     ),
 ]
+_OnNodeLoss = Annotated[
+    Literal["lost", "restore"] | None,
+    typer.Option(
+        "--on-node-loss",
+        help="For new sandboxes without --on-node-loss: with restore, they go on on another node "
+        "if theirs is lost. Those that cannot, such as with a volume, start without protection.",
+    ),
+]
 _Isolation = Annotated[
     Literal["any", "gvisor", "vm"] | None,
     typer.Option(
@@ -101,6 +109,7 @@ def create(
     downloads: _Downloads = "",
     isolation: _Isolation = None,
     history: _History = None,
+    on_node_loss: _OnNodeLoss = None,
 ) -> None:
     """Create a project. Without options, it has no limits."""
     request = project_pb2.CreateProjectRequest(
@@ -113,6 +122,7 @@ def create(
         downloads=downloads,
         isolation=isolation or "",
         history=to_duration(history),
+        on_node_loss=on_node_loss or "",
     )
     project = call(settings, lambda stubs: stubs.projects.CreateProject, request)
     write_change(settings.format, project, project.name)
@@ -124,7 +134,7 @@ def create(
         "prismctl project update evals --sandboxes 200 --volumes 20",
         "prismctl project update default --weight 4",
         "prismctl project update guests --isolation vm",
-        "prismctl project update evals --history 7d",
+        "prismctl project update evals --history 7d --on-node-loss restore",
         "prismctl project update health --regions 'eu-*' --placement nearest",
     ],
 )
@@ -139,10 +149,11 @@ def update(
     downloads: _Downloads = "",
     isolation: _Isolation = None,
     history: _History = None,
+    on_node_loss: _OnNodeLoss = None,
 ) -> None:
     """Change limits of a project. Existing sandboxes are not affected, even above a new limit."""
     quota = make_quota(**given)
-    changes = (quota.ListFields(), weight, regions, placement, downloads, isolation)
+    changes = (quota.ListFields(), weight, regions, placement, downloads, isolation, on_node_loss)
     if not any(changes) and history is None:
         raise nothing_to_change()
     request = project_pb2.UpdateProjectRequest(
@@ -154,6 +165,7 @@ def update(
         downloads=downloads,
         isolation=isolation or "",
         history=to_duration(history),
+        on_node_loss=on_node_loss or "",
     )
     project = call(settings, lambda stubs: stubs.projects.UpdateProject, request)
     write_change(settings.format, project, project.name)

@@ -70,6 +70,8 @@ def info_rows(project: pb.Project) -> list[tuple[str, str]]:
         lines.append(
             ("History", f"kept for {format_duration(retention_s)} after a sandbox is removed")
         )
+    if project.on_node_loss == "restore":
+        lines.append(("On node loss", "restore"))
     if project.isolation:
         lines.append(("Isolation", project.isolation))
     if project.independent_regions:

@@ -169,6 +169,8 @@ def info_rows(
         lines.append(("On node loss", f"reschedule, without its files (epoch {sandbox.epoch})"))
     elif spec.on_node_loss == pb.ON_NODE_LOSS_RESTORE:
         lines.append(("On node loss", f"restore from its history (epoch {sandbox.epoch})"))
+    if spec.unprotected_reason:
+        lines.append(("Not restorable", spec.unprotected_reason))
     if sandbox.HasField("restored_step"):
         lines.append(("Restored", f"it has last gone back to step {sandbox.restored_step}"))
     if retention_s := spec.history.ToNanoseconds() / 1e9:

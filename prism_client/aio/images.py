@@ -309,7 +309,7 @@ def apply_snapshot(
         request: The request to change. Its spec has only the settings that differ from the original
             sandbox, as for `inherit`. This function fills in the rest.
     """
-    request.spec.CopyFrom(inherit(snapshot.spec, request.spec, is_near=bool(request.near)))
+    request.spec.CopyFrom(inherit(snapshot.spec, request.spec))
     request.spec.image = snapshot.spec.image
 
 

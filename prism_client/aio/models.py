@@ -52,6 +52,8 @@ class SandboxInfo:
             restored.
         lost_programs: The programs that were running in the snapshot, step or original from which
             the sandbox has its files, and that it lacks.
+        on_node_loss: "lost", "reschedule" or "restore", after the defaults were applied.
+        unprotected_reason: Why the default "restore" does not apply, such as "it has a volume".
     """
 
     id: str
@@ -74,11 +76,14 @@ class SandboxInfo:
     can_save_memory: bool = False
     restored_step: int | None = None
     lost_programs: list[str] = field(default_factory=list)
+    on_node_loss: str = "lost"
+    unprotected_reason: str | None = None
 
     @classmethod
     def from_proto(cls, sandbox: pb.Sandbox) -> "SandboxInfo":
         """Return the description of a sandbox."""
         limits = sandbox.spec.limits
+        on_node_loss = pb.OnNodeLoss.Name(sandbox.spec.on_node_loss or pb.ON_NODE_LOSS_LOST)
         return cls(
             id=sandbox.id,
             name=sandbox.name,
@@ -102,6 +107,8 @@ class SandboxInfo:
             can_save_memory=sandbox.can_save_memory,
             restored_step=sandbox.restored_step if sandbox.recoveries else None,
             lost_programs=[*sandbox.lost_programs],
+            on_node_loss=on_node_loss.removeprefix("ON_NODE_LOSS_").lower(),
+            unprotected_reason=sandbox.spec.unprotected_reason or None,
         )
 
 

@@ -28,7 +28,7 @@ _Value = TypeVar("_Value")
 #: Long enough for a burst of a thousand sandboxes on a small cluster.
 START_TIMEOUT_S: Final = 120.0
 _ON_NODE_LOSS: Final = {
-    "lost": pb.ON_NODE_LOSS_UNSPECIFIED,
+    "lost": pb.ON_NODE_LOSS_LOST,
     "reschedule": pb.ON_NODE_LOSS_RESCHEDULE,
     "restore": pb.ON_NODE_LOSS_RESTORE,
 }
@@ -155,7 +155,8 @@ class SandboxOptions(StageOptions, total=False):
             any node, without its files; "delete" deletes it. Default: "keep".
         on_node_loss: What happens if the node of the sandbox is lost: "lost" ends the sandbox,
             "reschedule" creates it again on another node, without its files. With "restore" it goes
-            on there, and calls only take longer. Default: PRISM_ON_NODE_LOSS, then "lost".
+            on there, and calls only take longer. Default: PRISM_ON_NODE_LOSS, then the project's
+            setting.
         repeat_with_network: With "restore", an interrupted command runs again even if the sandbox
             can reach other machines. Default: whether PRISM_REPEAT_WITH_NETWORK is 1.
         history: Record a history: each command and each file operation that writes, with the
@@ -206,7 +207,7 @@ _FIELD_OF_OPTION: Final = {option: field for field, option in _OPTION_OF_FIELD.i
 }
 #: In a request, these values look like a missing option. So a copy would inherit the option.
 _DEFAULTS: Final[dict[str, list[object]]] = {
-    "on_node_loss": ["lost"], "on_preemption": ["keep"], "priority": [0, "normal"],
+    "on_preemption": ["keep"], "priority": [0, "normal"],
     "privileged": [False], "start_command": [False], "wake_on_request": [False],
     "allow": [[], ()], "allow_dns": [[], ()], "network": ["none"], "repeat_with_network": [False],
 }  # fmt: skip
@@ -394,10 +395,8 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         downloads=options.get("downloads", ""),
         priority=parse_priority(options.get("priority", 0)),
         on_preemption=_ON_PREEMPTION[options.get("on_preemption", "keep")],
-        on_node_loss=_ON_NODE_LOSS[options.get("on_node_loss") or _default_on_node_loss(options)],
-        repeat_with_network=options.get(
-            "repeat_with_network", os.environ.get("PRISM_REPEAT_WITH_NETWORK") == "1"
-        ),
+        on_node_loss=_ON_NODE_LOSS.get(options.get("on_node_loss", "")),
+        repeat_with_network=options.get("repeat_with_network", False),
         history=history_option(options.get("history")),
         history_output_bytes=_history_output(options.get("history_output")),
         mark_port=check_port(port) if (port := options.get("mark_port")) else 0,
@@ -408,6 +407,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         devices=_check_numbers("devices", options.get("devices", {})),
         start_command=_start_command(options),
     )
+    apply_environment(spec)
     if node := options.get("node"):
         spec.node_selector[NODE_LABEL] = node
     return pb.CreateSandboxRequest(
@@ -448,13 +448,18 @@ def _history_output(size: int | str | None) -> int | None:
     return None if size is None else to_bytes("history_output", size)
 
 
-def _default_on_node_loss(options: SandboxOptions) -> str:
-    """Return PRISM_ON_NODE_LOSS, unless other options rule out a move to another node."""
-    value = os.environ.get("PRISM_ON_NODE_LOSS") or "lost"
-    if value not in _ON_NODE_LOSS:
-        raise InvalidArgumentError(f"PRISM_ON_NODE_LOSS: use one of {', '.join(_ON_NODE_LOSS)}")
-    is_tied = any(options.get(it) for it in ("node", "near", "volumes"))
-    return "lost" if is_tied or options.get("history") in (0, "0") else value
+def apply_environment(spec: pb.SandboxSpec) -> None:
+    """Add the defaults from the environment to a spec. Raises an InvalidArgumentError."""
+    if not spec.HasField("history") and (history := history_option()) is not None:
+        spec.history.CopyFrom(history)
+    if choice := os.environ.get("PRISM_ON_NODE_LOSS"):
+        # Not "reschedule": a program that has not asked for it would silently lose its files.
+        if choice not in ("lost", "restore"):
+            raise InvalidArgumentError(f"PRISM_ON_NODE_LOSS: use lost or restore, not {choice!r}")
+        spec.default_on_node_loss = _ON_NODE_LOSS[choice]
+    is_turned_off = "repeat_with_network" in spec.reset
+    if os.environ.get("PRISM_REPEAT_WITH_NETWORK") == "1" and not is_turned_off:
+        spec.repeat_with_network = True
 
 
 def history_option(retention: float | str | None = None) -> Duration | None:

@@ -110,6 +110,7 @@ def spec_proto(spec: Spec) -> sandbox_pb2.SandboxSpec:
         ttl=duration(spec.ttl_ms),
         runtime=spec.runtime,
         on_node_loss=sandbox_pb2.OnNodeLoss.ValueType(spec.on_node_loss),
+        unprotected_reason=spec.unprotected_reason,
         priority=spec.priority,
         on_preemption=sandbox_pb2.OnPreemption.ValueType(spec.on_preemption),
         node_selector=dict(spec.node_selector),

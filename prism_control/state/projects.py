@@ -105,6 +105,7 @@ class ProjectRow(Struct, frozen=True, array_like=True, gc=False):
         downloads: The default download mode for new sandboxes that have a network.
         isolation: The weakest runtime that its sandboxes may have; empty means any.
         history_ms: The default retention of the history of new sandboxes; 0 means no history.
+        restores: Whether new sandboxes are restored after the loss of their node by default.
     """
 
     name: str
@@ -121,6 +122,7 @@ class ProjectRow(Struct, frozen=True, array_like=True, gc=False):
     downloads: str = ""
     isolation: str = ""
     history_ms: int = 0
+    restores: bool = False
 
 
 class CreateProject(Struct, frozen=True, array_like=True, gc=False, tag=30):
@@ -136,6 +138,7 @@ class CreateProject(Struct, frozen=True, array_like=True, gc=False, tag=30):
     downloads: str = ""
     isolation: str = ""
     history_ms: int = 0
+    restores: bool = False
 
 
 class UpdateProject(Struct, frozen=True, array_like=True, gc=False, tag=31):
@@ -145,8 +148,8 @@ class UpdateProject(Struct, frozen=True, array_like=True, gc=False, tag=31):
         name: Empty: the default project.
         quota: The new limits; a limit that is UNCHANGED keeps its value.
         weight: The new weight, or UNCHANGED.
-        regions, placement, downloads, isolation, history_ms: As in `ProjectRow`; None means
-            unchanged.
+        regions, placement, downloads, isolation, history_ms, restores: As in `ProjectRow`; None
+            means unchanged.
     """
 
     name: str
@@ -157,6 +160,7 @@ class UpdateProject(Struct, frozen=True, array_like=True, gc=False, tag=31):
     downloads: str | None = None
     isolation: str | None = None
     history_ms: int | None = None
+    restores: bool | None = None
 
 
 class DeleteProject(Struct, frozen=True, array_like=True, gc=False, tag=32):

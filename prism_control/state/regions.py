@@ -60,6 +60,7 @@ class SharedProject(Struct, frozen=True, array_like=True, gc=False):
     downloads: str = ""
     isolation: str = ""
     history_ms: int = 0
+    restores: bool = False
 
 
 class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):

@@ -210,6 +210,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
         image_mounts: The images and snapshots that it mounts.
         snapshot_id: The `SavedRow.id` that the first `image_object` must have; empty means any.
         lost_programs: The `SavedRow.programs` of `image_object`, unless they are resumed.
+        unprotected_reason: Why it is not restorable, although that is the default.
     """
 
     image: str
@@ -241,6 +242,7 @@ class Spec(Struct, frozen=True, array_like=True, gc=False, cache_hash=True):
     image_mounts: tuple[ImageMount, ...] = ()
     snapshot_id: str = ""
     lost_programs: tuple[str, ...] = ()
+    unprotected_reason: str = ""
 
     @property
     def reschedules(self) -> bool:

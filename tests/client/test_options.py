@@ -41,7 +41,8 @@ def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path:
         "ready_check": 8000, "ready_timeout": 5,
     }  # fmt: skip
     spec = options.make_request("a", every | {"ttl": 1, "volumes": {"a": "/b"}}).spec
-    assert len(spec.ListFields()) == len(spec.DESCRIPTOR.fields) - 1  # Prism sets `parent`
+    not_options = ("parent", "default_on_node_loss", "unprotected_reason")
+    assert len(spec.ListFields()) == len(spec.DESCRIPTOR.fields) - len(not_options)
     # Its default fits all programs, and nobody has asked for another value.
     spec.limits.open_files_max = 1
     assert len(spec.limits.ListFields()) == len(spec.limits.DESCRIPTOR.fields)
@@ -60,7 +61,7 @@ def test_a_priority_of_a_wrong_type_in_a_file_is_a_usage_error(tmp_path: Path, v
 
 
 _ORIGINAL: Any = {
-    "on_node_loss": "restore", "on_preemption": "delete", "priority": 5, "privileged": True,
+    "on_preemption": "delete", "priority": 5, "privileged": True,
     "start_command": True, "wake_on_request": True, "allow_dns": ["a.b:1"], "ttl": 9, "cpu": 2,
     "env": {"A": "1", "B": "2"}, "secrets": ["A"],
 }  # fmt: skip
@@ -69,7 +70,7 @@ _ORIGINAL: Any = {
 def test_each_inherited_option_can_return_to_its_default() -> None:
     original = options.make_request("host", _ORIGINAL).spec
     defaults: Any = {
-        "on_node_loss": "lost", "on_preemption": "keep", "priority": "normal", "privileged": False,
+        "on_preemption": "keep", "priority": "normal", "privileged": False,
         "start_command": False, "wake_on_request": False, "allow": [],
         "reset": ["ttl", "cpu", "env.A", "secrets"],
     }  # fmt: skip

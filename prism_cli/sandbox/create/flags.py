@@ -488,7 +488,7 @@ FLAGS: Final = (
                 help="What to do if the node is lost: lost waits until the node comes back; "
                 "reschedule starts the sandbox again on another node, without its files; "
                 "with restore it goes on there, and calls only take longer.  "
-                "[default: lost]",
+                "[default: PRISM_ON_NODE_LOSS, or the project's setting]",
             ),
         ],
         in_run=False,

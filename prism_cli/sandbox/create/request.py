@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.create.flags import FLAGS, Flag
 from prism_cli.sandbox.options import make_network
-from prism_client.aio.options import history_option, new_request_id, reset_fields, to_duration
+from prism_client.aio.options import apply_environment, new_request_id, reset_fields, to_duration
 from prism_client.sync.client import Client
 from prism_contract.errors import InvalidArgumentError
 
@@ -50,8 +50,7 @@ def make_request(name: str = "", args: Sequence[str] = (), **given: Any) -> pb.C
                 raise typer.BadParameter("is not UTF-8 text", param_hint=hint) from None
     if (network := make_network(mode or "", allow, allow_dns)) is not None:
         request.spec.network.CopyFrom(network)
-    if not request.spec.HasField("history") and (history := history_option()) is not None:
-        request.spec.history.CopyFrom(history)
+    apply_environment(request.spec)
     if args:
         request.spec.start_command.args.extend(args)
     elif request.spec.HasField("start_command") and not given.get("start_command"):

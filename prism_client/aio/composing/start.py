@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, Final
 
-from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.volume.v1 import volume_pb2
 
@@ -148,7 +147,7 @@ class _Start:
         self.sandboxes: dict[str, AsyncSandbox] = {}
         #: Image of each service that was built.
         self._built: dict[str, str] = {}
-        #: Id of the node that has the project's volumes or built images. Empty if there are none.
+        #: Id of the node that has the project's volumes. Empty if there are none.
         self._node_id = ""
         self._started = {service.name: asyncio.Event() for service in project.services}
         self._healthy = {service.name: asyncio.Event() for service in project.services}
@@ -199,7 +198,7 @@ class _Start:
         return str(volume.node_id)
 
     async def build_images(self) -> None:
-        """Build the images of all services that have a `build` section, on one node."""
+        """Build the images of all services that have a `build` section."""
         for service in self._project.services:
             build = service.build
             if build is None:
@@ -232,12 +231,6 @@ class _Start:
                 options,
             )
             self._built[service.name] = image
-            if not self._node_id:
-                request = image_pb2.GetImageRequest(image=image)
-                stored = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
-                copies = [each for each in stored.copies if not each.is_unreachable]
-                copies.sort(key=lambda each: each.create_time.ToNanoseconds())
-                self._node_id = copies[-1].node_id if copies else ""
 
     async def create(self, service: Service) -> None:
         """Create the sandbox of a service, and copy its files into it."""

@@ -86,6 +86,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             _check_downloads(request.downloads),
             _parse_isolation(request.isolation) or "",
             _parse_history_ms(request) or 0,
+            _parse_restores(request.on_node_loss) or False,
         )
         return await self._change(request, context, command)
 
@@ -100,6 +101,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             _check_downloads(request.downloads) or None,
             _parse_isolation(request.isolation),
             _parse_history_ms(request),
+            _parse_restores(request.on_node_loss),
         )
         return await self._change(request, context, command)
 
@@ -255,6 +257,14 @@ def _parse_history_ms(request: pb.CreateProjectRequest | pb.UpdateProjectRequest
     return validation.parse_duration_ms(request.history, "history", 0, TTL_S_MAX)
 
 
+def _parse_restores(text: str) -> bool | None:
+    if text not in ("", "lost", "restore"):
+        raise InvalidArgumentError(
+            f"on_node_loss: use lost or restore, not {shorten(text)}", field="on_node_loss"
+        )
+    return text == "restore" if text else None
+
+
 def _check_downloads(text: str) -> str:
     parse_downloads(text)
     return text
@@ -286,6 +296,7 @@ def _proto(machine: Machine, row: ProjectRow) -> pb.Project:
         placement=row.placement,
         downloads=row.downloads,
         history=duration(row.history_ms),
+        on_node_loss="restore" if row.restores else "lost",
         isolation=row.isolation,
         create_time=timestamp(row.create_ms) if row.name else None,
         usage=pb.ProjectUsage(**asdict(machine.used_by_project(row.name))),

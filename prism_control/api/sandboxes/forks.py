@@ -92,7 +92,7 @@ class ForkHandler:
         # see where they come from.
         snapshot_name = fork_name(original.name)
         inherited = pb.SandboxSpec() if request.only_disk else spec_proto(original.spec)
-        spec = inherit(inherited, request.spec, is_near=bool(request.near))
+        spec = inherit(inherited, request.spec)
         if not request.spec.HasField("parent"):
             spec.ClearField("parent")  # that of the original
         spec.image = f"{SNAPSHOT}{snapshot_name}"

@@ -112,13 +112,8 @@ def _complete_spec(
         spec = _own_image(spec, image_owner(machine))
     if machine is not None and (spec.downloads or spec.egress is not None):
         spec = _with_downloads(spec, project, machine)
-    if machine is not None and not spec.history_ms:
-        row = machine.project(project)
-        history_ms = 0 if row is None else row.history_ms
-        if spec.on_node_loss is OnNodeLoss.RESTORE:
-            spec = replace(spec, history_ms=history_ms or _RESTORE_HISTORY_MS)
-        elif history_ms and not request.spec.HasField("history"):
-            spec = replace(spec, history_ms=history_ms)
+    if machine is not None:
+        spec = _with_protection(spec, request, project, machine)
     if machine is not None and not spec.runtime and (isolation := machine.isolation(project)):
         # A privileged sandbox needs the strongest isolation anyway.
         spec = replace(spec, runtime=ISOLATIONS[-1] if spec.privileged else isolation)
@@ -138,6 +133,56 @@ def _complete_spec(
     if machine is not None and (request.near or spec.node_selector):
         spec = _with_node(spec, request.near, project, machine)
     return spec
+
+
+def _with_protection(
+    spec: Spec, request: sandbox_pb2.CreateSandboxRequest, project: str, machine: Machine
+) -> Spec:
+    """Return a spec with the defaults of `on_node_loss` and `history` (docs/adr/0253)."""
+    row = machine.project(project)
+    of_project = OnNodeLoss.RESTORE if row is not None and row.restores else OnNodeLoss.LOST
+    default = OnNodeLoss(request.spec.default_on_node_loss or of_project)
+    if default is not OnNodeLoss.LOST and not request.spec.on_node_loss:
+        obstacle = _obstacle_to(default, spec, request, machine)
+        if obstacle is None:
+            spec = replace(spec, on_node_loss=default)
+        elif default is OnNodeLoss.RESTORE:
+            spec = replace(spec, unprotected_reason=obstacle)
+    history_ms = 0 if row is None else row.history_ms
+    if spec.on_node_loss is OnNodeLoss.RESTORE:
+        history_ms = history_ms or _RESTORE_HISTORY_MS
+    if history_ms and not request.spec.HasField("history"):
+        spec = replace(spec, history_ms=history_ms)
+    return spec
+
+
+def _obstacle_to(
+    default: OnNodeLoss, spec: Spec, request: sandbox_pb2.CreateSandboxRequest, machine: Machine
+) -> str | None:
+    """Return why a default that moves sandboxes to other nodes cannot apply to this one."""
+    if spec.volumes:
+        return "it has a volume"
+    if request.near or NODE_LABEL in request.spec.node_selector:
+        return "it is tied to one node"
+    if default is not OnNodeLoss.RESTORE:
+        return None
+    if request.spec.HasField("history") and not spec.history_ms:
+        return "its history is turned off"
+    if spec.runtime and _lacks_step_files(spec.runtime, machine):
+        return "its runtime cannot save the files of steps"
+    return None
+
+
+def _lacks_step_files(runtime: str, machine: Machine) -> bool:
+    """Return whether nodes offer a runtime, but none of them can save the files of its steps."""
+    is_offered = False
+    for node in machine.nodes():
+        for each in node.runtimes:
+            if each.name == runtime and each.ready:
+                if Capability.STEP_FILES in each.capabilities:
+                    return False
+                is_offered = True
+    return is_offered
 
 
 def with_memory_of(spec: Spec, snapshot: snapshot_pb2.Snapshot, machine: Machine) -> Spec:

@@ -146,6 +146,7 @@ def _convert_spec(proto: sandbox_pb2.SandboxSpec) -> Spec:
         )
     for field, enum in (
         ("on_node_loss", sandbox_pb2.OnNodeLoss),
+        ("default_on_node_loss", sandbox_pb2.OnNodeLoss),
         ("on_preemption", sandbox_pb2.OnPreemption),
     ):
         if (value := getattr(proto, field)) not in enum.values():
@@ -206,8 +207,8 @@ def _history_ms(proto: sandbox_pb2.SandboxSpec) -> int:
         and proto.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
     ):
         raise InvalidArgumentError(
-            "spec.history: on_node_loss is restore, which needs a history. A copy inherits "
-            "on_node_loss from its snapshot; set it to lost to have no history",
+            "spec.history: on_node_loss is restore, which needs a history: leave out one of "
+            "the two options",
             field="spec.history",
         )
     return history_ms

@@ -213,6 +213,7 @@ class Project(_message.Message):
     DOWNLOADS_FIELD_NUMBER: _builtins.int
     ISOLATION_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Unique name, up to 63 characters: a-z, 0-9 and "-"."""
     weight: _builtins.int
@@ -233,6 +234,8 @@ class Project(_message.Message):
     """The minimum isolation of the project's sandboxes: the runtime "gvisor" or "vm". A sandbox that
     names no runtime gets this runtime. Empty: any runtime is allowed.
     """
+    on_node_loss: _builtins.str
+    """The default of `SandboxSpec.on_node_loss` for new sandboxes: "lost" or "restore"."""
     @_builtins.property
     def quota(self) -> Global___Quota:
         """Limits for all its sandboxes together."""
@@ -276,10 +279,11 @@ class Project(_message.Message):
         downloads: _builtins.str = ...,
         isolation: _builtins.str = ...,
         history: _duration_pb2.Duration | None = ...,
+        on_node_loss: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "history", b"history", "quota", b"quota", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "downloads", b"downloads", "history", b"history", "independent_regions", b"independent_regions", "isolation", b"isolation", "name", b"name", "placement", b"placement", "quota", b"quota", "regions", b"regions", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "downloads", b"downloads", "history", b"history", "independent_regions", b"independent_regions", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "usage", b"usage", "usage_elsewhere", b"usage_elsewhere", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -300,6 +304,7 @@ class CreateProjectRequest(_message.Message):
     DOWNLOADS_FIELD_NUMBER: _builtins.int
     ISOLATION_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Idempotency key, as in CreateSandboxRequest."""
     name: _builtins.str
@@ -314,6 +319,8 @@ class CreateProjectRequest(_message.Message):
     """As in Project."""
     isolation: _builtins.str
     """As in Project."""
+    on_node_loss: _builtins.str
+    """As in Project. Default: "lost"."""
     @_builtins.property
     def quota(self) -> Global___Quota:
         """Quota of the project."""
@@ -334,10 +341,11 @@ class CreateProjectRequest(_message.Message):
         downloads: _builtins.str = ...,
         isolation: _builtins.str = ...,
         history: _duration_pb2.Duration | None = ...,
+        on_node_loss: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["downloads", b"downloads", "history", b"history", "isolation", b"isolation", "name", b"name", "placement", b"placement", "quota", b"quota", "regions", b"regions", "request_id", b"request_id", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["downloads", b"downloads", "history", b"history", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "request_id", b"request_id", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -433,6 +441,7 @@ class UpdateProjectRequest(_message.Message):
     DOWNLOADS_FIELD_NUMBER: _builtins.int
     ISOLATION_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name of the project."""
     weight: _builtins.int
@@ -447,6 +456,8 @@ class UpdateProjectRequest(_message.Message):
     """The new isolation, as in Project; "any": none. Empty does not change it. The call fails while the project has
     sandboxes that may have a weaker runtime.
     """
+    on_node_loss: _builtins.str
+    """The new default for the loss of a node, as in Project. Empty does not change it."""
     @_builtins.property
     def quota(self) -> Global___Quota:
         """The limits to change."""
@@ -466,10 +477,11 @@ class UpdateProjectRequest(_message.Message):
         downloads: _builtins.str = ...,
         isolation: _builtins.str = ...,
         history: _duration_pb2.Duration | None = ...,
+        on_node_loss: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["downloads", b"downloads", "history", b"history", "isolation", b"isolation", "name", b"name", "placement", b"placement", "quota", b"quota", "regions", b"regions", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["downloads", b"downloads", "history", b"history", "isolation", b"isolation", "name", b"name", "on_node_loss", b"on_node_loss", "placement", b"placement", "quota", b"quota", "regions", b"regions", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -141,7 +141,7 @@ class _OnNodeLoss:
 class _OnNodeLossEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnNodeLoss.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     ON_NODE_LOSS_UNSPECIFIED: _OnNodeLoss.ValueType  # 0
-    """Same as ON_NODE_LOSS_LOST."""
+    """A default applies; see `SandboxSpec.default_on_node_loss`."""
     ON_NODE_LOSS_LOST: _OnNodeLoss.ValueType  # 1
     """The sandbox becomes LOST. It is not started on another node."""
     ON_NODE_LOSS_RESCHEDULE: _OnNodeLoss.ValueType  # 2
@@ -160,7 +160,7 @@ class OnNodeLoss(_OnNodeLoss, metaclass=_OnNodeLossEnumTypeWrapper):
     """What happens to a sandbox when its node is lost."""
 
 ON_NODE_LOSS_UNSPECIFIED: OnNodeLoss.ValueType  # 0
-"""Same as ON_NODE_LOSS_LOST."""
+"""A default applies; see `SandboxSpec.default_on_node_loss`."""
 ON_NODE_LOSS_LOST: OnNodeLoss.ValueType  # 1
 """The sandbox becomes LOST. It is not started on another node."""
 ON_NODE_LOSS_RESCHEDULE: OnNodeLoss.ValueType  # 2
@@ -1102,6 +1102,8 @@ class SandboxSpec(_message.Message):
     IDLE_TIMEOUT_FIELD_NUMBER: _builtins.int
     RUNTIME_FIELD_NUMBER: _builtins.int
     ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
+    DEFAULT_ON_NODE_LOSS_FIELD_NUMBER: _builtins.int
+    UNPROTECTED_REASON_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     NODE_SELECTOR_FIELD_NUMBER: _builtins.int
     NETWORK_FIELD_NUMBER: _builtins.int
@@ -1132,7 +1134,13 @@ class SandboxSpec(_message.Message):
     that has all capabilities that the sandbox needs. A runtime named here is never replaced.
     """
     on_node_loss: Global___OnNodeLoss.ValueType
-    """What happens when the sandbox's node is lost."""
+    """What happens when the sandbox's node is lost. The create fails if other fields rule it out."""
+    default_on_node_loss: Global___OnNodeLoss.ValueType
+    """Applies if `on_node_loss` is not set. If neither is set, the project's default applies. A
+    sandbox whose other fields rule a default out starts without it. This field is not stored.
+    """
+    unprotected_reason: _builtins.str
+    """Why the default ON_NODE_LOSS_RESTORE does not apply, such as "it has a volume". Prism sets it."""
     priority: _builtins.int
     """Scheduling priority, −1000 to 1000. Sandboxes with a higher priority are placed first, and
     preempt others if the cluster is full. By convention: 100 for interactive work, 0 for normal
@@ -1266,6 +1274,8 @@ class SandboxSpec(_message.Message):
         idle_timeout: _duration_pb2.Duration | None = ...,
         runtime: _builtins.str = ...,
         on_node_loss: Global___OnNodeLoss.ValueType = ...,
+        default_on_node_loss: Global___OnNodeLoss.ValueType = ...,
+        unprotected_reason: _builtins.str = ...,
         priority: _builtins.int = ...,
         node_selector: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         network: Global___Network | None = ...,
@@ -1287,7 +1297,7 @@ class SandboxSpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "parent", b"parent", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "repeat_with_network", b"repeat_with_network", "reset", b"reset", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "default_on_node_loss", b"default_on_node_loss", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mark_port", b"mark_port", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "repeat_with_network", b"repeat_with_network", "reset", b"reset", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "unprotected_reason", b"unprotected_reason", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history_output_bytes: _TypeAlias = _typing.Literal["history_output_bytes"]  # noqa: Y015
     _WhichOneofArgType__history_output_bytes: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes"]  # noqa: Y015

@@ -162,10 +162,6 @@ async def test_options_are_kept_or_refused_at_once(size: int, counts: tuple[int,
     assert not faults, "\n".join(faults)
 
 
-def test_a_copy_inherits_nothing_that_contradicts_its_own_node() -> None:
+def test_a_copy_does_not_inherit_the_node_of_its_original() -> None:
     pinned = pb.SandboxSpec(node_selector={"prism/node": "a", "disk": "ssd"})
-    movable, plain = pb.SandboxSpec(on_node_loss=pb.ON_NODE_LOSS_RESCHEDULE), pb.SandboxSpec()
-    assert inherit(pinned, plain).node_selector == {"disk": "ssd"}
-    assert inherit(movable, plain) == movable
-    assert inherit(movable, pinned) == pinned
-    assert inherit(movable, plain, is_near=True) == plain
+    assert inherit(pinned, pb.SandboxSpec()).node_selector == {"disk": "ssd"}

@@ -56,6 +56,7 @@ def volumes(*texts: str) -> Spec:
         (Spec(parent={"sandbox_id": "sb-" + "0" * 20, "step": -1}), "spec.parent.step"),
         (Spec(priority=-1001), "spec.priority"),
         (Spec(on_node_loss=9), "spec.on_node_loss"),  # type: ignore[arg-type]
+        (Spec(default_on_node_loss=9), "spec.default_on_node_loss"),  # type: ignore[arg-type]
         (limit(cpu_millicores=-1), "spec.limits.cpu_millicores"),
         (limit(memory_bytes=2**63 - 1), "spec.limits.memory_bytes"),
         (limit(disk_bytes=limits.DISK_BYTES_MIN - 1), "spec.limits.disk_bytes"),
@@ -168,7 +169,8 @@ def test_every_field_of_a_spec_is_stored() -> None:
         mark_port=7000,
         repeat_with_network=True,
     )  # fmt: skip
-    assert len(given.ListFields()) == len(Spec.DESCRIPTOR.fields) - 1  # all but `reset`
+    not_stored = ("reset", "default_on_node_loss", "unprotected_reason")
+    assert len(given.ListFields()) == len(Spec.DESCRIPTOR.fields) - len(not_stored)
     assert spec_proto(parse(given)) == given
 
 
