@@ -159,6 +159,7 @@ _NODE: Final = CommandGroup(
             "cordon": Entry("Place no new sandboxes on a node", "node.commands"),
             "uncordon": Entry("Place new sandboxes on a node again", "node.commands"),
             "drain": Entry("Move the sandboxes away from a node", "node.commands"),
+            "crash": Entry("Rehearse the loss of a node", "node.commands"),
             "rm": Entry("Remove a node, and lock it out", "node.commands"),
         }
     },

@@ -190,7 +190,8 @@ class AgentParts:
         listen = Address(server.address.host, settings.direct_port)
         direct = DirectPorts(listen, grants, sandboxes.access.open_forward)
         clients = DirectService(grants, sandboxes.access, direct.port, settings.audit)
-        self._add_services(server, local, NodeService(resources, health), clients, volumes, moves)
+        service = NodeService(resources, health, sandboxes.crash)
+        self._add_services(server, local, service, clients, volumes, moves)
 
         await self._adopt_sandboxes(local)
         background = [vitals.run, *self._background_tasks(local, node, direct, volumes.network)]

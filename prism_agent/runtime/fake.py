@@ -109,6 +109,9 @@ class FakeGuest:
     async def kill_programs(self) -> None:
         """Do nothing."""
 
+    def abort(self) -> None:
+        """Do nothing."""
+
     async def wait(self) -> None:
         """Wait forever."""
         await asyncio.Event().wait()

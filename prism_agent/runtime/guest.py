@@ -64,6 +64,9 @@ class Guest(DiskUser, Protocol):
         Raises OSError with EOPNOTSUPP if the runtime cannot do that.
         """
 
+    def abort(self) -> None:
+        """Kill the guest's first process without waiting. `Runtime.kill` must follow."""
+
     async def wait(self) -> None:
         """Wait until the guest has ended."""
 

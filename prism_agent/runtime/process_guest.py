@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -171,6 +172,11 @@ class ProcessGuest:
     async def kill_programs(self) -> None:
         """Fail: by default, the node cannot distinguish the programs from the sandbox's kernel."""
         raise OSError(errno.EOPNOTSUPP, "the node does not see the programs of this sandbox")
+
+    def abort(self) -> None:
+        """Send SIGKILL to its first process."""
+        with contextlib.suppress(ProcessLookupError):
+            self._process.send_signal(signal.SIGKILL)
 
     async def wait(self) -> None:
         """Wait until its first process has ended."""

@@ -56,7 +56,7 @@ from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.memory_guard import MemoryGuard
-from prism_agent.sandboxes.monitor import SandboxMonitor, kill_immediately
+from prism_agent.sandboxes.monitor import SandboxMonitor, crash_node, kill_immediately
 from prism_agent.sandboxes.mounts import MountedImages
 from prism_agent.sandboxes.pause import PauseHandler
 from prism_agent.sandboxes.pull import PullHandler
@@ -351,6 +351,10 @@ class SandboxManager:
                     )
                     await kill_immediately(handle, error.reason, error.message)
             await asyncio.sleep(_STARTS_POLL_INTERVAL_S if remaining else 0)
+
+    def crash(self, silence_s: float) -> None:
+        """Kill all sandboxes without saving, and block the event loop for this time."""
+        crash_node(self._state, silence_s)
 
     def image_uses(self) -> set[tuple[str, str]]:
         """Return the digest and the reference of each image that a sandbox has or mounts."""

@@ -1,7 +1,9 @@
 """Detects when a sandbox ends by itself, and reconnects to supervisors."""
 
 import asyncio
+import contextlib
 import logging
+import time
 from collections.abc import Awaitable, Callable
 
 from prism_agent import limits
@@ -151,3 +153,25 @@ async def kill_immediately(handle: SandboxHandle, reason: str, message: str) -> 
         await asyncio.to_thread(footprint.kill)
     except OSError as error:
         log_warning("cannot stop a sandbox yet", handle.record, error)
+
+
+def crash_node(state: AgentState, silence_s: float) -> None:
+    """Kill all sandboxes, and stand still like a machine that has vanished (docs/adr/0253).
+
+    This blocks the event loop on purpose: no call, heartbeat or step leaves the node meanwhile.
+    Afterwards, `SandboxMonitor` cleans up.
+    """
+    logger.warning("crashing, as an operator has requested", extra={"silence_s": silence_s})
+    end_s = time.monotonic() + silence_s
+    message = "an operator has crashed its node"
+    for sandbox_id, handle in state.handles.items():
+        if handle.running is not None and state.runs_programs(sandbox_id):
+            handle.end_reason = ("PROCESS_LOST", message)
+            handle.execs.begin_stop(message)
+            handle.running.guest.abort()
+    # Frozen sandboxes and the other processes of a runtime need this slower way.
+    for _, footprint in state.footprints():
+        if time.monotonic() < end_s:
+            with contextlib.suppress(OSError):
+                footprint.kill()
+    time.sleep(max(0.0, end_s - time.monotonic()))

@@ -19,6 +19,7 @@ from prism_cli.node.draining import (
     sandboxes_on,
     sandboxes_to_delete,
     wait_until_empty,
+    wait_until_lost,
     wait_until_started,
 )
 from prism_cli.node.views import (
@@ -227,6 +228,44 @@ def drain(
     write_change(settings.format, drained, drained.name)
     if wait and (drained.only_copies or drained.staying):
         raise typer.Exit(1)
+
+
+@command(
+    "crash",
+    examples=["prismctl node crash agent-1", "prismctl node crash agent-1 --downtime 5m --yes"],
+)
+def crash(
+    settings: Settings,
+    node: Node,
+    downtime: Annotated[
+        float | None,
+        time_option("--downtime", "How long the node stays LOST, from 5s to 1h.  [default: 15s]"),
+    ] = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Do not ask for a confirmation.")
+    ] = False,
+) -> None:
+    """Rehearse the loss of a node, to see what it does to your run.
+
+    The node kills the sandboxes of all projects without saving anything, and answers nobody. The
+    command returns when the node is LOST, usually after 18 s. Sandboxes with `--on-node-loss
+    restore` go on on other nodes. The node comes back by itself, with its disk.
+    """
+    with Client(settings.client_config()) as client:
+        if not yes:
+            if not sys.stdin.isatty():
+                raise typer.BadParameter(
+                    "this needs a confirmation, but standard input is not a terminal; add --yes"
+                )
+            get = node_pb2.GetNodeRequest(node=node)
+            found = client.call(lambda stubs: stubs.nodes.GetNode, get)
+            question = f"Crash {found.name}, and kill all its sandboxes ({found.sandboxes})?"
+            typer.confirm(question, abort=True, err=True)
+            node = found.name
+        request = node_pb2.CrashNodeRequest(node=node, downtime=to_duration(downtime))
+        response = client.call(lambda stubs: stubs.nodes.CrashNode, request)
+        lost = wait_until_lost(client, node, Deadline(response.silence.ToNanoseconds() / 1e9))
+    write_change(settings.format, lost, lost.name)
 
 
 @command("rm", examples=["prismctl node rm agent-1", "prismctl node rm agent-1 --force"])

@@ -1,4 +1,4 @@
-"""Helpers of `prismctl node drain`."""
+"""Helpers of `prismctl node drain` and `crash`."""
 
 import time
 from collections.abc import Sequence
@@ -81,6 +81,23 @@ def only_copy_of(names: Sequence[str]) -> str:
 def being_copied(count: int) -> str:
     """Return `moving` of a node as a part of a sentence."""
     return f"{'1 item is' if count == 1 else f'{count} items are'} moving to other nodes"
+
+
+def wait_until_lost(client: Client, node: str, silence: Deadline) -> node_pb2.Node:
+    """Wait until a node that has crashed is LOST. Return the node.
+
+    Raises:
+        CliError: Its silence has ended first, for example because a new leader has counted anew.
+    """
+    request = node_pb2.GetNodeRequest(node=node)
+    with spinner(f"waiting until the cluster has lost {node}"):
+        while True:
+            found = client.call(lambda stubs: stubs.nodes.GetNode, request)
+            if found.state == node_pb2.NODE_STATE_LOST:
+                return found
+            if not silence.left_s:
+                raise CliError(f"{node} has crashed, but is back before its loss: raise --downtime")
+            time.sleep(_POLL_INTERVAL_S)
 
 
 def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_pb2.Node:

@@ -9,7 +9,7 @@ import grpc.aio
 from google.protobuf import empty_pb2
 from prism.node.v1 import node_pb2, node_pb2_grpc
 
-from prism_contract.errors import NodeUnreachableError
+from prism_contract.errors import InvalidArgumentError, NodeUnreachableError, WrongStateError
 from prism_contract.rpc.status import from_peer_error
 from prism_control.batching.rates import WatchRates
 from prism_control.calls import validation
@@ -23,7 +23,8 @@ from prism_control.calls.context import (
 )
 from prism_control.calls.forward import Context, time_left_s
 from prism_control.data.histories.protection import lag_of_node
-from prism_control.encoding.rows import node_proto
+from prism_control.encoding.rows import duration, node_proto
+from prism_control.scheduler.liveness import LivenessConfig
 from prism_control.scheduler.logs import LogPlanner
 from prism_control.scheduler.replicas import count_moving
 from prism_control.state import commands
@@ -44,6 +45,12 @@ _EVENTS_PER_READ_MAX: Final = 500
 _COMPARE_INTERVAL_S: Final = 1.0
 #: Longest deadline of a drain: more than planned maintenance of a machine takes.
 _DRAIN_S_MAX: Final = 7 * 24 * 3600.0
+#: A crashed node stays away for this time after its loss, so that recoveries cannot rely on it.
+_DOWNTIME_S_DEFAULT: Final = 15.0
+#: A busy leader declares the loss a little late.
+_DOWNTIME_S_MIN: Final = 5.0
+#: No call can end the silence early, so a typing error must not take a node away for days.
+_DOWNTIME_S_MAX: Final = 3600.0
 
 
 class NodeServicer(node_pb2_grpc.NodeServiceServicer):
@@ -112,9 +119,18 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
     ) -> Response:
         """Return the answer of a node's agent to a request that only names the node."""
         row = find_node(await latest_machine(self._api, context), request.node)
+        return await self._call_agent(row, type(request)(), choose, context)
+
+    async def _call_agent(
+        self,
+        row: NodeRow,
+        request: object,
+        choose: Callable[[Any], Callable[..., Awaitable[Response]]],
+        context: Context,
+    ) -> Response:
         call = choose(node_pb2_grpc.NodeServiceStub(self._api.channel_to(row)))
         try:
-            return await call(type(request)(), timeout=min(time_left_s(context), AGENT_TIMEOUT_S))
+            return await call(request, timeout=min(time_left_s(context), AGENT_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
             remote = from_peer_error(error, f"prism-agent on node {row.name}")
             raise NodeUnreachableError(remote.message, retry_after_s=1.0) from None
@@ -195,6 +211,28 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         """Cordon a node, and move or stop its sandboxes until the deadline."""
         deadline_ms = validation.parse_duration_ms(request.deadline, "deadline", 0, _DRAIN_S_MAX)
         return await self._change(request, context, commands.DrainNode(request.node, deadline_ms))
+
+    async def CrashNode(
+        self, request: node_pb2.CrashNodeRequest, context: Context
+    ) -> node_pb2.CrashNodeResponse:
+        """Let a node crash. The leader is not told, and must notice the silence by itself."""
+        validation.check_reference(request.node, "node")
+        given = request.downtime if request.HasField("downtime") else None
+        downtime_ms = validation.parse_duration_ms(
+            given, "downtime", _DOWNTIME_S_DEFAULT, _DOWNTIME_S_MAX
+        )
+        if downtime_ms < 1000 * _DOWNTIME_S_MIN:
+            text = f"downtime: must be at least {_DOWNTIME_S_MIN:g} s"
+            raise InvalidArgumentError(text, field="downtime")
+        row = find_node(await latest_machine(self._api, context), request.node)
+        if request.node not in (row.id, row.name):
+            raise InvalidArgumentError(f"node: give the whole name, {row.name}", field="node")
+        if row.state is not NodeState.READY:
+            raise WrongStateError(f"node {row.name} is {row.state.name} already")
+        silence = duration(LivenessConfig().loss_ms(row.lease_ms) + downtime_ms)
+        order = node_pb2.CrashNodeRequest(downtime=silence)
+        await self._call_agent(row, order, lambda stub: stub.CrashNode, context)
+        return node_pb2.CrashNodeResponse(silence=silence)
 
     async def _change(self, request: Any, context: Context, command: Command) -> node_pb2.Node:
         """Let the leader commit a command for the node of a request, and return the node."""

@@ -70,6 +70,10 @@ class LivenessConfig:
         """Return the lease duration for a heartbeat interval."""
         return max(self.lease_heartbeats * heartbeat_ms, self.lease_ms_min)
 
+    def loss_ms(self, lease_ms: int) -> int:
+        """Return the silence after which a node with this lease is LOST."""
+        return lease_ms + lease_ms // 10 + self.margin_ms
+
 
 class _WatchedNode:
     """A node that is not LOST."""
@@ -216,7 +220,7 @@ class Liveness:
         if row.id in self._registering:
             return None
         suspect_ms = self.config.suspect_heartbeats * row.heartbeat_ms
-        if silence_ms >= row.lease_ms + row.lease_ms // 10 + self.config.margin_ms:
+        if silence_ms >= self.config.loss_ms(row.lease_ms):
             return LoseNode
         if row.state is NodeState.READY:
             return SuspectNode if silence_ms >= suspect_ms else None

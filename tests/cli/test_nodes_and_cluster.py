@@ -86,6 +86,18 @@ def test_drain_waits_until_a_machine_that_has_moved_runs_again(
     assert all(each.all_projects for each in fake.requests("ListSandboxes"))
 
 
+def test_a_crash_needs_a_confirmation_and_fails_unless_the_node_is_lost(
+    inline: Run, fake: FakePrism, node: node_pb2.Node
+) -> None:
+    fake.answers["CrashNode"] = node_pb2.CrashNodeResponse()
+    assert b"add --yes" in inline("node", "crash", "agent-1").stderr
+    assert not fake.requests("CrashNode")
+    assert b"back before its loss" in inline("node", "crash", "agent-1", "--yes").stderr
+    node.state = node_pb2.NODE_STATE_LOST
+    assert inline("node", "crash", "agent-1", "--yes", "--downtime", "1m").returncode == 0
+    assert fake.requests("CrashNode")[-1].downtime.seconds == 60
+
+
 def test_doctor_checks_the_ports_of_the_port_base(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PRISM_PORT_BASE", "15000")
     ports = {int(check.name.removeprefix("port ")) for check in port_checks()}

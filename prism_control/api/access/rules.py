@@ -137,6 +137,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "CordonNode": _OPERATOR,
         "UncordonNode": _OPERATOR,
         "DrainNode": _OPERATOR,
+        "CrashNode": _OPERATOR,
         "DeleteNode": _OPERATOR,
     },
     "prism.region.v1.RegionService": {

@@ -3,8 +3,8 @@
 isort:skip_file
 The API for nodes, the machines that run sandboxes.
 
-The control plane serves all methods on port 8008. `prism-agent` serves only GetResources and
-GetHealth, for its own node, on port 7117; there `node` can be empty.
+The control plane serves all methods on port 8008. `prism-agent` serves only GetResources,
+GetHealth and CrashNode, for its own node, on port 7117; there `node` can be empty.
 """
 
 from collections import abc as _abc
@@ -80,6 +80,60 @@ HEALTH_STATUS_WARNING: HealthStatus.ValueType  # 2
 HEALTH_STATUS_CRITICAL: HealthStatus.ValueType  # 3
 """The component does not work."""
 Global___HealthStatus: _TypeAlias = HealthStatus  # noqa: Y015
+
+@_typing.final
+class CrashNodeRequest(_message.Message):
+    """Request for CrashNode."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    DOWNTIME_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    """Id or exact name of the node."""
+    @_builtins.property
+    def downtime(self) -> _duration_pb2.Duration:
+        """How long the node stays silent after it is due to be LOST: 5 s to one hour. Default: 15 s.
+        `prism-agent` gets the whole time of its silence here.
+        """
+
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        downtime: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["downtime", b"downtime"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["downtime", b"downtime", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CrashNodeRequest: _TypeAlias = CrashNodeRequest  # noqa: Y015
+
+@_typing.final
+class CrashNodeResponse(_message.Message):
+    """Response for CrashNode."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SILENCE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def silence(self) -> _duration_pb2.Duration:
+        """Time from now until the node returns."""
+
+    def __init__(
+        self,
+        *,
+        silence: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["silence", b"silence"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["silence", b"silence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CrashNodeResponse: _TypeAlias = CrashNodeResponse  # noqa: Y015
 
 @_typing.final
 class DeleteNodeRequest(_message.Message):

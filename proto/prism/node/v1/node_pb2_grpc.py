@@ -57,6 +57,11 @@ class NodeServiceStub(object):
                 request_serializer=prism_dot_node_dot_v1_dot_node__pb2.DrainNodeRequest.SerializeToString,
                 response_deserializer=prism_dot_node_dot_v1_dot_node__pb2.Node.FromString,
                 _registered_method=True)
+        self.CrashNode = channel.unary_unary(
+                '/prism.node.v1.NodeService/CrashNode',
+                request_serializer=prism_dot_node_dot_v1_dot_node__pb2.CrashNodeRequest.SerializeToString,
+                response_deserializer=prism_dot_node_dot_v1_dot_node__pb2.CrashNodeResponse.FromString,
+                _registered_method=True)
         self.DeleteNode = channel.unary_unary(
                 '/prism.node.v1.NodeService/DeleteNode',
                 request_serializer=prism_dot_node_dot_v1_dot_node__pb2.DeleteNodeRequest.SerializeToString,
@@ -127,6 +132,14 @@ class NodeServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CrashNode(self, request, context):
+        """Rehearses the loss of a READY node. The node kills its sandboxes without saving anything, and
+        answers nobody until it is LOST. Then it returns with its disk. The call does not wait for that.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DeleteNode(self, request, context):
         """Removes a node. Its sandboxes become LOST. From now on, the certificates for its name and the
         join token that it used are refused. Unless `force` is set, fails with FAILED_PRECONDITION if
@@ -178,6 +191,11 @@ def add_NodeServiceServicer_to_server(servicer, server):
                     servicer.DrainNode,
                     request_deserializer=prism_dot_node_dot_v1_dot_node__pb2.DrainNodeRequest.FromString,
                     response_serializer=prism_dot_node_dot_v1_dot_node__pb2.Node.SerializeToString,
+            ),
+            'CrashNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.CrashNode,
+                    request_deserializer=prism_dot_node_dot_v1_dot_node__pb2.CrashNodeRequest.FromString,
+                    response_serializer=prism_dot_node_dot_v1_dot_node__pb2.CrashNodeResponse.SerializeToString,
             ),
             'DeleteNode': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteNode,
@@ -402,6 +420,33 @@ class NodeService(object):
             '/prism.node.v1.NodeService/DrainNode',
             prism_dot_node_dot_v1_dot_node__pb2.DrainNodeRequest.SerializeToString,
             prism_dot_node_dot_v1_dot_node__pb2.Node.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CrashNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.node.v1.NodeService/CrashNode',
+            prism_dot_node_dot_v1_dot_node__pb2.CrashNodeRequest.SerializeToString,
+            prism_dot_node_dot_v1_dot_node__pb2.CrashNodeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -3,8 +3,8 @@
 isort:skip_file
 The API for nodes, the machines that run sandboxes.
 
-The control plane serves all methods on port 8008. `prism-agent` serves only GetResources and
-GetHealth, for its own node, on port 7117; there `node` can be empty.
+The control plane serves all methods on port 8008. `prism-agent` serves only GetResources,
+GetHealth and CrashNode, for its own node, on port 7117; there `node` can be empty.
 """
 
 from collections import abc as _abc
@@ -59,6 +59,10 @@ class NodeServiceStub:
     when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
     other nodes with their files; `staying` lists those that cannot move.
     """
+    CrashNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.CrashNodeRequest, _node_pb2.CrashNodeResponse]
+    """Rehearses the loss of a READY node. The node kills its sandboxes without saving anything, and
+    answers nobody until it is LOST. Then it returns with its disk. The call does not wait for that.
+    """
     DeleteNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.DeleteNodeRequest, _empty_pb2.Empty]
     """Removes a node. Its sandboxes become LOST. From now on, the certificates for its name and the
     join token that it used are refused. Unless `force` is set, fails with FAILED_PRECONDITION if
@@ -90,6 +94,10 @@ class NodeServiceAsyncStub(NodeServiceStub):
     """Cordons a node, and moves or deletes its sandboxes. Returns immediately; the drain is complete
     when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
     other nodes with their files; `staying` lists those that cannot move.
+    """
+    CrashNode: _aio.UnaryUnaryMultiCallable[_node_pb2.CrashNodeRequest, _node_pb2.CrashNodeResponse]  # type: ignore[assignment]
+    """Rehearses the loss of a READY node. The node kills its sandboxes without saving anything, and
+    answers nobody until it is LOST. Then it returns with its disk. The call does not wait for that.
     """
     DeleteNode: _aio.UnaryUnaryMultiCallable[_node_pb2.DeleteNodeRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Removes a node. Its sandboxes become LOST. From now on, the certificates for its name and the
@@ -167,6 +175,16 @@ class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
         """Cordons a node, and moves or deletes its sandboxes. Returns immediately; the drain is complete
         when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
         other nodes with their files; `staying` lists those that cannot move.
+        """
+
+    @_abc_1.abstractmethod
+    def CrashNode(
+        self,
+        request: _node_pb2.CrashNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.CrashNodeResponse, _abc.Awaitable[_node_pb2.CrashNodeResponse]]:
+        """Rehearses the loss of a READY node. The node kills its sandboxes without saving anything, and
+        answers nobody until it is LOST. Then it returns with its disk. The call does not wait for that.
         """
 
     @_abc_1.abstractmethod

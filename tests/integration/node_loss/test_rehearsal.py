@@ -1,0 +1,60 @@
+"""The switch of a project protects a run without options from a rehearsed crash."""
+
+import asyncio
+from pathlib import Path
+
+import psutil
+import pytest
+from prism.node.v1 import node_pb2
+
+from prism_client import PrismError
+from tests import needs
+from tests.integration.harness import until
+from tests.integration.node_loss.lab import run_lab
+from tests.integration.test_catalogue import pytestmark  # noqa: F401
+
+
+def _runs(marker: str) -> bool:
+    return any(marker in (it.info["cmdline"] or ()) for it in psutil.process_iter(["cmdline"]))
+
+
+async def test_a_run_outlives_a_rehearsed_crash(tmp_path: Path, slack: int) -> None:
+    async with run_lab(tmp_path, slack) as lab:
+        prism = lab.prism
+        await lab.call("UpdateProject", name="default", on_node_loss="restore")
+        hidden = await prism.create()
+        await hidden.exec("echo 42 > answer")
+        tied = await prism.create(node="one")
+        assert (await tied.info()).unprotected_reason == "it is tied to one node"
+        paused = await prism.create(node="one")
+        await paused.exec("true")
+        if needs.cgroups.is_met:
+            await paused.pause()
+        doomed = lab.begin(
+            tied.exec(["sh", "-c", "echo 1 > kept; sh -c 'sleep 600; :' $0-runs", tied.id])
+        )
+        marker = f"{tied.id}-runs"
+        await until(lambda: asyncio.to_thread(_runs, marker))
+
+        async def has_state(state: int) -> bool:
+            return bool((await lab.call("GetNode", node="one")).state == state)
+
+        await lab.call("UncordonNode", node="two")
+        assert lab.control.reason("CrashNode", node="on") == "INVALID_ARGUMENT"
+        await lab.call("CrashNode", node="one", downtime={"seconds": 8 * slack})
+        await until(lambda: has_state(node_pb2.NODE_STATE_LOST))
+        assert not _runs(marker)
+        assert (await hidden.exec("cat answer")).stdout == "42\n"
+        assert (await hidden.info()).node == "two"
+        with pytest.raises(PrismError) as lost:
+            await doomed
+        assert lost.value.origin == "cluster"
+
+        async def have_stopped() -> bool:
+            found = [await tied.info(), await paused.info()]
+            return all((it.state, it.reason) == ("STOPPED", "PROCESS_LOST") for it in found)
+
+        await until(have_stopped)
+        assert await has_state(node_pb2.NODE_STATE_READY)
+        await tied.start()
+        assert (await tied.exec("cat kept")).stdout == "1\n"
