@@ -9,6 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.streams.archives import Run
 from prism_client.errors import ClientError
+from prism_contract.origins import BY_SANDBOX
 from prism_contract.rpc.status import RemoteError
 from prism_formats.archive import links
 
@@ -25,7 +26,13 @@ def resolve_local(path: str | os.PathLike[str]) -> str:
     try:
         return links.resolve(path)
     except OSError as error:
-        raise ClientError(f"{path}: {error.strerror}") from None
+        metadata = BY_SANDBOX if isinstance(error, PermissionError) else None
+        raise ClientError(f"{path}: {error.strerror}", metadata=metadata) from None
+
+
+def _mismatch(message: str) -> ClientError:
+    """Return the error for a copy that would work if the sandbox had another type of file."""
+    return ClientError(message, metadata=BY_SANDBOX)
 
 
 def with_slashes(path: str) -> str:
@@ -74,9 +81,9 @@ class LocalDestination:
         if self._is_directory:
             return
         if is_directory and os.path.exists(self._path) and not os.path.isdir(self._path):
-            raise ClientError(f"{self._path} is a file, but the source is a directory")
+            raise _mismatch(f"{self._path} is a file, but the source is a directory")
         if not is_directory and self._path.endswith(("/", "/.")):
-            raise ClientError(f"{self._path}: no such directory")
+            raise _mismatch(f"{self._path}: no such directory")
 
 
 class SandboxPaths:
@@ -89,7 +96,7 @@ class SandboxPaths:
 
     def find(self, path: str) -> pb.FileInfo | None:
         """Return the file at a path, or None. If the path is a link, return the link's target."""
-        for _ in range(_LINKS_MAX):
+        for followed in range(_LINKS_MAX):
             try:
                 request = pb.StatFileRequest(sandbox=self._sandbox, path=path)
                 info: pb.FileInfo = self._run(
@@ -102,6 +109,8 @@ class SandboxPaths:
             except RemoteError as error:
                 if error.reason == "FILE_NOT_FOUND":
                     return None
+                if followed and error.reason == "INVALID_ARGUMENT":
+                    error.metadata |= BY_SANDBOX
                 raise
             if info.type != pb.FILE_TYPE_SYMLINK:
                 # Return the requested path, not the server's normalized one: only the kernel in the
@@ -109,7 +118,7 @@ class SandboxPaths:
                 info.path = path
                 return info
             path = posixpath.join(posixpath.dirname(path.rstrip("/")), info.link_target)
-        raise ClientError(f"{self._sandbox}:{path}: too many links")
+        raise _mismatch(f"{self._sandbox}:{path}: too many links")
 
     def destination(self, path: str, name: str, *, is_directory: bool) -> tuple[str, str]:
         """Return the directory that a copy goes into, and the name of the copy in it.
@@ -124,9 +133,9 @@ class SandboxPaths:
         if info is not None and info.type == pb.FILE_TYPE_DIRECTORY:
             return info.path, name
         if info is not None and is_directory:
-            raise ClientError(f"{self._sandbox}:{path} is a file, but the source is a directory")
+            raise _mismatch(f"{self._sandbox}:{path} is a file, but the source is a directory")
         if info is None and not is_directory and path.endswith(("/", "/.")):
-            raise ClientError(f"{self._sandbox}:{path}: no such directory")
+            raise _mismatch(f"{self._sandbox}:{path}: no such directory")
         target = path if info is None else info.path
         parent, new_name = posixpath.split(target.removesuffix("/.").rstrip("/"))
         return parent or ".", new_name

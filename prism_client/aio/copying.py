@@ -33,12 +33,14 @@ from prism_client.aio.streams.archives import (
 )
 from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError
-from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_contract.limits import CHUNK_BYTES_MAX, GIB, KIB, MIB
+from prism_contract.origins import BY_SANDBOX
 from prism_contract.rpc.status import RemoteError
 from prism_formats.archive import local
 from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.parts import Part
 from prism_formats.archive.problems import Problem
+from prism_formats.archive.reader import ArchiveError
 
 #: Called with the number of bytes copied since the last call, and the total if it is known. The
 #: number is negative if the connection broke and the copy starts again.
@@ -50,6 +52,18 @@ _PROBLEMS_MAX: Final = 1000
 #: Maximum number of concurrent `run_copy` calls. Each one holds some open files; further copies
 #: wait.
 _COPIES_MAX: Final = 32
+#: Default limit for a file that is read into memory. A trainer reads many at the same time.
+READ_LIMIT_BYTES: Final = 64 * MIB
+#: Default limit for what one call writes to the disk of this machine.
+DOWNLOAD_LIMIT_BYTES: Final = GIB
+#: An entry of a download counts as at least this size, so that the limit also protects inodes.
+_ENTRY_BYTES_MIN: Final = 4 * KIB
+
+
+def check_size(subject: str, size: int, limit: int | None, reason: str = "FILE_TOO_LARGE") -> None:
+    """Raise `ClientError` if data from a sandbox exceeds the limit of its caller."""
+    if limit is not None and size > limit:
+        raise ClientError(f"{subject} is larger than {limit} bytes", reason=reason)
 
 
 @dataclass(slots=True)
@@ -264,7 +278,13 @@ class Copier:
         )
 
     def download(
-        self, sandbox: str, path: str, destination: str, *, is_snapshot: bool = False
+        self,
+        sandbox: str,
+        path: str,
+        destination: str,
+        *,
+        is_snapshot: bool = False,
+        limit: int | None = None,
     ) -> CopyResult:
         """Copy a file or a directory from a sandbox to this machine.
 
@@ -274,6 +294,7 @@ class Copier:
                 copied.
             destination: Path on this machine. If it is a directory, the copy goes into it.
             is_snapshot: Whether `sandbox` is the name of a snapshot instead.
+            limit: The largest total size to accept, in bytes.
         """
         if self._keep_owners and (sys.platform != "linux" or os.geteuid() != 0):
             raise ClientError(
@@ -288,7 +309,7 @@ class Copier:
                 name=request.name,
                 with_privileges=self._keep_owners,
             )
-        receive = partial(self._receive, request, f"{sandbox}:{path}", target)
+        receive = partial(self._receive, request, f"{sandbox}:{path}", target, limit)
         try:
             return retry(self._connection.timeout_s, receive)
         except RemoteError as error:
@@ -383,10 +404,19 @@ class Copier:
         request: ReadRequest,
         source: str,
         target: "LocalDestination",
+        limit: int | None,
     ) -> CopyResult:
         """Write an archive from a sandbox, which may be hostile, into a directory."""
         result = CopyResult()
         total: int | None = None
+        size = 0
+
+        def count(entry: Entry) -> None:
+            nonlocal size
+            # Holes count: some file systems fill them, and callers read the files afterwards.
+            size += max(entry.size, _ENTRY_BYTES_MIN)
+            size += sum(len(name) + len(value) for name, value in entry.attributes.items())
+            check_size(source, size, limit)
 
         def begin(entry: Entry) -> None:
             nonlocal total
@@ -399,6 +429,7 @@ class Copier:
                 target.directory, os.fsencode(target.name), begin, keep_owners=self._keep_owners
             ) as unpacker:
                 unpacker.marks_links = True
+                unpacker.on_entry = count
                 for part in self._receive_parts(request):
                     result.add_problems(source, part.problems)
                     if part.is_damaged:
@@ -407,9 +438,14 @@ class Copier:
                     self._on_progress(unpacker.data_bytes - written, total)
                     written = unpacker.data_bytes
                 if not unpacker.is_complete:
-                    raise ClientError("the node ended the archive too early")
+                    raise ClientError(
+                        "the node ended the archive too early", reason="TRANSFER_FAILED"
+                    )
         except OSError as error:
             raise ClientError(f"{target.directory}: {error.strerror}") from None
+        except ArchiveError as error:  # such as a file with too many extended attributes
+            error.metadata |= BY_SANDBOX
+            raise
         except BaseException:
             self._on_progress(-written, total)
             raise

@@ -8,6 +8,7 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, complete
+from prism_client.aio.copying import check_size
 from prism_client.aio.options import encode_text
 from prism_client.aio.results import Output, Result, Usage
 from prism_client.aio.streams.execs import ExecStream
@@ -52,7 +53,7 @@ class AsyncExec(HintsMixin):
         #: Whether the caller knows that the command has ended together with its sandbox.
         self._is_lost = False
         #: The beginning of a line whose end has not arrived.
-        self._line = b""
+        self._line = bytearray()
         #: Several tasks can wait for the command, such as a reader and the end of a `with` block.
         self._receiving = asyncio.Lock()
         #: Number of iterations and waits in progress.
@@ -81,24 +82,31 @@ class AsyncExec(HintsMixin):
     async def lines(self) -> AsyncIterator[str]:
         """Yield the output line by line, without line endings.
 
+        Raises:
+            ClientError: A line has more than 64 MiB; the reason is LINE_TOO_LONG.
+
         Example:
             async for line in server.lines():
                 if "listening" in line:
                     break
         """
         with self._reading():
+            searched = 0
             while True:
-                line, newline, rest = self._line.partition(b"\n")
-                if newline:
-                    self._line = rest
+                if (end := self._line.find(b"\n", searched)) >= 0:
+                    line = self._line[:end]
+                    del self._line[: end + 1]
+                    searched = 0
                     yield line.removesuffix(b"\r").decode(errors="replace")
                     continue
+                searched = len(self._line)
+                check_size("a line of the output", searched, OUTPUT_LIMIT_BYTES, "LINE_TOO_LONG")
                 output = await self._receive()
                 if output is not None:
                     self._line += output.data
                     continue
-                if line:
-                    self._line = b""
+                if line := self._line:
+                    self._line = bytearray()
                     yield line.decode(errors="replace")
                 return
 

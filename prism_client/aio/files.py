@@ -8,7 +8,14 @@ from typing import Any
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection, send_known_recoveries
-from prism_client.aio.copying import CopyError, CopyResult, run_copy
+from prism_client.aio.copying import (
+    DOWNLOAD_LIMIT_BYTES,
+    READ_LIMIT_BYTES,
+    CopyError,
+    CopyResult,
+    check_size,
+    run_copy,
+)
 from prism_client.aio.file_watch import AsyncFileWatch, FileEventStream
 from prism_client.aio.links import Attempts, Stubs
 from prism_client.aio.models import FileInfo
@@ -42,25 +49,25 @@ class AsyncFiles(HintsMixin):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._sandbox}>"
 
-    async def read(self, path: str) -> str:
-        """Return the contents of a text file in UTF-8.
+    async def read(self, path: str, *, limit: int | None = READ_LIMIT_BYTES) -> str:
+        """Return the contents of a text file in UTF-8. `limit` is as for `read_bytes`.
 
         Raises:
             ClientError: The file is not text; the reason is FILE_NOT_TEXT. Use `read_bytes`.
         """
         try:
-            return (await self.read_bytes(path)).decode()
+            return (await self.read_bytes(path, limit=limit)).decode()
         except UnicodeDecodeError as error:
             raise ClientError(
                 f"{path} is not text in UTF-8 ({error}): use read_bytes", reason="FILE_NOT_TEXT"
             ) from None
 
-    async def read_bytes(self, path: str, *, limit: int | None = None) -> bytes:
+    async def read_bytes(self, path: str, *, limit: int | None = READ_LIMIT_BYTES) -> bytes:
         """Return the contents of a file.
 
         Args:
             path: Path of the file.
-            limit: The largest size to accept, in bytes.
+            limit: The largest size to accept, in bytes. Default: 64 MiB. None: any size.
 
         Raises:
             ClientError: The file is larger than `limit`; the reason is FILE_TOO_LARGE.
@@ -83,10 +90,7 @@ class AsyncFiles(HintsMixin):
                 ):
                     parts.append(response.data)
                     size += len(response.data)
-                    if limit is not None and size > limit:
-                        raise ClientError(
-                            f"{request.path} is larger than {limit} bytes", reason="FILE_TOO_LARGE"
-                        )
+                    check_size(request.path, size, limit)
                 return b"".join(parts)
             except PrismError as error:
                 await reconnection.wait(error)
@@ -253,7 +257,12 @@ class AsyncFiles(HintsMixin):
         return _checked(result) if check else result
 
     async def download(
-        self, path: str, destination: str | os.PathLike[str], *, check: bool = True
+        self,
+        path: str,
+        destination: str | os.PathLike[str],
+        *,
+        check: bool = True,
+        limit: int | None = DOWNLOAD_LIMIT_BYTES,
     ) -> CopyResult:
         """Copy a file or a directory of the sandbox to this machine.
 
@@ -263,6 +272,8 @@ class AsyncFiles(HintsMixin):
             path: Path in the sandbox. If it ends with `/.`, only the directory's contents are
                 copied.
             destination: Path on this machine. If it is a directory, the copy goes into it.
+            limit: The largest total size to accept, in bytes. Holes count, and each file counts as
+                at least 4 KiB. Default: 1 GiB. None: any size.
             check: Raise an error if some files could not be copied. The other files are copied in
                 any case.
 
@@ -273,11 +284,13 @@ class AsyncFiles(HintsMixin):
         Raises:
             NotFoundError: There is nothing to copy.
             CopyError: Some files could not be copied; `error.result` lists them.
+            ClientError: The files exceed `limit`; the reason is FILE_TOO_LARGE. Those that were
+                copied until then stay.
         """
         with send_known_recoveries(self._known_recoveries()):
             result = await run_copy(
                 self._connection,
-                lambda it: it.download(self._sandbox, path, os.fspath(destination)),
+                lambda it: it.download(self._sandbox, path, os.fspath(destination), limit=limit),
             )
         return _checked(result) if check else result
 

@@ -7,6 +7,7 @@ target's address, so neither a sandbox nor a node can choose another one.
 import asyncio
 import contextlib
 import logging
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -26,11 +27,18 @@ logger = logging.getLogger(__name__)
 
 #: An honest node announces fewer connections at a time.
 _CONNECTIONS_MAX: Final = 256
+#: Limit for the connections of all forwards, whose buffers take memory.
+_TOTAL_MAX: Final = 8192
+#: Half of the total is only for forwards with fewer connections than this.
+_FEW_CONNECTIONS: Final = 4
 #: How long a port may be in use at the start. The node may not know yet that a forward has ended.
 _IN_USE_S: Final = 2.0
 _POLL_S: Final = 0.05
 #: The reasons with which a node that runs commands refuses to listen.
 _REFUSED: Final = ("PORT_IN_USE", "QUEUE_FULL", "UNIMPLEMENTED")
+
+#: The connections of all forwards. The event loops of a process share its descriptors.
+_all_tasks: Final[set[asyncio.Task[None]]] = set()
 
 
 class ReverseForwarder:
@@ -59,7 +67,7 @@ class ReverseForwarder:
         self._recoveries = -1
         self._error: PrismError | None = None
         self._has_listened = asyncio.Event()
-        self._room = asyncio.Semaphore(_CONNECTIONS_MAX)
+        self._has_warned = False
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> "ReverseForwarder":
@@ -130,9 +138,25 @@ class ReverseForwarder:
                     self._recoveries, self._error = response.recoveries, None
                     self._has_listened.set()
                     continue
-                await self._room.acquire()
+                await self._wait_for_room()
                 self._tasks.add(task := group.create_task(self._forward(response.connection)))
                 task.add_done_callback(self._tasks.discard)
+                _all_tasks.add(task)
+                task.add_done_callback(_all_tasks.discard)
+
+    async def _wait_for_room(self) -> None:
+        """Wait until this forward may have one more connection. Its first one never waits."""
+        while own := len(self._tasks):
+            total = _total_limit() if own < _FEW_CONNECTIONS else _total_limit() // 2
+            if own < _CONNECTIONS_MAX and len(_all_tasks) < total:
+                return
+            if not self._has_warned:
+                self._has_warned = True
+                self._on_error(
+                    f"{self._sandbox.name}:{self._request.port}: new connections wait, because "
+                    f"{len(_all_tasks)} are open in this process; a higher `ulimit -n` allows more"
+                )
+            await asyncio.wait(self._tasks, timeout=_POLL_S, return_when=asyncio.FIRST_COMPLETED)
 
     async def _forward(self, accepted: str) -> None:
         name = f"{self._sandbox.name}:{self._request.port}"
@@ -148,8 +172,17 @@ class ReverseForwarder:
                 self._on_error(f"{name}: {error.message or error.reason}")
         except (OSError, UnicodeError) as error:
             self._on_error(f"{name}: cannot connect to {self._target}: {error}")
-        finally:
-            self._room.release()
+
+
+def _total_limit() -> int:
+    """Return how many connections all forwards of this process may have."""
+    if sys.platform != "win32":
+        import resource
+
+        if (files := resource.getrlimit(resource.RLIMIT_NOFILE)[0]) != resource.RLIM_INFINITY:
+            # A connection takes two descriptors if its server is in this process too.
+            return min(files // 3, _TOTAL_MAX)
+    return _TOTAL_MAX
 
 
 def _is_final(error: PrismError) -> bool:

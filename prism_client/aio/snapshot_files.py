@@ -11,7 +11,14 @@ from prism.snapshot.v1 import files_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection, send_known_recoveries
 from prism_client.aio.copy_paths import resolve_local
-from prism_client.aio.copying import CopyError, CopyResult, run_copy
+from prism_client.aio.copying import (
+    DOWNLOAD_LIMIT_BYTES,
+    READ_LIMIT_BYTES,
+    CopyError,
+    CopyResult,
+    check_size,
+    run_copy,
+)
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.links import Stubs
 from prism_client.aio.models import FileInfo
@@ -127,8 +134,7 @@ async def _join(
     async with aclosing(read(data.clear)) as responses:
         async for response in responses:
             data.extend(response.data)
-            if limit is not None and len(data) > limit:
-                raise ClientError(f"{subject} is larger than {limit} bytes", reason=reason)
+            check_size(subject, len(data), limit, reason)
     return bytes(data)
 
 
@@ -227,6 +233,7 @@ class AsyncDiff:
         *,
         format: Format = "tar",
         with_ignored: bool = False,
+        limit: int | None = DOWNLOAD_LIMIT_BYTES,
     ) -> None:
         """Write the changes to a file on this machine. After an error, the file is incomplete.
 
@@ -237,14 +244,23 @@ class AsyncDiff:
                 returns it. "text-patch": binary files are compared line by line too, which the
                 program `patch` needs.
             with_ignored: As for `patch`. An archive always has these files.
+            limit: As for `patch`. Default: 1 GiB.
         """
         request = self._read_request(path, format, with_ignored)
+        size = 0
+
+        def rewind() -> None:
+            nonlocal size
+            size = file.truncate(file.seek(0))
+
         try:
             file = await asyncio.to_thread(open, resolve_local(destination), "wb")
             with file, send_known_recoveries(self._known_recoveries()):
-                reset = (lambda: file.truncate(file.seek(0))) if file.seekable() else None
+                reset = rewind if file.seekable() else None
                 async with aclosing(read_changes(self._connection, request, reset)) as responses:
                     async for response in responses:
+                        size += len(response.data)
+                        check_size("the diff", size, limit, "DIFF_TOO_LARGE")
                         await asyncio.to_thread(file.write, response.data)
         except OSError as error:
             raise ClientError(f"{destination}: {error.strerror}") from None
@@ -277,25 +293,25 @@ class AsyncSnapshotFiles:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._name}>"
 
-    async def read(self, path: str) -> str:
-        """Return the contents of a text file in UTF-8.
+    async def read(self, path: str, *, limit: int | None = READ_LIMIT_BYTES) -> str:
+        """Return the contents of a text file in UTF-8. `limit` is as for `read_bytes`.
 
         Raises:
             ClientError: The file is not text; the reason is FILE_NOT_TEXT. Use `read_bytes`.
         """
         try:
-            return (await self.read_bytes(path)).decode()
+            return (await self.read_bytes(path, limit=limit)).decode()
         except UnicodeDecodeError as error:
             raise ClientError(
                 f"{path} is not text in UTF-8 ({error}): use read_bytes", reason="FILE_NOT_TEXT"
             ) from None
 
-    async def read_bytes(self, path: str, *, limit: int | None = None) -> bytes:
+    async def read_bytes(self, path: str, *, limit: int | None = READ_LIMIT_BYTES) -> bytes:
         """Return the contents of a file.
 
         Args:
             path: Path of the file.
-            limit: The largest size to accept, in bytes.
+            limit: The largest size to accept, in bytes. Default: 64 MiB. None: any size.
 
         Raises:
             ClientError: The file is larger than `limit`; the reason is FILE_TOO_LARGE.
@@ -327,14 +343,20 @@ class AsyncSnapshotFiles:
         return True
 
     async def download(
-        self, path: str, destination: str | os.PathLike[str], *, check: bool = True
+        self,
+        path: str,
+        destination: str | os.PathLike[str],
+        *,
+        check: bool = True,
+        limit: int | None = DOWNLOAD_LIMIT_BYTES,
     ) -> CopyResult:
         """Copy a file or a directory to this machine, as `Files.download` does for a sandbox."""
         name, target = self._name, os.fspath(destination)
         # This call waits until a node has fetched the snapshot. The copy would not wait.
         await self.stat("/")
         result = await run_copy(
-            self._connection, lambda it: it.download(name, path, target, is_snapshot=True)
+            self._connection,
+            lambda it: it.download(name, path, target, is_snapshot=True, limit=limit),
         )
         if check and result.failed:
             raise CopyError(result)

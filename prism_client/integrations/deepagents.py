@@ -11,7 +11,6 @@ Example:
         print(answer["messages"][-1].text)
 """
 
-import sys
 from typing import Final
 
 from deepagents.backends.protocol import (
@@ -22,6 +21,7 @@ from deepagents.backends.protocol import (
 from deepagents.backends.sandbox import BaseSandbox
 
 from prism_client import ExecTimeoutError, Result, Sandbox
+from prism_client.aio.copying import READ_LIMIT_BYTES
 from prism_client.aio.options import to_seconds
 from prism_client.integrations.results import memory_note, with_usage
 from prism_client.shells import bash_or_sh
@@ -176,16 +176,23 @@ class PrismSandbox(BaseSandbox):
         """
         if not path.startswith("/") or "\0" in path:
             return None, "invalid_path"
-        result = await self._async.exec(
-            ["cat", path] if data is None else ["sh", "-c", _WRITE, "sh", path],
-            input=data,
-            user=self._user,
-            env={"LC_ALL": "C"},
-            output_limit=sys.maxsize,
-            # A read is not a helper command: it must fail if the sandbox was restored to earlier
-            # files.
-            listed_argv=["read" if data is None else "write", path],
-        )
+        read = ["head", "-c", str(READ_LIMIT_BYTES + 1), path]
+        try:
+            result = await self._async.exec(
+                read if data is None else ["sh", "-c", _WRITE, "sh", path],
+                input=data,
+                user=self._user,
+                env={"LC_ALL": "C"},
+                timeout=self._command_timeout or None,  # a pipe would block forever
+                output_limit=READ_LIMIT_BYTES + 1,
+                # A read is not a helper command: it must fail if the sandbox was restored to
+                # earlier files.
+                listed_argv=["read" if data is None else "write", path],
+            )
+        except ExecTimeoutError as error:
+            return None, error.message
+        if len(result.stdout_bytes) > READ_LIMIT_BYTES:
+            return None, f"the file is larger than {READ_LIMIT_BYTES} bytes"
         if result.exit_code == 0:
             return result.stdout_bytes, None
         message = result.stderr.strip()

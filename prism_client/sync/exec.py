@@ -51,6 +51,9 @@ class Exec(HintsMixin):
     def lines(self) -> Iterator[str]:
         """Yield the output line by line, without line endings.
 
+        Raises:
+            ClientError: A line has more than 64 MiB; the reason is LINE_TOO_LONG.
+
         Example:
             for line in server.lines():
                 if "listening" in line:

@@ -78,6 +78,7 @@ class ArchiveWriter(ABC):
         failures: The number of all problems, without warnings.
         marks_links: Whether to mark symbolic links as untrusted (see `links`). Set it when an
             archive from a sandbox is unpacked on the user's machine.
+        on_entry: Called with each entry before it is written. An exception ends the copy.
     """
 
     def __init__(self, name: bytes, on_first: Callable[[Entry], None]) -> None:
@@ -87,6 +88,7 @@ class ArchiveWriter(ABC):
         self._problem_bytes = 0
         self.failures = 0
         self.marks_links = False
+        self.on_entry: Callable[[Entry], None] = lambda _entry: None
         self._name = name
         #: The first component of all paths in the archive, which `name` replaces. It is empty if
         #: there is none, as in an archive of the contents of a directory.
@@ -131,6 +133,7 @@ class ArchiveWriter(ABC):
         if self._on_first is not None:
             self._on_first(entry)
             self._on_first = None
+        self.on_entry(entry)
         names: list[bytes] = []
         try:
             names = self._place(entry.path)

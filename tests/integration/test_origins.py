@@ -6,7 +6,7 @@ import os
 import random
 import runpy
 import subprocess
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
 from typing import Any
 
@@ -146,6 +146,107 @@ async def test_later_calls_work_or_blame_the_sandbox(prism: AsyncPrism, damage: 
             except PrismError as error:
                 errors.append(error)
         assert [(it.reason, it.message) for it in errors if it.origin != "sandbox"] == []
+
+
+#: Each of these leaves something odd at the path `out`.
+_ODD_PATHS = (
+    "ln -s $(printf %0300d 0) out",
+    "ln -s $(printf 'a/%.0s' $(seq 2047)) out",
+    r"ln -s $'\xff' out",
+    "ln -s out out",
+    "ln -s none/.. out",
+    "ln -s none/$(printf %0300d 0) out",
+    "ln -s /tmp/. out",
+    "ln -s source out",
+    "ln -s /proc/self/mem out",
+    "ln -s /dev/zero out",
+    "mkfifo out",
+    "touch out",
+    "mkdir out",
+    "true",
+)
+
+
+async def find_wrong_origins(*calls: Awaitable[object]) -> list[str]:
+    wrong = []
+    for number, call in enumerate(calls):
+        try:
+            await call
+        except PrismError as error:
+            if error.origin != "sandbox":
+                wrong.append(f"call {number}: {error.reason}: {error.message[-70:]}")
+    return wrong
+
+
+async def test_odd_paths_are_never_the_fault_of_the_caller(
+    prism: AsyncPrism, tmp_path: Path
+) -> None:
+    (directory := tmp_path / "directory").mkdir()
+    (file := directory / "file").touch()
+    wrong = []
+    async with prism.create() as sandbox:
+        files = sandbox.files
+        for number, script in enumerate(_ODD_PATHS):
+            await sandbox.exec(f"rm -rf out source; mkdir source; {script}", bash=True, check=True)
+            found = await find_wrong_origins(
+                files.read("out"),
+                files.list("out"),
+                files.stat("out/a"),
+                files.download("out", file),
+                files.download("out", f"{tmp_path}/{number}/"),
+                sandbox.exec("true", cwd="out", check=True),
+                files.upload(file, "out/"),
+                files.upload(directory, "out"),
+                files.write("out", "a"),
+                files.make_directory("out/a"),
+                files.move("source", "out/moved"),
+                files.remove("out/a"),
+            )
+            wrong += [f"{script}: {each}" for each in found]
+        await sandbox.exec("mkdir links; ln -s a links/link", check=True)
+        await files.download("links", tmp_path)
+        wrong += await find_wrong_origins(files.download("/etc/passwd", tmp_path / "links/link"))
+        assert not wrong, "\n".join(wrong)
+        with pytest.raises(PrismError) as failed:
+            await files.read("n" * 300)
+        assert failed.value.origin == "caller"
+
+
+async def test_odd_users_are_never_the_fault_of_the_caller(prism: AsyncPrism) -> None:
+    async with prism.create() as sandbox:
+        for home in ("/a\0b", "/" + "a" * 300, "/a" * 3000, "/a" * 2**17):
+            await sandbox.files.write("/etc/passwd", f"me:x:5:5::{home}:/bin/sh\n")
+            assert not await find_wrong_origins(sandbox.exec("true", user="me", cwd="~"))
+
+
+async def test_a_sandbox_cannot_fill_the_memory_or_the_disk_of_its_client(
+    prism: AsyncPrism, tmp_path: Path
+) -> None:
+    async with prism.create() as sandbox:
+        script = "truncate -s 65M large; truncate -s 100G huge; mkdir d; cd d; mkdir $(seq 30)"
+        await sandbox.exec(script, check=True)
+        snapshot = await sandbox.snapshot()
+        diff = await sandbox.diff(path="d")
+
+        async def read_line() -> None:
+            async with sandbox.start_exec("read _; cat huge", stdin=True) as process:
+                await asyncio.gather(anext(process.lines()), process.write("\n"))
+
+        for call in (
+            lambda: sandbox.files.read("large"),
+            lambda: snapshot.files.read("large"),
+            lambda: sandbox.files.download("huge", tmp_path),
+            lambda: snapshot.files.download("huge", tmp_path),
+            lambda: sandbox.files.download("d", tmp_path, limit=100_000),
+            lambda: diff.save(tmp_path / "diff", limit=1000),
+            read_line,
+        ):
+            with pytest.raises(PrismError, match="larger than") as failed:
+                await call()
+            assert failed.value.origin == "sandbox"
+        assert not (tmp_path / "huge").exists()
+        await sandbox.files.download("huge", tmp_path, limit=None)
+        (tmp_path / "huge").unlink()
 
 
 async def test_a_model_that_fills_the_disk_of_its_node_gets_no_second_attempt(

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import resource
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -75,6 +76,30 @@ async def test_a_reverse_forward_streams_and_stays_open(
         assert await _ask(sandbox) == ""
         async with sandbox.reverse_forward(8001, to="127.0.0.1:1"):
             assert (await sandbox.exec("curl 127.0.0.1:8001")).exit_code
+
+
+async def test_idle_connections_leave_descriptors_for_the_client_and_other_sandboxes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    flood = "for n in {1..100}; do exec {fd}<>/dev/tcp/127.0.0.1/8000; done; sleep 1d"
+    async with (
+        start(tmp_path, "one", flags=("--copies=1",)) as cluster,
+        upper_case_server() as to,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        monkeypatch.setattr(resource, "getrlimit", lambda _: (60, 60))
+        sandboxes = [await cluster.prism.create() for _ in range(4)]
+        for each in sandboxes:
+            await stack.enter_async_context(each.reverse_forward(8000, to=to))
+            assert await _ask(each) == "HELLO\n"
+        before = len(os.listdir("/proc/self/fd"))
+        for each in sandboxes[1:]:
+            await stack.enter_async_context(each.start_exec(flood, bash=True))
+        await asyncio.to_thread(
+            harness.wait_for, "the warnings", lambda: caplog.text.count("ulimit -n") == 3
+        )
+        assert await _ask(sandboxes[0]) == "HELLO\n"
+        assert len(os.listdir("/proc/self/fd")) - before < 60
 
 
 async def test_a_reverse_forward_follows_its_sandbox(tmp_path: Path, slack: int) -> None:

@@ -12,7 +12,7 @@ from prism_contract.names import shorten
 #: Prefix of the extended attributes that programs can set.
 ATTRIBUTE_PREFIX: Final = "user."
 #: The kernel's limit for a name.
-_NAME_BYTES_MAX: Final = 255
+NAME_BYTES_MAX: Final = 255
 #: Maximum total size of the attributes of a file: the amount that ext4 can store.
 _WRITTEN_BYTES_MAX: Final = 4 * KIB
 
@@ -57,10 +57,10 @@ def check_attributes(attributes: Mapping[str, str]) -> None:
     for name, value in attributes.items():
         length = len((ATTRIBUTE_PREFIX + name).encode())
         size += length + len(value.encode())
-        if not name or "\0" in name or length > _NAME_BYTES_MAX:
+        if not name or "\0" in name or length > NAME_BYTES_MAX:
             raise InvalidArgumentError(
                 f"attributes: {shorten(name)} is not a valid name; use 1 to "
-                f"{_NAME_BYTES_MAX - len(ATTRIBUTE_PREFIX)} bytes",
+                f"{NAME_BYTES_MAX - len(ATTRIBUTE_PREFIX)} bytes",
                 field="attributes",
             )
     if size > _WRITTEN_BYTES_MAX:

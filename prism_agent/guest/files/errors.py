@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from typing import Final
 
+from prism_agent.guest.files.checks import NAME_BYTES_MAX
 from prism_contract.errors import (
     AlreadyExistsError,
     DiskFullError,
@@ -47,6 +48,16 @@ def translate_os_errors(path: str, field: str = "path") -> Iterator[None]:
         raise _translate(error, path, field) from None
 
 
+@contextlib.contextmanager
+def chosen_by_sandbox() -> Iterator[None]:
+    """Blame the sandbox for an invalid value in the block, which comes from one of its files."""
+    try:
+        yield
+    except InvalidArgumentError as error:
+        error.metadata |= BY_SANDBOX
+        raise
+
+
 def _translate(error: OSError, path: str, field: str) -> PrismError:
     code = error.errno or 0
     shown = shorten(path)
@@ -56,7 +67,10 @@ def _translate(error: OSError, path: str, field: str) -> PrismError:
         return AlreadyExistsError(f"{shown} already exists", field=field, reason="FILE_EXISTS")
     if code in (errno.ENAMETOOLONG, errno.EINVAL):
         text = "a name is too long" if code == errno.ENAMETOOLONG else "not possible with this path"
-        return InvalidArgumentError(f"{field}: {shown}: {text}", field=field)
+        # If each name in the request is valid, the cause is a symbolic link or another file.
+        is_valid = all(len(name) <= NAME_BYTES_MAX for name in os.fsencode(path).split(b"/"))
+        metadata = BY_SANDBOX if is_valid else None
+        return InvalidArgumentError(f"{field}: {shown}: {text}", field=field, metadata=metadata)
     if code in _NO_SPACE_ERRNOS:
         return DiskFullError(f"{shown}: no space is left in the sandbox", metadata=BY_SANDBOX)
     text = _TEXTS.get(code, os.strerror(code))

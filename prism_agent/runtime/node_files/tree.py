@@ -30,7 +30,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.guest.files.checks import split_path
-from prism_agent.guest.files.errors import translate_os_errors
+from prism_agent.guest.files.errors import chosen_by_sandbox, translate_os_errors
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.guest import User
 from prism_agent.runtime.node_files.attributes import read_attributes
@@ -127,7 +127,10 @@ class SandboxFiles:
     def split(self, path: str, field: str) -> list[str]:
         """Return the components of a path in the sandbox; see `split_path` for details."""
         if path == "~" or path.startswith("~/"):
-            path = find_user(self._root, self._home_user, field).home + path[1:]
+            split_path(path, field)
+            with chosen_by_sandbox():
+                home = find_user(self._root, self._home_user, field).home
+                return split_path(home + path[1:], field, self._base_directory())
         base = "/" if path.startswith("/") else self._base_directory()
         return split_path(path, field, base)
 
@@ -430,7 +433,8 @@ class SandboxFiles:
         try:
             path_fd = self._resolve(absolute_path, 0)
         except FileNotFoundError:
-            return self._create_link_target(path, os.O_WRONLY | os.O_NOCTTY)
+            with chosen_by_sandbox():
+                return self._create_link_target(path, os.O_WRONLY | os.O_NOCTTY)
         status = system.fstat(path_fd)
         if not stat.S_ISREG(status.st_mode):
             raise _not_regular(path, status)

@@ -17,6 +17,7 @@ from prism_agent.runtime.guest import ID_TOO_LARGE, ROOT, User
 from prism_contract.causes import DATA_UNAVAILABLE, explain_unavailable_data
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.names import shorten
+from prism_contract.origins import BY_SANDBOX
 from prism_formats.archive.system import system
 
 #: Read at most this much: the regex search holds the GIL and delays the event loop.
@@ -77,6 +78,7 @@ def find_user(root: int, text: str, field: str = "start.user") -> User:
             f"{field}: the user {shorten(name)} is in more than {_GROUPS_MAX} groups; choose one "
             "with USER:GROUP",
             field=field,
+            metadata=BY_SANDBOX,
         )
     return User(uid, gid, tuple(supplementary), home)
 
@@ -119,7 +121,7 @@ def _not_found(root: int, kind: str, name: str, file: str, field: str) -> Invali
         f"{field}: the sandbox has no {kind} {shorten(name)} in {file}; use a name from that "
         "file, or a number",
         field=field,
-        metadata={"resource": kind, "name": name[:100]},
+        metadata={"resource": kind, "name": name[:100], **BY_SANDBOX},
     )
 
 
@@ -164,6 +166,8 @@ def _read(root: int, path: str, field: str = "") -> str:
     if len(content) > _FILE_BYTES_MAX:
         if field:
             text = f"/{path} of the sandbox is larger than {_FILE_BYTES_MAX >> 10} KiB"
-            raise InvalidArgumentError(f"{field}: {text}; use UID:GID", field=field)
+            raise InvalidArgumentError(
+                f"{field}: {text}; use UID:GID", field=field, metadata=BY_SANDBOX
+            )
         content = content.rpartition(b"\n")[0]
     return content.decode("utf-8", "replace")

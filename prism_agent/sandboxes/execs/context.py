@@ -79,7 +79,6 @@ async def find_context(
         account = await running.guest.find_user(user or running.config.user)
     except InvalidArgumentError as error:
         if user:
-            error.metadata |= BY_SANDBOX  # its programs can remove a user
             raise
         if error.reason == ID_TOO_LARGE:
             error.message += "; this is the image's user: change the image, or name another user"

@@ -31,6 +31,7 @@ from prism_client.aio.batches import delete_all
 from prism_client.aio.composing.start import run_all, start_project
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.copy_paths import resolve_local
+from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES
 from prism_client.aio.options import history_option
 from prism_client.compose.model import Build, CopiedFile, Project, Service
 from prism_client.compose.reader import parse_project, to_project_name
@@ -81,6 +82,10 @@ class PrismOptions(EnvironmentOptions):
     )
     build_cpu: float = Field(default=4, description="Limit of CPU time for builds, in cores.")
     build_memory: int | str = Field(default="8Gi", description="Limit of memory for builds.")
+    copy_limit: int = Field(
+        default=DOWNLOAD_LIMIT_BYTES,
+        description="Limit in bytes for each copy of logs or artifacts to this machine.",
+    )
 
     @field_validator("downloads")
     @classmethod
@@ -585,4 +590,6 @@ class PrismEnvironment(BaseEnvironment):
         # Every reward is downloaded through this method, so no reward is reported after a fault.
         await self._faults.check()
         async with self._faults.guard():
-            await self._sandbox_of(service).files.download(source, target)
+            await self._sandbox_of(service).files.download(
+                source, target, limit=self.options.copy_limit
+            )

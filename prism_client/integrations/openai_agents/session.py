@@ -34,6 +34,7 @@ from agents.sandbox.util.tar_utils import (
 from agents.sandbox.workspace_paths import sandbox_path_str
 
 from prism_client.aio import results
+from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES, check_size
 from prism_client.aio.exec import AsyncExec
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.integrations.openai_agents.commands import RunningCommand, RunningCommands
@@ -61,6 +62,8 @@ mkdir -p -- "${1%/*}/" && cat > "$1"
 _READ_SCRIPT: Final = '[ -f "$1" ] && exec head -c "$2" "$1"'
 #: The messages of tar for a file that a running program changes. The archive is still complete.
 _HARMLESS_TAR_ERRORS: Final = ("file changed as we read it", "File removed before we read it")
+#: Limit for the archive of a workspace on this machine's disk. It can have installed packages.
+_WORKSPACE_BYTES_MAX: Final = 4 * DOWNLOAD_LIMIT_BYTES
 
 
 class PrismSandboxSession(BaseSandboxSession):
@@ -383,6 +386,7 @@ class PrismSandboxSession(BaseSandboxSession):
             async for output in process:
                 if output.stream == "stdout":
                     archive.write(output.data)
+                    check_size("the workspace", archive.tell(), _WORKSPACE_BYTES_MAX)
                 else:
                     errors = (errors + output.data)[-_ERRORS_BYTES:]
             result = await process.wait()

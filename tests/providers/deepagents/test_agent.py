@@ -92,3 +92,9 @@ def test_written_files_keep_their_permissions(backend: PrismSandbox) -> None:
     backend.execute("touch /tmp/program; chmod 755 /tmp/program")
     backend.write("/tmp/program", "#!/bin/sh\necho works")
     assert backend.execute("/tmp/program").output == "works\n"
+
+
+def test_an_endless_file_is_an_error(backend: PrismSandbox) -> None:
+    (response,) = backend.download_files(["/dev/zero"])
+    assert response.content is None
+    assert "larger than" in response.error
