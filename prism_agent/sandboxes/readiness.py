@@ -33,6 +33,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.names import generate_id
+from prism_daemon_base.hedging import check_hedged
 
 #: The pause between two checks is a tenth of the time so far, within these limits.
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.01, 0.25
@@ -122,16 +123,20 @@ class Readiness:
 
     async def _check(self, handle: SandboxHandle, timeout_s: float) -> str | None:
         """Return why the server is not ready; None if it is."""
-        if not (start := handle.spec.start_command).HasField("ready_check"):
+        if not handle.spec.start_command.HasField("ready_check"):
             return None
         try:
-            async with asyncio.timeout(timeout_s):
-                if start.ready_command:
-                    return await self._run(handle, start.ready_command)
-                async with self._open_forward(handle.record.sandbox_id) as forward:
-                    (await forward.open_connection(start.ready_port)).close()
+            return await check_hedged(lambda: self._check_once(handle), timeout_s)
         except TimeoutError:
             return "the check has not ended"
+
+    async def _check_once(self, handle: SandboxHandle) -> str | None:
+        start = handle.spec.start_command
+        try:
+            if start.ready_command:
+                return await self._run(handle, start.ready_command)
+            async with self._open_forward(handle.record.sandbox_id) as forward:
+                (await forward.open_connection(start.ready_port)).close()
         except PrismError as error:
             self._require_running(handle.record.sandbox_id)
             if error.origin == "cluster":
@@ -146,7 +151,8 @@ class Readiness:
             check = await execs.start(start, exec_id := generate_id("ex"))
             while check.running:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(check.wait(), _PAUSE_MAX_S)
+                    async with asyncio.timeout(_PAUSE_MAX_S):
+                        await check.wait()
                 self._require_running(handle.record.sandbox_id)
             if check.lost:
                 raise SandboxGoneError("the sandbox ended")

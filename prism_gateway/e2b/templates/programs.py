@@ -15,6 +15,7 @@ from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import parse_image
 from prism_contract.limits import DISK_BYTES_DEFAULT, MIB
 from prism_contract.names import HOST_IMAGE, shorten
+from prism_daemon_base.hedging import check_hedged
 from prism_gateway.e2b.fields import get_number
 from prism_gateway.e2b.templates.labels import Details, TemplateImage, read_image
 from prism_gateway.e2b.templates.names import to_image
@@ -88,9 +89,13 @@ class TemplateSettings:
         if not ready:
             return
         probe, delay_s = ["/bin/bash", "-l", "-c", ready], _PROBE_MIN_S
+
+        async def check() -> int | None:
+            return (await sandbox.exec(probe, helper=True, **exec_options)).exit_code or None
+
         with suppress(TimeoutError):
             async with asyncio.timeout(_READY_TIMEOUT_S):
-                while (await sandbox.exec(probe, helper=True, **exec_options)).exit_code:
+                while await check_hedged(check, _READY_TIMEOUT_S):
                     await asyncio.sleep(delay_s)
                     delay_s = min(2 * delay_s, _PROBE_MAX_S)
                 return

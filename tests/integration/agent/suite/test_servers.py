@@ -33,3 +33,17 @@ async def test_a_command_waits_for_the_check_and_only_its_own_daemon_is_listed(
     await pause(control_plane, "sb-1")
     assert (await save(agent, "sb-1", "daemons", without_memory=True)).programs == ["sleep 600"]
     await remove(agent, "daemons")
+
+
+async def test_a_check_that_hangs_is_repeated_and_a_slow_one_is_not_killed(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    checks = {
+        "sb-hangs": "if mkdir first; then sleep 1d; fi",
+        "sb-slow": "if mkdir first; then until rm next; do sleep 0.2; done; else ! touch next; fi",
+    }
+    for name, check in checks.items():
+        start = pb.StartCommand(args=["true"], ready_command=check, ready_timeout={"seconds": 45})
+        await control_plane.create(name, spec=pb.SandboxSpec(start_command=start))
+    results = await asyncio.gather(*(agent.run(name, ["true"]) for name in checks))
+    assert [it.code for it in results] == [0, 0]
