@@ -15,9 +15,10 @@ from prism_client import Prism, PrismError
 def passes(prism: Prism, program: str, tests: dict[str, str]) -> bool:
     """Return whether a program prints the expected output for each input."""
     with prism.create(ttl="15m") as sandbox:
-        setup = "cat >/main.py && chmod o-w /tmp /var/tmp /run/lock /dev/shm /workspace"
+        setup = "cat >/main.py && chmod o-w /tmp /var/tmp /run/lock /workspace"
         sandbox.exec(setup, input=program, check=True)
-        command = "kill -9 -1; exec python3 /main.py"
+        clean = "kill -9 -1; find /dev/shm -mindepth 1 -delete"
+        command = f"{clean} && TMPDIR=/dev/shm exec python3 /main.py"
         run = partial(sandbox.exec, command, user="nobody", cpu_time=1, timeout=30, check=True)
         return all(run(input=given).stdout == expected for given, expected in tests.items())
 

@@ -51,6 +51,7 @@ class Usage:
         overlaps: Whether another command ran at the same time. The figures include that command.
         cpu_wait_s: An estimate of how long the sandbox had no CPU because of other work on its
             node. None unless this is the usage of a command with `timeout` or `cpu_time`.
+        run_s: Elapsed time of the command on its node. None if `cpu_wait_s` is None.
     """
 
     cpu_s: float
@@ -59,6 +60,7 @@ class Usage:
     oom_kills: int
     overlaps: bool = False
     cpu_wait_s: float | None = None
+    run_s: float | None = None
 
     def __str__(self) -> str:
         wait_s = self.cpu_wait_s or 0.0
@@ -78,8 +80,15 @@ class Usage:
         used = ended.usage
         cpu_s = used.cpu_time.seconds + used.cpu_time.nanos / 1e9
         wait_s = used.cpu_wait.ToNanoseconds() / 1e9 if used.HasField("cpu_wait") else None
+        run_s = used.run_time.ToNanoseconds() / 1e9 if used.HasField("run_time") else None
         return cls(
-            cpu_s, used.peak_memory_bytes, used.written_bytes, used.oom_kills, used.overlaps, wait_s
+            cpu_s,
+            used.peak_memory_bytes,
+            used.written_bytes,
+            used.oom_kills,
+            used.overlaps,
+            wait_s,
+            run_s,
         )
 
     @classmethod

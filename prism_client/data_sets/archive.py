@@ -209,6 +209,9 @@ def _part(files: list[File], span: range | None = None) -> Part:
 def _header(file: File) -> bytes:
     """Return the header of a file. All users of a sandbox may read the file."""
     mode = 0o644 if file.kind is Kind.FILE and not file.is_executable else 0o755
+    if file.kind is Kind.FILE and file.path.endswith((b"lock.mdb", b"mdb-lock")):
+        # LMDB reads without its lock file only after EROFS, and gVisor checks the mode first.
+        mode = 0o666
     target = file.version if file.kind is Kind.SYMLINK else b""
     return encode(Entry(file.path, file.kind, mode, 0, 0, _HEADER_NS, file.size, target))
 

@@ -9,6 +9,12 @@ import msgspec
 from prism_client.aio.options import SandboxOptions, make_request
 from prism_contract.errors import InvalidArgumentError
 
+#: Writes the options that link OpenSSL, if the image has it. Tasks of HumanEval-X need it.
+_FIND_OPENSSL: Final = """
+for name in ssl crypto; do
+    case $(g++ -print-file-name=lib$name.so) in /*) echo -l$name;; esac
+done >_main.flags
+"""
 #: The unusual name of the source files keeps them apart from the files of a request.
 _BUILT_IN: Final[dict[str, dict[str, Any]]] = {
     "python": {"file": "_main.py", "run": ["python3", "_main.py"]},
@@ -17,7 +23,8 @@ _BUILT_IN: Final[dict[str, dict[str, Any]]] = {
     "nodejs": {"file": "_main.js", "run": ["node", "_main.js"]},
     "cpp": {
         "file": "_main.cpp",
-        "compile": ["g++", "-std=c++17", "_main.cpp", "-o", "_main", "-lpthread"],
+        "setup": _FIND_OPENSSL,
+        "compile": ["g++", "-std=c++17", "_main.cpp", "-o", "_main", "@_main.flags", "-lpthread"],
         "run": ["./_main"],
     },
 }
@@ -30,6 +37,7 @@ class Language(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         file: Name of the file that gets the code.
         run: The command that runs the program.
         compile: The command that runs before it; empty if there is none.
+        setup: A shell script that runs first. Its failure is not a verdict.
         image: Image of the sandboxes.
         options: Options of the sandboxes, as in the SDK.
     """
@@ -37,6 +45,7 @@ class Language(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     file: str
     run: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
     compile: tuple[str, ...] = ()
+    setup: str = ""
     image: str = "host"
     options: dict[str, Any] = msgspec.field(default_factory=dict)
 

@@ -1,6 +1,7 @@
 """Runs the program of a request in a new sandbox, and repeats that if the cluster fails."""
 
 import asyncio
+import base64
 import logging
 import os
 import posixpath
@@ -15,13 +16,15 @@ import msgspec
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import create_sandbox, delete_quietly
 from prism_client.aio.options import SandboxOptions
-from prism_client.aio.results import ExecTimeoutError, Result, describe_failure
+from prism_client.aio.results import ExecTimeoutError, Result, Usage, describe_failure
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.causes import NODE_OVERLOADED
 from prism_contract.errors import PrismError
 from prism_contract.limits import MEMORY_BYTES_MAX, MEMORY_BYTES_MIN, MIB
 from prism_contract.origins import origin_of
+from prism_daemon_base.fairness import SharedSlots
 from prism_gateway.responses import RefusedError
+from prism_gateway.sandbox_fusion import stack
 from prism_gateway.sandbox_fusion.languages import Language
 
 logger = logging.getLogger(__name__)
@@ -31,6 +34,10 @@ _DIRECTORY: Final = "/tmp/run_code"  # noqa: S108 - in a new sandbox, and each u
 _STDIN: Final = f"{_DIRECTORY}.stdin"
 #: Limit for each output stream, and for all fetched files together. They are held in memory.
 _OUTPUT_BYTES_MAX: Final = 4 * MIB
+#: The limit for the second run of a program that has succeeded with more. Few such runs overlap.
+_LARGE_OUTPUT_BYTES_MAX: Final = 32 * MIB
+#: The messages of a response that has exceeded its limit.
+_INCOMPLETE: Final = ("OUTPUT_TRUNCATED", "FILE_TOO_LARGE")
 #: Each file costs a call.
 _FILES_MAX: Final = 1000
 #: How often a program is started. It may be the cause of a failure that looks like the cluster's.
@@ -50,10 +57,19 @@ _OPTIONS: Final[SandboxOptions] = {
 }
 _PREPARE: Final = f"""
 for tool; do command -v "$tool" || {{ echo "$tool is not installed" >&2; exit 1; }}; done
-mkdir -p {_DIRECTORY}
+mkdir -p {_DIRECTORY} && cd {_DIRECTORY} || exit
 """
 _Seconds = Annotated[float, msgspec.Meta(ge=0.001, le=86_400)]
 _Megabytes = Annotated[int, msgspec.Meta(le=MEMORY_BYTES_MAX // MIB)]
+
+
+class FileData(bytes):
+    """The contents of a file in a request."""
+
+
+def decode_base64(_kind: type, text: str) -> FileData:
+    """Decode a file as SandboxFusion does, which skips line breaks and other characters."""
+    return FileData(base64.b64decode(text))
 
 
 class Request(msgspec.Struct, frozen=True, rename={"memory_mib": "memory_limit_MB"}):
@@ -65,7 +81,7 @@ class Request(msgspec.Struct, frozen=True, rename={"memory_mib": "memory_limit_M
     compile_timeout: _Seconds = 10
     run_timeout: _Seconds = 10
     memory_mib: _Megabytes | None = None
-    files: Annotated[dict[str, bytes | None], msgspec.Meta(max_length=_FILES_MAX)] = {}
+    files: Annotated[dict[str, FileData | None], msgspec.Meta(max_length=_FILES_MAX)] = {}
     fetch_files: Annotated[tuple[str, ...], msgspec.Meta(max_length=_FILES_MAX)] = ()
 
 
@@ -96,6 +112,17 @@ def is_temporary(error: PrismError) -> bool:
     return error.origin == "cluster" or error.retry is not None or is_listed
 
 
+def charged_time_s(usage: Usage | None) -> float | None:
+    """Return the time of a command without its wait for a CPU; None if it was not measured."""
+    if usage is None or usage.run_s is None or usage.cpu_wait_s is None:
+        return None
+    return max(usage.run_s - usage.cpu_wait_s, usage.cpu_s)
+
+
+def _is_incomplete_success(response: Response) -> bool:
+    return response.status == "Success" and response.message in _INCOMPLETE
+
+
 class Run:
     """The attempts to get a verdict for one request."""
 
@@ -105,7 +132,10 @@ class Run:
         self._request = request
         self._memory_bytes = max(request.memory_mib or 0, 0) * MIB
         self._starts = 0
-        self._lacked_memory = False
+        self._output_limit = _OUTPUT_BYTES_MAX
+        #: The failures that have happened once, and are verdicts from now on.
+        self._doubts: set[str] = set()
+        self._needs_stack = False
         #: The ratio of elapsed time to CPU time at which a program that only waits is killed.
         self._patience = 3
         #: Why there is no verdict yet.
@@ -120,12 +150,31 @@ class Run:
     def _timeout_s(self, cpu_s: float) -> float:
         return self._patience * cpu_s + 1
 
-    async def judge(self) -> Response:
+    async def judge(self, large_slots: SharedSlots) -> Response:
         """Return the verdict. The caller must limit the time.
+
+        Args:
+            large_slots: Limits the number of runs with a large output.
 
         Raises:
             PrismError: There is no verdict, and another attempt would not help.
         """
+        response = await self._repeat()
+        if _is_incomplete_success(response):
+            self._output_limit = _LARGE_OUTPUT_BYTES_MAX
+            async with large_slots.turn(self._connection.config.project):
+                response = await self._repeat()
+        if _is_incomplete_success(response):
+            response.status = "Failed"
+        return response
+
+    def _doubt(self, failure: str) -> None:
+        """Repeat the run at the first failure of a kind that the program may not have caused."""
+        if failure not in self._doubts:
+            self._doubts.add(failure)
+            raise PrismError(failure)
+
+    async def _repeat(self) -> Response:
         pause_s = 0.2
         while True:
             try:
@@ -157,7 +206,8 @@ class Run:
         """Check the tools before the program can remove them, and write the files."""
         language, request = self._language, self._request
         tools = (it for it in (*language.compile[:1], language.run[0]) if not it.startswith("./"))
-        result = await sandbox.exec(["sh", "-c", _PREPARE, "sh", *tools], helper=True)
+        script = _PREPARE + language.setup
+        result = await sandbox.exec(["sh", "-c", script, "sh", *tools], helper=True)
         if result.signal:
             raise PrismError(describe_failure(result))
         if result.exit_code:
@@ -165,7 +215,7 @@ class Run:
             raise RefusedError(422, f"{text}: {describe_failure(result)}")
         if request.stdin:
             await sandbox.files.write(_STDIN, request.stdin)
-        for name, data in (request.files | {language.file: request.code.encode()}).items():
+        for name, data in {**request.files, language.file: request.code.encode()}.items():
             if data is not None:
                 await sandbox.files.write(posixpath.join(_DIRECTORY, name), data)
 
@@ -177,17 +227,26 @@ class Run:
                 sandbox, language.compile, request.compile_timeout, os.devnull, response
             )
         if response.compile_result is None or response.compile_result.return_code == 0:
-            response.run_result = await self._exec(
-                sandbox,
-                language.run,
-                request.run_timeout,
-                _STDIN if request.stdin else os.devnull,
-                response,
-            )
+            response.run_result = await self._run_program(sandbox, response)
             if response.run_result.return_code == 0:
                 response.status = "Success"
         await self._fetch(sandbox, response)
         return response
+
+    async def _run_program(self, sandbox: AsyncSandbox, response: Response) -> CommandResult:
+        """Run the program. If it may have crashed for lack of stack, the next attempt has more."""
+        argv = self._language.run
+        is_extended = self._needs_stack and await stack.build_library(sandbox)
+        if is_extended:
+            argv = ("env", f"LD_PRELOAD={stack.LIBRARY}", *argv)
+        stdin = _STDIN if self._request.stdin else os.devnull
+        result = await self._exec(sandbox, argv, self._request.run_timeout, stdin, response)
+        has_crashed = result.return_code in (-signal.SIGSEGV, 128 + signal.SIGSEGV)
+        if has_crashed and not is_extended and await stack.is_smaller(sandbox, self._memory_bytes):
+            self._needs_stack = True
+            self._doubt("the program has crashed, perhaps because its runtime limits the stack")
+            response.message = "STACK_LIMITED"
+        return result
 
     async def _exec(
         self,
@@ -199,14 +258,14 @@ class Run:
     ) -> CommandResult:
         """Run a command. Errors that the program has caused are results; others are raised."""
         # As in SandboxFusion, a deep recursion may use all of the requested memory.
-        stack = f"ulimit -s {self._memory_bytes // 1024} 2>/dev/null;" if self._memory_bytes else ""
+        limit = f"ulimit -s {self._memory_bytes // 1024} 2>/dev/null;" if self._memory_bytes else ""
         began_s = time.monotonic()
         try:
             result = await sandbox.exec(
-                ["sh", "-c", f'{stack} cd {_DIRECTORY} && exec "$@" <{stdin}', "sh", *argv],
+                ["sh", "-c", f'{limit} cd {_DIRECTORY} && exec "$@" <{stdin}', "sh", *argv],
                 cpu_time=cpu_s,
                 timeout=self._timeout_s(cpu_s),
-                output_limit=_OUTPUT_BYTES_MAX,
+                output_limit=self._output_limit,
                 listed_argv=argv,
             )
             code: int | None = -result.signal or result.exit_code
@@ -222,22 +281,37 @@ class Run:
         is_out_of_memory = result.reason == "OUT_OF_MEMORY" or (
             result.usage and result.usage.oom_kills
         )
-        if is_out_of_memory and not self._lacked_memory:
+        if is_out_of_memory:
             # The kernel also kills processes if a node fills up too fast.
-            self._lacked_memory = True
-            raise PrismError("a process was killed, perhaps because its node lacked memory")
+            self._doubt("a process was killed, perhaps because its node lacked memory")
         response.message = result.reason or ("OUTPUT_TRUNCATED" if result.is_truncated else "")
+        if (time_s := charged_time_s(result.usage)) is None:
+            time_s = time.monotonic() - began_s
+        elif code is not None and time_s > cpu_s:
+            # The wait is an estimate, and a first run may also wait for the data of its image.
+            self._doubt(f"{argv[0]} has ended too late, perhaps because its node was slow")
+            code = None
+            response.message = "TIMEOUT"
         status: Final = "TimeLimitExceeded" if code is None else "Finished"
-        # Clients ignore `message`. The end of a wrong output must not pass as the right one.
-        is_cut = result.is_truncated and len(result.stdout.encode()) >= _OUTPUT_BYTES_MAX
-        stdout = "[truncated]\n" * is_cut + result.stdout
-        return CommandResult(status, time.monotonic() - began_s, code, stdout, result.stderr)
+        return CommandResult(status, time_s, code, *self._outputs(result))
+
+    def _outputs(self, result: Result) -> list[str]:
+        """Return standard output and standard error, each with a mark if it is incomplete."""
+        streams = (result.stdout_bytes, result.stderr_bytes)
+        if result.is_truncated and max(map(len, streams)) < self._output_limit:
+            self._doubt("output was lost, because the gateway has read it too slowly")
+        texts = []
+        for data in streams:
+            # Clients ignore `message`. The end of a wrong output must not pass as the right one.
+            is_cut = result.is_truncated and len(data) >= self._output_limit
+            texts.append(("[truncated]\n" if is_cut else "") + data.decode(errors="replace"))
+        return texts
 
     async def _fetch(self, sandbox: AsyncSandbox, response: Response) -> None:
         """Add the requested files, except those that the program has not made, or too large."""
         for name in self._request.fetch_files:
             path = posixpath.join(_DIRECTORY, name)
-            left = _OUTPUT_BYTES_MAX - sum(map(len, response.files.values()))
+            left = self._output_limit - sum(map(len, response.files.values()))
             try:
                 response.files[name] = await sandbox.files.read_bytes(path, limit=left)
             except PrismError as error:

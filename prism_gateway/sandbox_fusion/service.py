@@ -38,7 +38,7 @@ from prism_gateway.responses import (
 )
 from prism_gateway.rest.access import Access
 from prism_gateway.sandbox_fusion.languages import Language
-from prism_gateway.sandbox_fusion.runs import Request, Response, Run, is_temporary
+from prism_gateway.sandbox_fusion.runs import Request, Response, Run, decode_base64, is_temporary
 
 logger = logging.getLogger(__name__)
 
@@ -49,6 +49,8 @@ _BODY_BYTES_MAX: Final = 64 * MIB
 _HELD_BYTES_MAX: Final = GIB
 #: Limit for the runs in progress, whose output is in memory. One project can use half of it.
 _RUNS_MAX: Final = 256
+#: The same for the runs that are repeated with a higher limit for their output.
+_LARGE_RUNS_MAX: Final = 8
 #: verl gives up if no byte arrives for ten seconds more than the two timeouts of its request.
 _KEEP_ALIVE_S: Final = 5.0
 #: Proxies often end a response that is silent for 30 or 60 seconds.
@@ -117,6 +119,7 @@ class RunCodeService:
         self._languages = languages
         self._wait_s = wait_s
         self._slots = SharedSlots(_RUNS_MAX)
+        self._large_slots = SharedSlots(_LARGE_RUNS_MAX)
         #: The size of the requests and responses in memory, by project.
         self._held_bytes: Counter[str] = Counter()
 
@@ -203,7 +206,7 @@ class RunCodeService:
         limit_s = self._wait_s + run.duration_max_s
         try:
             async with asyncio.timeout(limit_s) as timeout, self._slots.turn(project):
-                return await run.judge()
+                return await run.judge(self._large_slots)
         except TimeoutError:
             if not timeout.expired():
                 raise
@@ -233,6 +236,7 @@ async def _read_request(receive: Receive) -> tuple[Request, int]:
     body = await read_body(receive, _BODY_BYTES_MAX, is_authenticated=True)
     check_json(body)
     try:
-        return msgspec.json.decode(body, type=Request, strict=False), len(body)
+        request = msgspec.json.decode(body, type=Request, strict=False, dec_hook=decode_base64)
+        return request, len(body)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise RefusedError(422, f"the request is not valid: {error}") from None

@@ -24,6 +24,7 @@ from tests import needs
 from tests.integration import harness
 from tests.integration.agent.conftest import running
 from tests.integration.agent.process import AgentProcess
+from tests.integration.test_origins import connect
 from tests.object_store import SECRET, run_object_store
 from tests.stores import records_in
 
@@ -151,6 +152,18 @@ async def test_new_version_sends_and_stores_only_what_differs(
             "dev", "empty", "link", "none", "train", "xxxxx",
             "755", "644", "/etc/passwd",
         ]  # fmt: skip
+
+
+@pytest.mark.parametrize("runtime", ["namespaces", "gvisor"])
+async def test_lmdb_learns_that_a_data_set_is_read_only(tmp_path: Path, runtime: str) -> None:
+    locks = ("db/lock.mdb", "train.lmdb-lock")
+    data = write(tmp_path / "data", dict.fromkeys(locks, 10))
+    async with connect(tmp_path, runtime) as prism:
+        await prism.images.import_dir(data, "data/set:v1")
+        sandbox = await prism.create(mounts=["data/set:v1:/data"])
+        for name in locks:
+            result = await sandbox.exec(f"true <> /data/{name}", user="1000")
+            assert "Read-only file system" in result.stderr
 
 
 async def test_import_goes_on_by_itself_when_the_control_node_restarts(

@@ -141,6 +141,8 @@ class CpuWatcher:
         )
         if record.usage is not None and _has_limit(exec_):
             record.usage.cpu_wait_ns = int(wait_s * 1e9)
+            run_s = min(header.exit_s - header.start_s, _age_s(exec_))
+            record.usage.run_ns = int(max(0.0, run_s) * 1e9)
         return wait_s
 
     def was_at_limit(self, exec_: Exec, run_s: float) -> bool:

@@ -47,6 +47,7 @@ class ExecUsage(msgspec.Struct, array_like=True, gc=False):
     oom_kills: _Amount
     overlaps: bool
     cpu_wait_ns: _Amount | None = None
+    run_ns: _Amount = 0
 
 
 class ExecRecord(msgspec.Struct, kw_only=True):
@@ -271,6 +272,7 @@ class Exec(NextChange):
             usage.overlaps = used.overlaps
             if used.cpu_wait_ns is not None:
                 usage.cpu_wait.seconds, usage.cpu_wait.nanos = divmod(used.cpu_wait_ns, 10**9)
+                usage.run_time.FromNanoseconds(used.run_ns)
         return status
 
     def result(self) -> str:

@@ -3,6 +3,7 @@
 import base64
 import http.client
 import json
+import runpy
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -14,6 +15,8 @@ import pytest
 import pytest_asyncio
 from prism.access.v1 import access_pb2
 
+from prism_client import Prism, Usage
+from prism_gateway.sandbox_fusion.runs import charged_time_s
 from tests import needs
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
@@ -26,6 +29,11 @@ LANGUAGES = """
 file = "source"
 compile = ["sh", "-c", "sh -n source && install source program"]
 run = ["./program"]
+[gvisor]
+file = "a.c"
+compile = ["cc", "a.c"]
+run = ["./a.out"]
+options = { runtime = "gvisor" }
 [missing]
 file = "source"
 run = ["no-such-tool"]
@@ -89,7 +97,7 @@ async def fusion(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Setu
     with harness.cluster(folder, 1, harness.OWN_TLS, f"--audit-log={logs}/audit") as cluster:
         (node,) = cluster.nodes
         token = create(node, "operator", access_pb2.ROLE_OPERATOR)
-        agent_flags = ("--runtime=namespaces", "--on-exit=delete", *node.agent_flags)
+        agent_flags = ("--runtime=auto", "--on-exit=delete", *node.agent_flags)
         agent = AgentProcess(folder / "agent", node.api, *agent_flags)
         await agent.start()
         try:
@@ -103,9 +111,12 @@ async def fusion(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Setu
 
 def test_a_program_gets_its_input_and_files_in_a_new_sandbox(fusion: Setup) -> None:
     token, _ = fusion.sign_in("files")
-    code = "cat - a/b; echo no >&2; cp a/b c; mkfifo pipe; ln -s loop loop; truncate -s 5M large"
-    wanted = ["c", "a", "pipe", "loop", "absent", "large"]
-    made = fusion.run(code, stdin="é", files={"a/b": "aGk=", "d": None}, fetch_files=wanted).json
+    code = "cat - a/b; echo no >&2; cp a/b c;"
+    code += "mkfifo pipe; ln -s loop loop; ln -s $(printf %0300d 0) long"
+    wanted = ["c", "a", "pipe", "loop", "absent", "long"]
+    made = fusion.run(
+        code, stdin="é", files={"a/b": "aG\r\nk=\n", "d": None}, fetch_files=wanted
+    ).json
     assert (made["status"], made["files"]) == ("Success", {"c": "aGk="}), made
     assert (made["run_result"]["stdout"], made["run_result"]["stderr"]) == ("éhi", "no\n")
     assert fusion.run("test -e c").json["status"] == "Failed"
@@ -119,8 +130,6 @@ def test_faults_of_a_program_are_verdicts(fusion: Setup) -> None:
         return made[step]["status"], made[step]["return_code"]
 
     fusion.sign_in("verdicts")
-    padded = fusion.run("printf 'wrong%5000000s' 42").json["run_result"]["stdout"]
-    assert padded.split() == ["[truncated]", "42"]
     assert verdict("no-such-tool", stdin="unread" * 500_000) == ("Finished", 127)
     assert verdict("kill -9 $$") == ("Finished", -9)
     assert verdict("exec tail /dev/zero", memory_limit_MB=32) == ("Finished", -9)
@@ -129,9 +138,73 @@ def test_faults_of_a_program_are_verdicts(fusion: Setup) -> None:
     assert verdict("if", "compile_result", language="copied") == ("Finished", 2)
 
 
+def test_a_success_has_all_output_and_all_files(fusion: Setup) -> None:
+    fusion.sign_in("large")
+    made = fusion.run("printf %6900000s 42").json
+    assert (made["status"], len(made["run_result"]["stdout"])) == ("Success", 6_900_000)
+    made = fusion.run("truncate -s 6M a", fetch_files=["a"]).json
+    assert (made["status"], len(made["files"]["a"])) == ("Success", 8 << 20)
+    made = fusion.run("echo wrong; head -c 33M /dev/zero | tr '\\0' ' '; echo 42").json
+    assert (made["status"], made["message"]) == ("Failed", "OUTPUT_TRUNCATED")
+    assert made["run_result"]["stdout"].split() == ["[truncated]", "42"]
+    made = fusion.run("truncate -s 1T a", fetch_files=["a"]).json
+    assert (made["status"], made["message"]) == ("Failed", "FILE_TOO_LARGE")
+
+
+@needs.cgroups
+def test_sleeping_counts_for_the_timeout(fusion: Setup) -> None:
+    fusion.sign_in("sleeping")
+    made = fusion.run("sleep 2.3", run_timeout=0.5).json
+    assert (made["status"], made["run_result"]["status"]) == ("Failed", "TimeLimitExceeded")
+
+
+def test_waiting_for_a_cpu_does_not_count_for_the_timeout() -> None:
+    assert charged_time_s(Usage(1, 0, 0, 0, cpu_wait_s=7, run_s=10)) == 3
+
+
+@needs.programs("g++")
+def test_cpp_has_openssl_if_the_image_has_it(fusion: Setup) -> None:
+    fusion.sign_in("openssl")
+    code = """
+        #if __has_include(<openssl/crypto.h>)
+        #include <openssl/crypto.h>
+        auto version = OpenSSL_version_num();
+        #endif
+        int main() {}
+    """
+    made = fusion.run(code, language="cpp", compile_timeout=60).json
+    assert made["status"] == "Success", made
+
+
+@needs.gvisor
+@needs.programs("cc")
+def test_the_stack_can_use_the_memory_limit_under_gvisor(fusion: Setup) -> None:
+    fusion.sign_in("stack")
+    code = "int main() { volatile char a[900 << 20]; return a[0] = 0; }"
+    made = fusion.run(code, language="gvisor", memory_limit_MB=1024, compile_timeout=60).json
+    assert made["status"] == "Success", made
+
+
+def test_the_recipe_for_judging_allows_processes_and_shares_no_files(fusion: Setup) -> None:
+    passes = runpy.run_path(str(harness.ROOT / "docs/examples/judge.py"))["passes"]
+    program = """if True:
+        import multiprocessing, os, tempfile
+        print(os.listdir("/dev/shm"), multiprocessing.Pool(2).map(abs, [-1]))
+        tempfile.mkdtemp()
+    """
+    with Prism(fusion.node.api, token=fusion.operator) as prism:
+        assert passes(prism, program, dict.fromkeys("ab", "[] [1]\n"))
+
+
 def test_wrong_requests_and_missing_tools_are_not_verdicts(fusion: Setup) -> None:
     fusion.sign_in("wrong")
-    for fields in ({"language": "missing"}, {"language": "cobol"}, {"run_timeout": "nan"}):
+    for fields in (
+        {"language": "missing"},
+        {"language": "cobol"},
+        {"run_timeout": "nan"},
+        {"files": {"a": "a"}},
+        {"files": {"a": 1}},
+    ):
         answer = fusion.run("", **fields)
         assert (answer.status, answer.json["status"]) == (422, "SandboxError")
 

@@ -3212,6 +3212,7 @@ class ExecUsage(_message.Message):
     OOM_KILLS_FIELD_NUMBER: _builtins.int
     OVERLAPS_FIELD_NUMBER: _builtins.int
     CPU_WAIT_FIELD_NUMBER: _builtins.int
+    RUN_TIME_FIELD_NUMBER: _builtins.int
     peak_memory_bytes: _builtins.int
     """Peak memory, in bytes. The page cache counts only while it grows or shrinks."""
     written_bytes: _builtins.int
@@ -3235,6 +3236,10 @@ class ExecUsage(_message.Message):
         `cpu_time`.
         """
 
+    @_builtins.property
+    def run_time(self) -> _duration_pb2.Duration:
+        """Elapsed time from the start of the command's process to its end. Set together with `cpu_wait`."""
+
     def __init__(
         self,
         *,
@@ -3244,10 +3249,11 @@ class ExecUsage(_message.Message):
         oom_kills: _builtins.int = ...,
         overlaps: _builtins.bool = ...,
         cpu_wait: _duration_pb2.Duration | None = ...,
+        run_time: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time", "cpu_wait", b"cpu_wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time", "cpu_wait", b"cpu_wait", "run_time", b"run_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time", "cpu_wait", b"cpu_wait", "oom_kills", b"oom_kills", "overlaps", b"overlaps", "peak_memory_bytes", b"peak_memory_bytes", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_time", b"cpu_time", "cpu_wait", b"cpu_wait", "oom_kills", b"oom_kills", "overlaps", b"overlaps", "peak_memory_bytes", b"peak_memory_bytes", "run_time", b"run_time", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

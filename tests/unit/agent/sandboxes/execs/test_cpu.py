@@ -61,7 +61,9 @@ async def test_the_verdict_on_a_busy_node(
     exec_, watcher = limited_exec(tmp_path), cpu.CpuWatcher(Mock())
     watcher.footprint = footprint = Mock(cpu_limit_cores=lambda: 1, cpu_ns=lambda: 10**9)
     code = 137 if ended is Reason.TIMEOUT else 0
-    exec_.header = Mock(state=State.EXITED, reason=ended, exit_s=10, exit_code=code, signal=0)
+    exec_.header = Mock(
+        state=State.EXITED, reason=ended, start_s=1, exit_s=10, exit_code=code, signal=0
+    )
     with patch.object(cpu, "read_idle_time", side_effect=[IdleTime(0, 0), IdleTime(0, 10)]):
         watcher.begin(exec_)
         footprint.cpu_ns = lambda: (1 + used_s) * 10**9
@@ -69,6 +71,7 @@ async def test_the_verdict_on_a_busy_node(
     status = exec_.exit()
     assert status is not None
     assert (status.exit_code, status.usage.cpu_wait.seconds) == (137, 10 - used_s)
+    assert status.usage.run_time.seconds == 9
     with pytest.raises(ExecTimeoutError) as raised:
         check_time_limits(Result(status.exit_code, reason=status.reason), 10)
     assert (raised.value.reason, raised.value.origin) == (reason, origin)
