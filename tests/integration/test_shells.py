@@ -48,6 +48,37 @@ async def test_a_session_is_in_forks_and_restores_but_in_no_diff(prism: AsyncPri
 
 
 @needs.sandboxes
+async def test_a_session_knows_the_status_of_a_command_that_saved_nothing(
+    prism: AsyncPrism,
+) -> None:
+    async with prism.create(history="1h") as sandbox:
+        await sandbox.exec("cd /usr; exit 3", session="main")
+        with pytest.raises(ExecTimeoutError):
+            await sandbox.exec("sleep 600", session="main", timeout=0.2)
+        assert (await sandbox.exec("echo $?", session="other")).stdout == "0\n"
+        result = await sandbox.exec("echo $? $PWD", session="main", cwd="lib")
+        assert result.stdout == "137 /usr/lib\n"
+        for text, status in (("exec false", 1), ("kill $$", 143), ("trap : EXIT; exit 5", 5)):
+            await sandbox.exec(text, session="main")
+            assert (await sandbox.exec("echo $?", session="main")).stdout == f"{status}\n"
+        await sandbox.restore(1)
+        assert (await sandbox.exec("echo $?", session="main")).stdout == "3\n"
+
+
+@needs.sandboxes
+async def test_a_session_waits_for_its_jobs_but_a_fork_does_not(prism: AsyncPrism) -> None:
+    async with prism.create() as sandbox:
+        job = "(until [ -e go ]; do sleep 0.1; done; sleep 0.3; echo built >f) &"
+        await sandbox.exec(f"cd /tmp; {job}", session="main")
+        async with (await sandbox.fork())[0] as fork:
+            await fork.exec("for i in $(seq 20); do sleep 600 & done")  # one gets the job's pid
+            assert (await fork.exec("jobs", session="main")).stdout == ""
+            assert (await fork.exec("wait; pwd", session="main")).stdout == "/tmp\n"
+        result = await sandbox.exec("touch go; wait; cat f", session="main")
+        assert (result.stdout, result.stderr) == ("built\n", "")
+
+
+@needs.sandboxes
 async def test_a_grader_does_not_get_the_session_of_a_model(prism: AsyncPrism) -> None:
     async with prism.create() as sandbox:
         await sandbox.exec("A=task", session="main")

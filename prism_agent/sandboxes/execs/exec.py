@@ -153,6 +153,8 @@ class Exec(NextChange):
         self.overwrite_timer: asyncio.TimerHandle | None = None
         #: Kills an exec with `kill_on_disconnect`, some time after the last client left.
         self.kill_timer: asyncio.TimerHandle | None = None
+        #: The user id and the name of its shell session, until the sandbox ends.
+        self.session: str | None = None
         self.input = ExecInput()
         self._unreadable_logged = False
 

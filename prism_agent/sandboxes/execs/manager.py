@@ -165,10 +165,13 @@ class ExecManager(ExecTracker):
                 retry_after_s=1.0,
             )
         digest, has_variables = request_digest(start), self._remember_variables(start)
+        session = None
         if start.image_command:
             start = with_image_command(start, self._spec.image, self._image_config())
         elif start.session:
-            start = in_session(start, context, self._secrets.readable(self._spec))
+            session = f"{context.user.uid}/{start.session}"
+            secrets = self._secrets.readable(self._spec)
+            start = in_session(start, context, secrets, self._last_status(session))
         record = ExecRecord(
             exec_id=exec_id or generate_id("ex"),
             number=self._table.next_number,
@@ -189,6 +192,7 @@ class ExecManager(ExecTracker):
             cpu_time_ns=start.cpu_time.ToNanoseconds() if start.HasField("cpu_time") else 0,
         )
         exec_ = Exec(self._ring_store, record)
+        exec_.session = session
         exec_.ring_bytes = self._ring_store.ring_bytes(
             each.ring_bytes for each in self._table.still_writable()
         )
@@ -205,6 +209,13 @@ class ExecManager(ExecTracker):
             raise
         self._overdue.expect_time_limit(exec_)
         return exec_
+
+    def _last_status(self, session: str) -> int | None:
+        """Return the exit status of the last command of a shell session; None if it is unknown."""
+        for exec_ in reversed(self.listed(with_helpers=True)):
+            if exec_.session == session and exec_.record.settled and exec_.header is not None:
+                return exec_.header.exit_code
+        return None
 
     def _remember_variables(self, start: sandbox_pb2.ExecStart) -> bool:
         """Add the values of a request to `variables`, and return whether it has any."""

@@ -5,6 +5,7 @@ The sandbox controls that file, so the agent never reads it.
 
 import contextlib
 import hashlib
+import posixpath
 import re
 import shlex
 from collections.abc import Callable, Iterable, Sequence
@@ -27,19 +28,38 @@ _DIRECTORY: Final = f"{TRUST_DIRECTORY}/sessions"
 _COMMAND_BYTES_MAX: Final = 1 * MIB
 #: Characters in one environment variable. Each has up to 4 bytes, and Linux takes 128 KiB.
 _PART_LENGTH: Final = 30 * KIB
-#: Each command reads the whole state, so a huge variable would slow down all later commands.
+#: Characters of all variables, and of all functions. Each command reads the whole state, so a huge
+#: variable would slow down all later commands.
 _STATE_LENGTH_MAX: Final = 1 * MIB
 #: Variables that `launch` or bash sets.
 _DEFAULT_VARIABLES: Final = ("PATH", "HOME", "TERM", "SHELL", "HOSTNAME")
+#: How much of a command is searched for `$!`. The search blocks the event loop.
+_SCAN_LENGTH_MAX: Final = 8 * KIB
+#: A piece of shell code outside of double quotes, and one inside. No piece splits a `$!`.
+_TOKEN: Final = re.compile(
+    r"""\\.!?|\$\$!?|\$!|\$'(\\.|[^'\\])*+'|'[^']*'|(?<![^\s;&|(])#[^\n]*|<<<|(?!<<)[^'`]""", re.S
+)
+_QUOTED_TOKEN: Final = re.compile(r"""\\.!?|\$\$!?|\$!|(?!\$\([^)'"(<#]*+[^)])[^`]""", re.S)
 
-_SCRIPT: Final = re.sub(r"(?m)^ *#.*\n", "", Path(__file__).with_suffix(".sh").read_text("utf-8"))
-#: The functions and variables of the script, which are no part of the state.
-_NAMES: Final = " ".join(sorted({*re.findall(r"__prism_\w+", _SCRIPT)}))
-#: One line, so that errors have the line numbers of the command. Only the command has standard
-#: error, so `set -x` shows nothing else.
+
+def _read_script(name: str) -> str:
+    """Return a script without its comments and its indentation, which each command would parse."""
+    return re.sub(r"(?m)^ *(#.*\n)?", "", Path(__file__).with_name(name).read_text("utf-8"))
+
+
+_SCRIPT: Final = _read_script("session.sh")
+#: The parts that sh cannot parse.
+_BASH_SCRIPT: Final = _read_script("session.bash") + _read_script("session_jobs.bash")
+#: The functions and variables of the scripts, which are no part of the state.
+_NAMES: Final = " ".join(sorted({*re.findall(r"__prism_\w+", _SCRIPT + _BASH_SCRIPT)}))
+#: One line, so that errors have the line numbers of the command. Only the command has output, so
+#: `set -x` and traps show nothing else. Before `&&`, a failure triggers neither `set -e` nor the
+#: trap for ERR. With `builtin`, both still apply to the commands inside of `eval`.
 _MAIN: Final = (
-    '{ eval "$__prism_script"; __prism_begin && :; '
-    'eval "$__prism_text" 2>&9 9>&-; __prism_save "$@"; } 9>&2 2>/dev/null'
+    '{ eval "$__prism_script" >/dev/null; if [ "$__prism_bash" ]; then __prism_begin && :; '
+    'builtin eval "$__prism_text" 2>&9 9>&- && { __prism_value=; } >/dev/null; '
+    'else __prism_begin && :; eval "$__prism_text" 2>&9 9>&-; fi; '
+    '{ __prism_save "" "$@" && __prism_value=; } >/dev/null; } 9>&2 2>/dev/null'
 )
 _CHOOSE_SHELL: Final = (
     "for __shell in /bin/bash bash /bin/sh; do "
@@ -88,6 +108,7 @@ def in_session(
     start: sandbox_pb2.ExecStart,
     context: ExecContext,
     secrets: Sequence[sandbox_pb2.SecretUse],
+    last_status: int | None,
     directory: str = _DIRECTORY,
 ) -> sandbox_pb2.ExecStart:
     """Return the request for the shell that runs a command of a session.
@@ -98,19 +119,24 @@ def in_session(
         start: The request, with a session.
         context: The user and the environment.
         secrets: The secrets whose values must not be saved, the longest value first.
+        last_status: The exit status of the session's last command, if the agent knows it. The file
+            lacks the status of a command that was killed.
         directory: Where the sandbox keeps its sessions.
     """
     text = start.command.replace("\0", "")  # as bash does with its input
     code = f" {text}" if text.startswith("-") else text  # not an option of `eval`
     offsets = range(0, len(code), _PART_LENGTH)
     parts = {f"__prism_{at}": code[at : at + _PART_LENGTH] for at in offsets}
-    inherited = (*_DEFAULT_VARIABLES, *context.environment, *context.options, *start.env)
+    inherited = (*_DEFAULT_VARIABLES, *context.environment, *context.options)
     reading, secret_names = _read_secrets(secrets)
     inputs = {
         "file": f"{directory}/{context.user.uid}/{start.session}",
-        "inherited": _join_names(inherited),
+        "inherited": _join_names((*inherited, *start.env)),
+        "added": _join_names({*start.env}.difference(inherited)),
+        "last_job_uses": _find_last_job_uses(code[:_SCAN_LENGTH_MAX]),
         "own": _join_names(start.env),
-        "has_cwd": "yes" if start.cwd else "",
+        "cwd": _to_cd_argument(start.cwd, context.user.home),
+        "status": "" if last_status is None else str(last_status),
         "length_max": str(_STATE_LENGTH_MAX),
         "names": " ".join((_NAMES, *secret_names)),
     }
@@ -121,10 +147,37 @@ def in_session(
     ]
     changed = sandbox_pb2.ExecStart()
     changed.CopyFrom(start)
+    changed.ClearField("cwd")
     changed.argv.extend(("/bin/sh", "-c", _CHOOSE_SHELL, _MAIN))
     changed.listed_argv[:] = start.listed_argv or ("/bin/sh", "-c", text)
     changed.env.update(parts | {"__prism_script": "\n".join((*lines, reading, _SCRIPT))})
+    changed.env["__prism_bash_script"] = _BASH_SCRIPT
     return changed
+
+
+def _find_last_job_uses(code: str) -> str:
+    """Return "yes" or "no" for each `$!`: whether a shell expands it.
+
+    The list ends where only a full parser could tell, such as at a here-document.
+    """
+    if "$!" not in code:
+        return ""
+    uses: list[str] = []
+    offset = 0
+    is_quoted = False
+    while token := (_QUOTED_TOKEN if is_quoted else _TOKEN).match(code, offset):
+        offset = token.end()
+        if token[0] == '"':
+            is_quoted = not is_quoted
+        uses += ["yes"] if token[0] == "$!" else ["no"] * token[0].count("$!")
+    return " ".join(uses)
+
+
+def _to_cd_argument(cwd: str, home: str) -> str:
+    """Return a directory in a form for which `cd` uses neither CDPATH nor OLDPWD."""
+    if cwd == "~" or cwd.startswith("~/"):
+        return posixpath.join(home, cwd[1:].lstrip("/"))
+    return posixpath.join(".", cwd) if cwd else ""
 
 
 def _join_names(names: Iterable[str]) -> str:

@@ -272,6 +272,7 @@ class ExecTracker(ExecControl):
         self.ended_out_of_memory = out_of_memory
         self._disconnect()
         for exec_ in self._table.all():
+            exec_.session = None  # the next start can have other files
             if not exec_.running:
                 continue
             header = exec_.refresh()

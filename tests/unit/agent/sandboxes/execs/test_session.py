@@ -1,8 +1,7 @@
 """The script of shell sessions, in the shells of this machine."""
 
-import subprocess
+import re
 import venv
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -10,40 +9,10 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.api.execs import validate_start
-from prism_agent.runtime.guest import User
-from prism_agent.sandboxes.execs.context import ExecContext
-from prism_agent.sandboxes.execs.session import in_session
 from prism_contract.errors import InvalidArgumentError
+from tests.unit.agent.sandboxes.execs.shells import PATH, Session, run_in_one_shell
 
-ENVIRONMENT = {"PATH": "/usr/bin:/bin", "HOME": "/", "LANG": "C.UTF-8", "OLD": "old"}
 ALL_SHELLS = pytest.mark.parametrize("shell", ["bash", "dash", "busybox sh"])
-
-
-@dataclass
-class Session:
-    home: Path
-    shell: str = "bash"
-    env: dict[str, str] = field(default_factory=ENVIRONMENT.copy)
-    secrets: list[pb.SecretUse] = field(default_factory=list)
-
-    def start(self, text: str, **fields: Any) -> "subprocess.Popen[str]":
-        start = pb.ExecStart(session="main", command=text, **fields)
-        context = ExecContext(User(0, 0), "/", self.env, {})
-        start = in_session(start, context, self.secrets, str(self.home))
-        return subprocess.Popen(
-            [*self.shell.split(), "-c", start.argv[-1]], env=self.env | dict(start.env),
-            cwd=start.cwd or self.home, encoding="utf-8",
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        )  # fmt: skip
-
-    def __call__(self, text: str, **fields: Any) -> str:
-        """Return the output of a command, and then its exit status."""
-        process = self.start(text, **fields)
-        return f"{process.communicate()[0]}[{process.returncode}]"
-
-    def saved(self) -> str:
-        return (self.home / "0/main").read_text("utf-8")
-
 
 #: Each line is one command.
 PORTABLE = r"""
@@ -77,13 +46,147 @@ echo $PATH ${VIRTUAL_ENV-none}; type -t deactivate
 def test_a_session_answers_as_one_long_lived_shell(tmp_path: Path, shell: str) -> None:
     venv.create(tmp_path / "venv", symlinks=True)
     commands = [it for it in (PORTABLE + BASH * (shell == "bash")).splitlines() if it]
-    script = 'status() { local s=$?; echo "[$s]@@"; return $s; }\n'
-    script += "".join(f"{each}\nstatus\n" for each in commands)
-    argv = ["bash", "-O", "expand_aliases"] if shell == "bash" else shell.split()
-    expected = subprocess.run(
-        argv, input=script, env=ENVIRONMENT, cwd=tmp_path, encoding="utf-8", capture_output=True
-    ).stdout
-    assert [*map(Session(tmp_path, shell), commands), ""] == expected.split("@@\n")
+    expected = run_in_one_shell(tmp_path, commands, shell)
+    assert [*map(Session(tmp_path, shell), commands)] == expected
+
+
+#: Bash 5.2 prints the first command after `then` into the here-document.
+MISPRINTED = "f(){ if cat >out <<E\ndata\nE\nthen %s; echo two; fi; echo end; }"
+ONE = MISPRINTED % "echo one"
+LOOP = MISPRINTED % "for i in 1; do echo one; done"
+#: A job that ends some time after a later command has allowed that.
+JOB = "mkfifo go; (read <go; sleep 0.3; echo built >f)"
+#: The commands of a session, and then the answer to the last one.
+CASES = {
+    "here-document": (ONE, "true", "f; cat out", "one\ntwo\nend\ndata\n[0]"),
+    "here-document before a loop": (
+        f"{LOOP}; g() {{ echo g; }}; alias a=g; set -o pipefail",
+        "f; a; false | true",
+        "one\ntwo\nend\ng\n[1]",
+    ),
+    "function from a file": (f"echo '{ONE}' >lib", ". ./lib", "rm lib", "f", "one\ntwo\nend\n[0]"),
+    "saving runs nothing": (f"{LOOP}; {{ echo once >>log; }}", "cat log", "once\n[0]"),
+    "coproc": ("f() { coproc touch out; wait; }", "f; ls out", "out\n[0]"),
+    "exit with locals": (
+        "X=a; f(){ local X=b PATH=/none; exit 1; }; f",
+        "echo $X $PATH",
+        f"a {PATH}\n[0]",
+    ),
+    "set -e with nested locals": (
+        "X=a; g(){ local X=c IFS=a; local -n R=G; R=g; false; }; f(){ local X Y=b; g; }\n"
+        "set -e; T=t f argument",
+        "echo $X $G ${Y-} ${T-} ${R-} $#",
+        "a g 0\n[0]",
+    ),
+    "exit with nested locals": (
+        "X=a; g(){ local X=c IFS=a; local -n R=G; R=g; exit; }; f(){ local X Y=b; g; }; T=t f 1",
+        "echo $X $G ${Y-} ${T-} ${R-} $#",
+        "a g 0\n[0]",
+    ),
+    "trap for ERR": ("trap 'echo failed' ERR; false", "failed\n[1]"),
+    "trap for DEBUG": ("trap 'echo next' DEBUG; true", "next\n[0]"),
+    "posix": ("a-b(){ :; }; set -o posix", "echo 1", "1\n[0]"),
+    "set -e ends": ("set -e; false", "false; echo after", "after\n[0]"),
+    "set -u ends": ("set -u", "echo $none", "echo $none after", "after\n[0]"),
+    "set -e lasts": ("set -e; false && true", "false; echo after", "[1]"),
+    "set -k": ("alias a='echo a'; set -k", "true", "a B=1", "a\n[0]"),
+    "huge environment": ("export A=$(printf %200000s)", "echo ${#A}", "200000\n[0]"),
+    "wait": (f"{JOB} &", "echo >go; wait; cat f", "built\n[0]"),
+    "wait for a pipeline": (
+        "set -eu; " + JOB.replace("; (", "; true | (") + " &",
+        "(true & wait); echo >go; wait; cat f",
+        "built\n[0]",
+    ),
+    "wait for a pid": (f"{JOB} &", "echo >go; wait $! 2>log; echo $? $(<f)", "127 built\n[0]"),
+    "jobs": (
+        "sleep 600 &",
+        "sleep 601 &",
+        "jobs | tr -s ' '; kill %1 $!; wait; jobs; echo '$!'",
+        "[1]- Running sleep 600 &\n[2]+ Running sleep 601 &\n$!\n[0]",
+    ),
+    "new and earlier jobs": (
+        "sleep 600 &",
+        "(exit 3) & wait $!; echo $?; kill $(jobs -p); wait",
+        "3\n[0]",
+    ),
+    "quoted $!": (
+        "true & P=$!",
+        "echo '$!' \\$! \"it's \\$!\" # it's\n[ \"$!\" = $P ] && cat <<'E'\n$!\nE",
+        "$! $! it's $!\n$!\n[0]",
+    ),
+    "jobs in a pipeline": (
+        "sleep 600 &",
+        "sleep 600 & sleep 600 & echo $(jobs -r | wc -l); exec 2>log; kill -9 $(jobs -p)",
+        "3\n[0]",
+    ),
+    "open substitution": ("A=1\necho $(", 'B=2\necho "$(a $(', "echo $? $A $B", "2 1 2\n[0]"),
+    "failure in posix mode": ("set -o posix; A=1; false", "echo $? $A", "1 1\n[0]"),
+    "read-only IFS": ("readonly IFS=:; A=1; exit", "echo $A", "1\n[0]"),
+    "disown": ("sleep 600 &", "disown", "wait; type -t wait; kill $!", "builtin\n[0]"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_session_gives_the_right_answer(tmp_path: Path, case: str) -> None:
+    *commands, expected = CASES[case]
+    answers = [*map(Session(tmp_path), commands)]
+    assert answers[-1] == expected
+    assert "prism" not in "".join(answers)
+
+
+@pytest.mark.parametrize(
+    ("shell", "text", "piece"),
+    [
+        ("bash", "B=$(printf %1100000s)", "variable B"),
+        ("dash", "B=$(printf %1100000s)", "variable B"),
+        ("bash", "f() { local -r B=1; exit; }; f", "variable B"),
+        ("bash", "declare() { :; }", "function declare"),
+        ("bash", 'eval "f() { : $(printf %01100000d); }"', "function f"),
+        ("bash", 'name=f; eval "$name() { coproc cat; }"', "function f"),
+    ],
+)
+def test_a_piece_that_cannot_be_saved_costs_only_itself(
+    tmp_path: Path, shell: str, text: str, piece: str
+) -> None:
+    run = Session(tmp_path, shell)
+    answer = run(f"A=1; cd /usr; z() {{ :; }}; {text}")
+    assert re.fullmatch(rf"prism: the session does not keep the {piece}: .*\n\[0]", answer)
+    assert run('echo $A ${#B} $PWD; [ -z "$BASH" ] || z') == "1 0 /usr\n[0]"
+
+
+@pytest.mark.parametrize("shell", ["dash", "busybox sh"])
+def test_sh_says_what_it_cannot_do(tmp_path: Path, shell: str) -> None:
+    run = Session(tmp_path, shell)
+    run("X=a; sleep 600 &")
+    assert "cannot wait" in run("wait; kill $!")
+    assert "keeps its earlier state" in run("f() { local X=b; exit; }; f")
+    run("set -e; false")
+    assert run("false; echo $X") == "a\n[0]"
+
+
+def test_another_process_with_the_pid_of_a_job_is_no_job(tmp_path: Path) -> None:
+    run = Session(tmp_path)
+    pid = run("sleep 600 & echo $!").split()[0]
+    (tmp_path / "0/main").write_text(re.sub(rf"\b{pid}\b", "1", run.saved()), "utf-8")
+    assert run(f"kill {pid}; jobs; echo $!") == "\n[0]"
+
+
+@pytest.mark.parametrize(("code", "message"), [("fi", "is damaged"), ("exit 1", "cannot load")])
+def test_a_damaged_file_is_reported(tmp_path: Path, code: str, message: str) -> None:
+    run = Session(tmp_path)
+    run("true")
+    (tmp_path / "0/main").write_text(f"0\n{code}\n")
+    assert message in run("true")
+
+
+@ALL_SHELLS
+def test_cwd_acts_as_cd(tmp_path: Path, shell: str) -> None:
+    run = Session(tmp_path, shell)
+    run("cd /usr; CDPATH=/")
+    assert run("echo $PWD $OLDPWD", cwd="lib") == "/usr/lib /usr\n[0]"
+    assert run("echo ran", cwd="-").endswith("did not run; the session is now in /usr/lib\n[1]")
+    run(f"mkdir {tmp_path}/gone; cd {tmp_path}/gone; rmdir ../gone")
+    assert run("pwd", cwd="/etc") == "/etc\n[0]"
 
 
 @ALL_SHELLS
@@ -99,13 +202,12 @@ def test_no_text_breaks_a_session(tmp_path: Path, shell: str) -> None:
         assert run("echo $A") == "1\n[0]", text
     assert run("trap 'echo end' EXIT; A=2") == "end\n[0]"
     assert run("\\set -e; A=${A}3; false; A=4") == "[1]"
-    assert "keeps its earlier state" in run("A=$(printf %1100000s)")
     assert run("echo $A") == "23\n[0]"
 
 
 def test_errors_and_traces_show_only_the_command(tmp_path: Path) -> None:
     run = Session(tmp_path)
-    assert run(":() { echo called; }") == "[0]"
+    assert "called" not in run(":() { echo called; }")
     assert run("\nnope") == "bash: line 2: nope: command not found\n[127]"
     assert run("grep -c marker /proc/$$/cmdline; set -x") == "0\n[0]"
     assert run("exit 1") == "++ exit 1\n[1]"
@@ -119,7 +221,7 @@ def test_only_the_changes_of_commands_are_saved(tmp_path: Path, shell: str) -> N
     run.env["OLD"], inode = "new", (tmp_path / "0/main").stat().st_ino
     assert run("echo $A $B ${C-none} $OLD $PWD") == "1 1 none new /usr\n[0]"
     assert (tmp_path / "0/main").stat().st_ino == inode
-    assert "__prism" not in run.saved()
+    assert {*re.findall(r"__prism_(\w+)", run.saved())} == {"options", "is_loaded"}
 
 
 def test_a_command_that_ends_late_undoes_nothing(tmp_path: Path) -> None:
@@ -128,7 +230,7 @@ def test_a_command_that_ends_late_undoes_nothing(tmp_path: Path) -> None:
     assert server.stdout is not None
     server.stdout.readline()
     run("A=late")
-    server.communicate()
+    assert "does not keep the changes of this command" in server.communicate()[0]
     assert run("echo $A") == "late\n[0]"
 
 

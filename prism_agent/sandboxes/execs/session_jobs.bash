@@ -1,0 +1,183 @@
+# The background jobs of a session. Those of earlier commands are no children of this shell. So while
+# one of them runs, functions take the place of the builtins wait, jobs, kill and disown.
+#
+# __session_jobs has the text of each job, by its number. __session_processes has "JOB IDENTITY" for
+# each of their processes, by its pid. This code also runs with the options and aliases of the user.
+
+__prism_runs() {
+  local __prism_entry=${__session_processes[$1]-}
+  __prism_identify "$1" && [ "${__prism_entry#* }" = "$__prism_identity" ]
+}
+
+# In a pipeline, bash shows its jobs to no function. This lists the processes up to the last job instead.
+__prism_list_processes() {
+  set +f
+  for __prism_pid in /proc/[0-9]*; do
+    __prism_pid=${__prism_pid#/proc/}
+    # Pids wrap around, and have at most 22 bits.
+    (((__prism_pid - $$ & 0x3fffff) <= ($! - $$ & 0x3fffff))) || continue
+    command read -r __prism_line <"/proc/$__prism_pid/comm" &&
+      command echo "[1]  $__prism_pid Running  $__prism_line &"
+  done
+}
+
+# Forgets the jobs that have ended, and adds those of this shell.
+__prism_update_jobs() {
+  local __prism_pid __prism_job=0 __prism_is_new __prism_line __prism_running=()
+  for __prism_pid in "${!__session_processes[@]}"; do
+    if __prism_runs "$__prism_pid"; then __prism_running[${__session_processes[__prism_pid]%% *}]=yes
+    else unset "__session_processes[$__prism_pid]"
+    fi
+  done
+  for __prism_index in "${!__session_jobs[@]}"; do
+    if [ "${__prism_running[__prism_index]-}" ]; then __prism_job=$__prism_index
+    else unset "__session_jobs[$__prism_index]"
+    fi
+  done
+  [ "$!" ] || return 0
+  # "[1]+ PID Running   TEXT", and "   PID   | TEXT" for the other processes of a pipeline.
+  __prism_listing=$(\builtin jobs -l)
+  [ "$__prism_listing" ] || [ "$BASHPID" = "$$" ] || __prism_listing=$(__prism_list_processes)
+  __prism_listing+=$__prism_newline
+  while [ "$__prism_listing" ]; do
+    __prism_line=${__prism_listing%%"$__prism_newline"*}
+    __prism_listing=${__prism_listing#*"$__prism_newline"}
+    case $__prism_line in \[[0-9]*) __prism_is_new=yes __prism_line=${__prism_line#*]?} ;; esac
+    __prism_line=${__prism_line#"${__prism_line%%[! ]*}"}
+    __prism_pid=${__prism_line%%[!0-9]*}
+    [ "$__prism_pid" ] && __prism_identify "$__prism_pid" && [ "$__prism_parent" = "$$" ] || continue
+    [ -z "${__session_processes[__prism_pid]-}" ] || continue
+    [ -z "${__prism_is_new-}" ] || ((__prism_job++))
+    __prism_is_new=
+    __prism_line=${__prism_line#*  }
+    __session_jobs[__prism_job]+=" ${__prism_line#"${__prism_line%%[! ]*}"}"
+    __session_processes[__prism_pid]="$__prism_job $__prism_identity"
+  done
+}
+
+# Sets the array __prism_words to the arguments, with pids in the place of jobs such as %1.
+__prism_resolve_jobs() {
+  local __prism_word __prism_pid __prism_job __prism_numbers=(0 0 "${!__session_jobs[@]}")
+  __prism_words=()
+  for __prism_word; do
+    __prism_job=0
+    case $__prism_word in
+      % | %% | %+) __prism_job=${__prism_numbers[*]: -1} ;;
+      %-) __prism_job=${__prism_numbers[*]: -2:1} ;;
+      %*[!0-9]*)
+        for __prism_index in "${!__session_jobs[@]}"; do
+          [[ ${__session_jobs[__prism_index]} == " ${__prism_word#%}"* ]] || continue
+          ((__prism_job == 0)) || { __prism_say "$__prism_word: ambiguous job spec"; return 1; }
+          __prism_job=$__prism_index
+        done ;;
+      %*) __prism_job=$((10#${__prism_word#%})) ;;
+      *) __prism_words+=("$__prism_word"); continue ;;
+    esac
+    [ "${__session_jobs[__prism_job]-}" ] || { __prism_say "$__prism_word: no such job"; return 1; }
+    for __prism_pid in "${!__session_processes[@]}"; do
+      [ "${__session_processes[__prism_pid]%% *}" != "$__prism_job" ] || __prism_words+=("$__prism_pid")
+    done
+  done
+}
+
+# Returns whether $1 is the pid of a job that ran when this command began.
+__prism_is_earlier() { [[ $__prism_earlier == *" $1 "* ]]; }
+
+__prism_await() {
+  while __prism_runs "$1"; do command -p sleep 0.05 || command -p sleep 1 || return 1; done
+}
+
+__prism_wait() {
+  local __prism_pid __prism_result=0
+  # A subshell waits only for its own children.
+  [ "$BASHPID" = "$$" ] || { builtin wait "$@" 2>&9; return "$?"; }
+  if (($# == 0)); then
+    builtin wait 2>&9 || return "$?"
+    for __prism_pid in "${!__session_processes[@]}"; do __prism_await "$__prism_pid" || return 1; done
+    return 0
+  fi
+  __prism_resolve_jobs "$@" || return 127
+  case $1 in -*)
+    __prism_say "wait $1 does not see the jobs of earlier commands"
+    builtin wait "${__prism_words[@]}" 2>&9
+    return "$?"
+  esac
+  for __prism_pid in "${__prism_words[@]}"; do
+    if __prism_is_earlier "$__prism_pid"; then
+      __prism_await "$__prism_pid" || return 1
+      __prism_say "$__prism_pid has ended; its exit status is unknown, as an earlier command started it"
+      __prism_result=127
+    else
+      builtin wait "$__prism_pid" 2>&9
+      __prism_result=$?
+    fi
+  done
+  return "$__prism_result"
+}
+
+__prism_kill() { __prism_resolve_jobs "$@" && builtin kill "${__prism_words[@]}" 2>&9; }
+
+__prism_disown() {
+  local __prism_pid
+  case ${1-} in
+    "") set -- %% ;;
+    -*h*) return 0 ;;
+    -*) set -- "${!__session_processes[@]}" ;;
+  esac
+  __prism_resolve_jobs "$@" || return 1
+  for __prism_pid in "${__prism_words[@]}"; do
+    builtin disown "$__prism_pid"
+    unset "__session_processes[$__prism_pid]"
+  done
+}
+
+__prism_jobs() {
+  local __prism_job __prism_mark __prism_numbers=(0 "${!__session_jobs[@]}")
+  case $#${1-} in 0 | 1-[lpr] | 1-[lp]r | 1-r[lp]) ;; *)
+    __prism_say "with the jobs of earlier commands, jobs takes only one of -l, -p, -r and -pr"
+    return 2
+  esac
+  for __prism_job in "${!__session_jobs[@]}"; do
+    __prism_resolve_jobs "%$__prism_job"
+    case $__prism_job in
+      "${__prism_numbers[*]: -1}") __prism_mark='+ ' ;;
+      "${__prism_numbers[*]: -2:1}") __prism_mark='- ' ;;
+      *) __prism_mark='  ' ;;
+    esac
+    case ${1-} in
+      *p*) command echo "${__prism_words[0]}"; continue ;;
+      *l*) __prism_mark+=${__prism_words[0]} ;;
+    esac
+    command printf '[%s]%s %-23s%s\n' "$__prism_job" "$__prism_mark" Running \
+      "${__session_jobs[__prism_job]}"
+  done
+}
+
+__prism_call_with_jobs() {
+  local __prism_flags=$- __prism_result
+  set +u
+  __prism_update_jobs
+  "$@"
+  __prism_result=$?
+  case $__prism_flags in *u*) set -u ;; esac
+  return "$__prism_result"
+}
+
+__prism_resume_jobs() {
+  __prism_update_jobs
+  ((${#__session_jobs[@]})) || return 0
+  command printf -v __prism_earlier ' %s ' "${!__session_processes[@]}"
+  for __prism_name in wait jobs kill disown; do
+    declare -F "$__prism_name" || eval "$__prism_name() {
+      { __prism_call_with_jobs __prism_$__prism_name \"\$@\" && :; } 9>&2 2>/dev/null
+    }"
+  done
+}
+
+__prism_save_jobs() {
+  __prism_update_jobs
+  [ "$__prism_earlier" ] || return 0
+  for __prism_name in wait jobs kill disown; do
+    case $(\declare -f "$__prism_name") in *__prism_call_with_jobs*) unset -f "$__prism_name" ;; esac
+  done
+}
