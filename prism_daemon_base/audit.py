@@ -23,6 +23,7 @@ from google.protobuf.message import Message
 
 from prism_contract.egress import NAMES_MAX, PORT_RANGES_MAX, RULES_MAX
 from prism_contract.errors import PrismError, StartupError
+from prism_contract.limits import MOUNTS_MAX, SECRETS_PER_SANDBOX_MAX, VOLUMES_PER_SANDBOX_MAX
 from prism_daemon_base import caller, tokens
 
 logger = logging.getLogger(__name__)
@@ -37,17 +38,23 @@ _TARGETS: Final = frozenset(
     {
         "sandbox", "name", "node", "image", "volume", "exec_id", "signal", "port", "path",
         "source_path", "target_path", "target", "registry", "username", "control_node",
-        "raft_address", "token", "role", "project", "node_id", "snapshot",
+        "raft_address", "token", "role", "project", "node_id", "snapshot", "save_as",
     }
 )  # fmt: skip
 #: The request fields with nested messages that can contain targets.
-_REQUEST_PARTS: Final = frozenset({"start", "register", "spec", "network"})
+_REQUEST_PARTS: Final = frozenset({"start", "register", "spec", "network", "group"})
+#: The lists of the objects that a sandbox gets, and the field that names such an object.
+_ATTACHED: Final = {"secrets": "name", "volumes": "name", "mounts": "image"}
+#: No valid request has more objects in such a list.
+_ATTACHED_MAX: Final = max(MOUNTS_MAX, SECRETS_PER_SANDBOX_MAX, VOLUMES_PER_SANDBOX_MAX)
 #: The fields with network rules.
 _RULES: Final = frozenset({"allow", "allow_dns", "add_allow", "add_allow_dns"})
 #: The response fields that identify the object that a call has created.
 _CREATED: Final = frozenset({"id", "name", "exec_id"})
 _RESPONSE_PARTS: Final = frozenset({"started", "token"})
 _TEXT_LENGTH_MAX: Final = 300
+#: The limit of Linux. With less, a caller could hide a file behind many slashes.
+_PATH_LENGTH_MAX: Final = 4096
 #: Rate limit for lines about refused calls, with which an attacker could otherwise fill the disk.
 #: Refusals above the limit are only counted.
 _REFUSALS_PER_S: Final = 100
@@ -262,8 +269,11 @@ def _copy_fields(
         if isinstance(value, Message):
             if field.name in parts:
                 _copy_fields(value, target, names, parts)
-        elif field.name in names and isinstance(value, str | int):
+        elif field.name in names and isinstance(value, str | bytes | int):
             target.setdefault(field.name, _to_text(field, value))
+        elif field.name in _ATTACHED and message.DESCRIPTOR.name == "SandboxSpec":
+            objects = (getattr(each, _ATTACHED[field.name]) for each in value[:_ATTACHED_MAX])
+            target[field.name] = [_to_text(field, each) for each in objects]
         elif field.name in _RULES:
             target[field.name] = [_rule_text(each) for each in value[: max(RULES_MAX, NAMES_MAX)]]
 
@@ -280,14 +290,19 @@ def _rule_text(rule: Any) -> str:
     return target + {1: "/tcp", 2: "/udp"}.get(rule.protocol, "")
 
 
-def _to_text(field: Any, value: str | int) -> str | int:
+def _to_text(field: Any, value: str | bytes | int) -> str | int:
+    if isinstance(value, bytes):
+        value = value[: _PATH_LENGTH_MAX + 1].decode(errors="backslashreplace")
     if field.enum_type is not None:
         known = field.enum_type.values_by_number.get(value)
         return value if known is None else str(known.name)
     if isinstance(value, int):
         return value
     # A user may pass a token by mistake where a name belongs.
-    return "(a token)" if value.startswith(tokens.PREFIX) else value[:_TEXT_LENGTH_MAX]
+    if value.startswith(tokens.PREFIX):
+        return "(a token)"
+    length_max = _PATH_LENGTH_MAX if field.name.endswith("path") else _TEXT_LENGTH_MAX
+    return value if len(value) <= length_max else f"{value[:length_max]}…"
 
 
 def _to_address(peer: str) -> str:

@@ -5,10 +5,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import grpc.aio
 import pytest
 from google.protobuf import empty_pb2
+from prism.image.v1.image_pb2 import PullImageRequest
+from prism.node.v1.node_group_pb2 import UpdateNodeGroupRequest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2_grpc
 
@@ -122,6 +125,38 @@ async def test_changes_are_recorded_with_their_targets_and_reasons_only(server: 
     assert batch["target"] == {"sandboxes": ["sb-1"], "failed": 1}
     assert (failed["reason"], failed["target"]) == ("NOT_FOUND", {"sandbox": "web", "path": "/a"})
     assert SECRET not in server.path.read_text()
+
+
+@pytest.mark.parametrize(
+    ("message", "target"),
+    [
+        (
+            pb.WriteArchiveRequest(path=b"/a\xff", name=b"b", data=SECRET.encode()),
+            {"path": "/a\\xff", "name": "b"},
+        ),
+        (pb.ReadArchiveRequest(path=b"/etc"), {"path": "/etc"}),
+        (pb.WriteFileRequest(path="/" * 400 + "a"), {"path": "/" * 400 + "a"}),
+        (pb.DeleteSandboxRequest(sandbox="a" * 400), {"sandbox": "a" * 300 + "…"}),
+        (PullImageRequest(image="a", save_as="b"), {"image": "a", "save_as": "b"}),
+        (UpdateNodeGroupRequest(group={"name": "gpus"}), {"name": "gpus"}),
+        (
+            pb.CreateSandboxRequest(
+                spec={
+                    "secrets": [{"name": "KEY"}],
+                    "volumes": [{"name": "cache"}],
+                    "mounts": [{"image": "data:1"}],
+                }
+            ),
+            {"secrets": ["KEY"], "volumes": ["cache"], "mounts": ["data:1"]},
+        ),
+    ],
+)
+def test_a_line_names_all_that_a_call_uses(message: Any, target: Line) -> None:
+    log = Mock()
+    record = audit.AuditRecord(log, "/prism.X/Y", Mock(auth_context=dict), is_wanted=True)
+    record.watch(message)
+    record.end(grpc.StatusCode.OK)
+    assert log.write.call_args.args[0].get("target") == target
 
 
 async def test_added_network_rules_are_recorded(server: Server) -> None:
