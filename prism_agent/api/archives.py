@@ -9,6 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.api.files import FileService, send_failure
 from prism_agent.guest.files.base import Files
 from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.names import validate_user
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -55,10 +56,13 @@ class ArchiveService(FileService):
     ) -> sandbox_pb2.WriteArchiveResponse:
         if first.as_edits and first.keep_owners:
             raise InvalidArgumentError("as_edits: leave out keep_owners", field="as_edits")
+        if first.owner and first.keep_owners:
+            raise InvalidArgumentError("owner: leave out keep_owners", field="owner")
+        validate_user(first.owner, "owner")
         paths = (each.decode(errors="replace") for each in (first.path, first.name) if each)
 
         async def write(call: Files) -> sandbox_pb2.WriteArchiveResponse:
-            user = self._sandboxes.execs(first.sandbox, running=False).default_user()
+            user = first.owner or self._sandboxes.execs(first.sandbox, running=False).default_user()
             tree = await call.write_archive(
                 first.path, first.name, user, keep_owners=first.keep_owners, as_edits=first.as_edits
             )

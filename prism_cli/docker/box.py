@@ -140,12 +140,14 @@ class Box:
                 raise ClientError(f"{path} cannot be read completely: {why}")
             yield part.data
 
-    async def write_archive(self, file: IO[bytes], directory: str, *, keep_owners: bool) -> None:
-        """Write the files of a tar archive into a directory."""
+    async def write_archive(self, file: IO[bytes], directory: str, owner: str) -> None:
+        """Write the files of a tar archive into a directory. Without an owner, they keep theirs."""
         result = await run_copy(
             self.connection,
-            lambda it: it.upload_parts(lambda: read_tar(file), self.sandbox.id, directory),
-            keep_owners=keep_owners,
+            lambda it: it.upload_parts(
+                lambda: read_tar(file), self.sandbox.id, directory, owner=owner
+            ),
+            keep_owners=not owner,
         )
         if result.failed:
             raise CopyError(result)

@@ -121,8 +121,8 @@ class Container:
         #: The timeout of a pending wait for the sandbox. `remove` expires it to cancel the wait.
         self._wait_timeout: asyncio.Timeout | None = None
         self._restart_delay_s = 0.0
-        #: Archives to write once the sandbox exists, each with its `keep_owners` flag.
-        self._postponed: deque[tuple[bytes, bool]] = deque()
+        #: Archives to write once the sandbox exists, each with the owner for its files.
+        self._postponed: deque[tuple[bytes, str]] = deque()
 
     @property
     def is_running(self) -> bool:
@@ -212,11 +212,11 @@ class Container:
             for path, volume in self.volumes.items():
                 await volume.settle(self.id, self.box, path)
         while self._postponed:
-            data, keep_owners = self._postponed.popleft()
-            await self.box.write_archive(io.BytesIO(data), "/", keep_owners=keep_owners)
+            data, owner = self._postponed.popleft()
+            await self.box.write_archive(io.BytesIO(data), "/", owner)
         return self.box
 
-    def postpone(self, archive: IO[bytes], *, keep_owners: bool) -> bool:
+    def postpone(self, archive: IO[bytes], owner: str) -> bool:
         """Buffer an archive for `/` until the sandbox exists. Return False if it is not buffered.
 
         Compose copies secrets and configs into a new container while the old one still writes to
@@ -227,7 +227,7 @@ class Container:
         free_bytes = _POSTPONED_BYTES_MAX - sum(len(data) for data, _ in self._postponed)
         data = archive.read(free_bytes + 1)
         if fits := 0 < len(data) <= free_bytes:
-            self._postponed.append((data, keep_owners))
+            self._postponed.append((data, owner))
         return fits
 
     async def _fill_volumes(self, box: Box) -> None:

@@ -238,6 +238,7 @@ class Copier:
         sandbox: str,
         directory: str,
         name: str = "",
+        owner: str = "",
     ) -> CopyResult:
         """Write the files of an archive into a directory.
 
@@ -246,8 +247,10 @@ class Copier:
             sandbox: Id or name.
             directory: Path of the directory in the sandbox.
             name: If given, the archive has one file or directory, which gets this name.
+            owner: The user who gets the files, instead of the sandbox's user.
         """
         first = self._first_request(sandbox, directory, name)
+        first.owner = owner
         return self._send(first, open_parts, sandbox)
 
     def copy_between(self, source_sandbox: str, source: str, sandbox: str, path: str) -> CopyResult:

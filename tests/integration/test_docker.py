@@ -200,6 +200,17 @@ def test_execs_signals_ports_and_health_of_a_server(client: docker.DockerClient)
     box.remove()
 
 
+@pytest.mark.parametrize("user", ["1000", "1234:56", "app"])
+def test_cp_with_archive_gives_files_to_the_user_of_the_container(
+    client: docker.DockerClient, user: str
+) -> None:
+    box = client.containers.run(IMAGE, ["sleep", "1000"], user=user, detach=True)
+    url = f"{client.api.base_url}/containers/{box.id}/archive?path=/etc&copyUIDGID=1"
+    client.api.put(url, data=archive(given="text")).raise_for_status()
+    assert shell(box, "stat -c %u:%g /etc/given") == shell(box, "echo $(id -u):$(id -g)")
+    box.remove(force=True)
+
+
 def test_a_restart_policy_can_be_set_later(client: docker.DockerClient) -> None:
     policy = {"Name": "on-failure", "MaximumRetryCount": 1}
     box = client.containers.create(IMAGE, ["sh", "-c", "echo run; exit 1"])

@@ -97,14 +97,14 @@ async def _send_archive(call: Call, parts: AsyncIterator[bytes], headers: dict[s
 async def write_archive(engine: Engine, call: Call, name: str) -> None:
     """Write the files of an archive into a directory, with the owners that they have in it."""
     container, path = engine.container(name), _path_of(call)
-    keep_owners = not (call.flag("copyUIDGID") and container.settings.config["User"])
+    owner = container.settings.config["User"] if call.flag("copyUIDGID") else ""
     async with spooled(call.body()) as file:
-        if path != "/" or not container.postpone(file, keep_owners=keep_owners):
+        if path != "/" or not container.postpone(file, owner):
             async with container.files(writes=True) as box:
                 info = await _stat(box, path, name, follows=True)
                 if info.type != pb.FILE_TYPE_DIRECTORY:
                     raise DockerError(400, "extraction point is not a directory")
-                await box.write_archive(file, info.path, keep_owners=keep_owners)
+                await box.write_archive(file, info.path, owner)
                 engine.warn(*await box.pull())
     container.emit_event("extract-to-dir")
     call.respond(200)

@@ -68,7 +68,7 @@ _SAMPLES: Final[Mapping[str, tuple[Any, ...]]] = {
 _OPTIONAL: Final = frozenset(
     {
         "args", "changes", "cidr", "cwd", "exclude", "hostnames", "names.name", "page_token",
-        "downloads", "runtime", "segments", "settings_json", "user",
+        "downloads", "runtime", "segments", "settings_json", "user", "owner",
         "connection", "group_by", "group_order_by", "order_by", "score",
     }
 )  # fmt: skip

@@ -439,6 +439,7 @@ class ListHistoriesRequest(_message.Message):
     image, create_time, update_time, expire_time, last_step, commands, failed_commands, gaps,
     last_exit_code, data_bytes, cpu_s, duration_s, peak_memory_bytes, parent.sandbox_id,
     parent.step, cluster_fault and recoveries. Texts and times (RFC 3339) are JSON strings.
+    Metadata and labels are compared as numbers with a number that has no quotes.
     """
     order_by: _builtins.str
     """One of these fields, and optionally "desc". Histories without a value come last. Default:

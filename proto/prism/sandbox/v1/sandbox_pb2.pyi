@@ -4649,6 +4649,7 @@ class WriteArchiveRequest(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     IS_DAMAGED_FIELD_NUMBER: _builtins.int
     AS_EDITS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
@@ -4658,7 +4659,7 @@ class WriteArchiveRequest(_message.Message):
     """If set, the archive must have a single top-level file or directory, which gets this name."""
     keep_owners: _builtins.bool
     """If true, files keep the user ids and group ids in the archive, their set-user-id and set-group-id
-    bits, ACLs and file capabilities. Otherwise they belong to the sandbox's user.
+    bits, ACLs and file capabilities. Otherwise they belong to `owner`.
     """
     data: _builtins.bytes
     """The next part of the archive, up to 1 MiB: tar in the pax or GNU format, not compressed."""
@@ -4670,6 +4671,8 @@ class WriteArchiveRequest(_message.Message):
     names that user, and the user is not root. A hard link to itself only sets the time of an existing
     file. Not with `keep_owners`.
     """
+    owner: _builtins.str
+    """User who owns the files, as in ExecStart. Default: the sandbox's user. Not with `keep_owners`."""
     request_id: _builtins.str
     """Idempotency key. With ON_NODE_LOSS_RESTORE, a repeated call gets the result of the first one."""
     def __init__(
@@ -4682,11 +4685,12 @@ class WriteArchiveRequest(_message.Message):
         data: _builtins.bytes = ...,
         is_damaged: _builtins.bool = ...,
         as_edits: _builtins.bool = ...,
+        owner: _builtins.str = ...,
         request_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_edits", b"as_edits", "data", b"data", "is_damaged", b"is_damaged", "keep_owners", b"keep_owners", "name", b"name", "path", b"path", "request_id", b"request_id", "sandbox", b"sandbox"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_edits", b"as_edits", "data", b"data", "is_damaged", b"is_damaged", "keep_owners", b"keep_owners", "name", b"name", "owner", b"owner", "path", b"path", "request_id", b"request_id", "sandbox", b"sandbox"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
