@@ -1,5 +1,6 @@
 """Copies the scores of a framework to the history of a sandbox."""
 
+import hashlib
 import logging
 import math
 import re
@@ -13,7 +14,11 @@ logger = logging.getLogger(__name__)
 
 #: The limits of AnnotateHistory. One value beyond them would make it refuse all values.
 _SCORES_MAX, _KEY_LENGTH_MAX, _TEXT_LENGTH_MAX = 64, 63, 500
-_NOT_IN_KEYS: Final = re.compile(r"[^A-Za-z0-9_./@-]")
+#: Its limit for the size of a score.
+_SCORE_MAX: Final = 1e100
+_NOT_IN_KEYS: Final = re.compile(r"[^-\w./@]")
+#: Surrogates, which UTF-8 cannot encode.
+_NOT_IN_TEXTS: Final = re.compile(r"[\ud800-\udfff]")
 
 
 async def record_scores(
@@ -26,14 +31,18 @@ async def record_scores(
     """
     with_reward = {"reward": next(iter(scores.values()), None), **scores}
     numbers = [
-        (_NOT_IN_KEYS.sub("_", key)[:_KEY_LENGTH_MAX], value)
+        (_fit(key, _NOT_IN_KEYS, _KEY_LENGTH_MAX), value)
         for key, value in with_reward.items()
         if key and value is not None and math.isfinite(value)
     ]
-    texts = {key: str(it)[:_TEXT_LENGTH_MAX] for key, it in metadata.items() if it is not None}
-    kept = dict(numbers[:_SCORES_MAX])
+    texts = {
+        key: _fit(str(it), _NOT_IN_TEXTS, _TEXT_LENGTH_MAX)
+        for key, it in metadata.items()
+        if it is not None
+    }
+    kept = dict([it for it in numbers if abs(it[1]) <= _SCORE_MAX][:_SCORES_MAX])
     if lost := len(numbers) - len(kept):
-        text = "Prism: %d scores of %s are not saved: they are too many, or have similar names"
+        text = "Prism: %d scores of %s are not saved: they are too many, or too large"
         logger.warning(text, lost, sandbox_id)
     try:
         await AsyncHistories(Connection.shared()).annotate(sandbox_id, scores=kept, metadata=texts)
@@ -41,3 +50,11 @@ async def record_scores(
         logger.warning("Prism: the scores of %s were not saved: %s", sandbox_id, error)
         return False
     return True
+
+
+def _fit(text: str, forbidden: re.Pattern[str], length_max: int) -> str:
+    """Return a valid form of a text. A changed text ends with a hash, so that it stays unique."""
+    if len(text) <= length_max and not forbidden.search(text):
+        return text
+    suffix = "-" + hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:8]
+    return forbidden.sub("_", text)[: length_max - len(suffix)] + suffix

@@ -48,7 +48,7 @@ from prism_control.state.nodes import NodeRow
 from prism_control.state.specs import pairs
 
 _SEARCH_LENGTH_MAX: Final = 1000
-_KEY: Final = re.compile(r"[-\w./@]{1,63}", re.ASCII)
+_KEY: Final = re.compile(r"[-\w./@]{1,63}")
 #: Larger scores could overflow in sums. The state checks the exact size of annotations.
 _SCORE_MAX, _ANNOTATE_BYTES_MAX = 1e100, 32_768
 #: Histories that are described between two turns of the event loop.

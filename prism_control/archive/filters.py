@@ -19,7 +19,12 @@ from prism_contract.names import shorten
 _LENGTH_MAX, _COMPARISONS_MAX, _DEPTH_MAX = 20_000, 50, 16
 _TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'|<=|>=|!=|==|:\*|[-+\w./@]+|\S""")
 _OPERATORS: Final = {it: it for it in ("=", "<", "<=", ">", ">=", "!=")} | {"==": "="}
-_Kind = Literal["number", "text", "time"]
+#: A decimal number, for Python and for DuckDB. Their own parsers also accept "1_0" and "nan".
+_NUMBER: Final = r"[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?"
+#: From here on, different integers can be the same floating-point number.
+_EXACT_LIMIT: Final = 2**53
+#: "mixed" is a text of the user, which can be a number.
+_Kind = Literal["number", "text", "mixed", "time"]
 
 
 class Field(NamedTuple):
@@ -42,7 +47,7 @@ _FIELDS: Final = {
     "parent.sandbox_id": Field("parent_id", "text"),
     "parent.step": Field("parent_step", "number"),
 }
-_MAPS: Final[dict[str, _Kind]] = {"scores": "number", "metadata": "text", "labels": "text"}
+_MAPS: Final[dict[str, _Kind]] = {"scores": "number", "metadata": "mixed", "labels": "mixed"}
 
 
 class Parameters(dict[str, object]):
@@ -75,6 +80,18 @@ def parse_order(text: str, argument: str) -> tuple[str, str]:
     if [it.upper() for it in rest] not in ([], ["ASC"], ["DESC"]) or "," in name:
         raise _invalid(argument, 'name one field, such as "cpu_s" or "cpu_s desc"')
     return name, "DESC" if rest and rest[0].upper() == "DESC" else "ASC"
+
+
+def mixed_sort_key(sql: str, parameters: Parameters) -> str:
+    """Return a key that sorts texts: first the numbers by their values, and then all others."""
+    number = f"coalesce({_to_number(sql, parameters)}, 'inf'::DOUBLE)"
+    return f"if({sql} IS NULL, NULL, {{'number': {number}, 'text': {sql}}})"
+
+
+def _to_number(sql: str, parameters: Parameters) -> str:
+    """Return the number in a text; NULL if the text is no number."""
+    is_number = f"regexp_full_match({sql}, {parameters.add(_NUMBER)})"
+    return f"if({is_number}, try_cast({sql} AS DOUBLE), NULL)"
 
 
 def parse_pattern(pattern: str, parameters: Parameters) -> tuple[str, str]:
@@ -140,12 +157,24 @@ class _Parser:
         self._comparisons += 1
         field, operator = parse_field(token, self._parameters, "filter"), self._next()
         if operator == ":*":
-            is_text = field.kind == "text" and token in _FIELDS
+            is_text = field.kind == "text"
             return f"({field.sql} != '')" if is_text else f"({field.sql} IS NOT NULL)"
         if operator not in _OPERATORS:
             raise _expected(f"=, !=, <, <=, >, >= or :* after {shorten(token)}", operator)
-        value = self._parameters.add(_parse_value(self._next(), field.kind))
-        return f"({field.sql} {_OPERATORS[operator]} {value})"
+        return self._comparison(field, _OPERATORS[operator], self._next())
+
+    def _comparison(self, field: Field, operator: str, token: str) -> str:
+        if field.kind != "mixed" or not re.fullmatch(_NUMBER, token):
+            value = _parse_value(token, "text" if field.kind == "mixed" else field.kind)
+            return f"({field.sql} {operator} {self._parameters.add(value)})"
+        if abs(float(token)) >= _EXACT_LIMIT:
+            text = f"{shorten(token)} is too large for an exact number; for a text, use quotes"
+            raise _invalid("filter", text)
+        number = _to_number(field.sql, self._parameters)
+        condition = f"({number} {operator} {self._parameters.add(float(token))})"
+        if operator == "!=":  # a text that is no number differs from each number
+            return f"coalesce({condition}, {field.sql} IS NOT NULL)"
+        return condition
 
 
 def _parse_value(token: str, kind: _Kind) -> str | float:

@@ -127,17 +127,18 @@ class Search:
         request = pb.ListHistoriesRequest.FromString(self._query.request)
         name, direction = filters.parse_order(request.order_by or "create_time desc", "order_by")
         field, after = filters.parse_field(name, self._values, "order_by"), "true"
+        key = self._sort_key(field, field.sql)
         if request.page_token:
             value, id_hash = _parse_token(request.page_token, field)
-            after = f"key IS NULL AND id_hash > {id_hash}"
+            after = f"value IS NULL AND id_hash > {id_hash}"
             if value is not None:
-                key, operator = self._values.add(value), "<" if direction == "DESC" else ">"
-                after = (
-                    f"key {operator} {key} OR key IS NULL OR (key = {key} AND id_hash > {id_hash})"
-                )
+                last = self._sort_key(field, self._values.add(value))
+                operator = "<" if direction == "DESC" else ">"
+                after = f"""{key} {operator} {last} OR value IS NULL
+                    OR ({key} = {last} AND id_hash > {id_hash})"""
         table = self._selected(request)
-        rows = self._run(f"""SELECT part, position, {field.sql} AS key, id_hash FROM {table}
-            WHERE {after} ORDER BY key {direction} NULLS LAST, id_hash
+        rows = self._run(f"""SELECT part, position, {field.sql} AS value, id_hash FROM {table}
+            WHERE {after} ORDER BY {key} {direction} NULLS LAST, id_hash
             LIMIT {request.page_size + 1}""")
         reply = Reply(found=self._episodes(rows[: request.page_size], _PAGE_BYTES), total=len(rows))
         if len(reply.found) < len(rows):
@@ -147,6 +148,9 @@ class Search:
             reply.total = self._count(table)
         reply.warning = self._warning(request, name)
         return reply
+
+    def _sort_key(self, field: filters.Field, sql: str) -> str:
+        return filters.mixed_sort_key(sql, self._values) if field.kind == "mixed" else sql
 
     def undecided(self) -> Reply:
         """Return episodes for which only their steps tell whether they have changed a path."""
@@ -173,8 +177,9 @@ class Search:
         columns = f"{score} AS score, cluster_fault != '' AS has_fault, cpu_us"
         response.bucket_s = bucket_s = self._choose_bucket_s(table)
         keys = f"create_ms // {1000 * bucket_s} AS bucket, {group}::TEXT AS name"
+        order = filters.mixed_sort_key(name, self._values) if name == "name" else name
         self._add_statistics(
-            response, f"(SELECT {columns}, {keys} FROM {table})", f"{name} {direction}"
+            response, f"(SELECT {columns}, {keys} FROM {table})", f"{order} {direction}"
         )
         self._add_paths(response, columns, table)
         warning = self._warning(request, response.group_by)
@@ -272,7 +277,7 @@ def _hash(text: str) -> int:
 
 
 def _parse_token(token: str, field: filters.Field) -> tuple[object, int]:
-    key: Any = str | None if field.kind == "text" else int | float | None
+    key: Any = str | None if field.kind in ("text", "mixed") else int | float | None
     try:
         data = base64.urlsafe_b64decode(token + "==")
         return msgspec.msgpack.decode(data, type=tuple[key, Annotated[int, msgspec.Meta(ge=0)]])

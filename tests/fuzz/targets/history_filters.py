@@ -11,7 +11,8 @@ def run(data: bytes) -> None:
     text = data.decode("utf-8", "replace")
     with contextlib.suppress(InvalidArgumentError):
         sql = parse_filter(text, Parameters())
-        assert re.fullmatch(r"([a-z_()<=>! ]|\[?\$p\d+\]?|''|- |/ 1e.|AND|OR|IS NOT \w{4})+", sql)
+        words = "AND|OR|IS NOT|TRUE|NULL|AS DOUBLE"
+        assert re.fullmatch(rf"([a-z_()<=>!, ]|\[?\$p\d+\]?|''|- |/ 1e.|{words})+", sql)
         assert sql.count("(") == sql.count(")")
     with contextlib.suppress(InvalidArgumentError):
         fixed = [parse_pattern(it, Parameters()) for it in ("/a", "/a*")]

@@ -322,5 +322,5 @@ def test_each_sample_gives_its_scores_to_its_own_history(
             assert found.scores == {
                 "reward": reward,
                 "includes": reward,
-                "more.the_epoch": each.epoch,
+                "more.the_epoch-8e33538e": each.epoch,
             }

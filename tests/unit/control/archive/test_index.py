@@ -225,3 +225,61 @@ async def test_an_idle_worker_ends_and_a_damaged_index_is_built_again(
         await own.update(Update([part(0)]))
         assert ids(found(await own.ask(query))) == ["sb-3"]
         running.cancel()
+
+
+#: In ascending order.
+EPOCHS = "-1", "1e-05", "2", "2.0", "10", "1_0", "last", "nan"
+
+
+def ask_epochs(database: Database, method: Any, request: Any) -> Reply:
+    """Search a project that has an episode for each of the epochs, and one without."""
+    recent = [episode(200)]
+    for number, epoch in enumerate(EPOCHS):
+        each = episode(201 + number)
+        pairs = (("epoch", epoch),)
+        row = replace(each.row, metadata=pairs, spec=Spec("", 0, 0, 0, 0, labels=pairs))
+        recent.append(replace(each, row=row))
+    encoded = [*map(parts.encode_episode, recent)]
+    return answer(database, Query(method, request.SerializeToString(), "new", NOW_MS, (), encoded))
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("metadata.epoch > 5", {"10"}),
+        ("labels.epoch < 3", {"-1", "1e-05", "2", "2.0"}),
+        ("metadata.epoch = 0.00001", {"1e-05"}),
+        ("metadata.epoch != 2", {*EPOCHS} - {"2", "2.0"}),
+        ('metadata.epoch = "2"', {"2"}),
+        ("metadata.epoch = 1_0", {"1_0"}),
+    ],
+)
+def test_a_number_in_a_filter_is_compared_as_a_number(
+    database: Database, text: str, expected: set[str]
+) -> None:
+    reply = ask_epochs(database, "page", pb.ListHistoriesRequest(page_size=99, filter=text))
+    assert {it.metadata["epoch"] for it in found(reply)} == expected
+
+
+def test_a_number_that_would_be_rounded_is_refused(database: Database) -> None:
+    request = pb.ListHistoriesRequest(filter=f"metadata.seed = {2**53 + 1}")
+    assert "quotes" in str(ask(database, "page", request).error)
+
+
+@pytest.mark.parametrize(("direction", "expected"), [("asc", EPOCHS), ("desc", EPOCHS[::-1])])
+def test_numbers_in_metadata_are_sorted_as_numbers(
+    database: Database, direction: str, expected: tuple[str, ...]
+) -> None:
+    request = pb.ListHistoriesRequest(page_size=2, order_by=f"metadata.epoch {direction}")
+    episodes = list[Facts]()
+    while request.page_token or not episodes:
+        episodes += found(reply := ask_epochs(database, "page", request))
+        request.page_token = reply.next_page_token
+    assert [it.metadata.get("epoch") for it in episodes] == [*expected, None]
+    groups = pb.SummarizeHistoriesRequest(
+        group_by="metadata.epoch", group_order_by=f"name {direction}"
+    )
+    response = ask_epochs(database, "summarize", groups).response
+    assert [it.name for it in pb.SummarizeHistoriesResponse.FromString(response).groups] == [
+        *expected
+    ]
