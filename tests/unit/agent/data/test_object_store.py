@@ -12,7 +12,7 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.chunks.disks import DiskBlob, receive_disk
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Fetcher
 from prism_agent.data.chunks.store import ChunkStore
-from prism_agent.data.object_store.bucket import Location, ObjectStoreError, parse_location
+from prism_agent.data.object_store.bucket import Bucket, Location, ObjectStoreError, parse_location
 from prism_agent.data.object_store.folders import Record, StoreSource
 from prism_agent.data.object_store.upload import remove_folder, write_folder
 from prism_contract.errors import InvalidArgumentError
@@ -42,6 +42,18 @@ def check_readable(store: ObjectStore, folder: str, blob: DiskBlob) -> None:
     sources = [StoreSource(store.bucket(), folder)]
     receive_disk(fetcher, DiskBlob(target, fetcher.read_index(blob.id, sources)), sources, NEVER)
     assert target.read_bytes() == Path(blob.path).read_bytes()
+
+
+def test_the_store_is_reached_through_the_proxy_of_the_node(
+    store: ObjectStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    location = parse_location(store.url, "url")
+    monkeypatch.setenv("http_proxy", location.endpoint)
+    monkeypatch.setenv("no_proxy", "other.invalid")
+    Bucket(Location(location.name, "http://127.0.0.1:9")).write("key", b"data")
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    assert store.bucket().read("key", 4) == b"data"
 
 
 def test_a_second_copy_sends_only_what_has_changed(store: ObjectStore, tmp_path: Path) -> None:
