@@ -1,7 +1,8 @@
 # Prints the state of bash as code, for session.sh. The output of `declare` is not enough: it can have
 # local variables in the place of global ones, and code that means something else when it is loaded.
 
-if ((BASH_VERSINFO[0] * 100 + BASH_VERSINFO[1] >= 404)); then
+__prism_version=$((BASH_VERSINFO[0] * 100 + BASH_VERSINFO[1]))
+if ((__prism_version >= 404)); then
   __prism_describe() { eval "__prism_value=\${$1+\${$1@a}=\$$1}"; }
   __prism_inherited+=' IFS PS4'
 fi
@@ -19,7 +20,7 @@ __prism_recover() {
     fi
   done
   # After an open `$(`, the parser of bash 5.2 corrupts memory. Another syntax error resets it.
-  [ "$__prism_status" = 0 ] || command eval ')'
+  ((__prism_status == 0 || __prism_version < 502)) || command eval ')'
   # In POSIX mode, a subshell shows another value.
   if shopt -q expand_aliases; then __prism_aliases=-s; else __prism_aliases=-u; fi
   __prism_save_jobs
@@ -108,6 +109,8 @@ __prism_find_locals() {
   declare -gt "${__prism_unmarked[@]}" __prism_value
   __prism_list_variables
   for __prism_name in "${__prism_unmarked[@]}"; do
+    # Bash 4 has marked the target of a reference instead.
+    [ -R "$__prism_name" ] && declare -gnt "$__prism_name"
     __prism_parse_variable "$__prism_name" || continue
     case $__prism_attributes in *t*) ;; *) command echo "$__prism_name" ;; esac
   done
