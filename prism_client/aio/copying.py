@@ -413,9 +413,15 @@ class Copier:
         result = CopyResult()
         total: int | None = None
         size = 0
+        previous: list[bytes] = []
 
         def count(entry: Entry) -> None:
-            nonlocal size
+            nonlocal size, previous
+            # Directories that the archive leaves out are created too.
+            names = entry.path.rstrip(b"/").split(b"/")
+            known = os.path.commonprefix([previous, names[:-1]])  # noqa: RUF071 - lists of names
+            size += (len(names) - 1 - len(known)) * _ENTRY_BYTES_MIN
+            previous = names
             # Holes count: some file systems fill them, and callers read the files afterwards.
             size += max(entry.size, _ENTRY_BYTES_MIN)
             size += sum(len(name) + len(value) for name, value in entry.attributes.items())

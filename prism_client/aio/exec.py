@@ -54,6 +54,8 @@ class AsyncExec(HintsMixin):
         self._is_lost = False
         #: The beginning of a line whose end has not arrived.
         self._line = bytearray()
+        #: So many bytes at the start of `_line` have no line break.
+        self._searched = 0
         #: Several tasks can wait for the command, such as a reader and the end of a `with` block.
         self._receiving = asyncio.Lock()
         #: Number of iterations and waits in progress.
@@ -91,16 +93,15 @@ class AsyncExec(HintsMixin):
                     break
         """
         with self._reading():
-            searched = 0
             while True:
-                if (end := self._line.find(b"\n", searched)) >= 0:
+                if (end := self._line.find(b"\n", self._searched)) >= 0:
                     line = self._line[:end]
                     del self._line[: end + 1]
-                    searched = 0
+                    self._searched = 0
                     yield line.removesuffix(b"\r").decode(errors="replace")
                     continue
-                searched = len(self._line)
-                check_size("a line of the output", searched, OUTPUT_LIMIT_BYTES, "LINE_TOO_LONG")
+                self._searched = len(self._line)
+                check_size("a line of output", self._searched, OUTPUT_LIMIT_BYTES, "LINE_TOO_LONG")
                 output = await self._receive()
                 if output is not None:
                     self._line += output.data

@@ -1,0 +1,39 @@
+"""The limits of a client, with data that an honest node does not send at will."""
+
+import asyncio
+from pathlib import Path
+from unittest.mock import Mock, patch
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client import PrismError
+from prism_client.aio.copying import Copier
+from prism_client.aio.exec import AsyncExec
+from prism_formats.archive.entry import END, Entry, Kind, encode
+from prism_formats.archive.parts import Part
+
+
+def test_directories_without_an_entry_count_for_a_download(tmp_path: Path) -> None:
+    def download(*paths: bytes) -> None:
+        data = b"".join(encode(Entry(it, Kind.DIRECTORY, 0o755, 0, 0, 0)) for it in paths)
+        copier = Copier(Mock(timeout_s=60), Mock())
+        with patch.object(copier, "_receive_parts", return_value=[Part(data + END)]):
+            copier.download("sandbox", "a", str(tmp_path), limit=4 * 4096)
+
+    download(b"a", b"a/b", b"a/b/c", b"a/d")
+    with pytest.raises(PrismError, match="larger than"):
+        download(b"a", b"a/e/f/g/h")
+    assert not (tmp_path / "a/e").exists()
+
+
+async def test_two_readers_of_lines_miss_no_line_break() -> None:
+    parts = [b"the first", b" line", b"\na\n", b"b\n"]
+
+    async def receive() -> object:
+        await asyncio.sleep(0)
+        return Mock(data=parts.pop(0)) if parts else pb.ExecExit()
+
+    process = AsyncExec(Mock(), "sandbox", Mock(receive=receive))
+    lines = await asyncio.gather(anext(process.lines()), anext(process.lines()))
+    assert lines == ["the first line", "a"]
