@@ -38,6 +38,8 @@ _OUTPUT_BYTES_MAX: Final = 4 * MIB
 _LARGE_OUTPUT_BYTES_MAX: Final = 32 * MIB
 #: The messages of a response that has exceeded its limit.
 _INCOMPLETE: Final = ("OUTPUT_TRUNCATED", "FILE_TOO_LARGE")
+#: The real wait for a CPU can exceed a node's estimate by this factor (docs/adr/0239).
+_WAIT_MARGIN: Final = 1.5
 #: Each file costs a call.
 _FILES_MAX: Final = 1000
 #: How often a program is started. It may be the cause of a failure that looks like the cluster's.
@@ -116,7 +118,7 @@ def charged_time_s(usage: Usage | None) -> float | None:
     """Return the time of a command without its wait for a CPU; None if it was not measured."""
     if usage is None or usage.run_s is None or usage.cpu_wait_s is None:
         return None
-    return max(usage.run_s - usage.cpu_wait_s, usage.cpu_s)
+    return max(usage.run_s - _WAIT_MARGIN * usage.cpu_wait_s, usage.cpu_s)
 
 
 def _is_incomplete_success(response: Response) -> bool:
@@ -163,8 +165,11 @@ class Run:
         if _is_incomplete_success(response):
             self._output_limit = _LARGE_OUTPUT_BYTES_MAX
             async with large_slots.turn(self._connection.config.project):
-                response = await self._repeat()
-        if _is_incomplete_success(response):
+                large = await self._repeat()
+            if not _is_incomplete_success(large):
+                return large
+            # Both are incomplete, and the small one takes less of the project's memory.
+            response.message = large.message
             response.status = "Failed"
         return response
 
@@ -298,12 +303,13 @@ class Run:
     def _outputs(self, result: Result) -> list[str]:
         """Return standard output and standard error, each with a mark if it is incomplete."""
         streams = (result.stdout_bytes, result.stderr_bytes)
-        if result.is_truncated and max(map(len, streams)) < self._output_limit:
+        is_lost = result.is_truncated and max(map(len, streams)) < self._output_limit
+        if is_lost:
             self._doubt("output was lost, because the gateway has read it too slowly")
         texts = []
         for data in streams:
             # Clients ignore `message`. The end of a wrong output must not pass as the right one.
-            is_cut = result.is_truncated and len(data) >= self._output_limit
+            is_cut = is_lost or (result.is_truncated and len(data) >= self._output_limit)
             texts.append(("[truncated]\n" if is_cut else "") + data.decode(errors="replace"))
         return texts
 
