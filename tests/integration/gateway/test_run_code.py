@@ -132,7 +132,8 @@ def test_faults_of_a_program_are_verdicts(fusion: Setup) -> None:
     fusion.sign_in("verdicts")
     assert verdict("no-such-tool", stdin="unread" * 500_000) == ("Finished", 127)
     assert verdict("kill -9 $$") == ("Finished", -9)
-    assert verdict("exec tail /dev/zero", memory_limit_MB=32) == ("Finished", -9)
+    if needs.cgroups.is_met:  # otherwise this would fill the memory of the machine
+        assert verdict("exec tail /dev/zero", memory_limit_MB=32) == ("Finished", -9)
     assert verdict("while :; do :; done", run_timeout=0.1) == ("TimeLimitExceeded", None)
     assert verdict("exit 3", language="copied") == ("Finished", 3)
     assert verdict("if", "compile_result", language="copied") == ("Finished", 2)
