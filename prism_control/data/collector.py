@@ -124,6 +124,8 @@ class Collector:
         """Return whether an object has expired, or is temporary and on no node any more."""
         if not (row.is_cache or row.expire_ms):
             return False
+        if row.is_durable and not row.is_cache:  # the object store may have its only replica
+            return row.expire_ms <= now_ms
         catalogue = self._api.machine().catalogue
         may_exist = catalogue.reporters(row.reference) or catalogue.unlisted(row.node_id)
         return 0 < row.expire_ms <= now_ms or (

@@ -350,7 +350,7 @@ class Catalogue:
             self.count_step(row, 1)
         for reference in row.pins:
             self.pin(reference)
-            # Otherwise a snapshot with a TTL that is mounted would have only one replica.
+            # Otherwise a mounted object could have fewer replicas than its user.
             if (mounted := self.rows.get(reference)) and mounted.copies < row.copies:
                 self._put(replace(mounted, copies=row.copies))
         if row.kind is Kind.BASE:

@@ -289,7 +289,7 @@ class HistoryTable:
         start = self._catalogue.rows.get(spec.image_object)
         if start is None or not start.is_snapshot or spec.memory_format:
             return ""
-        if start.kind is Kind.SNAPSHOT and start.is_durable:
+        if start.kind is Kind.SNAPSHOT and start.is_durable and not start.expire_ms:
             return start.reference
         # Temporary snapshots are too many to keep, but have the lower layers of their source.
         source = self.rows.get(start.sandbox_id)

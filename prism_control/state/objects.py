@@ -145,7 +145,10 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     @property
     def is_durable(self) -> bool:
         """Whether it is meant to survive the loss of a node."""
-        return not (self.origin or self.expire_ms or self.kind in _TEMPORARY)
+        if self.origin or self.kind in _TEMPORARY:
+            return False
+        # The other kinds that expire can be made again, but a run may depend on a user's snapshot.
+        return self.kind is Kind.SNAPSHOT or not self.expire_ms
 
     @property
     def content(self) -> tuple[str, str]:

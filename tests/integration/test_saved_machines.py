@@ -199,7 +199,9 @@ async def test_a_machine_goes_on_before_its_data_has_arrived_and_moves_with_its_
         fill = "head -c 100m /dev/urandom >/large; head -c 1m /dev/urandom >/small"
         show = "sync; echo 3 >/proc/sys/vm/drop_caches; cat /dev/shm/n; md5sum /small"
         before = (await original.exec(f"{fill}; echo 7 >/dev/shm/n; {show}", check=True)).stdout
-        await original.snapshot("step", ttl=3600)  # so it gets no second replica
+        # A template gets no second replica.
+        template = {"name": "step", "kind": "SNAPSHOT_KIND_TEMPLATE", "ttl": {"seconds": 3600}}
+        cluster.control.call("CreateSnapshot", sandbox=original.id, **template)
         await original.delete()
         cluster.run("node uncordon two")
         cluster.run("node cordon one")

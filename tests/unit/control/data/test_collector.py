@@ -61,6 +61,7 @@ async def test_a_name_ends_with_its_ttl_or_when_no_node_has_a_cache(leader: Lead
         leader.save("lost:1"),
         leader.save("cached:1", "n1", kind=Kind.BUILD_CACHE),
         leader.save("coming:1", origin="west", create_ms=now_ms),
+        leader.save("snapshot://on-no-node", expire_ms=2 * now_ms),
         leader.save("snapshot://later", "n1", expire_ms=2 * now_ms),
     ]
     await wait_until(lambda: ended.reference not in leader.machine.catalogue.rows)

@@ -174,8 +174,8 @@ def cluster_with(**stores: str) -> Cluster:
 
 def test_what_is_meant_to_last_is_written_once_by_a_node_that_has_it():
     cluster = cluster_with(a="", b="s", c="s")
-    row = cluster.save(READY, "a", "b")
-    cluster.save("snapshot://expires", "b", expire_ms=1, copies=1)
+    row = cluster.save(READY, "a", "b", expire_ms=2**50)
+    cluster.save("snapshot://expires", "b", kind=Kind.TEMPLATE, expire_ms=1, copies=1)
     cluster.save("snapshot://far", "b", origin="west")
     assert cluster.plan() == [ReplicaTask(row, "b", "s")]
     assert cluster.plan() == []
