@@ -20,11 +20,11 @@ from tests.integration.conftest import prismctl
 from tests.runbooks import commands, run
 
 #: Without model.py, which downloads 80 MB: `make providers PROVIDER=huggingface` tests it.
-#: `make regions` tests regions.py.
+#: `make regions` tests regions.py, and `.ci/newcomer` tests crash.py.
 EXAMPLES = sorted(
     path
     for path in (harness.ROOT / "docs/examples").glob("*.py")
-    if path.stem not in ("model", "regions")
+    if path.stem not in ("model", "regions", "crash")
 )
 
 

@@ -77,11 +77,11 @@ def test_the_programs_of_a_guide_are_examples_that_tests_run(page: Path) -> None
         assert any(program in example for example in examples)
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/README.md"])
-def test_a_front_page_begins_with_an_example_that_tests_run(name: str) -> None:
+@pytest.mark.parametrize(("name", "example"), [("README.md", "crash"), ("docs/README.md", "steps")])
+def test_a_front_page_begins_with_an_example_that_tests_run(name: str, example: str) -> None:
     text = (ROOT / name).read_text(encoding="utf-8")
     program = re.findall(r"^```python\n(.*?)^```$", text, re.M | re.S)[0]
-    assert (ROOT / "docs/examples/steps.py").read_text(encoding="utf-8").endswith(program)
+    assert (ROOT / f"docs/examples/{example}.py").read_text(encoding="utf-8").endswith(program)
 
 
 def test_the_readme_is_short() -> None:
