@@ -170,7 +170,7 @@ async def _read_patch(connection: Connection, step: pb.Step) -> bytes:
 @command(
     "ls",
     examples=[
-        "prismctl history ls --label run=7",
+        "prismctl history ls --label run=7 --column model",
         "prismctl history ls --filter 'scores.reward < 1' --order-by 'cpu_s desc'",
         "prismctl history ls --label run=7 --changed '/repo/tests/*'",
     ],
@@ -182,6 +182,14 @@ def ls(
     changed: Changed = "",
     order_by: OrderBy = "",
     limit: Limit = None,
+    column: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--column",
+            metavar="KEY",
+            help="Add a column with this metadata to the table; repeatable.",
+        ),
+    ] = None,
 ) -> None:
     """List and search the histories. Entries of running sandboxes can be 30 seconds behind.
 
@@ -193,17 +201,18 @@ def ls(
         limit = limit or (_TABLE_ROWS if is_table else None)
         pages = iterate(search.pages(client.connection, limit))
         if is_table:
-            _write_table([history for page in pages for history in page], search)
+            _write_table([history for page in pages for history in page], search, column or [])
         else:
             write_pages(settings.format, pages, lambda history: history.sandbox_id)
     if search.warning:
         raise CliError(f"the search is incomplete: {search.warning}")
 
 
-def _write_table(histories: list[pb.History], search: Search) -> None:
+def _write_table(histories: list[pb.History], search: Search, keys: list[str]) -> None:
     hint = "matches" if search.selects else "exists; to record one: prismctl create --history 7d"
     empty = "" if search.warning else f"no history {hint}"
-    write_list(Format.TABLE, histories, views.HISTORY_COLUMNS, str, empty)
+    added = (views.metadata_column(key.removeprefix("metadata.")) for key in keys)
+    write_list(Format.TABLE, histories, (*views.HISTORY_COLUMNS, *added), str, empty)
     sys.stdout.flush()
     for line in list_warnings(histories):
         print_message(line)

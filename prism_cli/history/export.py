@@ -30,7 +30,15 @@ from prism_contract.errors import PrismError, UnauthenticatedError
 #: Histories that are read at the same time. Each has one page of up to 4 MiB in memory.
 _READERS: Final = 16
 #: The columns of an episode that each of its lines on standard output repeats.
-_IN_EACH_LINE: Final = ("sandbox_id", "sandbox_name", "labels", "scores", "metadata")
+_IN_EACH_LINE: Final = (
+    "sandbox_id",
+    "sandbox_name",
+    "labels",
+    "scores",
+    "metadata",
+    "recoveries",
+    "noticed_recoveries",
+)
 
 
 class FileFormat(StrEnum):

@@ -70,6 +70,7 @@ EPISODES: Final = {
     "last_exit_code": _if_set("last_exit_code", "BIGINT", lambda it: it.last_exit_code),
     "gaps": _INTEGER,
     "recoveries": _INTEGER,
+    "noticed_recoveries": _INTEGER,
     "cluster_fault": _TEXT,
     "warning": _TEXT,
 }

@@ -42,12 +42,28 @@ def _first_scores(history: pb.History) -> str:
     return ",".join(scores[:2] + ["…"] * (len(scores) > 2))
 
 
+def _fault(history: pb.History) -> str:
+    if history.cluster_fault or not history.recoveries:
+        return history.cluster_fault
+    return "noticed" if history.noticed_recoveries else "hidden"
+
+
+def _recoveries(history: pb.History) -> str:
+    noticed = history.noticed_recoveries
+    return f"{history.recoveries - noticed} hidden, {noticed} noticed by a caller"
+
+
+def metadata_column(key: str) -> Column:
+    """Return a column with one text of the metadata."""
+    return Column(key.upper(), lambda it: _truncate(it.metadata.get(key, ""), _TASK_LENGTH))
+
+
 HISTORY_COLUMNS: Final = (
     Column("NAME", lambda history: history.sandbox_name),
     Column("ID", lambda history: history.sandbox_id, is_minor=True),
-    Column("TASK", lambda history: _truncate(history.metadata.get("task", ""), _TASK_LENGTH)),
+    metadata_column("task"),
     Column("SCORES", _first_scores),
-    Column("FAULT", lambda history: history.cluster_fault),
+    Column("FAULT", _fault),
     Column("COMMANDS", lambda history: str(history.commands), is_minor=True),
     Column("CPU", lambda history: format_duration(history.cpu_s), is_minor=True),
     Column("AGE", lambda history: format_age(history.create_time)),
@@ -69,7 +85,7 @@ def history_facts(history: pb.History) -> list[tuple[str, str]]:
         *titled_lines("Metadata", _pairs(history.metadata)),
         *([("Parent", f"step {parent.step} of {parent.sandbox_id}")] * bool(parent.sandbox_id)),
         *([("Cluster fault", history.cluster_fault)] * bool(history.cluster_fault)),
-        *([("Recoveries", str(history.recoveries))] * bool(history.recoveries)),
+        *([("Recoveries", _recoveries(history))] * bool(history.recoveries)),
         ("Last step", str(history.last_step)),
         ("Commands", f"{history.commands}, of which {history.failed_commands} failed"),
         ("Last exit", _last_status(history) or "-"),
@@ -176,6 +192,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
     """Return the lines about one step, without its output, as titles and texts."""
     usage, more = step.exit.usage, step.changed_count - len(step.changed_paths)
     cpu_s = usage.cpu_time.ToNanoseconds() / 1e9
+    has_ended_them = step.kind in (pb.STEP_KIND_START, pb.STEP_KIND_END)
     lines = [
         ("Step", str(step.number)),
         *titled_lines("Command", command_of(step).splitlines()),
@@ -187,7 +204,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
         ("Memory", _memory(step)),
         ("Out of memory", f"{usage.oom_kills} processes were killed" if usage.oom_kills else ""),
         ("Overlaps", "other commands or marks came at the same time" if step.overlaps else ""),
-        *titled_lines("Also running", [*step.programs]),
+        *titled_lines("Ended programs" if has_ended_them else "Also running", [*step.programs]),
         ("Gap", step.gap),
         ("Snapshot", step.snapshot),
         ("Before it", step.previous_snapshot),

@@ -75,8 +75,8 @@ class Submission:
         files: The files that were added or changed, each with `data` and `is_executable`.
         directories: The new directories.
         removed: The paths that were removed, or replaced by a file of another type.
-        ignored: All other changes: those outside the allowed paths, excluded ones, symbolic links
-            and special files. A grader does not get them.
+        ignored: The other changes, unless `exclude` names them: those outside the allowed paths,
+            symbolic links and special files. A grader does not get them.
         parent: The last step of the model's sandbox, which becomes the parent of the grader. None
             if that sandbox has no history.
         settings: The settings that a grader inherits from the snapshot, encoded.
@@ -84,6 +84,7 @@ class Submission:
         times: The modification times of `files` in nanoseconds, and of the allowed files of which
             only the time has changed. A grader keeps their order.
         owners: The user ids of new paths. A grader uses an id only in a directory of that user.
+        history_s: How long the history of the model's sandbox is kept; 0 if it has none.
     """
 
     snapshot: str
@@ -97,6 +98,7 @@ class Submission:
     is_truncated: bool = False
     times: Mapping[str, int] = field(default_factory=dict, repr=False)
     owners: Mapping[str, int] = field(default_factory=dict, repr=False)
+    history_s: float = 0.0
 
 
 # ── out of the model's sandbox ──
@@ -143,6 +145,8 @@ async def take_submission(
     # A program that still runs can have replaced a file since the list was made.
     accepted = [it for it in accepted if it.path in reader.files or it.path not in wanted]
     accepted_paths = {it.path for it in accepted}
+    others = (path for path in map(path_of, changes) if path not in accepted_paths)
+    excluded: dict[str, bool] = {}
     return Submission(
         snapshot=str(since),
         snapshot_id=snapshot.id,
@@ -151,7 +155,7 @@ async def take_submission(
         removed=[
             it.path for it in accepted if it.type == pb.CHANGE_TYPE_REMOVED or it.replaced_type
         ],
-        ignored=[path for path in map(path_of, changes) if path not in accepted_paths],
+        ignored=[path for path in others if not _is_excluded(path, patterns, excluded)],
         parent=StepReference(sandbox, listed.last_step) if listed.HasField("last_step") else None,
         settings=snapshot.spec.SerializeToString(),
         is_truncated=listed.is_truncated,
@@ -363,6 +367,10 @@ async def start_grader(
         snapshot = await get_snapshot(connection, submission.snapshot)
     for name in _NOT_INHERITED:
         snapshot.spec.ClearField(name)
+    if submission.history_s:
+        # Its output explains the reward. With these steps, it can also outlive its node.
+        snapshot.spec.history.FromNanoseconds(round(submission.history_s * 1e9))
+        snapshot.spec.on_node_loss = sandbox_pb2.ON_NODE_LOSS_RESTORE
     apply_snapshot(snapshot, request)
     if request.spec.HasField("start_command"):
         request.spec.start_command.on_demand = True  # a server must load the submitted files

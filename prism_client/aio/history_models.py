@@ -53,6 +53,7 @@ class HistoryInfo:
         cluster_fault: The fault of the cluster that has ended the sandbox or a command, such as
             NODE_LOST. Empty if there was none, or if the sandbox was restored from its history.
         recoveries: How often the sandbox was restored from its history.
+        noticed_recoveries: How many of these have failed a call. The others were hidden.
     """
 
     sandbox_id: str
@@ -78,6 +79,7 @@ class HistoryInfo:
     parent: StepReference | None
     cluster_fault: str
     recoveries: int
+    noticed_recoveries: int
 
     @classmethod
     def from_proto(cls, history: history_pb2.History) -> "HistoryInfo":
@@ -108,6 +110,7 @@ class HistoryInfo:
             parent=StepReference(parent.sandbox_id, parent.step) if parent.sandbox_id else None,
             cluster_fault=history.cluster_fault,
             recoveries=history.recoveries,
+            noticed_recoveries=history.noticed_recoveries,
         )
 
 

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Final, Literal, cast
 
@@ -640,7 +641,7 @@ class AsyncSandbox(HintsMixin):
         Args:
             name: Name of the snapshot. By default the cluster chooses one.
             ttl: Time after which the snapshot is removed, in seconds or such as "1h": at most a
-                day. Such a snapshot is not replicated. Default: the snapshot does not expire.
+                day. Default: the snapshot does not expire.
             labels: Labels of the snapshot, by which `snapshots.list` can find it.
             with_memory: Also checkpoint the running processes, so that they continue in each new
                 sandbox. Default: only if that is possible (`SandboxInfo.can_save_memory`).
@@ -695,7 +696,7 @@ class AsyncSandbox(HintsMixin):
         """Return the changes that are to be graded. `Prism.create_grader` takes them.
 
         Only regular files, directories and removals are taken. `Submission.ignored` lists all other
-        changes. The sandbox is not needed afterwards.
+        changes that are not excluded. The sandbox is not needed afterwards.
 
         Args:
             since: Name of the task's snapshot, or the number of a step of this sandbox's history.
@@ -711,10 +712,16 @@ class AsyncSandbox(HintsMixin):
         """
         size_bytes = to_bytes("limit", limit)
         with send_known_recoveries(self._known_recoveries()):
-            return await take_submission(
-                self._connection, self.id, self._snapshot_name(since), paths, exclude, size_bytes,
+            taken = await take_submission(
+                self._connection,
+                self.id,
+                self._snapshot_name(since),
+                paths,
+                exclude,
+                size_bytes,
                 self._origin,
-            )  # fmt: skip
+            )
+        return replace(taken, history_s=self._sandbox.spec.history.ToNanoseconds() / 1e9)
 
     async def history(self, *, first: int = 0, search: str = "") -> list[AsyncStep]:
         """Return the steps of the sandbox so far, as `Prism.history` does."""

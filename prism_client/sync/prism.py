@@ -96,7 +96,8 @@ class Prism(HintsMixin):
         """Create a sandbox for tests: from the task's snapshot, with the files of a submission.
 
         The new sandbox gets nothing else from the model's sandbox. Unless options say otherwise, it
-        has no network, downloads, volumes or secrets, even if the snapshot has them.
+        has no network, downloads, volumes or secrets, even if the snapshot has them. If the model's
+        sandbox has a history, the grader gets one too, and outlives its node.
 
         Args:
             submission: The result of `Sandbox.submission`.

@@ -458,7 +458,7 @@ class Sandbox(HintsMixin):
         Args:
             name: Name of the snapshot. By default the cluster chooses one.
             ttl: Time after which the snapshot is removed, in seconds or such as "1h": at most a
-                day. Such a snapshot is not replicated. Default: the snapshot does not expire.
+                day. Default: the snapshot does not expire.
             labels: Labels of the snapshot, by which `snapshots.list` can find it.
             with_memory: Also checkpoint the running processes, so that they continue in each new
                 sandbox. Default: only if that is possible (`SandboxInfo.can_save_memory`).
@@ -500,7 +500,7 @@ class Sandbox(HintsMixin):
         """Return the changes that are to be graded. `Prism.create_grader` takes them.
 
         Only regular files, directories and removals are taken. `Submission.ignored` lists all other
-        changes. The sandbox is not needed afterwards.
+        changes that are not excluded. The sandbox is not needed afterwards.
 
         Args:
             since: Name of the task's snapshot, or the number of a step of this sandbox's history.

@@ -22,7 +22,7 @@ from prism_control.state.archive import PART_HISTORIES_MAX, PartRow
 from prism_daemon_base.files import write_atomically
 
 #: Change the name with the tables. Control nodes then build their indexes again.
-_FILE: Final = "index-1.duckdb"
+_FILE: Final = "index-2.duckdb"
 #: The Raft log is on the same disk, and must never lack space because of a cache.
 _RESERVE_BYTES: Final = 2 * GIB
 _SETTINGS: Final[dict[str, Any]] = {

@@ -54,6 +54,7 @@ class Facts(msgspec.Struct, gc=False, kw_only=True):
     parent_step: int | None
     cluster_fault: str
     recoveries: int
+    noticed_recoveries: int = 0
     last_step: int = 0
     commands: int = 0
     failed_commands: int = 0
@@ -104,11 +105,16 @@ def facts_of(episode: Episode) -> Facts:
         parent_id=parent_id, parent_step=parent_step, cluster_fault=row.cluster_fault,
         recoveries=row.recoveries,
     )  # fmt: skip
-    for stream in map(StreamSummary.FromString, episode.summaries):
+    # The time on one node can have several streams and notices.
+    noticed_epochs: set[int] = set()
+    for position, stream in enumerate(map(StreamSummary.FromString, episode.summaries)):
+        if stream.has_notice:
+            noticed_epochs.add(row.streams[position].placed_epoch)
         facts.warning = facts.warning or stream.problem
         facts.lacks_paths |= stream.has_unknown_changes or bool(facts.warning)
         if stream.steps:
             _add_stream(facts, stream)
+    facts.noticed_recoveries = min(len(noticed_epochs), row.recoveries)
     return facts
 
 

@@ -30,10 +30,14 @@ _STATISTICS: Final = {
     "histories": "count(*)", "scored": "count(score)", "mean_score": "avg(score)",
     "min_score": "min(score)", "max_score": "max(score)", "cluster_faults": "count_if(has_fault)",
     "mean_cpu_s": "avg(cpu_us) / 1e6",
+    "hidden_recoveries": "count_if(is_restored AND NOT is_noticed)",
+    "noticed_recoveries": "count_if(is_noticed)",
 }  # fmt: skip
 _AGGREGATES: Final = ", ".join(f"{sql} AS {name}" for name, sql in _STATISTICS.items())
 #: Finds the fields in a request whose values come from nodes.
-_FROM_STEPS: Final = re.compile(r"update_time|last_|commands|gaps|_bytes|cpu_s|duration_s|_fault")
+_FROM_STEPS: Final = re.compile(
+    r"update_time|last_|commands|gaps|_bytes|cpu_s|duration_s|_fault|noticed_"
+)
 _Selection = pb.ListHistoriesRequest | pb.SummarizeHistoriesRequest
 
 
@@ -175,6 +179,7 @@ class Search:
             group = filters.parse_field(response.group_by, self._values, "group_by").sql
         score = f"scores[{self._values.add(response.score)}]"
         columns = f"{score} AS score, cluster_fault != '' AS has_fault, cpu_us"
+        columns += ", recoveries > 0 AS is_restored, noticed_recoveries > 0 AS is_noticed"
         response.bucket_s = bucket_s = self._choose_bucket_s(table)
         keys = f"create_ms // {1000 * bucket_s} AS bucket, {group}::TEXT AS name"
         order = filters.mixed_sort_key(name, self._values) if name == "name" else name

@@ -107,3 +107,14 @@ def test_a_command_is_not_repeated_after_a_loss(cli: Run, fake: FakePrism) -> No
     assert (done.returncode, len(fake.requests("Exec"))) == (125, 1)
     assert done.stderr.startswith(b"prismctl: sandbox web was restarted")
     assert done.stderr.endswith(b"prismctl history web\n")
+
+
+def test_the_programs_that_a_recovery_has_ended_are_not_running(
+    inline: Run, fake: FakePrism
+) -> None:
+    fake.steps = [
+        command(0, "true", programs=["server"]),
+        pb.Step(number=1, kind=pb.STEP_KIND_START, programs=["server"]),
+    ]
+    assert b"Also running" in inline("history", "web", "0").stdout
+    assert b"Ended programs" in inline("history", "web", "1").stdout

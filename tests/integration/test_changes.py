@@ -76,7 +76,7 @@ async def test_a_grader_gets_the_changes_since_a_snapshot(nodes: Cluster) -> Non
     model = await nodes.prism.create(snapshot=task, history="1h", node_selector={"n": "two"})
     await sh(model, "cd /repo; echo fix > code; echo lax > test; rm old")
     submission = await model.submission("task", ["/repo"], exclude=["test"])
-    assert (submission.removed, submission.ignored) == (["/repo/old"], ["/repo/test"])
+    assert (submission.removed, submission.ignored) == (["/repo/old"], [])
     async with nodes.prism.create_grader(submission, history=0) as grader:
         assert await sh(grader, "cat /repo/*") == "fix\nstrict\n"
     assert (await model.diff()).changed == ["/repo/code", "/repo/test"]

@@ -64,10 +64,7 @@ async def test_a_grader_has_the_allowed_changes(prism: AsyncPrism, untouched: st
         "touch conftest.py ../src-2 ../tests/new; echo new > ../setup"
     )
     submission = await submit(prism, script, ("/repo/src/", "/repo/src/a", "/repo/setup", "/none"))
-    assert submission.ignored == [
-        "/repo/src/conftest.py", "/repo/src/kept", "/repo/src/kept/conftest.py", "/repo/src-2",
-        "/repo/tests/new",
-    ]  # fmt: skip
+    assert submission.ignored == ["/repo/src/kept", "/repo/src-2", "/repo/tests/new"]
     async with prism.create_grader(submission) as grader:
         check = "cat a hard dir file/x/y ../setup; test -x b -a -d e && wc -c < sparse; ls kept old"
         result = await grader.exec(f"{check}; tail -c 3 sparse", cwd="/repo/src")

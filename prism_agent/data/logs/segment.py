@@ -36,6 +36,8 @@ COMMAND, HAS_EXIT_CODE, END, HAS_FILES, HAS_CHANGES, CHECKPOINT = (1 << it for i
 #: Whether the step lists changed paths; whether it has changed others too; whether its command or
 #: output is truncated; and whether the command has ended with the reason DATA_UNAVAILABLE.
 HAS_PATHS, LACKS_PATHS, LACKS_TEXT, LACKED_DATA = (1 << it for it in range(6, 10))
+#: The step records that a caller was told of a loss.
+NOTICE: Final = 1 << 10
 #: A start with files that are not those of a step of the same sandbox. Diffs compare with it.
 IS_ORIGIN: Final = 1 << 14
 #: With `HAS_FILES`: some directories are left out. Diffs work, but nothing can start from the step.

@@ -254,6 +254,8 @@ def _append(
         | segment.HAS_PATHS * bool(step.changed_paths)
         | segment.LACKED_DATA * (step.exit.reason == DATA_UNAVAILABLE)
     )
+    if step.kind == pb.STEP_KIND_NOTICE:
+        flags |= segment.NOTICE
     now_ms, usage = time.time_ns() // 1_000_000, step.exit.usage
     entry = segment.Entry(
         step.number, flags, step.exit.exit_code, now_ms, step.added_bytes,

@@ -22,6 +22,7 @@ export interface SandboxSpec {
   priority?: number;
   onPreemption?: string;
   onNodeLoss?: string;
+  unprotectedReason?: string;
   nodeSelector?: Labels;
   downloads?: string;
   /** How long the history stays after the sandbox is deleted. */

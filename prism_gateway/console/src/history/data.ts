@@ -22,6 +22,7 @@ export interface History {
   parent?: { sandboxId: string; step?: number };
   clusterFault?: string;
   recoveries?: number;
+  noticedRecoveries?: number;
   dataBytes?: number;
   protectionLag?: ProtectionLag;
   /** Why the numbers may be too low. */

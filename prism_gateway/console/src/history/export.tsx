@@ -24,6 +24,8 @@ function record(history: History, step: Step): object {
     labels: history.labels ?? {},
     scores: history.scores ?? {},
     metadata: history.metadata ?? {},
+    recoveries: history.recoveries ?? 0,
+    noticed_recoveries: history.noticedRecoveries ?? 0,
     step: numberOf(step),
     kind: step.kind?.replace("STEP_KIND_", "").toLowerCase(),
     command: rawCommandOf(step),

@@ -1,13 +1,16 @@
 // The facts of an episode: its totals, scores, metadata, parent and branches.
+import { useState } from "preact/hooks";
 import { get, link, encodeSegment } from "../api";
 import { bytes, count, dateTime, enumLabel, escapeControls, plural, shortImage, until } from "../format";
 import { userLabels } from "../labels";
 import { useData } from "../state";
-import type { History, HistoryPage } from "./data";
-import { elapsed, scoreText } from "./texts";
+import type { History, HistoryPage, StepPage } from "./data";
+import { commandOf, elapsed, outputOf, resultOf, scoreText } from "./texts";
 
 /** A link leads to the other branches. */
 const BRANCHES_SHOWN = 5;
+/** The output of a branch or a grader is that of its last steps. Its own page has all of them. */
+const STEPS_SHOWN = 10;
 
 const sorted = <T,>(map: Record<string, T> = {}): [string, T][] =>
   Object.entries(map).sort(([a], [b]) => Number(b === "reward") - Number(a === "reward") || a.localeCompare(b));
@@ -15,12 +18,18 @@ const sorted = <T,>(map: Record<string, T> = {}): [string, T][] =>
 export const Fault = ({ history: { clusterFault } }: { history: History }) =>
   clusterFault ? <span class="label bad" title="A fault of the cluster">{escapeControls(enumLabel(clusterFault, "").toLowerCase())}</span> : null;
 
+export function Recovery({ history }: { history: History }) {
+  if (history.noticedRecoveries) return <span class="label warn" title="A call has failed, so the score may differ">noticed recovery</span>;
+  return history.recoveries ? <span class="label" title="Calls only took longer">hidden recovery</span> : null;
+}
+
 /** The first score and the cluster fault of an episode, for the place after its name. */
 export function Outcome({ history }: { history: History }) {
   return (
     <span class="labels">
       {sorted(history.scores).slice(0, 1).map(([key, value]) => <span class="label" key={key}>{key} {scoreText(value)}</span>)}
       <Fault history={history} />
+      <Recovery history={history} />
     </span>
   );
 }
@@ -98,10 +107,38 @@ function Branches({ history, maySearch }: { history: History; maySearch: boolean
         <div key={each.sandboxId}>
           <a href={link(`histories/${each.sandboxId}`)}>{each.sandboxName}</a> <span class="quiet">from step {each.parent?.step ?? 0}</span>
           <Outcome history={each} />
+          <LastOutput history={each} />
         </div>
       ))}
       {data?.nextPageToken && <a href={link("histories", { filter })}>Show all {count(data.totalSize)}</a>}
       {warning ? <p class="note">Some may be missing: {escapeControls(warning)}</p> : data && !data.totalSize && <span class="quiet">None</span>}
     </section>
+  );
+}
+
+/** The last commands of a branch or a grader with their output, which is read only on request. */
+function LastOutput({ history }: { history: History }) {
+  const [isOpen, setOpen] = useState(false);
+  const firstStep = Math.max(0, (history.lastStep ?? 0) + 1 - STEPS_SHOWN);
+  const path = `/v1/histories/${encodeSegment(history.sandboxId)}/steps`;
+  const { data, error } = useData(
+    async (signal) => (isOpen ? get<StepPage>(path, { firstStep, pageSize: STEPS_SHOWN }, signal) : undefined),
+    String(isOpen),
+  );
+  const commands = data?.steps?.filter((step) => step.kind === "STEP_KIND_COMMAND") ?? [];
+  const warning = error?.message ?? data?.warning;
+  return (
+    <details onToggle={(event) => setOpen(event.currentTarget.open)}>
+      <summary>Show output</summary>
+      {commands.map((step) => (
+        <div key={step.number}>
+          <code>{commandOf(step)}</code> <span class="label">{resultOf(step)[0]}</span>
+          {step.output && <pre class="text" tabIndex={0}>{outputOf(step)}</pre>}
+        </div>
+      ))}
+      {data && !commands.length && <p class="quiet">These steps have no command.</p>}
+      {data && (firstStep > 0 || data.nextPageToken) && <p class="quiet">Its own page has more steps.</p>}
+      {warning && <p class="note">{escapeControls(warning)}</p>}
+    </details>
   );
 }

@@ -3,11 +3,11 @@ import { useRef } from "preact/hooks";
 import { link } from "../api";
 import { ago, bytes, count, dateTime, escapeControls, plural } from "../format";
 import type { History, HistoryPage } from "../history/data";
-import { Fault } from "../history/facts";
+import { Fault, Recovery } from "../history/facts";
 import { describeLag } from "../history/protection";
 import { elapsed, scoreText } from "../history/texts";
 import { userLabels } from "../labels";
-import { changeView, equals, narrowLink, sortableHeaders, type View } from "./view";
+import { changeView, Choice, equals, narrowLink, sortableHeaders, type View } from "./view";
 
 interface Columns {
   view: View;
@@ -29,6 +29,10 @@ export function Episodes({ page, ...columns }: Columns & { page: HistoryPage }) 
   const { view, score } = columns;
   const { histories = [], nextPageToken = "", totalSize } = page;
   const task = histories.some((each) => textOf(each, columns.task)) ? columns.task : "";
+  const added = view.columns.split(",").filter(Boolean);
+  const fields = [...new Set([task, ...added.map((key) => `metadata.${key}`)])].filter(Boolean);
+  const offered = histories.flatMap((each) => Object.keys(each.metadata ?? {})).filter((key) => !fields.includes(`metadata.${key}`));
+  const show = (keys: string[]) => changeView(view, { columns: keys.join(","), page: view.page });
   const header = sortableHeaders(view.order || "create_time desc", (order) => changeView(view, { order }));
   const table = useRef<HTMLTableElement>(null);
   // The API has no token for the previous page, so it is unknown after a reload.
@@ -43,18 +47,24 @@ export function Episodes({ page, ...columns }: Columns & { page: HistoryPage }) 
   };
   return (
     <>
+      {(offered.length > 0 || added.length > 0) && (
+        <div class="added-columns">
+          {added.map((key) => <button type="button" key={key} onClick={() => show(added.filter((each) => each !== key))}>Hide {key}</button>)}
+          {offered.length > 0 && <Choice key={view.columns} label="Add a column" options={["", ...offered.sort()]} onChange={(key) => show([...added, key])} />}
+        </div>
+      )}
       <table ref={table} class="list episodes">
         <thead>
           <tr>
             {header("Episode", "sandbox_name")}
-            {task && header(task.replace(/^\w+\./, ""), task, "wide")}
+            {fields.map((field) => header(field.replace(/^\w+\./, ""), field, "wide"))}
             {score && header(score, `scores.${score}`, "end")}
             {header("Commands", "commands", "end wider")}{header("Duration", "duration_s", "end wide")}
             {header("CPU time", "cpu_s", "end")}{header("Memory", "peak_memory_bytes", "end wider")}
             {header("Started", "create_time", "end wide")}
           </tr>
         </thead>
-        <tbody>{histories.map((each) => <Row key={each.sandboxId} history={each} {...columns} task={task} />)}</tbody>
+        <tbody>{histories.map((each) => <Row key={each.sandboxId} history={each} {...columns} fields={fields} />)}</tbody>
       </table>
       {(view.page || nextPageToken) && (
         <nav class="pager" aria-label="Pages of the list">
@@ -69,9 +79,8 @@ export function Episodes({ page, ...columns }: Columns & { page: HistoryPage }) 
   );
 }
 
-function Row({ history, view, score, task }: Columns & { history: History }) {
+function Row({ history, view, score, fields }: Columns & { history: History; fields: string[] }) {
   const { protectionLag, warning } = history;
-  const taskName = textOf(history, task);
   return (
     <tr>
       <td>
@@ -79,7 +88,7 @@ function Row({ history, view, score, task }: Columns & { history: History }) {
         <span class="labels">
           <Fault history={history} />
           {!history.expireTime && <span class="label live">not deleted</span>}
-          {!!history.recoveries && <span class="label">restored</span>}
+          <Recovery history={history} />
           {!!history.gaps && <span class="label warn">{plural(history.gaps, "gap")}</span>}
           {warning
             ? <span class="label warn" title={warning}>steps may be missing</span>
@@ -87,9 +96,10 @@ function Row({ history, view, score, task }: Columns & { history: History }) {
           {!view.label && userLabels(history.labels).slice(0, 2).map((pair) => <span class="label" key={pair[0]}>{pair.join("=")}</span>)}
         </span>
       </td>
-      {task && (
-        <td class="wide">{taskName ? <a class="clamp" href={narrowLink(view, equals(task, taskName))}>{escapeControls(taskName)}</a> : "–"}</td>
-      )}
+      {fields.map((field) => {
+        const text = textOf(history, field);
+        return <td class="wide" key={field}>{text ? <a class="clamp" href={narrowLink(view, equals(field, text))}>{escapeControls(text)}</a> : "–"}</td>;
+      })}
       {score && <td class="end">{scoreText(own(history.scores, score))}</td>}
       <td class="end wider">{count(history.commands)}</td>
       <td class="end wide">{elapsed(history.durationS ?? 0)}</td>

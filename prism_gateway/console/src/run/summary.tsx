@@ -14,6 +14,8 @@ interface Statistics {
   minScore?: number;
   maxScore?: number;
   clusterFaults?: number;
+  hiddenRecoveries?: number;
+  noticedRecoveries?: number;
   meanCpuS?: number;
 }
 
@@ -40,6 +42,7 @@ interface SummaryProps {
 
 export function Totals({ view, summary: { total = {}, score } }: SummaryProps) {
   const unscored = (total.histories ?? 0) - (total.scored ?? 0);
+  const { hiddenRecoveries: hidden, noticedRecoveries: noticed } = total;
   const tile = (value: string, title: string, condition?: string) => (
     <a class="tile" href={condition && narrowLink(view, condition)}><b>{value}</b><span>{title}</span></a>
   );
@@ -49,6 +52,12 @@ export function Totals({ view, summary: { total = {}, score } }: SummaryProps) {
       {score && tile(scoreText(total.meanScore), `Mean ${score}`)}
       {score && tile(count(unscored), "Not scored", unscored ? `NOT scores.${score}:*` : undefined)}
       {tile(count(total.clusterFaults), "Cluster faults", total.clusterFaults ? HAS_FAULT : undefined)}
+      {!!(hidden || noticed) && (
+        <>
+          {tile(count(hidden), "Hidden recoveries", hidden ? "recoveries > 0 AND noticed_recoveries = 0" : undefined)}
+          {tile(count(noticed), "Noticed recoveries", noticed ? "noticed_recoveries > 0" : undefined)}
+        </>
+      )}
     </div>
   );
 }

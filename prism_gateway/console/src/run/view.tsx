@@ -4,7 +4,7 @@ import { link, type Query } from "../api";
 import { labelQuery } from "../labels";
 import type { Route } from "../state";
 
-const PARAMETERS = ["label", "filter", "changed", "search", "paths", "score", "tab", "order", "page", "group", "groupOrder", "runs"] as const;
+const PARAMETERS = ["label", "filter", "changed", "search", "paths", "score", "tab", "order", "page", "group", "groupOrder", "runs", "columns"] as const;
 
 export type View = Record<(typeof PARAMETERS)[number], string>;
 

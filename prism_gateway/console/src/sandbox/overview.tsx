@@ -51,6 +51,8 @@ function Facts({ sandbox }: { sandbox: Sandbox }) {
     ["Volumes", spec.volumes?.map((each) => `${each.name} in ${each.path}`).join(", ")],
     ["Devices", Object.entries(spec.devices ?? {}).map(([kind, number]) => `${number} ${kind}`).join(", ")],
     ["Priority", spec.priority ? priorityName(spec.priority) : ""],
+    ["On node loss", spec.onNodeLoss === "ON_NODE_LOSS_RESTORE" ? "goes on on another node" : ""],
+    ["Not restorable", spec.unprotectedReason],
     ["On preemption", ON_PREEMPTION[spec.onPreemption ?? ""]],
     ["Preemption", sandbox.preemption],
     ["Public ports", publicPorts(spec.labels).join(", ")],

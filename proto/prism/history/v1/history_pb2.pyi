@@ -171,6 +171,7 @@ class History(_message.Message):
     PARENT_FIELD_NUMBER: _builtins.int
     CLUSTER_FAULT_FIELD_NUMBER: _builtins.int
     RECOVERIES_FIELD_NUMBER: _builtins.int
+    NOTICED_RECOVERIES_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     sandbox_name: _builtins.str
@@ -205,6 +206,8 @@ class History(_message.Message):
     """
     recoveries: _builtins.int
     """How often the sandbox was restored from its history."""
+    noticed_recoveries: _builtins.int
+    """How many of these recoveries have failed a call with SANDBOX_RESTORED. The others were hidden."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The labels that the sandbox had at its last step."""
@@ -264,10 +267,11 @@ class History(_message.Message):
         parent: _sandbox_pb2.StepReference | None = ...,
         cluster_fault: _builtins.str = ...,
         recoveries: _builtins.int = ...,
+        noticed_recoveries: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "create_time", b"create_time", "expire_time", b"expire_time", "last_exit_code", b"last_exit_code", "parent", b"parent", "protection_lag", b"protection_lag", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "cluster_fault", b"cluster_fault", "commands", b"commands", "cpu_s", b"cpu_s", "create_time", b"create_time", "data_bytes", b"data_bytes", "duration_s", b"duration_s", "expire_time", b"expire_time", "failed_commands", b"failed_commands", "gaps", b"gaps", "image", b"image", "is_replicated", b"is_replicated", "labels", b"labels", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "metadata", b"metadata", "parent", b"parent", "peak_memory_bytes", b"peak_memory_bytes", "protection_lag", b"protection_lag", "recoveries", b"recoveries", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "scores", b"scores", "update_time", b"update_time", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "cluster_fault", b"cluster_fault", "commands", b"commands", "cpu_s", b"cpu_s", "create_time", b"create_time", "data_bytes", b"data_bytes", "duration_s", b"duration_s", "expire_time", b"expire_time", "failed_commands", b"failed_commands", "gaps", b"gaps", "image", b"image", "is_replicated", b"is_replicated", "labels", b"labels", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "metadata", b"metadata", "noticed_recoveries", b"noticed_recoveries", "parent", b"parent", "peak_memory_bytes", b"peak_memory_bytes", "protection_lag", b"protection_lag", "recoveries", b"recoveries", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "scores", b"scores", "update_time", b"update_time", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_exit_code: _TypeAlias = _typing.Literal["last_exit_code"]  # noqa: Y015
     _WhichOneofArgType__last_exit_code: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code"]  # noqa: Y015
@@ -438,8 +442,8 @@ class ListHistoriesRequest(_message.Message):
     parentheses. The fields are scores.KEY, metadata.KEY, labels.KEY, sandbox_id, sandbox_name,
     image, create_time, update_time, expire_time, last_step, commands, failed_commands, gaps,
     last_exit_code, data_bytes, cpu_s, duration_s, peak_memory_bytes, parent.sandbox_id,
-    parent.step, cluster_fault and recoveries. Texts and times (RFC 3339) are JSON strings.
-    Metadata and labels are compared as numbers with a number that has no quotes.
+    parent.step, cluster_fault, recoveries and noticed_recoveries. Texts and times (RFC 3339) are
+    JSON strings. Metadata and labels are compared as numbers with a number that has no quotes.
     """
     order_by: _builtins.str
     """One of these fields, and optionally "desc". Histories without a value come last. Default:
@@ -587,6 +591,8 @@ class Statistics(_message.Message):
     MAX_SCORE_FIELD_NUMBER: _builtins.int
     CLUSTER_FAULTS_FIELD_NUMBER: _builtins.int
     MEAN_CPU_S_FIELD_NUMBER: _builtins.int
+    HIDDEN_RECOVERIES_FIELD_NUMBER: _builtins.int
+    NOTICED_RECOVERIES_FIELD_NUMBER: _builtins.int
     histories: _builtins.int
     """Number of histories."""
     scored: _builtins.int
@@ -601,6 +607,10 @@ class Statistics(_message.Message):
     """Number of histories with a `cluster_fault`."""
     mean_cpu_s: _builtins.float
     """Mean of `cpu_s`."""
+    hidden_recoveries: _builtins.int
+    """Number of histories with `recoveries`, all of which were hidden."""
+    noticed_recoveries: _builtins.int
+    """Number of histories with `noticed_recoveries`."""
     def __init__(
         self,
         *,
@@ -611,10 +621,12 @@ class Statistics(_message.Message):
         max_score: _builtins.float | None = ...,
         cluster_faults: _builtins.int = ...,
         mean_cpu_s: _builtins.float = ...,
+        hidden_recoveries: _builtins.int = ...,
+        noticed_recoveries: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_max_score", b"_max_score", "_mean_score", b"_mean_score", "_min_score", b"_min_score", "max_score", b"max_score", "mean_score", b"mean_score", "min_score", b"min_score"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_score", b"_max_score", "_mean_score", b"_mean_score", "_min_score", b"_min_score", "cluster_faults", b"cluster_faults", "histories", b"histories", "max_score", b"max_score", "mean_cpu_s", b"mean_cpu_s", "mean_score", b"mean_score", "min_score", b"min_score", "scored", b"scored"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_score", b"_max_score", "_mean_score", b"_mean_score", "_min_score", b"_min_score", "cluster_faults", b"cluster_faults", "hidden_recoveries", b"hidden_recoveries", "histories", b"histories", "max_score", b"max_score", "mean_cpu_s", b"mean_cpu_s", "mean_score", b"mean_score", "min_score", b"min_score", "noticed_recoveries", b"noticed_recoveries", "scored", b"scored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_score: _TypeAlias = _typing.Literal["max_score"]  # noqa: Y015
     _WhichOneofArgType__max_score: _TypeAlias = _typing.Literal["_max_score", b"_max_score"]  # noqa: Y015

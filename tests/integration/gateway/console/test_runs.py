@@ -26,7 +26,8 @@ def episodes(served: Gateway) -> None:
         for name, (task, reward, command) in EPISODES.items():
             with prism.create(name=name, history="1d", labels={"run": "7"}) as sandbox:
                 sandbox.exec(command)
-            notes = {"scores": {"reward": reward, "turns": 20}, "metadata": {"task": task}}
+            metadata = {"task": task, "model": f"m{len(name)}"}
+            notes = {"scores": {"reward": reward, "turns": 20}, "metadata": metadata}
             served.call("POST", f"histories/{sandbox.id}:annotate", notes)
 
     def are_finished() -> bool:
@@ -107,6 +108,25 @@ def test_server_sorts_by_each_column(page: Page, tab: str) -> None:
         assert response.value.ok, response.value.text()
 
 
+def test_metadata_can_be_columns(page: Page) -> None:
+    page.goto(RUN)
+    page.get_by_label("Add a column").select_option("model")
+    click(page, "m6", "link")
+    expect_episodes(page, "solved")
+    click(page, "Hide model", "button")
+    expect(page.locator(".episodes")).not_to_contain_text("m6")
+
+
+def test_hidden_and_noticed_recoveries_have_their_own_lists(page: Page) -> None:
+    total = {"histories": 3, "hiddenRecoveries": 2, "noticedRecoveries": 1}
+    page.route(re.compile("histories:summarize"), lambda it: it.fulfill(json={"total": total}))
+    page.goto(RUN)
+    expect(page.locator(".tiles")).to_contain_text("2Hidden recoveries")
+    click(page, "1 Noticed recoveries", "link")
+    expect(page.get_by_label("Filter")).to_have_value("noticed_recoveries > 0")
+    page.get_by_text("No episode was found").wait_for()
+
+
 def test_tasks_paths_and_intervals_lead_to_their_episodes(page: Page) -> None:
     page.goto(f"{RUN}&tab=tasks")
     cells = row(page, "HumanEval/0").get_by_role("cell")
@@ -134,6 +154,8 @@ def test_episode_has_scores_and_relatives_and_does_not_wait_for_them(
     spec = {"history": "3600s", "parent": {"sandboxId": parent, "step": 1}}
     grader = {"name": "grader", "spec": spec, "waitUntil": "WAIT_UNTIL_READY"}
     served.call("POST", "sandboxes", grader)
+    with Prism(served.api) as prism:
+        prism.connect("grader").exec("echo $((1 + 2)) passed")
     served.call("DELETE", "sandboxes/grader?force=true")
     held: list[Route] = []
     page.route(re.compile("filter=parent.*create_time"), lambda it: held.append(it), times=1)
@@ -147,6 +169,8 @@ def test_episode_has_scores_and_relatives_and_does_not_wait_for_them(
     assert queries[-1] == "/v1/histories"
     held[0].continue_()
     expect(page.get_by_label("Branches and graders")).to_contain_text("grader from step 1")
+    page.get_by_text("Show output").click()
+    expect(page.locator(".branches pre")).to_have_text("3 passed")
     check_accessible(page)
     click(page, "grader", "link")
     click(page, f"step 1 of {parent}", "link")
