@@ -395,7 +395,9 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         downloads=options.get("downloads", ""),
         priority=parse_priority(options.get("priority", 0)),
         on_preemption=_ON_PREEMPTION[options.get("on_preemption", "keep")],
-        on_node_loss=_ON_NODE_LOSS.get(options.get("on_node_loss", "")),
+        on_node_loss=_ON_NODE_LOSS.get(
+            options.get("on_node_loss", ""), pb.ON_NODE_LOSS_UNSPECIFIED
+        ),
         repeat_with_network=options.get("repeat_with_network", False),
         history=history_option(options.get("history")),
         history_output_bytes=_history_output(options.get("history_output")),
