@@ -76,6 +76,7 @@ OTHER_OUTPUT = {
 }
 #: Their own tests read their JSON.
 TESTED_ELSEWHERE = {
+    "node crash",
     "sandbox forward",
     "image build",
     "image warm",

@@ -94,7 +94,8 @@ def test_a_crash_needs_a_confirmation_and_fails_unless_the_node_is_lost(
     assert not fake.requests("CrashNode")
     assert b"back before its loss" in inline("node", "crash", "agent-1", "--yes").stderr
     node.state = node_pb2.NODE_STATE_LOST
-    assert inline("node", "crash", "agent-1", "--yes", "--downtime", "1m").returncode == 0
+    done = inline("node", "crash", "agent-1", "--yes", "--downtime", "1m", "-o", "json")
+    assert json.loads(done.stdout)["name"] == "agent-1"
     assert fake.requests("CrashNode")[-1].downtime.seconds == 60
 
 
