@@ -7,6 +7,7 @@ import atexit
 import contextlib
 import ctypes
 import fcntl
+import functools
 import logging
 import os
 import resource
@@ -27,7 +28,8 @@ _LOCK_INTERVAL_S: Final = 0.02
 #: The id of the unprivileged user and group `nobody`.
 NOBODY: Final = 65534
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 1, 4, 38
-_CAPABILITY_VERSION: Final = 0x2008_0522
+#: The format of the arguments of `capget` and `capset`.
+CAPABILITY_VERSION: Final = 0x2008_0522
 #: The environment variable with the address of systemd's notification socket.
 _NOTIFY_VARIABLE: Final = "NOTIFY_SOCKET"
 #: The niceness of a control node, as for the command `nice`. If CPU time is short, the control node
@@ -71,14 +73,20 @@ def drop_privileges() -> None:
         os.setresgid(NOBODY, NOBODY, NOBODY)
         os.setresuid(NOBODY, NOBODY, NOBODY)
     # A non-root daemon can have capabilities too, and they may survive a change of the user.
-    _call("capset", struct.pack("=Ii", _CAPABILITY_VERSION, 0), bytes(24))
-    _prctl(_PR_SET_NO_NEW_PRIVS, 1)
+    set_capabilities(0)
     hide_memory()
+
+
+def set_capabilities(mask: int) -> None:
+    """Keep only these of the first 32 capabilities, and let no program give this thread more."""
+    sets = struct.pack("=3I12x", mask, mask, mask)
+    call_libc("capset", struct.pack("=Ii", CAPABILITY_VERSION, 0), sets)
+    prctl(_PR_SET_NO_NEW_PRIVS, 1)
 
 
 def hide_memory() -> None:
     """Prevent other processes of this user from reading this process's memory and environment."""
-    _prctl(_PR_SET_DUMPABLE, 0)
+    prctl(_PR_SET_DUMPABLE, 0)
 
 
 def end_with_parent(parent: int) -> None:
@@ -87,19 +95,29 @@ def end_with_parent(parent: int) -> None:
     Args:
         parent: The process that has started this one.
     """
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:  # it has ended already
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _prctl(option: int, value: int) -> None:
-    _call("prctl", option, value, 0, 0, 0)
+def prctl(option: int, value: int, argument: int | bytes = 0) -> None:
+    """Change a setting of this thread. Raises an OSError."""
+    call_libc("prctl", option, value, argument, 0, 0)
 
 
-def _call(function: str, *arguments: int | bytes) -> None:
-    if ctypes.CDLL(None, use_errno=True)[function](*arguments) < 0:
+def call_libc(function: str, *arguments: int | bytes) -> int:
+    """Return the result of a function of the C library. Raises an OSError if it is negative."""
+    values = (ctypes.c_long(it) if isinstance(it, int) else it for it in arguments)
+    result: int = getattr(_libc(), function)(*values)
+    if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, f"{function}: {os.strerror(number)}")
+    return result
+
+
+@functools.cache
+def _libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)
 
 
 def take_lock(file: int) -> None:

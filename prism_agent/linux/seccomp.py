@@ -1,4 +1,4 @@
-"""Builds the system call filters of a sandbox with libseccomp, and confines processes of the agent.
+"""Builds the system call filters of a sandbox.
 
 There are two filters, and a system call must pass both. The first one is a list of allowed calls.
 All other calls fail with ENOSYS, or with EPERM where programs expect that error. The second filter
@@ -9,22 +9,13 @@ affect the whole machine are not available: asynchronous I/O (`io_setup`, since 
 machine share the limit fs.aio-max-nr) and `sync`, which does nothing.
 """
 
-import ctypes
 import errno
-import os
-import resource
-from collections.abc import Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any, Final
+from collections.abc import Container, Iterator, Mapping
+from typing import Final
 
-from prism_agent.linux.libc import check, libc
-from prism_daemon_base.process import drop_privileges
+from prism_daemon_base.seccomp import ALLOW, ERRNO, Builder, Rule
 
-_ALLOW: Final = 0x7FFF0000
-_ERRNO: Final = 0x00050000
 _NE, _EQ, _GT, _MASKED_EQ = 1, 4, 6, 7
-#: The attribute SCMP_FLTATR_CTL_OPTIMIZE, and its value for a binary tree.
-_OPTIMIZE, _TREE = 8, 2
 
 _ALLOWED_TEXT: Final = """
 accept accept4 access adjtimex alarm arch_prctl bind brk cachestat capget capset chdir chmod chown
@@ -94,48 +85,6 @@ _SUPERVISOR_CALLS: Final = {
     "sched_setscheduler": 0,
     "setpriority": 1,
 }
-_PR_SET_SECCOMP: Final = 22
-_SECCOMP_MODE_FILTER: Final = 2
-_INSTRUCTION_BYTES: Final = 8
-#: A confined process can write this much to a file: enough for an error.
-_FILE_BYTES_MAX: Final = 64 * 1024
-#: Python needs these for memory, time, locks, and files that are open. All others fail with EPERM:
-#: the process can open no file and no connection, and cannot reach another process.
-_CALLS: Final = (
-    "brk", "clock_gettime", "close", "exit", "exit_group", "fstat", "futex", "getpid", "getrandom",
-    "gettid", "gettimeofday", "lseek", "madvise", "mmap", "mprotect", "mremap", "munmap",
-    "newfstatat", "pread64", "read", "restart_syscall", "rt_sigaction", "rt_sigprocmask",
-    "rt_sigreturn", "sigaltstack", "write",
-)  # fmt: skip
-
-
-class SeccompError(Exception):
-    """The filters cannot be built, so the agent must not start any sandbox."""
-
-
-class _Compare(ctypes.Structure):
-    _fields_ = (
-        ("argument", ctypes.c_uint),
-        ("operator", ctypes.c_int),
-        ("first", ctypes.c_uint64),
-        ("second", ctypes.c_uint64),
-    )
-
-
-@dataclass(frozen=True, slots=True)
-class Rule:
-    """A rule for one system call.
-
-    Attributes:
-        call: Name of the system call.
-        error: The errno value that the call fails with; None allows the call. With 0 the call does
-            nothing and reports success.
-        conditions: When the rule applies, each as (argument index, operator, value, value).
-    """
-
-    call: str
-    error: int | None
-    conditions: tuple[tuple[int, int, int, int], ...] = ()
 
 
 def _argument_rules() -> Iterator[Rule]:
@@ -164,76 +113,6 @@ def _argument_rules() -> Iterator[Rule]:
     yield Rule("socket", errno.EPROTONOSUPPORT, ((0, _EQ, _AF_NETLINK, 0), (2, _NE, 0, 0)))
 
 
-def _load() -> Any:
-    try:
-        library = ctypes.CDLL("libseccomp.so.2", use_errno=True)
-    except OSError:
-        raise SeccompError("libseccomp.so.2 is not installed (Debian: libseccomp2)") from None
-    library.seccomp_init.restype = ctypes.c_void_p
-    library.seccomp_init.argtypes = [ctypes.c_uint32]
-    library.seccomp_release.argtypes = [ctypes.c_void_p]
-    library.seccomp_attr_set.argtypes = [ctypes.c_void_p, ctypes.c_int, ctypes.c_uint32]
-    library.seccomp_syscall_resolve_name.argtypes = [ctypes.c_char_p]
-    library.seccomp_rule_add_array.argtypes = [
-        ctypes.c_void_p,
-        ctypes.c_uint32,
-        ctypes.c_int,
-        ctypes.c_uint,
-        ctypes.POINTER(_Compare),
-    ]
-    library.seccomp_export_bpf.argtypes = [ctypes.c_void_p, ctypes.c_int]
-    return library
-
-
-def number_of(call: str) -> int:
-    """Return the number of a system call on this architecture.
-
-    Raises:
-        SeccompError: libseccomp is missing, or does not know the call.
-    """
-    number: int = _load().seccomp_syscall_resolve_name(call.encode())
-    if number < 0:
-        raise SeccompError(f"libseccomp does not know the system call {call}")
-    return number
-
-
-class _Builder:
-    def __init__(self, default: int) -> None:
-        self._library = _load()
-        self._context = self._library.seccomp_init(default)
-        if not self._context:
-            raise SeccompError("libseccomp does not work on this machine")
-        # When the kernel loads a filter, it evaluates the filter once for each system call. With a
-        # linear list this takes a tenth of a sandbox's start time. A binary tree is faster;
-        # libseccomp before 2.5 ignores this attribute.
-        self._library.seccomp_attr_set(self._context, _OPTIMIZE, _TREE)
-
-    def add(self, rule: Rule) -> None:
-        """Add a rule. Skip it if this architecture or libseccomp does not know the call."""
-        number = self._library.seccomp_syscall_resolve_name(rule.call.encode())
-        if number < 0:
-            return
-        conditions = (_Compare * len(rule.conditions))(*(_Compare(*c) for c in rule.conditions))
-        action = _ALLOW if rule.error is None else _ERRNO | rule.error
-        result = self._library.seccomp_rule_add_array(
-            self._context, action, number, len(rule.conditions), conditions
-        )
-        if result != 0:
-            raise SeccompError(f"rule for {rule.call}: {os.strerror(-result)}")
-
-    def export(self) -> bytes:
-        """Return the filter as a BPF program, and free the builder."""
-        descriptor = os.memfd_create("seccomp", os.MFD_CLOEXEC)
-        try:
-            result = self._library.seccomp_export_bpf(self._context, descriptor)
-            if result != 0:
-                raise SeccompError(f"export: {os.strerror(-result)}")
-            return os.pread(descriptor, os.fstat(descriptor).st_size, 0)
-        finally:
-            os.close(descriptor)
-            self._library.seccomp_release(self._context)
-
-
 def build_filter(refused: Mapping[str, int]) -> bytes:
     """Return a filter that refuses some system calls, as a BPF program for the kernel.
 
@@ -243,7 +122,7 @@ def build_filter(refused: Mapping[str, int]) -> bytes:
     Raises:
         SeccompError: libseccomp is missing or failed.
     """
-    builder = _Builder(_ALLOW)
+    builder = Builder(ALLOW)
     for call, error in refused.items():
         builder.add(Rule(call, error))
     return builder.export()
@@ -255,26 +134,10 @@ def build_ioctl_filter(kinds: Container[int]) -> bytes:
     Raises:
         SeccompError: libseccomp is missing or failed.
     """
-    builder = _Builder(_ALLOW)
+    builder = Builder(ALLOW)
     for kind in range(256):
         if kind not in kinds:
             builder.add(Rule("ioctl", errno.ENOTTY, ((1, _MASKED_EQ, 0xFF00, kind << 8),)))
-    return builder.export()
-
-
-def build_allow_list(allowed: Iterable[str], error: int) -> bytes:
-    """Return a filter that refuses all system calls but these, as a BPF program for the kernel.
-
-    Args:
-        allowed: Names of calls.
-        error: The errno value of all others.
-
-    Raises:
-        SeccompError: libseccomp is missing or failed.
-    """
-    builder = _Builder(_ERRNO | error)
-    for call in allowed:
-        builder.add(Rule(call, None))
     return builder.export()
 
 
@@ -284,45 +147,14 @@ def build_filters() -> tuple[bytes, bytes]:
     Raises:
         SeccompError: libseccomp is missing or failed.
     """
-    names = _Builder(_ERRNO | errno.ENOSYS)
+    names = Builder(ERRNO | errno.ENOSYS)
     for call in ALLOWED:
         names.add(Rule(call, None))
     for value in _PERSONALITIES:
         names.add(Rule("personality", None, ((0, _EQ, value, 0),)))
     for call in FORBIDDEN:
         names.add(Rule(call, errno.EPERM))
-    arguments = _Builder(_ALLOW)
+    arguments = Builder(ALLOW)
     for rule in _argument_rules():
         arguments.add(rule)
     return names.export(), arguments.export()
-
-
-class _Program(ctypes.Structure):
-    _fields_ = (("length", ctypes.c_ushort), ("instructions", ctypes.c_char_p))
-
-
-def confine(memory_bytes: int, cpu_s: int) -> None:
-    """Confine this process permanently. It must have imported all modules that it needs.
-
-    Args:
-        memory_bytes: Limit for its address space. Past it, Python raises MemoryError.
-        cpu_s: Limit for its CPU time. Past it, the kernel kills the process.
-
-    Raises:
-        OSError: The kernel does not support it.
-        SeccompError: libseccomp is missing or failed.
-    """
-    code = build_allow_list(_CALLS, errno.EPERM)
-    program = _Program(len(code) // _INSTRUCTION_BYTES, code)
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    resource.setrlimit(resource.RLIMIT_CPU, (cpu_s, cpu_s))
-    resource.setrlimit(resource.RLIMIT_AS, (memory_bytes, memory_bytes))
-    resource.setrlimit(resource.RLIMIT_FSIZE, (_FILE_BYTES_MAX, _FILE_BYTES_MAX))
-    if os.geteuid() == 0:
-        # The C library implements `fstat` with a call that also takes paths. So chroot into a
-        # directory that always exists and has none of the machine's files.
-        os.chroot("/proc/self/fdinfo")
-        os.chdir("/")
-    drop_privileges()
-    filtering = libc.prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.byref(program), 0, 0)
-    check(filtering, "install a system call filter")

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from prism_agent.linux.libc import check, libc
+from prism_daemon_base.confinement.rights import FIRST_USER
 
 #: Number of subordinate ids that the namespace needs: those of one sandbox.
 IDS: Final = 1 << 16
@@ -52,8 +53,8 @@ def can_mount() -> bool:
 
 
 def has_root() -> bool:
-    """Return whether this process has root privileges on the node."""
-    return os.geteuid() == 0 and can_mount() and not is_inside()
+    """Return whether this process, or the agent of this worker, is root on the node."""
+    return os.geteuid() in (0, FIRST_USER + os.getpid()) and can_mount() and not is_inside()
 
 
 def problem() -> str | None:

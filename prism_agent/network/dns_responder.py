@@ -11,18 +11,14 @@ from typing import Any, Final, TypeAlias
 
 import dns.asyncresolver
 import dns.exception
-import dns.flags
-import dns.message
 import dns.nameserver
-import dns.opcode
 import dns.rcode
-import dns.rdataclass
 import dns.rdatatype
 import dns.resolver
-import dns.rrset
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.network.connection_log import DnsLog
+from prism_agent.network.parsers.dns_queries import Answer, Question
 from prism_agent.network.policy import PROXY_ADDRESS, Policy
 from prism_agent.network.reasons import address_option, name_option, rule_of_name
 from prism_contract.downloads import Mode
@@ -30,10 +26,6 @@ from prism_contract.egress import Address, is_public
 
 logger = logging.getLogger(__name__)
 
-#: Maximum size of a query: one name of at most 255 bytes, and options.
-QUERY_BYTES_MAX: Final = 512
-#: The question count in the header of a query with one question.
-_ONE_QUESTION: Final = b"\0\1"
 #: The maximum number of concurrent lookups of one sandbox. Further queries get SERVFAIL.
 _LOOKUPS_MAX: Final = 16
 _LOOKUP_TIMEOUT_S: Final = 5.0
@@ -133,55 +125,33 @@ class DnsResponder:
         self._log.answered(host, resolved)
         return resolved
 
-    async def answer(self, data: bytes) -> bytes:
-        """Return the response to a DNS query, or nothing if the query is malformed or too long."""
-        if len(data) > QUERY_BYTES_MAX or data[4:6] != _ONE_QUESTION:
-            return b""
-        try:
-            # Parse only the question: parsing a query full of records would take milliseconds.
-            question = dns.message.from_wire(data, question_only=True)
-            if question.flags & dns.flags.QR or question.opcode() != dns.opcode.QUERY:
-                return b""
-            response = dns.message.make_response(question, recursion_available=True)
-            await self._fill(question.question[0], response)
-            return bytes(response.to_wire())
-        except (dns.exception.DNSException, ValueError):
-            return b""
-        except Exception:
-            # The sandbox controls this input, so an error of the parser must not stop the agent.
-            logger.warning("cannot parse a DNS query of a sandbox", exc_info=True)
-            return b""
-
-    async def _fill(self, question: dns.rrset.RRset, response: dns.message.Message) -> None:
-        name = question.name.to_text(omit_final_dot=True).lower()
+    async def answer(self, question: Question) -> Answer:
+        """Answer a question of the sandbox."""
+        name = question.name
+        wants_ipv4 = question.kind == dns.rdatatype.A
         peer = self._find_peer(name)
-        if peer is not None and question.rdclass == dns.rdataclass.IN:
-            if question.rdtype == dns.rdatatype.A:
-                _add_addresses(response, question, _PEER_TTL_S, [peer])
-            return
-        if self._resolves_to_proxy(name) and question.rdclass == dns.rdataclass.IN:
-            if question.rdtype == dns.rdatatype.A:
-                _add_addresses(response, question, _TTL_MAX_S, [PROXY_ADDRESS])
-            return
+        if peer is not None and question.is_internet:
+            return Answer(addresses=[str(peer)] if wants_ipv4 else [], ttl_s=_PEER_TTL_S)
+        if self._resolves_to_proxy(name) and question.is_internet:
+            return Answer(addresses=[str(PROXY_ADDRESS)] if wants_ipv4 else [], ttl_s=_TTL_MAX_S)
         # Only plain names are allowed: a label can hold any byte, also an escaped dot, and such a
         # name must not match the pattern of another one.
         groups = self._policy.groups_of(name) if _PLAIN_NAME.fullmatch(name) else []
-        if question.rdclass != dns.rdataclass.IN or question.rdtype not in _TYPES:
+        if not question.is_internet or question.kind not in _TYPES:
             self._log_refusal(name, detail="sandboxes can look up only addresses")
         elif not groups:
             self._log_refusal(name, name_option(name))
-        if not groups or question.rdclass != dns.rdataclass.IN:
+        if not groups or not question.is_internet:
             # Not REFUSED: musl ignores that answer, and waits for 5 s.
-            response.set_rcode(dns.rcode.NXDOMAIN)
-            return
-        if question.rdtype not in self._types:
+            return Answer(dns.rcode.NXDOMAIN)
+        if question.kind not in self._types:
             # An empty response means that the name has no record of this type.
-            return
-        code, addresses, left_s = await self._look_up((name, question.rdtype), groups)
-        response.set_rcode(code)
+            return Answer()
+        kind = dns.rdatatype.RdataType(question.kind)
+        code, addresses, left_s = await self._look_up((name, kind), groups)
         if addresses:
             self._log.answered(name, addresses)
-            _add_addresses(response, question, max(1, int(left_s)), addresses)
+        return Answer(code, [*map(str, addresses)], max(1, int(left_s)))
 
     def _log_refusal(self, name: str, option: str = "", detail: str = "") -> None:
         refusal = pb.Connection(name=name, allow_option=option, detail=detail)
@@ -265,15 +235,6 @@ class DnsResponder:
         while len(self._cache) > _CACHE_MAX:
             self._cache.popitem(last=False)
         return dns.rcode.NOERROR, addresses, ttl_s
-
-
-def _add_addresses(
-    response: dns.message.Message, question: dns.rrset.RRset, ttl_s: int, addresses: list[Address]
-) -> None:
-    texts = [str(each) for each in addresses]
-    response.answer.append(
-        dns.rrset.from_text_list(question.name, ttl_s, dns.rdataclass.IN, question.rdtype, texts)
-    )
 
 
 def _address_of(record: Any) -> Address | None:

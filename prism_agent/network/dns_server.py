@@ -1,26 +1,39 @@
 """DNS servers that listen inside the network namespaces of sandboxes.
 
-Code in a sandbox cannot bind the port of its DNS server. The agent resolves the names outside the
-sandbox, through the DNS servers of the node.
+Code in a sandbox cannot bind the port of its DNS server. A confined parser serves the port while
+queries arrive. The agent resolves the names through the DNS servers of the node.
 """
 
 import asyncio
+import contextlib
+import logging
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
 
 from prism_agent.linux.network_namespace import open_socket
 from prism_agent.network.connection_log import DnsLog
 from prism_agent.network.namespace import has_ipv6
+from prism_agent.network.parsers.process import prepare_parsers, run_parser
 from prism_agent.network.policy import DNS_ADDRESS, Policy
+from prism_agent.network.proxy.control_channel import wait_until_ready
 from prism_contract.downloads import Mode
 from prism_contract.egress import Address
 
 if TYPE_CHECKING:
     # Imported when the first sandbox needs DNS, because most agents never do.
     from prism_agent.network.dns_responder import DnsResponder, FindPeer, OpenFirewall
+    from prism_agent.network.parsers.dns_queries import Answer, Question
+
+logger = logging.getLogger(__name__)
 
 _PORT: Final = 53
+#: The shortest time between the starts of two parsers of a sandbox.
+_RETRY_S: Final = 1.0
+#: Questions of a parser in one second. The firewall lets fewer queries of a sandbox pass.
+_QUESTIONS_MAX: Final = 500
 
 
 class DnsServers:
@@ -52,6 +65,7 @@ class DnsServers:
     async def add(
         self,
         sandbox_id: str,
+        project: str,
         namespace: int,
         policy: Policy,
         open_firewall: "OpenFirewall",
@@ -62,6 +76,7 @@ class DnsServers:
 
         Args:
             sandbox_id: The sandbox.
+            project: Its project.
             namespace: File descriptor of its network namespace; still owned by the caller.
             policy: The names that the sandbox may look up.
             open_firewall: Opens the firewall for resolved addresses.
@@ -80,15 +95,15 @@ class DnsServers:
         if sandbox_id in self._servers:  # queries in progress still get their answers
             self._servers[sandbox_id].responder = responder
             return
-        server = _DnsServer(responder, self._spawn)
+        prepare_parsers()
         port = await open_socket(namespace, socket.AF_INET, socket.SOCK_DGRAM)
         try:
             port.bind((str(DNS_ADDRESS), _PORT))
-            await asyncio.get_running_loop().create_datagram_endpoint(lambda: server, sock=port)
+            port.setblocking(False)
         except BaseException:
             port.close()
             raise
-        self._servers[sandbox_id] = server
+        self._servers[sandbox_id] = _DnsServer(responder, project, port, self._spawn)
 
     def remove(self, sandbox_id: str) -> None:
         """Stop the DNS server of a sandbox, if it has one."""
@@ -108,32 +123,75 @@ class DnsServers:
         return self._group.create_task(work)
 
 
-class _DnsServer(asyncio.DatagramProtocol):
-    """The DNS server of one sandbox. All answers are short enough for UDP."""
+class _DnsServer:
+    """The DNS server of one sandbox. It waits until its port has a query, but never reads one."""
 
     def __init__(
-        self, responder: "DnsResponder", spawn: Callable[[Any], asyncio.Task[None] | None]
+        self,
+        responder: "DnsResponder",
+        project: str,
+        port: socket.socket,
+        spawn: Callable[[Any], asyncio.Task[None] | None],
     ) -> None:
         self.responder = responder
+        self._project = project
+        self._port = port
         self._spawn = spawn
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._transport: asyncio.DatagramTransport = None  # type: ignore[assignment]
+        self._loop = asyncio.get_running_loop()
+        self._task: asyncio.Task[None] | None = None
+        #: Calls `_watch` after a parser has ended.
+        self._retry: asyncio.TimerHandle | None = None
+        self._watch()
 
     def close(self) -> None:
-        self._transport.abort()
-        for task in list(self._tasks):
-            task.cancel()
+        self._loop.remove_reader(self._port.fileno())
+        self._port.close()
+        for each in (self._task, self._retry):
+            if each is not None:
+                each.cancel()
 
-    def connection_made(self, transport: Any) -> None:
-        self._transport = transport
+    def _watch(self) -> None:
+        if self._port.fileno() >= 0:
+            self._loop.add_reader(self._port.fileno(), self._start_parser)
 
-    def datagram_received(self, data: bytes, peer: Any) -> None:
-        task = self._spawn(self._answer(data, peer))
-        if task is not None:
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+    def _start_parser(self) -> None:
+        self._loop.remove_reader(self._port.fileno())
+        self._task = self._spawn(self._run_parser())
+        if self._task is None:  # the agent is starting or ending
+            self._retry = self._loop.call_later(_RETRY_S, self._watch)
 
-    async def _answer(self, data: bytes, peer: Any) -> None:
-        answer = await self.responder.answer(data)
-        if answer and not self._transport.is_closing():
-            self._transport.sendto(answer, peer)
+    async def _run_parser(self) -> None:
+        earliest_s = self._loop.time() + _RETRY_S
+        try:
+            async with run_parser("dns", self._project, self._port, socket.SOCK_SEQPACKET) as link:
+                await answer_questions(link, self._answer)
+        except Exception:  # no failure of a parser may end the agent
+            logger.warning("the DNS parser of a sandbox has failed", exc_info=True)
+        self._retry = self._loop.call_at(earliest_s, self._watch)
+
+    async def _answer(self, question: "Question") -> "Answer":
+        return await self.responder.answer(question)
+
+
+async def answer_questions(
+    link: socket.socket, answer: Callable[["Question"], Awaitable["Answer"]]
+) -> None:
+    """Serve a parser until it is idle. Raises an ExceptionGroup if it ends or lies."""
+    from prism_agent.network.parsers.dns_queries import IDLE, MESSAGE_BYTES_MAX, Question
+
+    async def respond(ticket: bytes, question: Question) -> None:
+        message = msgspec.msgpack.encode((ticket, await answer(question)))
+        with contextlib.suppress(OSError):  # the program asks again
+            link.send(message)
+
+    loop = asyncio.get_running_loop()
+    decoder = msgspec.msgpack.Decoder(tuple[bytes, Question])
+    async with asyncio.TaskGroup() as tasks:
+        while True:
+            end_s = loop.time() + 1
+            for _ in range(_QUESTIONS_MAX):
+                await wait_until_ready(link, loop.add_reader, loop.remove_reader)
+                if (message := link.recv(MESSAGE_BYTES_MAX)) == IDLE:
+                    return
+                tasks.create_task(respond(*decoder.decode(message)))
+            await asyncio.sleep(end_s - loop.time())

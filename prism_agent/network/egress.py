@@ -302,7 +302,7 @@ class NetworkManager:
                 partial(self.connections.add, sandbox_id),
             )
             await self.dns_servers.add(
-                sandbox_id, descriptor, wanted, open_firewall, find_peer, log
+                sandbox_id, network.project, descriptor, wanted, open_firewall, find_peer, log
             )
         finally:
             os.close(descriptor)
@@ -383,8 +383,7 @@ class NetworkManager:
         async with self._firewall_lock:  # a lookup may be opening an address
             network.generation += 1
         await self._connect(sandbox_id, network)
-        # The new rules do not contain the addresses that were open for names.
-        self.dns_servers.remove(sandbox_id)
+        # The new rules do not contain the addresses that were open for names: forget the answers.
         await self._start_dns(sandbox_id, network)
 
     async def adopt(

@@ -5,9 +5,11 @@ and the next agent finds the relay by asking the kernel who holds that lock. Blo
 """
 
 import fcntl
+import functools
 import os
 import select
 import signal
+import socket
 import struct
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -17,6 +19,8 @@ from typing import Final
 from prism_agent.network import relay_table
 from prism_agent.paths import RELAY
 from prism_contract.egress import Address
+from prism_daemon_base.confinement import calls
+from prism_daemon_base.confinement.rights import FIRST_USER, Rights, has_own_users
 
 #: File in a sandbox's directory that the relay locks.
 _FILE: Final = "relay"
@@ -27,6 +31,28 @@ _PROXY: Final = struct.Struct("!16sHH")
 _KILL_TIMEOUT_S: Final = 10.0
 #: The number of small port ranges that are reserved for projects, as in `relay/routes.c`.
 _PORT_RESERVES: Final = 16
+#: The socket option with which the relay chooses its ports.
+_IP_LOCAL_PORT_RANGE: Final = 51
+#: The relay applies these in C. It can open no file, and only outgoing connections of TCP and UDP.
+RIGHTS: Final = Rights(
+    (
+        *calls.SOCKETS,
+        *calls.WAITING,
+        *calls.named("connect dup2 dup3"),
+        *calls.new_sockets(socket.AF_INET, socket.SOCK_STREAM),
+        *calls.new_sockets(socket.AF_INET, socket.SOCK_DGRAM),
+        *calls.new_sockets(socket.AF_INET6, socket.SOCK_STREAM),
+        *calls.new_sockets(socket.AF_INET6, socket.SOCK_DGRAM),
+        *calls.with_arguments("setsockopt", 1, socket.IPPROTO_IP, _IP_LOCAL_PORT_RANGE),
+    )
+)
+
+
+@functools.cache
+def _encoded_rights() -> bytes:
+    """Return the `struct rights` of `relay/relay.c`."""
+    first_user = FIRST_USER if has_own_users() else 0
+    return struct.pack("=I", first_user) + calls.build_filter(RIGHTS.calls)
 
 
 def choose_port_reserve(project: str, taken: Mapping[str, int]) -> int:
@@ -58,18 +84,18 @@ def start(directory: Path, descriptors: Sequence[int], port_reserve: int) -> Non
     # This call returns when the relay closes its output. The relay does not block before that.
     result = subprocess.run(  # noqa: S603
         [str(RELAY), *files, str(port_reserve), *map(str, descriptors)],
-        stdin=subprocess.DEVNULL,
+        input=_encoded_rights(),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         pass_fds=descriptors,
         start_new_session=True,
         cwd="/",
         env={},
-        text=True,
         check=False,
     )
-    if result.stdout != "ready\n":
-        raise OSError(0, f"the relay did not start: {result.stdout.strip() or 'it ended'}")
+    if result.stdout != b"ready\n":
+        reason = result.stdout.decode(errors="replace").strip()
+        raise OSError(0, f"the relay did not start: {reason or 'it ended'}")
 
 
 def set_proxy(directory: Path, address: Address, port: int, *, for_https: bool) -> bool:

@@ -24,7 +24,6 @@ from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.image import Image, MountedLayer
 from prism_agent.errors import StartError
 from prism_agent.guest.supervisor.client import SupervisorClient
-from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.linux.devices.pool import NO_EDITS
 from prism_agent.network.egress import RESOLV_CONF, namespace_path
@@ -49,6 +48,7 @@ from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.names import HOST_IMAGE, generate_id
 from prism_daemon_base.capabilities import Capability
+from prism_daemon_base.seccomp import SeccompError
 
 #: File in a sandbox's directory with the output of the program that starts the sandbox.
 START_LOG: Final = "start.log"
@@ -115,7 +115,7 @@ class CgroupRuntime(Runtime):
             async with self._probing:
                 version = await asyncio.to_thread(self._prepare)
                 await self._test(image)
-        except (seccomp.SeccompError, OSError, StartError, PrismError) as error:
+        except (SeccompError, OSError, StartError, PrismError) as error:
             return Probe(ready=False, message=str(error))
         return Probe(ready=True, message=self._missing_features() or "", version=version)
 

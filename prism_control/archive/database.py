@@ -86,7 +86,7 @@ class Database:
         self._directory = directory
         if not (directory / _FILE).exists():
             shutil.rmtree(directory, ignore_errors=True)
-            directory.mkdir(mode=0o700)
+            directory.mkdir(mode=0o700, exist_ok=True)  # a confined worker can only empty it
         self.connection = duckdb.connect(directory / _FILE, config=_SETTINGS)
         columns = ", ".join(f'NULL::{kind} AS "{name}"' for name, kind in _COLUMNS.items())
         self.connection.execute("SET allowed_directories = [?]", [str(directory)])

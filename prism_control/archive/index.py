@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from prism_contract.errors import InvalidArgumentError, PrismError, WrongStateError
+from prism_contract.limits import MIB
 from prism_control.archive import protocol
 from prism_control.archive.protocol import SIZE, Query, Reply, Update
 from prism_control.state.archive import PartRow
@@ -23,6 +25,10 @@ logger = logging.getLogger(__name__)
 _IDLE_S, _REQUEST_TIMEOUT_S = 60.0, 120.0
 #: How long a query waits for parts that are not indexed yet.
 _CATCH_UP_S: Final = 5.0
+#: Environment variables that the worker gets. Others could contain secrets of the cluster.
+_VARIABLES: Final = ("HOME", "LD_LIBRARY_PATH", "PYTHONPATH")
+#: The worker may have been taken over. Its memory limit allows no reply of this size.
+_REPLY_BYTES_MAX: Final = 512 * MIB
 _Job = tuple[Update | Query, asyncio.Future[Reply]]
 
 
@@ -92,7 +98,8 @@ class Index:
             try:
                 async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                     return await self._exchange(self._worker or await self._start(), request)
-            except (OSError, EOFError, RuntimeError) as error:  # the last: uvloop's closed pipe
+            # uvloop raises a RuntimeError for a closed pipe.
+            except (OSError, EOFError, RuntimeError, ValueError, msgspec.DecodeError) as error:
                 logger.warning("the worker of the index of histories has failed: %r", error)
                 await self._stop(1)
         return Reply(error="the index of histories has failed: see the log of prismd")
@@ -100,8 +107,9 @@ class Index:
     async def _start(self) -> asyncio.subprocess.Process:
         pipe, self._manifests = asyncio.subprocess.PIPE, {}
         self._worker = await asyncio.create_subprocess_exec(
-            sys.executable, "-Pm", "prism_control.archive.worker", str(self.directory),
+            sys.executable, "-Pm", "prism_control.archive.main", str(self.directory),
             stdin=pipe, stdout=pipe, start_new_session=True,
+            env={name: os.environ[name] for name in _VARIABLES if name in os.environ},
         )  # fmt: skip
         await self._exchange(self._worker, Update())
         return self._worker
@@ -115,6 +123,8 @@ class Index:
                 request = msgspec.structs.replace(request, parts=None)
         worker.stdin.write(protocol.encode(request))
         (size,) = SIZE.unpack(await worker.stdout.readexactly(SIZE.size))
+        if size > _REPLY_BYTES_MAX:
+            raise ValueError(f"a reply has {size} bytes")
         reply = msgspec.msgpack.decode(await worker.stdout.readexactly(size), type=Reply)
         if isinstance(request, Update) and not reply.error:
             self.parts = frozenset(reply.parts)

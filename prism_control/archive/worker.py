@@ -1,8 +1,6 @@
 """The process that has the index of a control node. It ends with its standard input."""
 
 import contextlib
-import fcntl
-import os
 import shutil
 import sys
 import threading
@@ -64,20 +62,10 @@ def _serve(directory: Path) -> None:
             sys.stdout.buffer.flush()
 
 
-def main(directory: Path) -> None:
+def run(directory: Path) -> None:
     """Serve the index in a directory. Remove a damaged index, so that it is built again."""
-    # Raft has priority over queries, for CPU time and for memory.
-    os.nice(max(0, -os.nice(0)))
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("500")
-    with directory.with_suffix(".lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # the worker of a killed control node may still run
-        try:
-            _serve(directory)
-        except _DAMAGE as error:
-            shutil.rmtree(directory, ignore_errors=True)
-            sys.exit(f"the index of histories is damaged, and is built again: {error}")
-
-
-if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    try:
+        _serve(directory)
+    except _DAMAGE as error:
+        shutil.rmtree(directory, ignore_errors=True)
+        sys.exit(f"the index of histories is damaged, and is built again: {error}")

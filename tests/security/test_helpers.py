@@ -45,7 +45,7 @@ with open(sys.argv[1], 'r+b') as file, process.piped('decompress', read_all(file
     sys.stdin.read()
     output.read()
 """
-#: What the proxy for secrets and the builder of templates do before they read their input.
+#: What the builder of templates does before it reads its input.
 _HELPER: Final = """
 import sys
 from prism_daemon_base.process import drop_privileges
@@ -74,7 +74,7 @@ def test_the_worker_for_images_has_only_its_input_and_its_output(has_root: bool)
         archive.write_bytes(gzip.compress(bytes(8 * MIB)))
         os.chown(archive, UID, UID)
         if has_root:
-            python, user = (*WITH_MORE_RIGHTS, sys.executable), NOBODY
+            python, user = (*WITH_MORE_RIGHTS, sys.executable), None
         else:
             python = (*with_subordinate_ids(directory), *python_command())
             user = SUBORDINATE_ID + NOBODY - 1

@@ -15,10 +15,10 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.data.snapshots import scan
 from prism_agent.data.views.git_ignore import parse_rules
 from prism_agent.guest.files import certificates
+from prism_agent.network.parsers.marks import parse_claim
 from prism_agent.runtime.node_files.user_database import find_user
 from prism_agent.sandboxes.history.appender import PendingStep, StepAppender
 from prism_agent.sandboxes.history.histories import Histories
-from prism_agent.sandboxes.history.marks import parse_claim
 from prism_cli.docker.container import Container
 from prism_client.integrations import scores
 from prism_contract.errors import InvalidArgumentError, QueueFullError, StepPendingError

@@ -251,7 +251,7 @@ def read_failure(directory: str) -> tuple[float, str]:
     """Return the wall clock time and the reason of the last failed read; time 0 if none failed."""
     try:
         with open(f"{directory}/{FAILURE}", "rb", buffering=0) as file:
-            return os.fstat(file.fileno()).st_mtime, file.read().decode(errors="replace")
+            return os.fstat(file.fileno()).st_mtime, file.read(4096).decode(errors="replace")
     except OSError:
         return 0.0, ""
 

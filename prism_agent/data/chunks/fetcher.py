@@ -17,7 +17,7 @@ from typing import Final, Protocol, Self
 
 from prism_agent.data.chunks.blob import Blob, blake3_digest, read_failure, record_read_failure
 from prism_agent.data.chunks.server import MESSAGE, SOCKET
-from prism_agent.data.chunks.store import ChunkStore
+from prism_agent.data.chunks.store import ID, ChunkStore
 from prism_contract.causes import DATA_UNAVAILABLE
 from prism_contract.errors import PrismError, WrongStateError
 
@@ -415,7 +415,10 @@ class Fetcher:
 
     def _read_requests(self, server: socket.socket) -> None:
         while message := server.recv(MESSAGE.size):
-            name, number, _ = MESSAGE.unpack(message)
+            name, number, _ = MESSAGE.unpack(message.ljust(MESSAGE.size))
+            # The name becomes part of a path, and the server may have been taken over.
+            if not ID.fullmatch(name.decode(errors="replace")):
+                return
             with self._changed:
                 work = self._fetches.setdefault(name.decode(), _BlobFetch())
                 work.wanted.append((number, server))

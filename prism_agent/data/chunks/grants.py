@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated, Self, TypeAlias
@@ -11,18 +12,23 @@ from msgspec import Meta
 from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.chunks.store import ID, ChunkStore
 from prism_agent.data.workers.channel import ProtocolError
-from prism_agent.data.workers.jobs import Form, Grant, block_request, form_of, request
+from prism_agent.data.workers.jobs import Descriptor, Form, Grant, block_request, form_of, request
 from prism_contract.limits import MIB
 
 #: The id of a blob or the name of a chunk, in a message of a worker. It becomes part of a path.
 Id: TypeAlias = Annotated[str, Meta(pattern=rf"\A{ID.pattern}\Z")]
 
 
-class BlobRepair(Grant):
-    """Lets a job that reads blobs get their damaged chunks again."""
+class StoreAccess(Grant):
+    """Lets a job read blobs, and get their damaged chunks again."""
 
     def __init__(self, chunks: ChunkStore) -> None:
         self._chunks = chunks
+
+    @request
+    def open(self) -> Descriptor:
+        """Return the directory of the store."""
+        return Descriptor(os.open(self._chunks.directory, os.O_RDONLY | os.O_DIRECTORY))
 
     @request
     def repair(self, blob_ids: list[Id]) -> None:
@@ -47,10 +53,10 @@ class NewBlob(Grant):
     @block_request
     @contextlib.contextmanager
     def drafting(self) -> Iterator[str]:
-        """Call `ChunkStore.drafting`."""
+        """Call `ChunkStore.drafting`. The result is relative to the store."""
         try:
             with self._chunks.drafting() as self._directory:
-                yield self._directory
+                yield os.path.relpath(self._directory, self._chunks.directory)
         finally:
             self._directory = None
 
@@ -78,11 +84,11 @@ class NewBlob(Grant):
 @form_of(ChunkStore)
 class _StoreForm(Form):
     directory: Path
-    repair: BlobRepair
+    access: StoreAccess
 
     @classmethod
     def of(cls, chunks: ChunkStore) -> Self:
-        return cls(chunks.directory, BlobRepair(chunks))
+        return cls(chunks.directory, StoreAccess(chunks))
 
     def build(self) -> ChunkStore:
         return _store_of_worker(self.directory)
@@ -94,7 +100,7 @@ class _WorkerStore(ChunkStore):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self._new_blob = NewBlob.stub()
-        self.repair = lambda blob_ids: BlobRepair.stub().repair([*blob_ids])
+        self.repair = lambda blob_ids: StoreAccess.stub().repair([*blob_ids])
         # It caches no index, because it does not learn of removals.
         self._open = functools.lru_cache(0)(Blob)
 
@@ -102,7 +108,7 @@ class _WorkerStore(ChunkStore):
     def drafting(self) -> Iterator[str]:
         with self._new_blob.drafting() as directory:
             try:
-                yield directory
+                yield f"{self.directory}/{directory}"
             finally:
                 self._report_size()
 
@@ -125,4 +131,6 @@ class _WorkerStore(ChunkStore):
         self._new_blob.keep(blob_id)
 
 
-_store_of_worker = functools.cache(_WorkerStore)
+@functools.cache
+def _store_of_worker(_directory_of_agent: Path) -> ChunkStore:
+    return _WorkerStore(Path(f"/proc/self/fd/{StoreAccess.stub().open()}"))

@@ -38,6 +38,8 @@ from prism_agent.data.chunks.blob import (
     record_read_failure,
 )
 from prism_agent.linux.missing_calls import add_missing_calls
+from prism_daemon_base.confinement import calls
+from prism_daemon_base.confinement.rights import Rights, confine
 
 #: The agent's socket, in the directory of the store.
 SOCKET: Final = "fetcher.socket"
@@ -391,11 +393,24 @@ def _watch(pid: int, slots: mmap.mmap) -> int:
     return os.waitpid(pid, 0)[1]
 
 
+def rights(directory: str) -> Rights:
+    """Return the rights of the server and its watchdog, given the directory of the store."""
+    allowed = (
+        *calls.READING,
+        *calls.SOCKETS,
+        *calls.WAITING,
+        *calls.PROCESSES,
+        *calls.named("cachestat chdir connect pidfd_open pwrite64 rename renameat utimensat"),
+        *calls.new_sockets(socket.AF_UNIX, socket.SOCK_SEQPACKET),
+    )
+    return Rights(allowed, readable=(), writable=[directory], ends_children=True)
+
+
 def main() -> None:
     """Daemonize, and supervise the server process."""
     add_missing_calls()
     device, first_pid = int(sys.argv[1]), os.getpid()
-    os.chdir(sys.argv[2])
+    directory = os.path.realpath(sys.argv[2])
     library = reads.load()  # now, because an upgrade can replace its file
     if os.fork():
         return
@@ -403,6 +418,8 @@ def main() -> None:
         with contextlib.suppress(OSError), open("/proc/self/autogroup", "wb", buffering=0) as file:
             file.write(_SESSION_NICENESS)
     slots, names = mmap.mmap(-1, _SLOTS * _SLOT_BYTES), os.memfd_create("blobs")
+    confine(rights(directory))
+    os.chdir(directory)
     while True:
         if not (pid := os.fork()):
             try:

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from prism_agent.data.images.grants import mount_layer
 from prism_agent.data.images.image import MountedLayer
-from prism_agent.linux.mounts import clone_mount
 from prism_agent.linux.open_inside import open_below
 from prism_agent.linux.user_namespace import is_inside
 from prism_formats.archive.system import system
@@ -34,7 +34,7 @@ class MergedLayers:
             OSError, PrismError: A layer cannot be read.
         """
         for layer in self._layers[len(self._mounts) :]:
-            self._mounts.append(clone_mount(layer) if isinstance(layer, Path) else layer.mount())
+            self._mounts.append(mount_layer(layer))
         mounts, names = self._mounts, path.split(b"/")
         for depth, name in enumerate(names):
             if depth == len(self._path_cache) or self._path_cache[depth][0] != name:

@@ -1,13 +1,11 @@
-"""A log in a worker. The index and all connections stay in the agent."""
+"""A log in a worker. The index, the files and all connections stay in the agent."""
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Annotated, Final, Self
 
 from msgspec import Meta
 
 from prism_agent.data.logs.log import LogReader
-from prism_agent.data.logs.replica import LocalReplica
 from prism_agent.data.logs.segment import Loss, Place, damaged
 from prism_agent.data.workers.jobs import Form, Grant, form_of, request
 from prism_contract.limits import MIB
@@ -53,15 +51,12 @@ class LogForm(Form):
     key: bytes
     size_bytes: int
     losses: tuple[Loss, ...]
-    #: The directory of a replica on this node, whose files the worker reads itself.
-    directory: Path | None
     access: LogAccess
 
     @classmethod
     def of(cls, log: LogReader) -> Self:
         """Describe a log."""
-        directory = log.replica.directory if isinstance(log.replica, LocalReplica) else None
-        return cls(log.id, log.key, log.size_bytes, log.losses, directory, LogAccess(log))
+        return cls(log.id, log.key, log.size_bytes, log.losses, LogAccess(log))
 
     def build(self) -> LogReader:
         """Return the log for a job."""
@@ -70,9 +65,7 @@ class LogForm(Form):
 
 class _WorkerLog(LogReader):
     def __init__(self, form: LogForm) -> None:
-        in_agent = _AgentReplica(form.access)
-        replica = LocalReplica(form.directory, in_agent) if form.directory else in_agent
-        super().__init__(form.id, form.key, replica)
+        super().__init__(form.id, form.key, _AgentReplica(form.access))
         self._form = form
         self.losses = form.losses
 

@@ -9,7 +9,6 @@ import os
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from pathlib import Path
 from typing import Final
 
 from blake3 import blake3
@@ -19,7 +18,8 @@ from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.replica import DRAFT
 from prism_agent.data.logs.segment import Place, compress
 from prism_agent.data.workers.allowance import need
-from prism_agent.data.workers.jobs import Grant, request
+from prism_agent.data.workers.channel import ProtocolError
+from prism_agent.data.workers.jobs import Descriptor, Grant, request
 from prism_contract.limits import KIB, MIB
 from prism_daemon_base.files import write_all
 
@@ -47,9 +47,13 @@ class ChunkSink(Grant):
         self.added_bytes = 0
 
     @request
-    def directory(self) -> str:
-        """Return the folder of the log."""
-        return str(self._log.replica.directory)
+    def open_draft(self, number: int, is_new: bool) -> Descriptor:
+        """Create or open the file for a result of `sign_draft`."""
+        if number not in self._drafts:
+            raise ProtocolError("the sandbox has no such draft")
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL if is_new else os.O_RDONLY
+        path = self._log.replica.directory / f"{number}{DRAFT}"
+        return Descriptor(os.open(path, flags | os.O_CLOEXEC, 0o600))
 
     @request
     def find(self, digests: list[bytes]) -> list[tuple[bytes, Place]]:
@@ -99,7 +103,6 @@ class NewChunks:
 
     Args:
         sink: The log.
-        directory: Its folder.
         named: The chunks that earlier steps of the sandbox have stored.
         check: Called with the size of the new data so far. It may raise an error.
     """
@@ -107,12 +110,10 @@ class NewChunks:
     def __init__(
         self,
         sink: ChunkSink,
-        directory: Path,
         named: Mapping[bytes, Place],
         check: Callable[[int], None],
     ) -> None:
         self._sink = sink
-        self._directory = directory
         self._named = named
         self._check = check
         self._threads = ThreadPoolExecutor(2 * _JOBS_MAX, "log-pack")
@@ -210,7 +211,15 @@ class NewChunks:
         number, footer = self._sink.sign_draft(hasher.digest(), sizes)
         self._drafts[number] = _places(number, sizes)
         parts = [*chunks.values(), footer]
-        self._writing.append(self._threads.submit(_write, self._path(number), parts))
+        file = self._sink.open_draft(number, True)
+        try:
+            writing = self._threads.submit(_write, file, parts)
+        except BaseException:
+            self.close()  # the write can be queued although no thread could start
+            os.close(file)
+            raise
+        writing.add_done_callback(lambda _: os.close(file))
+        self._writing.append(writing)
         self._wait_for_writes(_JOBS_MAX)
 
     def _wait_for_writes(self, left: int) -> None:
@@ -224,12 +233,12 @@ class NewChunks:
         for number in [key for key, it in self._drafts.items() if not wanted.issuperset(it)]:
             need()
             if kept := [it for it in self._drafts.pop(number).items() if it[0] in wanted]:
-                data = self._path(number).read_bytes()
-                self._fill({key: data[it.offset : it.offset + it.size] for key, it in kept})
+                file = self._sink.open_draft(number, False)
+                try:
+                    self._fill({key: os.pread(file, it.size, it.offset) for key, it in kept})
+                finally:
+                    os.close(file)
         self._fill({key: it for key, it in last.items() if key in wanted})
-
-    def _path(self, number: int) -> Path:
-        return self._directory / f"{number}{DRAFT}"
 
 
 def _places(number: int, sizes: list[tuple[bytes, int]]) -> dict[bytes, Place]:
@@ -245,11 +254,7 @@ def _compress(chunks: dict[bytes, bytes]) -> dict[bytes, bytes]:
     return {digest: compress(data) for digest, data in chunks.items()}
 
 
-def _write(path: Path, parts: list[bytes]) -> None:
-    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    try:
-        for part in parts:
-            write_all(file, part)
-        os.fsync(file)
-    finally:
-        os.close(file)
+def _write(file: int, parts: list[bytes]) -> None:
+    for part in parts:
+        write_all(file, part)
+    os.fsync(file)

@@ -5,7 +5,6 @@ import errno
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
@@ -86,7 +85,7 @@ class FileTracker:
     """
 
     def __init__(self, layers: Levels, log: LogReader, sink: ChunkSink, stream: str) -> None:
-        self._sink, self._directory = sink, Path(sink.directory())
+        self._sink = sink
         self._layers, self._log, self._stream = layers, log, stream
         #: The disk, by its `SourceDisk.key`, and the layers below it.
         self._disk_key = ""
@@ -177,7 +176,7 @@ class FileTracker:
         if self._reader is None or self._disk_key != source.key:
             self._reader = self._new_reader(source)
             self._deltas_left = self._delta_bytes_left = 0
-        chunks = NewChunks(self._sink, self._directory, self._places, check)
+        chunks = NewChunks(self._sink, self._places, check)
         with contextlib.closing(chunks):
             draft = _Draft(chunks, partial(self._is_kept, below))
             if access is None:

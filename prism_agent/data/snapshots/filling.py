@@ -25,6 +25,8 @@ from prism_agent.data.snapshots.tree import (
     Tree,
     is_root,
 )
+from prism_agent.data.workers.channel import ProtocolError
+from prism_agent.data.workers.jobs import Descriptor, Grant, request
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import has_root, owner_in_sandboxes
 from prism_formats.archive.attributes import write_attributes
@@ -110,20 +112,44 @@ def files_needed_on_disk(tree: Tree) -> Tree:
     return part
 
 
-def fill(disk: int, tree: Tree, read: Callable[[Piece], bytes]) -> None:
+class NewDisk(Grant):
+    """Lets a job write to a new disk, given a descriptor of its top directory."""
+
+    def __init__(self, top: int) -> None:
+        self._top = top
+
+    @request
+    def open(self) -> Descriptor:
+        """Return the top directory."""
+        return Descriptor(os.dup(self._top))
+
+    @request
+    def add_symlink(self, path: bytes, name: bytes, target: bytes) -> None:
+        """Create a link in a directory. A worker cannot, or it could put links into the store."""
+        if b"/" in name:
+            raise ProtocolError("the name of a link is a path")
+        with _opened(self._top, path) as directory:
+            os.symlink(target, name, dir_fd=directory)
+
+
+def fill(disk: NewDisk, tree: Tree, read: Callable[[Piece], bytes]) -> None:
     """Write files to a new disk that nothing else uses. Blocking.
 
     Each file is new, and is in a directory that was created here. So no link leads outside.
 
     Args:
-        disk: The result of `new_disk`.
+        disk: Has the result of `new_disk`.
         tree: The files.
         read: Returns the data of a piece. If it raises, the call ends.
 
     Raises:
         OSError: They cannot be written.
     """
-    set_properties(disk, create_files(disk, tree, read))
+    top = disk.open()
+    try:
+        set_properties(top, create_files(top, tree, disk.add_symlink, read))
+    finally:
+        os.close(top)
 
 
 def is_refused_by_disk(error: OSError) -> bool:
@@ -134,6 +160,7 @@ def is_refused_by_disk(error: OSError) -> bool:
 def create_files(
     disk: int,
     tree: Tree,
+    add_symlink: Callable[[bytes, bytes, bytes], None],
     read: Callable[[Piece], bytes] | None = None,
     on_part: Callable[[], None] = lambda: None,
 ) -> list[Placed]:
@@ -156,7 +183,10 @@ def create_files(
                             follow_symlinks=False,
                         )  # fmt: skip
                     continue
-                _create(directory, name, file, read)
+                if stat.S_ISLNK(file.mode):
+                    add_symlink(path, name, file.target)
+                else:
+                    _create(directory, name, file, read)
                 placed.append(Placed(path, name, file))
                 if file.link:
                     linked[file.link] = placed[-1]
@@ -188,9 +218,7 @@ def _set_origin(directory: int, origin: bytes | None) -> None:
 
 
 def _create(directory: int, name: bytes, file: File, read: Callable[[Piece], bytes] | None) -> None:
-    if stat.S_ISLNK(file.mode):
-        os.symlink(file.target, name, dir_fd=directory)
-    elif stat.S_ISREG(file.mode):
+    if stat.S_ISREG(file.mode):
         with open(os.open(name, _CREATE_FLAGS, 0o600, dir_fd=directory), "wb") as new:
             for piece in file.pieces:
                 if read is not None:

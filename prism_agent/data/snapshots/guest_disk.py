@@ -12,6 +12,7 @@ import stat
 import struct
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Final
 
 from prism_agent.data.disks.block_map import map_of
@@ -162,15 +163,24 @@ def _check_files(tree: Tree, checked: Tree) -> None:
                     raise _refused("the attributes of a file are too large")
 
 
+def measure_disk(path: Path) -> tuple[int, int]:
+    """Return the size of a machine's disk, and how much data it can have now."""
+    size_bytes = path.stat().st_size
+    if map_of(path).exists():  # a base snapshot may have data in any block
+        return size_bytes, size_bytes
+    return size_bytes, disk_data_bytes(path)
+
+
 @contextlib.contextmanager
 def open_in_guest(
-    source: SourceDisk, connect: Callable[[], int], check_stop: Callable[[], None]
+    source: SourceDisk,
+    connect: Callable[[], int],
+    check_stop: Callable[[], None],
+    measure: Callable[[], tuple[int, int]],
 ) -> Iterator[GuestDisk]:
     """Open the disk of a running machine. `connect` is its `Guest.open_changes`."""
     need(2**62)  # so a worker of the project parses the answers, and never the agent
-    stored_bytes = size_bytes = source.path.stat().st_size
-    if not map_of(source.path).exists():  # a base snapshot may have data in any block
-        stored_bytes = disk_data_bytes(source.path)
+    size_bytes, stored_bytes = measure()
     try:
         stream = socket.socket(fileno=connect())
     except (SandboxGoneError, QueueFullError) as error:  # it can power off, or accept no streams

@@ -6,6 +6,7 @@ all names. The disk does not have these names: an index entry is named after a f
 
 import contextlib
 import errno
+import itertools
 import os
 import struct
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -14,13 +15,12 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
+from prism_agent.data.images.grants import HANDLES_MAX, inodes_of, mount_layer
 from prism_agent.data.images.image import Image, MountedLayer
 from prism_agent.data.images.merged import MergedLayers
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.tree import NAME_BYTES, UPPERS, Directory, File, join
 from prism_agent.data.workers.allowance import need
-from prism_agent.linux.libc import check, libc
-from prism_agent.linux.mounts import clone_mount
 from prism_agent.linux.open_inside import open_deep
 from prism_formats.archive.attributes import read_attributes
 
@@ -102,13 +102,19 @@ def _originals(
     if not isinstance(layer, Path):  # a directory of the node is the only layer of its overlay
         with _closing(layer.open_device()) as device:
             uuid = os.pread(device, 16, _EROFS_UUID_OFFSET)
-    mount = clone_mount(layer) if isinstance(layer, Path) else layer.mount()
+    handles = dict[bytes, tuple[int, bytes]]()
+    for entry in entries:
+        need()
+        kind, owner = _HEADER.unpack_from(data := bytes.fromhex(entry.decode()))
+        if uuid in (b"", owner):
+            handles[entry] = kind, data[_HEADER.size :]
+    remaining = iter(handles)
+    while batch := [*itertools.islice(remaining, HANDLES_MAX)]:
+        need()
+        wanted.update(zip(inodes_of(layer, [handles[it] for it in batch]), batch, strict=True))
+    wanted.pop(0, None)
+    mount = mount_layer(layer)
     with _closing(mount), _closing(open_deep(mount, b".", _DIRECTORY)) as top:
-        for entry in entries:
-            need()
-            kind, owner = _HEADER.unpack_from(data := bytes.fromhex(entry.decode()))
-            if uuid in (b"", owner) and (inode := _inode_of(top, kind, data[_HEADER.size :])):
-                wanted[inode] = entry
         waiting = [b""] if wanted else []
         while waiting:
             with (
@@ -123,19 +129,6 @@ def _originals(
                     elif child.inode() in wanted:
                         status = child.stat(follow_symlinks=False)
                         yield wanted[child.inode()], join(path, os.fsencode(child.name)), status
-
-
-def _inode_of(top: int, kind: int, handle: bytes) -> int:
-    """Return the inode number for a file handle; 0 if the node has removed the file."""
-    packed = struct.pack("Ii", len(handle), kind) + handle
-    try:
-        opened = check(libc.open_by_handle_at(top, packed, os.O_PATH | os.O_CLOEXEC), "open a link")
-    except OSError as error:
-        if error.errno != errno.ESTALE:
-            raise
-        return 0
-    with _closing(opened):
-        return os.fstat(opened).st_ino
 
 
 def _is_visible(merged: MergedLayers, path: bytes, status: os.stat_result) -> bool:

@@ -8,7 +8,7 @@ import errno
 import os
 import struct
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import starmap, zip_longest
 from typing import Final, NamedTuple
 
@@ -51,7 +51,7 @@ class Fingerprint(NamedTuple):
     digests: tuple[bytes, ...]
 
 
-def read_tables(disk: int, inodes_max: int) -> Tables | None:
+def read_tables(disk: int, open_device: Callable[[], int], inodes_max: int) -> Tables | None:
     """Return the change times of all inodes that were ever used on the file system of a descriptor.
 
     Returns:
@@ -59,7 +59,7 @@ def read_tables(disk: int, inodes_max: int) -> Tables | None:
     """
     number = os.fstat(disk).st_dev
     try:
-        device = os.open(f"/dev/loop{os.minor(number)}", os.O_RDONLY | os.O_CLOEXEC)
+        device = open_device()
     except OSError:
         return None
     try:

@@ -14,14 +14,14 @@ from prism_agent.data.content.store import ContentStore
 from prism_agent.data.disks.disk import Disks
 from prism_agent.data.disks.disk_copy import check_reserve, run_copy
 from prism_agent.data.images.layer_files import LayerFiles, StoredLayer
-from prism_agent.data.snapshots.filling import new_disk, new_guest_disk
+from prism_agent.data.snapshots.filling import NewDisk, new_disk, new_guest_disk
 from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.machines import SavedBlob, save_machine
 from prism_agent.data.snapshots.saving import DiskAccess, Saved
 from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
-from prism_agent.data.workers.grants import OpenFile, Progress
+from prism_agent.data.workers.grants import Progress
 from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
 from prism_agent.linux.node_size import cache_bytes
 from prism_contract.limits import MIB
@@ -157,7 +157,7 @@ class SnapshotLayers:
                 self.levels,
                 blobs,
                 for_guest or bool(self.files.unpack_reason),
-                OpenFile(disk),
+                NewDisk(disk),
                 Progress(check),
             )
 

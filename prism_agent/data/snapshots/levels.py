@@ -2,7 +2,6 @@
 
 import errno
 import functools
-import os
 import threading
 from collections.abc import Callable, Container, Sequence
 from typing import Final, Self
@@ -11,7 +10,12 @@ from prism_agent.data.chunks.blob import read_chunk
 from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError
-from prism_agent.data.snapshots.filling import files_needed_on_disk, fill, is_refused_by_disk
+from prism_agent.data.snapshots.filling import (
+    NewDisk,
+    files_needed_on_disk,
+    fill,
+    is_refused_by_disk,
+)
 from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.saving import (
     DiskAccess,
@@ -25,7 +29,7 @@ from prism_agent.data.snapshots.saving import (
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, stay
-from prism_agent.data.workers.grants import OpenFile, Progress
+from prism_agent.data.workers.grants import Progress
 from prism_agent.data.workers.jobs import (
     Form,
     form_of,
@@ -109,10 +113,10 @@ class Levels:
         self: "Levels",
         blobs: Sequence[str],
         needs_all: bool,
-        top: OpenFile,
+        disk: NewDisk,
         progress: Progress,
     ) -> None:
-        """Write files to a new disk, given its top directory."""
+        """Write files to a new disk."""
         tree = self.tree(blobs) if needs_all else files_needed_on_disk(self.tree(blobs))
         stay(sum(each.data_bytes for each in tree.values()) // DATA_DISCOUNT)
         done_bytes, is_writing = 0, True
@@ -125,7 +129,6 @@ class Levels:
             data, is_writing = self.read(blobs, piece), True
             return data
 
-        disk = top.duplicate()
         try:
             fill(disk, tree, read)
         except OSError as error:
@@ -133,8 +136,6 @@ class Levels:
                 text = f"the files of the snapshot do not fit on its disk: {error.strerror}"
                 raise FilesExceedDiskError(text) from None
             raise
-        finally:
-            os.close(disk)
 
     @job()
     def save_disk(

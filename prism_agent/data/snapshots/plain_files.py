@@ -63,7 +63,9 @@ class PlainFiles:
                 try:
                     yield
                 finally:
-                    process.kill()
+                    # A worker without a user of its own can only close the pipe.
+                    with contextlib.suppress(PermissionError):
+                        process.kill()
 
     def take(self, size: int) -> bytes | None:
         """Return the data of the next file; None if it was not read. A directory has the size 0."""

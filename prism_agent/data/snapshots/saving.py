@@ -19,7 +19,7 @@ from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
-from prism_agent.data.snapshots.guest_disk import open_in_guest
+from prism_agent.data.snapshots.guest_disk import measure_disk, open_in_guest
 from prism_agent.data.snapshots.image_links import ImageLinks
 from prism_agent.data.snapshots.inodes import Fingerprint
 from prism_agent.data.snapshots.merging import MergedDisk, with_image_links
@@ -44,8 +44,10 @@ from prism_agent.data.workers.jobs import (
     Descriptor,
     Grant,
     block_request,
+    current_agent,
     request,
 )
+from prism_agent.linux import loop_device
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB, SNAPSHOT_LAYERS_MAX
 
@@ -119,6 +121,23 @@ class DiskAccess(Grant):
         return Descriptor(guest.open_changes() if guest else open_top(self._path, is_mounted=False))
 
     @request
+    def is_file(self) -> bool:
+        """Return whether the disk is a file. On a node without root, it is a directory."""
+        return self._path.is_file()
+
+    @request
+    def open_device(self) -> Descriptor:
+        """Open the block device of the mounted disk for reading."""
+        if not self.is_file() or (device := loop_device.open_device(self._path)) is None:
+            raise OSError(errno.ENODEV, "the disk has no device")
+        return Descriptor(device)
+
+    @request
+    def measure(self) -> tuple[int, int]:
+        """Call `measure_disk`."""
+        return measure_disk(self._path)
+
+    @request
     def may_map_files(self) -> bool:
         """Call `Guest.may_map_files`. A stopped sandbox has no processes."""
         return self._guest is not None and self._guest.may_map_files()
@@ -138,11 +157,15 @@ def _open_disk(
 ) -> Iterator[OpenDisk]:
     with contextlib.ExitStack() as stack:
         if source.is_of_guest:
-            yield stack.enter_context(open_in_guest(source, access.open, check_stop))
+            yield stack.enter_context(
+                open_in_guest(source, access.open, check_stop, access.measure)
+            )
         else:
             stack.callback(os.close, top := access.open())
-            can_freeze = source.guest is not None and source.path.is_file()
-            yield OpenDisk(top, access.frozen if can_freeze else None, access.may_map_files)
+            can_freeze = source.guest is not None and access.is_file()
+            frozen = access.frozen if can_freeze else None
+            open_device = access.open_device if current_agent.get(None) else None
+            yield OpenDisk(top, frozen, access.may_map_files, open_device)
 
 
 def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:

@@ -162,6 +162,7 @@ class OpenDisk:
         top: Descriptor of its top directory, for the calls of `system`.
         frozen: Lets all writes wait during a block; None if that is not possible.
         may_map_files: As `DiskUser.may_map_files`.
+        open_device: Returns a descriptor of its block device. A worker has no /dev.
     """
 
     is_on_node = True
@@ -171,10 +172,15 @@ class OpenDisk:
         top: int,
         frozen: Callable[[], contextlib.AbstractContextManager[None]] | None = None,
         may_map_files: Callable[[], bool] = lambda: True,
+        open_device: Callable[[], int] | None = None,
     ) -> None:
         self.top = top
         self.frozen = frozen
         self._may_map_files = may_map_files
+        self.open_device = open_device or self._open_loop_device
+
+    def _open_loop_device(self) -> int:
+        return os.open(f"/dev/loop{os.minor(os.fstat(self.top).st_dev)}", os.O_RDONLY)
 
     def time_ns(self, clock: int = time.CLOCK_REALTIME) -> int:
         """Read a clock of the kernel that writes to the disk."""
@@ -278,7 +284,9 @@ class Scanner:
             return self._scan_all(disk, budget, "volume")
         listings = self._listings
         self._listings = _Listings()
-        tables = read_tables(disk.top, self._inodes_max) if disk.is_on_node else None
+        tables = None
+        if disk.is_on_node:
+            tables = read_tables(disk.top, disk.open_device, self._inodes_max)
         changed = changed_inodes(self._tables, tables or {})
         stale = self._recently_changed.union(changed)
         entries_max = max(_RELISTED_MIN, self._file_count // 4)

@@ -16,9 +16,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
+from msgspec import Meta
 
 from prism_agent.data.chunks.blob import Blob, Index, blake3_digest
 from prism_agent.data.chunks.disks import LANES
@@ -29,7 +30,7 @@ from prism_agent.data.disks.volumes import LOST_AND_FOUND
 from prism_agent.data.images.image import Image
 from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.budget import Budget
-from prism_agent.data.snapshots.filling import VOLUME, Placed, create_files, set_properties
+from prism_agent.data.snapshots.filling import VOLUME, NewDisk, Placed, create_files, set_properties
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.merging import build_tree, with_image_links
 from prism_agent.data.snapshots.reading import ScannedDisk, ScanPass
@@ -45,6 +46,7 @@ from prism_agent.data.snapshots.tree import (
     join,
 )
 from prism_agent.data.workers.allowance import DATA_DISCOUNT, need, stay
+from prism_agent.data.workers.channel import ProtocolError
 from prism_agent.data.workers.grants import Amount, OpenFile
 from prism_agent.data.workers.jobs import (
     Descriptor,
@@ -70,6 +72,8 @@ _SYNC_BYTES: Final = 256 * MIB
 _CHUNKS_PER_REQUEST: Final = 32
 #: Maximum size of the index, the manifest and the places of a disk together.
 _LISTS_BYTES_MAX: Final = 1 * GIB
+#: No index has room for more chunks.
+_CHUNKS_MAX: Final = 1 << 22
 #: The layers and the image below a disk.
 _Base: TypeAlias = tuple[Levels, Sequence[str], Image | None]
 
@@ -153,7 +157,7 @@ def _index(
     blobs: Sequence[str],
     image: Image | None,
     stop: threading.Event,
-) -> tuple[bytes, list[bytes]]:
+) -> tuple[bytes, Annotated[list[bytes], Meta(max_length=_CHUNKS_MAX)]]:
     check_stop = partial(_check_stop, stop)
     base = None if levels is None else (levels, blobs, image)
     with _top_of(disk.duplicate()) as top, Budget(check_stop) as budget:
@@ -311,7 +315,9 @@ def receive_files(
         on_progress(done_bytes, total_bytes)
 
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(LANES, "disk-chunks") as lanes:
-        Seat(owner).call(_receive, index, disks is None, ArrivingDisk(fetch, create, report), stop)
+        arriving = ArrivingDisk(fetch, create, report)
+        with contextlib.closing(arriving):
+            Seat(owner).call(_receive, index, disks is None, arriving, stop)
 
 
 class ArrivingDisk(Grant):
@@ -327,6 +333,12 @@ class ArrivingDisk(Grant):
         self._create = create
         self._report = report
         self._chunks: Iterator[bytes] = iter(())
+        self._mount: int | None = None
+
+    def close(self) -> None:
+        """Release the new disk."""
+        if self._mount is not None:
+            os.close(self._mount)
 
     @request
     def fetch(self, numbers: list[Amount]) -> None:
@@ -341,7 +353,17 @@ class ArrivingDisk(Grant):
     @request
     def create(self, data_bytes: Amount, file_count: Amount) -> Descriptor:
         """Create the disk if the node has space for its files, and return its mount."""
-        return Descriptor(self._create(data_bytes, file_count))
+        if self._mount is not None:
+            raise ProtocolError("the disk exists already")
+        self._mount = self._create(data_bytes, file_count)
+        return NewDisk(self._mount).open()
+
+    @request
+    def add_symlink(self, path: bytes, name: bytes, target: bytes) -> None:
+        """Call `NewDisk.add_symlink`."""
+        if self._mount is None:
+            raise ProtocolError("the disk does not exist yet")
+        NewDisk(self._mount).add_symlink(path, name, target)
 
     @request
     def report(self, done_bytes: Amount, total_bytes: Amount) -> None:
@@ -367,7 +389,7 @@ def _receive(index: bytes, is_volume: bool, disk: ArrivingDisk, stop: threading.
         if is_volume:
             os.rmdir(LOST_AND_FOUND, dir_fd=top)
         with _explaining_full():
-            placed = create_files(top, tree, on_part=check_stop)
+            placed = create_files(top, tree, disk.add_symlink, on_part=check_stop)
             for written_bytes in _write_data(top, placed, fetch, blob):
                 check_stop()
                 if (done_bytes := done_bytes + written_bytes) % _SYNC_BYTES < written_bytes:

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
+from prism_agent.data.images.grants import mount_layer
 from prism_agent.data.images.image import MountedLayer
 from prism_agent.data.images.merged import is_opaque
 from prism_agent.data.snapshots.tree import WHITEOUT, Attributes, File, join
 from prism_agent.data.workers.allowance import need
-from prism_agent.linux.mounts import clone_mount
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import owner_in_sandboxes
 from prism_formats.archive.attributes import read_attributes
@@ -112,7 +112,7 @@ class ImageFiles:
 
     def _open(self, layer: Layer, path: bytes, flags: int) -> int:
         if (mount := self._mounts.get(layer)) is None:
-            mount = clone_mount(layer) if isinstance(layer, Path) else layer.mount()
+            mount = mount_layer(layer)
             self._mounts[layer] = mount
         return open_deep(mount, path, flags)
 

@@ -11,11 +11,13 @@ A message is its size, and then MessagePack. `jobs.py` has the types of argument
 
 import os
 import socket
+import time
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
 import msgspec
 
+from prism_agent.data.workers.allowance import WORKER_CPU_S
 from prism_agent.data.workers.failures import Failure
 from prism_contract.limits import MIB
 
@@ -23,6 +25,12 @@ from prism_contract.limits import MIB
 MESSAGE_BYTES_MAX: Final = 32 * MIB
 #: The size in front of each message.
 _HEADER_BYTES: Final = 4
+#: A message takes memory only as it arrives, in pieces of this size.
+_PIECE_BYTES: Final = MIB // 4
+#: A worker has encoded a message before it sends the first byte. The rest may take this long.
+MESSAGE_TIMEOUT_S: Final = 120.0
+#: All waits for the messages of one job together: four times its CPU time.
+JOB_TIMEOUT_S: Final = 4.0 * WORKER_CPU_S
 
 
 class Start(msgspec.Struct, array_like=True, tag=True):
@@ -69,7 +77,7 @@ class ClosedError(Exception):
 
 
 class ProtocolError(Exception):
-    """A message is too large, has another type than the declared one, or was not granted."""
+    """A message is too large or too slow, has another type than declared, or was not granted."""
 
 
 class _Channel:
@@ -77,6 +85,8 @@ class _Channel:
 
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
+        #: How much of the current message has arrived.
+        self.buffered_bytes = 0
 
     def send(self, message: FromAgent | FromWorker, descriptors: Sequence[int] = ()) -> None:
         """Send a message. The descriptors move to the other process, and are closed here."""
@@ -93,16 +103,20 @@ class _Channel:
                 os.close(each)
 
     def _read(self, size_bytes: int) -> bytearray:
-        data = bytearray(size_bytes)
-        rest = memoryview(data)
+        data = bytearray()
         try:
-            while rest and (size := self.socket.recv_into(rest)):
-                rest = rest[size:]
+            while len(data) < size_bytes:
+                piece = self._read_piece(min(size_bytes - len(data), _PIECE_BYTES))
+                if not piece:
+                    raise ClosedError
+                data += piece
+                self.buffered_bytes = len(data)
         except OSError:
             raise ClosedError from None
-        if rest:
-            raise ClosedError
         return data
+
+    def _read_piece(self, size_bytes: int) -> bytes:
+        return self.socket.recv(size_bytes)
 
 
 class ToWorker(_Channel):
@@ -110,15 +124,33 @@ class ToWorker(_Channel):
 
     _decoder: "msgspec.msgpack.Decoder[FromWorker]" = msgspec.msgpack.Decoder(FromWorker)
 
+    def __init__(self, connection: socket.socket) -> None:
+        super().__init__(connection)
+        #: How long all further calls of `receive` may take together.
+        self.left_s = JOB_TIMEOUT_S
+        #: The monotonic time at which the current call fails.
+        self._deadline_s = 0.0
+
     def receive(self, size_bytes_max: int) -> FromWorker:
         """Return the next message. Raises a ProtocolError too."""
+        began_s = time.monotonic()
+        self._deadline_s = began_s + self.left_s
         size_bytes = int.from_bytes(self._read(_HEADER_BYTES))
         if size_bytes > size_bytes_max:
             raise ProtocolError(f"a message has {size_bytes} bytes")
+        self._deadline_s = min(self._deadline_s, time.monotonic() + MESSAGE_TIMEOUT_S)
         try:
             return self._decoder.decode(self._read(size_bytes))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise ProtocolError(str(error)) from None
+        finally:
+            self.left_s -= time.monotonic() - began_s
+
+    def _read_piece(self, size_bytes: int) -> bytes:
+        # The socket's own timeout ends a silence, but each byte restarts it.
+        if time.monotonic() > self._deadline_s:
+            raise ProtocolError("its messages take too long")
+        return super()._read_piece(size_bytes)
 
 
 class ToAgent(_Channel):

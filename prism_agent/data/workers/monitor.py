@@ -1,13 +1,19 @@
 """The agent's side of one job in a worker. Like OpenSSH's monitor, it checks each request."""
 
 import contextlib
+import os
 import socket
 from collections.abc import Generator, Sequence
-from typing import Any
+from typing import Any, Final
 
 from prism_agent.data.workers import allowance, channel, jobs
 from prism_agent.data.workers.channel import ClosedError, ProtocolError
 from prism_agent.data.workers.failures import Failure
+from prism_agent.linux.user_namespace import can_mount
+from prism_daemon_base.confinement.files import seal
+
+#: The time in which a cancelled job must end. Its longest part without a request is a scan.
+CANCEL_TIMEOUT_S: Final = 900.0
 
 
 class Monitor:
@@ -44,6 +50,11 @@ class Monitor:
             raise self._last_error
         raise end.to_error()
 
+    @property
+    def buffered_bytes(self) -> int:
+        """The size of the worker's message in the agent's memory. Thread-safe."""
+        return self._link.buffered_bytes
+
     def close(self) -> None:
         """End the blocks that the worker has left open, such as the freeze of a disk."""
         self._last_error = None  # a cycle would keep the seat, and so the worker
@@ -68,6 +79,8 @@ class Monitor:
     def _answer(self, message: channel.Request | channel.EndBlock) -> None:
         try:
             result = self._serve(message)
+            if isinstance(result, jobs.Descriptor):
+                result = _sealed(result)
         except ProtocolError:
             raise
         except Exception as error:  # noqa: BLE001 - raised in the worker
@@ -102,5 +115,16 @@ class Monitor:
         """Let the job's next request fail, and wait for its end. Until then it needs its pins."""
         with contextlib.suppress(OSError, ClosedError):
             self._link.socket.shutdown(socket.SHUT_WR)
+            self._link.left_s = CANCEL_TIMEOUT_S
             while True:
                 self._link.receive(self._job.message_bytes_max)
+
+
+def _sealed(descriptor: jobs.Descriptor) -> jobs.Descriptor:
+    """Replace a descriptor by one that does not lead out of the worker's root directory."""
+    if not can_mount():  # then the worker has no root directory of its own
+        return descriptor
+    try:
+        return jobs.Descriptor(seal(descriptor))
+    finally:
+        os.close(descriptor)

@@ -1,4 +1,4 @@
-"""The process from which workers are forked, for images and for the files of sandboxes.
+"""The process from which workers are forked, for images, files and requests of sandboxes.
 
 Starting a new Python would take 0.1 s or more per worker. So this process imports everything that
 workers need, and forks. It reads no user data. It exits with the agent, or after an idle timeout.
@@ -27,7 +27,11 @@ _IDLE_TIMEOUT_S: Final = 60.0
 _NAME_BYTES_MAX: Final = 4096
 
 
-def make_workers(run: Callable[[str], object], prepare: Callable[[str], object] = str) -> None:
+def make_workers(
+    run: Callable[[str], object],
+    prepare: Callable[[str], object] = str,
+    idle_timeout_s: float | None = _IDLE_TIMEOUT_S,
+) -> None:
     """Be the parent. For each task, call `prepare` here, and then `run` in a new worker."""
     add_missing_calls()
     raise_oom_score()
@@ -35,7 +39,7 @@ def make_workers(run: Callable[[str], object], prepare: Callable[[str], object] 
     os.chdir("/")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     agent = socket.socket(fileno=os.dup(0))
-    agent.settimeout(_IDLE_TIMEOUT_S)
+    agent.settimeout(idle_timeout_s)
     while True:
         try:
             name, descriptors, _, _ = socket.recv_fds(agent, _NAME_BYTES_MAX, 4)

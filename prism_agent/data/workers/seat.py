@@ -178,14 +178,19 @@ class _Worker:
     def __init__(self, project: str) -> None:
         #: The keys of its seats, those of the seats that were dropped, and its running calls.
         self.seats, self.left, self.calls = set[int](), deque[int](), set[object]()
+        self._monitors: set[Monitor] = set()
         self._why_lost: str | None = None
         self._socket, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with other, contextlib.ExitStack() as stack:
             stack.enter_context(self._socket).settimeout(_SILENT_S)
             task = " ".join(_modules)
             self._process = stack.enter_context(_parent.fork(task, [other.fileno()]))
-            self.charge = stack.enter_context(charged("worker", project, self._process.fileno()))
+            charge = charged("worker", project, self._process.fileno(), self._buffered_bytes)
+            self.charge = stack.enter_context(charge)
             threading.Thread(target=self._watch, args=(stack.pop_all(),), daemon=True).start()
+
+    def _buffered_bytes(self) -> int:
+        return sum(it.buffered_bytes for it in self._monitors.copy())
 
     def load(self) -> float:
         """Return its running calls, plus an estimate of those that its seats will make."""
@@ -220,6 +225,7 @@ class _Worker:
             socket.send_fds(self._socket, [b"\0"], [other.fileno()])
         own.settimeout(_SILENT_S)
         with own, contextlib.closing(Monitor(own, job)) as monitor:
+            self._monitors.add(monitor)
             try:
                 return (yield from monitor.run(arguments))
             except channel.ProtocolError as error:
@@ -229,6 +235,8 @@ class _Worker:
             except MemoryError:
                 self.charge.kill()  # its caches may be half updated
                 raise OSError(errno.E2BIG, "the files take too much memory: remove some") from None
+            finally:
+                self._monitors.remove(monitor)
 
     def _lost(self, why: str | None, detail: str) -> WorkerLostError:
         """Kill the worker, and return the error for a job. The first cause counts for all jobs."""

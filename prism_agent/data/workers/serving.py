@@ -22,6 +22,9 @@ from prism_agent.data.workers import channel, jobs
 from prism_agent.data.workers.allowance import WORKER_MEMORY_BYTES, run_within
 from prism_agent.data.workers.failures import Failure
 from prism_agent.data.workers.parent import make_workers
+from prism_agent.paths import SUPERVISOR
+from prism_daemon_base.confinement import calls
+from prism_daemon_base.confinement.rights import Capability, Rights, confine
 
 #: If CPU time is short, the agent gets three times as much as a worker.
 _NICENESS: Final = 5
@@ -31,6 +34,44 @@ _GC_THRESHOLDS: Final = 50_000, 20, 100
 #: default of 5 ms, a step of a few hundred calls would take seconds.
 _SWITCH_INTERVAL_S: Final = 0.0003
 KEY_BYTES: Final = 8
+#: The request of `ioctl` for the blocks of a file.
+_FS_IOC_FIEMAP: Final = 0xC020_660B
+#: A worker reads and writes the files of all users, with the attributes of overlayfs. So it keeps
+#: capabilities. Before you allow another call, check what it can do with CAP_SYS_ADMIN.
+RIGHTS: Final = Rights(
+    (
+        *calls.READING,
+        *calls.WRITING,
+        *calls.SOCKETS,
+        *calls.WAITING,
+        *calls.PROCESSES,
+        *calls.named("""
+            fchmodat fchownat fgetxattr flistxattr fremovexattr fsetxattr getxattr lgetxattr link
+            linkat listxattr llistxattr lremovexattr lsetxattr memfd_create mknodat openat2
+            removexattr setxattr syncfs utimensat
+        """),
+        *calls.named("arch_prctl close_range execve set_tid_address"),  # for the scanner in C
+        *calls.when("ioctl", 1, _FS_IOC_FIEMAP),
+    ),
+    readable=[
+        str(SUPERVISOR.parent),
+        "/proc/self/fd",
+        "/proc/self/status",
+        "/proc/self/uid_map",
+        "/sys/dev/block",
+        "/sys/devices/virtual/block",
+    ],
+    gets_directories=True,
+    capabilities=[
+        Capability.CHOWN,
+        Capability.DAC_OVERRIDE,
+        Capability.FOWNER,
+        Capability.FSETID,
+        Capability.SETFCAP,
+        Capability.SYS_ADMIN,
+    ],
+    ends_children=True,
+)
 
 
 def _serve(_modules: str) -> None:
@@ -42,6 +83,11 @@ def _serve(_modules: str) -> None:
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)
+    # These were the machine's /dev/null, whose owner and mode a worker could change.
+    unused, _ = os.pipe()
+    os.dup2(unused, 1)
+    os.dup2(unused, 2)
+    confine(RIGHTS)
     agent = socket.socket(fileno=0)
     while True:
         key, descriptors, _, _ = socket.recv_fds(agent, KEY_BYTES, 1)

@@ -132,9 +132,11 @@ class Channel:
 
     Args:
         end: A Unix socket that preserves message boundaries (SOCK_SEQPACKET).
+        sockets_max: How many sockets a received message can have. The kernel closes the others.
     """
 
-    def __init__(self, end: socket.socket) -> None:
+    def __init__(self, end: socket.socket, sockets_max: int = 1) -> None:
+        self._sockets_max = sockets_max
         end.setblocking(False)
         end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _MESSAGE_BYTES_MAX)
         self._end = end
@@ -160,7 +162,7 @@ class Channel:
         while True:
             try:
                 data, files, _, _ = socket.recv_fds(
-                    self._end, _MESSAGE_BYTES_MAX, 1, socket.MSG_CMSG_CLOEXEC
+                    self._end, _MESSAGE_BYTES_MAX, self._sockets_max, socket.MSG_CMSG_CLOEXEC
                 )
             except BlockingIOError:
                 loop = asyncio.get_running_loop()

@@ -46,6 +46,8 @@ _REQUEST_BYTES: Final = 1 * MIB
 #: Each request needs a file descriptor. All requests together may use this fraction of the agent's
 #: limit.
 _FILES_FRACTION: Final = 0.25
+#: A proxy with more open requests is restarted. Each connection of a sandbox has at most a few.
+_UNANSWERED_MAX: Final = 100_000
 #: Environment variables that the proxy gets. Others could contain secrets of the node.
 _VARIABLES: Final = ("PATH", "SSL_CERT_FILE", "SSL_CERT_DIR")
 
@@ -245,7 +247,7 @@ class _ProjectProxy:
                     os.fdopen(os.pidfd_open(process.pid), "rb", buffering=0) as pidfd,
                     charged("proxy", self._project, pidfd.fileno(), self._requests_bytes),
                 ):
-                    await self._serve_process(Channel(own))
+                    await self._serve_process(Channel(own, sockets_max=0))
             finally:
                 process.kill()
                 while self._answers:
@@ -263,7 +265,10 @@ class _ProjectProxy:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._send(channel))
             while True:
+                await asyncio.sleep(0)  # a flood of messages must not stop the event loop
                 message, _ = await channel.receive()
+                if len(self.requests) + len(self._answers) > _UNANSWERED_MAX:
+                    raise ConnectionError("the proxy does not read its answers")
                 match message:
                     case Connect() | OpenLink() if not self._has_room(len(self.requests)):
                         error = "the project has too many requests on this node: try again"

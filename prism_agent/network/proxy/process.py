@@ -1,8 +1,8 @@
 """The process that adds secrets to requests, and serves downloads.
 
 It is `python -m prism_agent.network.proxy.process`, and serves the sandboxes of one project. It
-terminates the TLS connections of programs in sandboxes, and parses their requests. So it runs as
-the user "nobody", in a network namespace without devices. The agent gives it listening sockets in
+terminates the TLS connections of programs in sandboxes, and parses their requests. So it is
+confined, in a network namespace without devices. The agent gives it listening sockets in
 the networks of sandboxes, and connections from there to the hosts. So the firewall rules of each
 sandbox also apply to the proxy's requests.
 """
@@ -21,7 +21,6 @@ from typing import Any, Final, NamedTuple
 
 import h11
 
-from prism_agent.linux.libc import check, libc
 from prism_agent.linux.missing_calls import add_missing_calls
 from prism_agent.linux.project_processes import raise_oom_score
 from prism_agent.network.proxy.control_channel import (
@@ -52,7 +51,9 @@ from prism_agent.network.proxy.store_link import Link
 from prism_agent.secret_store import placeholder
 from prism_contract.downloads import Mode
 from prism_contract.limits import MIB
-from prism_daemon_base.process import drop_privileges, forbid_core_files, raise_open_files_limit
+from prism_daemon_base.confinement import calls
+from prism_daemon_base.confinement.rights import Rights, confine
+from prism_daemon_base.process import raise_open_files_limit
 
 logger = logging.getLogger(__name__)
 
@@ -85,7 +86,6 @@ _CONNECT_TIMEOUT_S: Final = 30.0
 _BUFFER_BYTES: Final = 64 * 1024
 #: Wait after an error of the listening socket, or while the proxy has too many connections.
 _ACCEPT_PAUSE_S: Final = 0.5
-_CLONE_NEWNET: Final = 0x4000_0000
 
 
 class _ProgramTls(ssl.SSLObject):
@@ -432,15 +432,20 @@ async def _accept(
     return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 
 
-def restrict_process() -> None:
-    """Continue as the user nobody, without a network, and unable to start a process."""
-    forbid_core_files()
-    raise_open_files_limit()
-    raise_oom_score()
-    if os.geteuid() == 0:
-        check(libc.unshare(_CLONE_NEWNET), "create a network namespace")
-        resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
-    drop_privileges()
+def rights() -> Rights:
+    """Return the rights of a proxy. It can create no connection and no process."""
+    # OpenSSL reads a directory of authorities on demand. Debian's has links to the other two.
+    authorities = ["/usr/share/ca-certificates", "/usr/local/share/ca-certificates"]
+    if directory := ssl.get_default_verify_paths().capath:
+        authorities += [os.path.abspath(directory), os.path.realpath(directory)]
+    allowed = (
+        *calls.READING,
+        *calls.SOCKETS,
+        *calls.WAITING,
+        *calls.named("memfd_create"),
+        *calls.new_sockets(socket.AF_UNIX, socket.SOCK_STREAM, "socketpair"),  # for asyncio
+    )
+    return Rights(allowed, readable=["/proc/self/fd", *authorities])
 
 
 def main() -> None:
@@ -448,7 +453,9 @@ def main() -> None:
     add_missing_calls()
     end = socket.socket(fileno=int(sys.argv[1]))
     context = client_context()  # reads files
-    restrict_process()
+    raise_open_files_limit()
+    raise_oom_score()
+    confine(rights())
     try:
         asyncio.run(Proxy(Channel(end), context).run())
     except* EOFError:

@@ -2,7 +2,7 @@
  *
  * The sandbox's packets come from a TUN device in its network namespace. This process passes their
  * contents on through ordinary sockets of the node, as a program of the node would. After its start it
- * runs as the user "nobody". The agent decides what the sandbox may reach, by firewall rules in its
+ * has only the rights on its input. The agent decides what the sandbox may reach, by firewall rules in its
  * namespace. Here only the node's own addresses are refused, because no rule in that namespace knows
  * them.
  *
@@ -20,6 +20,8 @@
 #include <fcntl.h>
 #include <grp.h>
 #include <linux/capability.h>
+#include <linux/filter.h>
+#include <linux/seccomp.h>
 #include <netinet/in.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -109,9 +111,22 @@ static int fail(const char *what)
     return 1;
 }
 
-/* Drops all root privileges. */
+/* The standard input. The filter ends with it. */
+struct rights {
+    /* The user is this plus the process id; 0 means nobody. */
+    uint32_t first_user;
+    struct sock_filter filter[BPF_MAXINSNS];
+};
+
+/* Does what `confine` of prism_daemon_base/confinement does for helpers in Python. */
 static int restrict_process(void)
 {
+    static struct rights rights;
+    size_t size = fread(&rights, 1, sizeof rights, stdin);
+    if (size <= sizeof rights.first_user)
+        return -1;
+    struct sock_fprog program = {(unsigned short)((size - sizeof rights.first_user) / sizeof *rights.filter), rights.filter};
+    uid_t user = rights.first_user == 0 ? NOBODY : rights.first_user + (uid_t)getpid();
     struct rlimit files, none = {0, 0};
     if (getrlimit(RLIMIT_NOFILE, &files) != 0)
         return -1;
@@ -123,7 +138,7 @@ static int restrict_process(void)
         setrlimit(RLIMIT_FSIZE, &none) != 0 || prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) != 0)
         return -1;
     if (setgroups(0, NULL) != 0 || setresgid(NOBODY, NOBODY, NOBODY) != 0 ||
-        setresuid(NOBODY, NOBODY, NOBODY) != 0)
+        setresuid(user, user, user) != 0)
         return -1;
     /* With some settings of the agent, a change of the user keeps capabilities. */
     struct __user_cap_header_struct header = {_LINUX_CAPABILITY_VERSION_3, 0};
@@ -131,7 +146,9 @@ static int restrict_process(void)
     if (syscall(SYS_capset, &header, no_capabilities) != 0)
         return -1;
     /* Other processes of this user must not be able to trace this one. */
-    return prctl(PR_SET_DUMPABLE, 0, 0, 0, 0);
+    if (prctl(PR_SET_DUMPABLE, 0, 0, 0, 0) != 0)
+        return -1;
+    return prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &program, 0, 0);
 }
 
 int main(int argc, char **argv)

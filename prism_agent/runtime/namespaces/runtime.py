@@ -59,6 +59,7 @@ from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.capabilities import Capability
+from prism_daemon_base.seccomp import number_of
 
 logger = logging.getLogger(__name__)
 
@@ -151,7 +152,7 @@ class NamespaceRuntime(CgroupRuntime):
 
     def _prepare(self) -> str:
         self._filters = seccomp.build_filters()
-        ioctl_number = seccomp.number_of("ioctl")
+        ioctl_number = number_of("ioctl")
         for has_devices in (False, True):
             self._ioctl_filters[has_devices] = ioctls.build_filter(
                 ioctl_number, has_devices=has_devices

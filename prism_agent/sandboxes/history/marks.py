@@ -1,22 +1,22 @@
-"""The HTTP server at which programs of a sandbox mark steps."""
+"""The HTTP server at which programs of a sandbox mark steps. A confined process parses them."""
 
 import asyncio
 import contextlib
-import itertools
+import errno
 import logging
+import socket
 import time
-from collections.abc import AsyncIterator
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
-import h11
 import msgspec
 
 from prism_agent.guest.ports.forward import PortForward
+from prism_agent.network.parsers import marks
+from prism_agent.network.parsers.process import prepare_parsers, run_parser
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.listener import Listener
 from prism_contract.errors import PrismError, SandboxGoneError
-from prism_contract.limits import KIB, MIB
 
 logger = logging.getLogger(__name__)
 
@@ -24,34 +24,8 @@ logger = logging.getLogger(__name__)
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.1, 10.0
 #: Time to send a request, and to close the connection after the response.
 _REQUEST_S, _CLOSE_S = 10.0, 1.0
-#: The part of a body that is used, and the largest body. Hooks send whole files.
-_KEPT_BYTES, _BODY_BYTES_MAX = 256 * KIB, 4 * MIB
-#: The most pieces in which a request may arrive. Each piece takes time of the event loop.
-_PIECES_MAX: Final = 1000
-_FIELDS_MAX: Final = 32
 #: Marks of one sandbox. Its programs must not use up the storage of their project.
 _MARKS_MAX: Final = 10_000
-
-
-class _ToolCall(msgspec.Struct):
-    """The input of Claude Code's hooks `PostToolUse` and `PostToolUseFailure`."""
-
-    tool_name: str
-    tool_input: dict[str, Any]
-
-
-def parse_claim(body: bytes) -> list[str]:
-    """Return the `argv` of a mark: a tool with its arguments, or else the text of the body."""
-    try:
-        call = msgspec.json.decode(body, type=_ToolCall)
-        # Texts stay as they are, so that the values of secrets can be found in them.
-        claim = [call.tool_name] + [
-            f"{key}={value if isinstance(value, str) else msgspec.json.encode(value).decode()}"
-            for key, value in itertools.islice(call.tool_input.items(), _FIELDS_MAX)
-        ]
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return [body.decode(errors="replace") + "…" * (len(body) >= _KEPT_BYTES)]
-    return [*claim, "…"] if len(call.tool_input) > _FIELDS_MAX else claim
 
 
 class MarkServer:
@@ -65,10 +39,11 @@ class MarkServer:
     async def run(self) -> None:
         """Serve until the sandbox leaves the node."""
         try:
+            prepare_parsers()
             while True:
                 async with await self._listener.accept() as forward:
                     began_s = time.monotonic()
-                    with contextlib.suppress(PrismError, TimeoutError):
+                    with contextlib.suppress(PrismError, OSError):
                         await self._serve(forward)
                 # A sandbox with large steps leaves half of the time to others.
                 await asyncio.sleep(
@@ -82,13 +57,36 @@ class MarkServer:
             self._listener.close()
 
     async def _serve(self, forward: PortForward) -> None:
-        received = forward.receive()
+        own, other = socket.socketpair()
+        with own, other:
+            own.setblocking(False)
+            async with asyncio.TaskGroup() as tasks:
+                copying = tasks.create_task(_copy(forward, own))
+                with contextlib.suppress(PrismError, TimeoutError):
+                    await self._respond(forward, *await self._handle(other))
+                    # A reset could discard the response.
+                    await asyncio.wait([copying], timeout=_CLOSE_S)
+                copying.cancel()
+
+    async def _handle(self, request: socket.socket) -> tuple[HTTPStatus, dict[str, object]]:
+        project = self._recorder.handle.record.wanted.project
         try:
-            async with asyncio.timeout(_REQUEST_S):
-                claim = parse_claim(await _read_body(received))
-            status, answer = await self._mark(claim)
-        except h11.RemoteProtocolError as error:
-            status, answer = HTTPStatus.BAD_REQUEST, {"error": str(error)[:200]}
+            async with (
+                run_parser("mark", project, request, socket.SOCK_STREAM) as link,
+                asyncio.timeout(_REQUEST_S),
+            ):
+                request.close()
+                result = await read_result(link)
+        except TimeoutError:
+            raise
+        except OSError as error:
+            logger.warning("cannot parse a mark: %s", error)
+            return HTTPStatus.SERVICE_UNAVAILABLE, {"error": "the node has failed: try again"}
+        if isinstance(result, str):
+            return HTTPStatus.BAD_REQUEST, {"error": result}
+        return await self._mark(result)
+
+    async def _respond(self, forward: PortForward, status: HTTPStatus, answer: object) -> None:
         body = msgspec.json.encode(answer) + b"\n"
         await forward.send(
             f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: application/json\r\n"
@@ -96,8 +94,6 @@ class MarkServer:
             + body
         )
         forward.send_eof()
-        async with asyncio.timeout(_CLOSE_S):  # a reset could discard the response
-            await anext(received, None)
 
     async def _mark(self, claim: list[str]) -> tuple[HTTPStatus, dict[str, object]]:
         disk_bytes = self._recorder.handle.spec.limits.disk_bytes
@@ -110,18 +106,29 @@ class MarkServer:
         return HTTPStatus.OK, {"step": step.number}
 
 
-async def _read_body(received: AsyncIterator[bytes]) -> bytes:
-    """Return the beginning of the body of a POST request. Raises h11.RemoteProtocolError."""
-    parser, body, size_bytes = h11.Connection(h11.SERVER), bytearray(), 0
-    for _ in range(_PIECES_MAX):
-        event = parser.next_event()
-        if event is h11.NEED_DATA:
-            parser.receive_data(await anext(received, b""))
-        elif isinstance(event, h11.EndOfMessage):
-            return bytes(body)
-        elif isinstance(event, h11.Data) and size_bytes + len(event.data) <= _BODY_BYTES_MAX:
-            size_bytes += len(event.data)
-            body += event.data[: _KEPT_BYTES - len(body)]
-        elif not (isinstance(event, h11.Request) and event.method == b"POST"):
+async def _copy(forward: PortForward, parser: socket.socket) -> None:
+    """Pass the bytes of a request on unread, until the program or the parser closes its end."""
+    received = forward.receive()
+    with contextlib.suppress(PrismError, OSError):
+        for _ in range(marks.PIECES_MAX):
+            if not (data := await anext(received, b"")):
+                break
+            await asyncio.get_running_loop().sock_sendall(parser, data)
+    with contextlib.suppress(OSError):
+        parser.shutdown(socket.SHUT_WR)
+
+
+async def read_result(link: socket.socket) -> marks.Result:
+    """Return the message of a parser. Raises an OSError if it is invalid."""
+    loop = asyncio.get_running_loop()
+    data = bytearray()
+    for _ in range(marks.PIECES_MAX):
+        piece = await loop.sock_recv(link, marks.RESULT_BYTES_MAX - len(data))
+        data += piece
+        if not piece or len(data) == marks.RESULT_BYTES_MAX:
             break
-    raise h11.RemoteProtocolError("to mark a step, POST a text of up to 4 MiB")
+    try:
+        result: marks.Result = msgspec.msgpack.decode(data, type=marks.Result)
+    except (msgspec.MsgspecError, ValueError):
+        raise OSError(errno.EBADMSG, "the parser of a mark has failed") from None
+    return result

@@ -102,7 +102,7 @@ class LyingGuest:
 def read(guest: Any, stop: threading.Event | None = None, stored_bytes: int = 0) -> Tree:
     """Read the changes of a guest, as for a step."""
 
-    def open_disk(_source: object, _connect: object, check_stop: Any) -> Any:
+    def open_disk(_source: object, _connect: object, check_stop: Any, _measure: object) -> Any:
         return read_through(guest, check_stop, DISK_BYTES, stored_bytes, may_omit=False)
 
     source = SourceDisk(Path(), None, stop or threading.Event(), is_of_guest=True)

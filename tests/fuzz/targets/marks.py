@@ -2,7 +2,7 @@
 
 from prism.history.v1 import history_pb2
 
-from prism_agent.sandboxes.history.marks import parse_claim
+from prism_agent.network.parsers.marks import parse_claim
 
 
 def run(data: bytes) -> None:

@@ -71,11 +71,9 @@ def _replacements(
         "prism_agent.data.logs.log": {"os": system_calls},
         "prism_agent.data.logs.new_chunks": {
             "os": system_calls,
+            "Descriptor": lambda file: file,
             "_PACK_BYTES": 8,
             "_INLINE_BYTES_MAX": copy.copy(random).choice((0, 8)),
-        },
-        "prism_agent.data.logs.tracker": {
-            "Path": lambda name: disk.MemoryPath(name, processes.current.get().node.files)
         },
         "prism_agent.data.logs.freeing": {"os": Fake(statvfs=lambda _: _DISK)},
         "prism_agent.data.logs.replica": {"os": system_calls},

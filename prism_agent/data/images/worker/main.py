@@ -8,15 +8,17 @@ task has failed, as JSON.
 import gc
 import json
 import os
+import resource
 from collections.abc import Iterator
 from typing import Final
 
 from prism_agent.data.images.worker import layers, tasks
 from prism_agent.data.images.worker.protocol import SUCCESS, UnreadableError
 from prism_agent.data.workers.parent import make_workers
-from prism_agent.linux.seccomp import confine
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
+from prism_daemon_base.confinement import calls
+from prism_daemon_base.confinement.rights import Rights, confine
 
 #: The headers of an archive take up to 130 MiB, and Python some 60 MiB.
 MEMORY_BYTES: Final = 400 * MIB
@@ -26,6 +28,18 @@ CPU_S: Final = 10
 STREAM_CPU_S: Final = 3600
 #: For the tasks that read a layer: its list of files, and a window of zstd of up to 128 MiB.
 LAYER_MEMORY_BYTES: Final = 1024 * MIB
+#: A worker can write this much to a file: enough for an error.
+_FILE_BYTES_MAX: Final = 64 * 1024
+#: It can open no file and no connection.
+RIGHTS: Final = Rights(calls.STATUS)
+
+
+def restrict(memory_bytes: int, cpu_s: int) -> None:
+    """Confine this process. Past the first limit it gets a MemoryError, past the second SIGKILL."""
+    resource.setrlimit(resource.RLIMIT_CPU, (cpu_s, cpu_s))
+    resource.setrlimit(resource.RLIMIT_AS, (memory_bytes, memory_bytes))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (_FILE_BYTES_MAX, _FILE_BYTES_MAX))
+    confine(RIGHTS)
 
 
 def main() -> None:
@@ -39,7 +53,7 @@ def _run(name: str) -> str:
     if work is None:
         work, memory_bytes, cpu_s = getattr(tasks, name), MEMORY_BYTES, CPU_S
     gc.disable()  # there are no cycles, and the collector would rescan all files of a layer
-    confine(memory_bytes, cpu_s)
+    restrict(memory_bytes, cpu_s)
     try:
         with open(0, "rb") as file, open(1, "wb") as output:
             result = work(file)

@@ -5,6 +5,7 @@ import errno
 import os
 import pickle
 import threading
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
@@ -18,8 +19,9 @@ from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError, SlowCopyError
 from prism_agent.data.images.grants import LayerAccess
+from prism_agent.data.snapshots.filling import NewDisk
 from prism_agent.data.snapshots.snapshot import SnapshotQuotaError, SourceDisk, SourceDiskForm
-from prism_agent.data.workers import jobs
+from prism_agent.data.workers import channel, jobs, monitor
 from prism_agent.data.workers.allowance import need
 from prism_agent.data.workers.channel import MESSAGE_BYTES_MAX, EndBlock, Part, Request, Result
 from prism_agent.data.workers.failures import Failure, UnexpectedError
@@ -85,6 +87,58 @@ def test_a_worker_that_sends_an_invalid_message_is_killed(tmp_path: Path, lie: s
     assert not seat.worker.charge.memory_bytes()
     assert not outside.mock_calls
     assert not [*tmp_path.glob("*/*")]
+
+
+@job()
+def trickle(first: bytes, repeated: bytes) -> Iterator[bytes]:
+    need(GIB)
+    yield b""
+    connection = jobs.current_agent.get().link.socket
+    connection.sendall(first)
+    while not threading.Event().wait(0.01):
+        connection.sendall(repeated)
+
+
+def test_a_worker_that_trickles_a_large_message_takes_no_memory_and_is_killed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    next(stream := Seat("red").stream(trickle, MESSAGE_BYTES_MAX.to_bytes(4), b"a"))
+    monkeypatch.setattr(channel, "MESSAGE_TIMEOUT_S", 0.1)
+    tracemalloc.start()
+    try:
+        with pytest.raises(WorkerLostError, match="sent an invalid message"):
+            next(stream)
+        assert tracemalloc.get_traced_memory()[1] < MESSAGE_BYTES_MAX // 2
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_worker_cannot_keep_a_job_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    part = framed(Part(encode(b"")))
+    monkeypatch.setattr(monitor, "CANCEL_TIMEOUT_S", 0.1)
+    next(stream := Seat("red").stream(trickle, b"", part))
+    with pytest.raises(WorkerLostError):
+        stream.close()
+    monkeypatch.setattr(channel, "JOB_TIMEOUT_S", 0.1)
+    with pytest.raises(WorkerLostError):
+        list(Seat("red").stream(trickle, b"", part))
+
+
+@job()
+def link(disk: NewDisk, path: bytes, name: bytes) -> None:
+    need(GIB)
+    disk.add_symlink(path, name, b"..")
+
+
+def test_the_agent_makes_links_only_on_the_granted_disk(tmp_path: Path) -> None:
+    (tmp_path / "disk").mkdir()
+    disk = NewDisk(top := os.open(tmp_path / "disk", os.O_RDONLY))
+    Seat("red").call(link, disk, b".", b"up")
+    for path, name in ((b"..", b"a"), (b"up", b"a"), (b".", b"../a")):
+        with pytest.raises((OSError, WorkerLostError)):
+            Seat("red").call(link, disk, path, name)
+    os.close(top)
+    assert os.listdir(tmp_path) == ["disk"]
 
 
 @job()

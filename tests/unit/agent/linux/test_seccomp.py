@@ -8,6 +8,7 @@ import struct
 import pytest
 
 from prism_agent.linux import seccomp
+from prism_daemon_base.seccomp import number_of
 
 #: Architecture numbers of the audit subsystem, as seccomp uses them.
 _ARCHITECTURES = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
@@ -85,7 +86,5 @@ def test_filter_result_of_each_call_matches_the_lists() -> None:
     ],
 )
 def test_rules_for_arguments(call: str, arguments: tuple[int, ...], error: int | None) -> None:
-    result = _decide(
-        seccomp.build_filters()[1], seccomp.number_of(call), *(*arguments, *[0] * 6)[:6]
-    )
+    result = _decide(seccomp.build_filters()[1], number_of(call), *(*arguments, *[0] * 6)[:6])
     assert result == (0x7FFF0000 if error is None else 0x50000 | error)

@@ -14,6 +14,10 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.network import dns_responder
 from prism_agent.network.dns_responder import DnsResponder, make_resolver
+from prism_agent.network.parsers.dns_queries import (
+    make_response,
+    parse_query,
+)
 from prism_agent.network.policy import parse_policy
 from prism_contract.egress import Address
 
@@ -52,8 +56,12 @@ class _Sandbox:
     async def _open(self, groups: list[int], addresses: list[Address]) -> None:
         self.opened.append((groups, addresses))
 
+    async def answer(self, data: bytes) -> bytes:
+        question = parse_query(data)
+        return make_response(data, await self.responder.answer(question)) if question else b""
+
     async def query(self, name: str) -> dns.rcode.Rcode:
-        data = await self.responder.answer(dns.message.make_query(name, "A").to_wire())
+        data = await self.answer(dns.message.make_query(name, "A").to_wire())
         return dns.message.from_wire(data).rcode()
 
 
@@ -69,7 +77,7 @@ async def sandbox(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[_Sandbox]:
 async def test_longest_answer_fits_into_a_datagram_without_extensions(sandbox: _Sandbox) -> None:
     name = ".".join(["a" * 63] * 3 + ["b" * 49, "example.org"])
     query = dns.message.make_query(name, "AAAA", use_edns=True)
-    data = await sandbox.responder.answer(query.to_wire())
+    data = await sandbox.answer(query.to_wire())
     assert len(data) <= 512
     assert [len(each) for each in dns.message.from_wire(data).answer] == [8]
     ((groups, addresses),) = sandbox.opened
@@ -95,7 +103,7 @@ async def test_lookups_have_a_rate_limit_which_cached_answers_do_not_use(sandbox
 async def test_only_the_question_of_a_short_query_is_parsed(sandbox: _Sandbox) -> None:
     async def ask(questions: int, rest: bytes) -> bytes:
         header = struct.pack(">6H", 7, 0x100, questions, 0, 0, 30)
-        return await sandbox.responder.answer(header + _QUESTION + rest)
+        return await sandbox.answer(header + _QUESTION + rest)
 
     for rest in (_RECORD * 30, b"\xff" * 100):
         assert dns.message.from_wire(await ask(1, rest)).answer
@@ -112,6 +120,6 @@ async def test_other_names_get_an_answer_that_ends_the_lookup_of_each_c_library(
 
 async def test_a_name_cannot_point_at_the_internal_network(sandbox: _Sandbox) -> None:
     query = dns.message.make_query("internal.example.org", "A")
-    (answer,) = dns.message.from_wire(await sandbox.responder.answer(query.to_wire())).answer
+    (answer,) = dns.message.from_wire(await sandbox.answer(query.to_wire())).answer
     assert [str(each) for each in answer] == ["9.9.9.9"]
     assert [str(each) for _, addresses in sandbox.opened for each in addresses] == ["9.9.9.9"]

@@ -15,11 +15,11 @@ from prism.history.v1 import history_pb2
 
 from prism_agent.data.disks.disk import Disks
 from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError
-from prism_agent.data.snapshots.filling import new_guest_disk
+from prism_agent.data.snapshots.filling import NewDisk, new_guest_disk
 from prism_agent.data.snapshots.guest_disk import ChangesRefusedError
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.tree import Directory, File, Piece
-from prism_agent.data.workers.grants import OpenFile, Progress
+from prism_agent.data.workers.grants import Progress
 from prism_agent.sandboxes.history import disk
 from prism_agent.sandboxes.history.appender import PendingStep
 from prism_agent.sandboxes.history.recorder import Recorder
@@ -95,7 +95,7 @@ def test_files_that_exceed_a_new_disk_are_no_fault_of_the_node(
         pytest.raises(OSError if is_node_full else FilesExceedDiskError),
         new_guest_disk(Disks(tmp_path), tmp_path / "disk", 16 * MIB, lambda: None) as top,
     ):
-        Levels.fill_disk(levels, (), True, OpenFile(top), Progress(check))
+        Levels.fill_disk(levels, (), True, NewDisk(top), Progress(check))
 
 
 async def test_a_recovery_is_not_repeated_if_its_files_exceed_the_disk() -> None:

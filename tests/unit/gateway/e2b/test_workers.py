@@ -14,6 +14,7 @@ import pytest
 from prism_client.config import ClientConfig
 from prism_contract.errors import PrismError
 from prism_contract.rpc import tls
+from prism_daemon_base.process import NOBODY
 from prism_gateway.e2b.templates import workers as workers_module
 from prism_gateway.e2b.templates.labels import Details
 from prism_gateway.e2b.templates.recipes import make_recipe
@@ -86,7 +87,7 @@ def test_build_ends_with_its_gateway() -> None:
             try:
                 assert gateway.stdout is not None
                 worker = psutil.Process(int(gateway.stdout.readline()))
-                assert_has_no_rights(worker.pid)
+                assert_has_no_rights(worker.pid, NOBODY)
             finally:
                 gateway.send_signal(signal.SIGKILL)
         wait_for("the end of the worker", lambda: not worker.is_running())

@@ -42,8 +42,8 @@ ATTACKS = {
 def test_the_worker_has_no_rights() -> None:
     script = (
         "import os, resource, socket, subprocess\n"
-        "from prism_agent.linux.seccomp import confine\n"
-        "confine(400 << 20, 10)\n"
+        "from prism_agent.data.images.worker.main import restrict\n"
+        "restrict(400 << 20, 10)\n"
     )
     for name, attack in ATTACKS.items():
         script += f"try: {attack}\nexcept PermissionError: print({name!r})\n"
@@ -73,7 +73,8 @@ def test_invalid_settings_are_refused(changes: list[str], settings: str, message
     ("work", "status"), [("while True: pass", -signal.SIGKILL), ("bytes(100 << 20)", 1)]
 )
 def test_time_and_memory_are_limited(work: str, status: int) -> None:
-    script = f"from prism_agent.linux.seccomp import confine\nconfine(100 << 20, 1)\n{work}"
+    script = "from prism_agent.data.images.worker.main import restrict\n"
+    script += f"restrict(100 << 20, 1)\n{work}"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert done.returncode == status
     assert not done.stderr or "MemoryError" in done.stderr

@@ -23,7 +23,7 @@ def random_chunks(count: int) -> dict[bytes, bytes]:
 @contextlib.contextmanager
 def reading(log: LogWriter, stream: str, data: dict[bytes, bytes]) -> Iterator[NewChunks]:
     sink = ChunkSink(log, stream)
-    with contextlib.closing(NewChunks(sink, log.replica.directory, {}, lambda _: None)) as chunks:
+    with contextlib.closing(NewChunks(sink, {}, lambda _: None)) as chunks:
         for each in data.items():
             chunks.add(*each)
         yield chunks

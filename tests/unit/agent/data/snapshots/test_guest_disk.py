@@ -102,7 +102,9 @@ def test_a_machine_that_takes_no_stream_cannot_blame_the_cluster(
     error: Exception, tmp_path: Path
 ) -> None:
     with pytest.raises(ChangesRefusedError):
-        guest_disk.open_in_guest(Mock(path=tmp_path), Mock(side_effect=error), Mock()).__enter__()
+        guest_disk.open_in_guest(
+            Mock(path=tmp_path), Mock(side_effect=error), Mock(), lambda: (0, 0)
+        ).__enter__()
 
 
 def test_a_large_report_delays_no_other_runtime(monkeypatch: pytest.MonkeyPatch) -> None:

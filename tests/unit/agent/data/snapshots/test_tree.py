@@ -11,7 +11,7 @@ import pytest
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.snapshots import layer_format
-from prism_agent.data.snapshots.filling import fill
+from prism_agent.data.snapshots.filling import NewDisk, fill
 from prism_agent.data.snapshots.saving import read_level
 from prism_agent.data.snapshots.transfer import FilesBlob
 from prism_agent.data.snapshots.tree import (
@@ -92,7 +92,7 @@ def test_a_link_in_a_layer_leads_nowhere_when_its_files_are_written(tmp_path: Pa
     (tmp_path / "disk/0/upper").mkdir(parents=True)
     disk = os.open(tmp_path / "disk", os.O_RDONLY)
     try:
-        fill(disk, files, lambda _: b"")
+        fill(NewDisk(disk), files, lambda _: b"")
     finally:
         os.close(disk)
     assert (os.listdir(outside), outside.stat().st_uid, outside.stat().st_mode & 0o777) == (

@@ -1,0 +1,130 @@
+"""A helper that was taken over gets no more than the table in docs/threat-model.md says."""
+
+import errno
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import prism_agent.node.parts  # noqa: F401 - declares all jobs
+from prism_agent.data.images.grants import DirectoryAccess
+from prism_agent.data.workers.grants import OpenFile
+from prism_agent.data.workers.jobs import JOBS
+from prism_agent.data.workers.seat import Seat
+from prism_agent.linux import loop_device, project_processes
+from prism_control.archive.protocol import Reply, Update, encode
+from prism_daemon_base.confinement.files import landlock_version
+from tests import needs
+from tests.integration.agent.unprivileged import (
+    UID,
+    home,
+    python_command,
+    second_user,
+    with_subordinate_ids,
+)
+from tests.rights import WITH_MORE_RIGHTS
+from tests.security import helper_probes
+from tests.unit.control.archive.test_index import part
+
+pytestmark = needs.root
+
+_ALLOWED = {
+    "image worker": [],
+    "data worker": [],
+    "chunk server": ["own-files"],
+    "parser": [],
+    "proxy": [],
+    "relay": ["tcp"],
+    "index worker": ["own-files"],
+}
+
+
+@pytest.fixture(autouse=True)
+def _end_workers() -> Iterator[None]:
+    yield
+    for each in project_processes.running():
+        each.kill()
+
+
+def _probe(daemon: str, top: Path, *python: str) -> dict[str, list[str]]:
+    """Run the probes beside files and servers that all users may use."""
+    for name in ("", "own", "other"):
+        (top / name).mkdir(exist_ok=True)
+        (top / name).chmod(0o777)
+    for name in ("key", "other/file"):
+        (top / name).touch()
+        (top / name).chmod(0o644)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as tcp,
+        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as unix,
+    ):
+        port = tcp.getsockname()[1]
+        unix.bind(f"\0prism-probe-{port}")
+        unix.listen()
+        command = [*python, "-m", helper_probes.__name__, daemon, str(top), str(port)]
+        lines = subprocess.check_output(command, text=True).splitlines()
+    return {name: rest.split() for name, _, rest in (it.partition(":") for it in lines)}
+
+
+def test_no_helper_reaches_keys_neighbours_or_servers() -> None:
+    with home() as top:
+        found = _probe("root", top, *WITH_MORE_RIGHTS, sys.executable)
+    assert len(found.pop("unconfined")) == 15
+    assert found == _ALLOWED
+
+
+@second_user
+def test_the_helpers_of_an_agent_without_root_reach_no_more() -> None:
+    with home() as top:
+        found = _probe("rootless", top, *with_subordinate_ids(top), *python_command())
+    assert {"key", "signal", "unix"} <= {*found.pop("unconfined")}
+    assert found == _ALLOWED
+
+
+@second_user
+@needs.Need("Landlock", lambda: landlock_version() > 0, "use another kernel", is_optional=True)
+def test_the_index_worker_of_an_ordinary_user_reaches_no_more() -> None:
+    user = "setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups"
+    with home() as top:
+        assert _probe("user", top, *user, *python_command())["index worker"] == ["own-files"]
+
+
+@second_user
+def test_duckdb_works_in_the_index_worker_of_an_ordinary_user() -> None:
+    user = "setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups"
+    with home() as top:
+        command = [*user, *python_command(), "-m", "prism_control.archive.main", f"{top}/index"]
+        reply = subprocess.check_output(command, input=encode(Update([part(0)])))
+    assert reply == encode(Reply(parts=["log-0"]))
+
+
+def _error_in_worker(granted: int, path: str, flags: int) -> int | None:
+    try:
+        Seat("red").call(helper_probes.open_through, OpenFile(granted), path, flags)
+    except OSError as error:
+        return error.errno
+    finally:
+        os.close(granted)
+    return None
+
+
+def test_a_granted_descriptor_leads_a_data_worker_no_further(tmp_path: Path) -> None:
+    (own := tmp_path / "own").mkdir()
+    (own / "file").touch()
+    (key := tmp_path / "key").write_bytes(bytes(4096))
+    (own / "link").symlink_to(key)
+    assert _error_in_worker(os.open(own, os.O_RDONLY), "/file", os.O_RDWR) is None
+    for path in ("/../key", "/link"):
+        assert _error_in_worker(os.open(own, os.O_RDONLY), path, os.O_RDONLY) == errno.ENOENT
+    assert _error_in_worker(DirectoryAccess(own).mount(), "/file", os.O_RDWR) == errno.EROFS
+    assert _error_in_worker(loop_device.attach(key), "", os.O_RDWR) == errno.EACCES
+
+
+def test_a_running_data_worker_can_import_all_jobs() -> None:
+    modules = {it.function.__module__ for it in JOBS.values()}
+    own = [it for it in modules if it.startswith("prism_agent.")]
+    Seat("red").call(helper_probes.import_modules, own)

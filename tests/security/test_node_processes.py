@@ -1,0 +1,118 @@
+"""Each process of a busy node has a row in the table of docs/threat-model.md, and its rights."""
+
+import asyncio
+import contextlib
+import os
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_control.archive.index import Index
+from prism_control.archive.protocol import Update
+from prism_daemon_base.confinement.rights import FIRST_USER, Capability
+from tests import needs
+from tests.integration.agent.conftest import running
+from tests.integration.agent.control_plane import FakeControlPlane
+from tests.integration.agent.internet import PUBLIC, FakeInternet, InternetAgent
+from tests.integration.agent.steps import wait_until
+
+pytestmark = [needs.root, needs.sandboxes]
+
+#: All work on files runs in workers, and processes that detach themselves stay below the agent.
+_PRELUDE = """
+from prism_agent.data.workers import allowance
+from prism_daemon_base.process import prctl
+allowance.SMALL_BYTES = 0
+PR_SET_CHILD_SUBREAPER = 36
+prctl(PR_SET_CHILD_SUBREAPER, 1)
+"""
+#: The agent starts these as root: those that fork helpers, and the launcher of the next sandbox.
+_STARTERS = re.compile(r"(worker.main|workers.serving|parsers.main)$|prism-supervisor wait ")
+_LOOKUPS = "while :; do getent hosts api.example.org; sleep 1; done"
+
+
+class _Row(NamedTuple):
+    name: str
+    program: str
+    capabilities: int
+
+
+def _table() -> list[_Row]:
+    text = (Path(__file__).parents[2] / "docs/threat-model.md").read_text()
+    return [
+        _Row(name, program, sum(1 << Capability[it] for it in re.findall(r"CAP_(\w+)", rest)))
+        for name, program, rest in re.findall(r"^\| ([\w ]+) \(`(.+?)`\) \|(.*)", text, re.M)
+    ]
+
+
+def _row_of(process: psutil.Process, secret: Path) -> str:
+    """Return the name of the row that gives a process its rights, or else what it is."""
+    command = " ".join(process.cmdline())
+    status = Path(f"/proc/{process.pid}/status").read_text()
+    # The chunk server has the user of its watchdog.
+    has_own_user = {*process.uids()} <= {FIRST_USER + process.pid, FIRST_USER + process.ppid()}
+    sees_node = os.path.exists(f"/proc/{process.pid}/root{secret}")
+    for row in _table():
+        lines = f"CapPrm:\t{row.capabilities:016x}", "NoNewPrivs:\t1", "Seccomp:\t2"
+        is_confined = has_own_user and all(it in status for it in lines)
+        # No system call of the relay takes a path.
+        if row.program in command and is_confined and (row.name == "relay" or not sees_node):
+            return row.name
+    return f"without a row: {command}"
+
+
+def _rows_below(agent: int, secret: Path) -> set[str]:
+    rows = set()
+    for each in psutil.Process(agent).children(recursive=True):
+        with contextlib.suppress(psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):
+            is_of_node = os.path.samefile(f"/proc/{each.pid}/ns/pid", "/proc/self/ns/pid")
+            is_starter = each.ppid() == agent and _STARTERS.search(" ".join(each.cmdline()))
+            if is_of_node and not is_starter and each.status() != psutil.STATUS_ZOMBIE:
+                rows.add(_row_of(each, secret))
+    return rows
+
+
+async def test_the_processes_of_a_busy_node_have_the_rights_in_the_table(
+    control_plane: FakeControlPlane, internet: FakeInternet, tmp_path: Path
+) -> None:
+    control = await internet.bridge(False, control_plane.address)
+    flags = "--on-exit=delete", "--egress", f"--dns-servers={PUBLIC}"
+    agent = InternetAgent(internet, tmp_path / "data", control, *flags)
+    agent.program = _PRELUDE + agent.program
+    async with running(agent):
+        await control_plane.wait_for_registrations(1)
+        control_plane.put_secret("KEY", "a-secret-value")
+        secret = pb.SecretUse(name="KEY", env="TOKEN", hosts=["api.example.org"])
+        await control_plane.create("sb-1", spec=pb.SandboxSpec(secrets=[secret]))
+        await agent.run("sb-1", ["sh", "-c", _LOOKUPS], detach=True)
+        await agent.sh("sb-1", "echo a > /a")
+        save = snapshot_pb2.CreateSnapshotRequest(sandbox="sb-1", name="ready")
+        await control_plane.create("sb-2", spec=(await agent.snapshots.CreateSnapshot(save)).spec)
+        seen: list[set[str]] = []
+
+        # Helpers are root while they start, and the agent runs tools such as nft for a moment.
+        def has_only_helpers() -> bool:
+            seen.append(_rows_below(agent.pid, agent.data_dir / "node"))
+            return seen[-1] == {"relay", "parser", "proxy", "data worker", "chunk server"}
+
+        try:
+            await wait_until(has_only_helpers)
+        finally:
+            print(seen[-1:])
+
+
+async def test_the_index_worker_has_the_rights_in_the_table(tmp_path: Path) -> None:
+    (tmp_path / "key").touch()
+    index = Index(tmp_path / "index")
+    others = {*psutil.Process().children()}
+    async with asyncio.TaskGroup() as tasks:
+        serving = tasks.create_task(index.run())
+        await index.update(Update())
+        (worker,) = {*psutil.Process().children()} - others
+        assert _row_of(worker, tmp_path / "key") == "index worker"
+        assert "PYTEST_CURRENT_TEST" not in worker.environ()
+        serving.cancel()
