@@ -204,3 +204,19 @@ async def test_secrets_and_downloads_reach_the_proxy(tmp_path: Path) -> None:
             assert world.requests(f"/made/{mode}")[0]["authorization"] == "the-secret-value"
         for url in (f"{URL}/made/a", f"http://{SIX}/made/b"):
             assert await curl(sandbox, url, url) == "11"
+
+
+async def test_a_confined_worker_reads_and_writes_the_files_of_sandboxes(
+    user_home: Path, control_plane: FakeControlPlane
+) -> None:
+    agent = rootless_agent(user_home, control_plane.address, "--on-exit=delete")
+    in_workers = "from prism_agent.data.workers import allowance; allowance.SMALL_BYTES = -1\n"
+    agent.program = in_workers + agent.program
+    async with running(agent):
+        await control_plane.create("sb-1", spec=pb.SandboxSpec())
+        change = "mkdir -m 700 /a; cd /a; seq 150 | split -l1; ln -s xab link; chown -R 7:8 ."
+        assert await agent.sh("sb-1", change) == ""
+        save = snapshot_pb2.CreateSnapshotRequest(sandbox="sb-1", name="ready")
+        await control_plane.create("sb-2", spec=(await agent.snapshots.CreateSnapshot(save)).spec)
+        assert await agent.sh("sb-2", "cat /a/link; stat -c '%u %g %a' /a") == "2\n7 8 700"
+        assert "/a/link" in await agent.changed_paths("sb-1")
