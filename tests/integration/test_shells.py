@@ -63,6 +63,23 @@ async def test_a_session_knows_the_status_of_a_command_that_saved_nothing(
             assert (await sandbox.exec("echo $?", session="main")).stdout == f"{status}\n"
         await sandbox.restore(1)
         assert (await sandbox.exec("echo $?", session="main")).stdout == "3\n"
+        await sandbox.restore(2)
+        assert (await sandbox.exec("echo $?; exit 3", session="main")).stdout == "137\n"
+        async with (await sandbox.fork())[0] as fork:
+            assert (await fork.exec("echo $?", session="main")).stdout == "3\n"
+
+
+@needs.sandboxes
+async def test_the_status_of_a_killed_shell_is_written_as_its_user(prism: AsyncPrism) -> None:
+    async with prism.create(history="1h") as sandbox:
+        for user in ("root", "sandbox"):
+            killed = await sandbox.exec("kill -9 $$", session="main", user=user)
+            assert killed.step
+            await sandbox.restore(killed.step)
+            assert (await sandbox.exec("echo $?", session="main", user=user)).stdout == "137\n"
+        link = "ln -s /etc/passwd /run/prism/sessions/$(id -u)/main:status && kill -9 $$"
+        assert (await sandbox.exec(link, session="main", user="sandbox")).exit_code == 137
+        assert "root" in (await sandbox.exec("cat /etc/passwd")).stdout
 
 
 @needs.sandboxes

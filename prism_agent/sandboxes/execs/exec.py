@@ -155,6 +155,8 @@ class Exec(NextChange):
         self.kill_timer: asyncio.TimerHandle | None = None
         #: The user id and the name of its shell session, until the sandbox ends.
         self.session: str | None = None
+        #: With a session: its user, as UID:GID.
+        self.session_user = ""
         self.input = ExecInput()
         self._unreadable_logged = False
 

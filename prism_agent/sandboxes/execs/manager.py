@@ -17,7 +17,7 @@ from prism_agent.runtime.guest import ROOT
 from prism_agent.sandboxes.execs.context import ExecContext, find_context
 from prism_agent.sandboxes.execs.exec import Exec, ExecRecord, request_digest, truncate_argv
 from prism_agent.sandboxes.execs.launch import LISTER, launch, start_error
-from prism_agent.sandboxes.execs.session import in_session
+from prism_agent.sandboxes.execs.session import in_session, write_status
 from prism_agent.sandboxes.execs.start_command import (
     MAIN_ID,
     main_request,
@@ -193,6 +193,7 @@ class ExecManager(ExecTracker):
         )
         exec_ = Exec(self._ring_store, record)
         exec_.session = session
+        exec_.session_user = f"{context.user.uid}:{context.user.gid}" if session else ""
         exec_.ring_bytes = self._ring_store.ring_bytes(
             each.ring_bytes for each in self._table.still_writable()
         )
@@ -216,6 +217,13 @@ class ExecManager(ExecTracker):
             if exec_.session == session and exec_.record.settled and exec_.header is not None:
                 return exec_.header.exit_code
         return None
+
+    async def save_session_status(self, exec_: Exec) -> None:
+        """If a signal has ended the shell of a session, put its `$?` into the sandbox's files."""
+        if not (exec_.session and exec_.header and exec_.header.signal and self._running):
+            return
+        if (status := self._last_status(exec_.session)) is not None:
+            await write_status(self._running.guest, exec_.session, exec_.session_user, status)
 
     def _remember_variables(self, start: sandbox_pb2.ExecStart) -> bool:
         """Add the values of a request to `variables`, and return whether it has any."""

@@ -3,6 +3,7 @@
 The sandbox controls that file, so the agent never reads it.
 """
 
+import asyncio
 import contextlib
 import hashlib
 import posixpath
@@ -14,8 +15,9 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.guest.files.base import Files
+from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.network.proxy.trust import TRUST_DIRECTORY
+from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes.execs.context import ExecContext
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.limits import KIB, MIB
@@ -31,6 +33,8 @@ _PART_LENGTH: Final = 30 * KIB
 #: Characters of all variables, and of all functions. Each command reads the whole state, so a huge
 #: variable would slow down all later commands.
 _STATE_LENGTH_MAX: Final = 1 * MIB
+#: The time for writing an exit status. A guest can hinder that, and the next command waits for it.
+_WRITE_S: Final = 10.0
 #: Variables that `launch` or bash sets.
 _DEFAULT_VARIABLES: Final = ("PATH", "HOME", "TERM", "SHELL", "HOSTNAME")
 #: How much of a command is searched for `$!`. The search blocks the event loop.
@@ -102,6 +106,25 @@ async def make_user_directory(
     except PrismError as error:
         if error.origin == "cluster":
             raise
+
+
+async def write_status(guest: Guest, session: str, user: str, status: int) -> None:
+    """Write an exit status beside the file of a session, unless the sandbox prevents it.
+
+    This has only the permissions of the session's user, who can put a link at that path.
+    """
+    path = f"{_DIRECTORY}/{session}:status"
+    with contextlib.suppress(PrismError, OSError):  # includes TimeoutError
+        files = guest.open_files(FileAccess(user))
+        try:
+            async with asyncio.timeout(_WRITE_S):
+                await files.make_directory(_DIRECTORY, True, 0o755)
+                await files.make_directory(posixpath.dirname(path), True, 0o700)
+                file = await files.create(path)
+                await file.write(b"%d\n" % status)
+                await file.finish(0, None, {})
+        finally:
+            files.end()
 
 
 def in_session(

@@ -2,6 +2,7 @@
 # It runs in the sandbox: in bash, or else in dash or BusyBox. session.py sets its inputs.
 #
 # The file of a session has the last exit status in its first line, and then shell code.
+# FILE:status has a later status, which the agent has written for a killed shell.
 # Variables named __session_* are saved with those of the user, and __prism_* are not.
 # `command` bypasses the functions of the user, and makes errors of special builtins non-fatal.
 # Each `return` has a number: in a trap, its default is the status from before the trap.
@@ -191,9 +192,18 @@ __prism_dump() {
   command echo '__prism_is_loaded=yes'
 }
 
+# No program can start with a huge variable in its environment.
+__prism_clear_environment() {
+  [ -z "$__prism_bash" ] || eval 'command export -n' '"${!'{{A..Z},{a..z},_}'@}"'
+}
+
 __prism_write() (
   __prism_state=$(__prism_dump) || return 1
   [ -z "$__prism_bash" ] || { shopt -u expand_aliases nocasematch; set -B; }
+  if [ -f "$__prism_file:status" ]; then
+    __prism_clear_environment
+    command -p rm -f "$__prism_file:status"
+  fi
   # Variables, functions, and all the rest.
   [ "${#__prism_state}" -le "$((3 * __prism_length_max))" ] || return 1
   __prism_secrets __prism_hide
@@ -208,8 +218,7 @@ __prism_write() (
         __prism_lose "the changes of this command" "another command has changed it in the meantime"
       return 0
   esac
-  # No program can start with a huge variable in its environment.
-  [ -z "$__prism_bash" ] || eval 'command export -n' '"${!'{{A..Z},{a..z},_}'@}"'
+  __prism_clear_environment
   command umask 022
   [ -d "${__prism_file%/*}" ] || command -p mkdir -p -m 700 "${__prism_file%/*}"
   command printf '%s\n' "$__prism_status" "$__prism_state" >|"$__prism_file.$$" &&
@@ -300,6 +309,8 @@ for __prism_name in $__prism_own; do
   command unset -v "$__prism_name" && eval "$__prism_name=%inherited%"
 done
 __prism_copy base $__prism_inherited
+__prism_read "$__prism_file:status"
+__prism_status=${__prism_status:-${__prism_value%%[!0-9]*}}
 __prism_value=
 [ ! -O "$__prism_file" ] || __prism_read "$__prism_file"
 __prism_loaded=$__prism_value __prism_state=${__prism_value#*"$__prism_newline"}

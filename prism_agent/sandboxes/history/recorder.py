@@ -640,6 +640,9 @@ class Recorder:
         node, appender = self._node, self._appender
         await self._learn_secrets()
         await self._find_programs()
+        for each in self._unread:
+            if each.exec_ is not None and self.handle.record.phase is Phase.READY:
+                await self.handle.execs.save_session_status(each.exec_)
         ended, log = self._unread[:1], None
         try:
             log = self._open_log()

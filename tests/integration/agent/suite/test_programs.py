@@ -131,6 +131,24 @@ async def test_sandboxes_of_a_private_network_reach_each_other(
     assert (await agent.python("client", ask)).stdout.decode() == f"{seen}\n"
 
 
+async def test_a_shell_session_knows_its_jobs_only_in_their_sandbox(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    async def run(sandbox: str, text: str) -> str:
+        result = await agent.run(sandbox, [], session="main", command=text)
+        return (result.stdout + result.stderr).decode()
+
+    await control_plane.create("sb-jobs")
+    await control_plane.create("sb-copy")
+    await run("sb-jobs", "sleep 600 &")
+    state = await run("sb-jobs", "base64 -w0 /run/prism/sessions/0/main")
+    assert "sleep 600" in await run("sb-jobs", "jobs")
+    assert await run("sb-jobs", "kill -9 %1; wait; jobs") == ""
+    await run("sb-copy", "for i in {1..9}; do sleep 601 & done")  # one gets the job's pid
+    await run("sb-copy", f"echo {state} | base64 -d >/run/prism/sessions/0/main; exec true")
+    assert await run("sb-copy", "jobs") == ""
+
+
 async def test_each_user_has_its_own_shell_sessions(
     agent: AgentProcess, control_plane: FakeControlPlane
 ) -> None:
