@@ -176,10 +176,13 @@ arm64: install-dev ## Cross-compile for ARM64, and run the tests of the C code a
 	KERNEL=arm64 tests/vm/run.sh $(TESTS)
 
 ##@ Tests with other programs
-.PHONY: providers downloads clouds suite compare-api compare-builds compare-compose
+.PHONY: providers harnesses downloads clouds suite compare-api compare-builds compare-compose
 
 providers: install-dev ## Test the providers for agent frameworks: make providers PROVIDER=inspect_ai.
 	$(BIN)/python -m tests.providers.run $(PROVIDER)
+
+harnesses: install-dev ## Check that a killed node changes no score in any harness, as root: make harnesses OPTIONS=--help.
+	PYTHONPATH=.:proto $(BIN)/python -m tests.harnesses.run $(OPTIONS)
 
 downloads: install-dev ## Run package managers, git and builds with each mode of --downloads, and Claude Code and Codex, as root.
 	@tests/downloads/install.sh

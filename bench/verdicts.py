@@ -117,7 +117,7 @@ def _check_recipe(target: LocalTarget, rounds: int) -> bool:
     times = []
     for _ in range(rounds + 1):
         began_s = time.monotonic()
-        assert example["passes"](target.prism, program, tests)
+        assert example["reward"](target.prism, program, tests)
         prism_s = time.monotonic() - began_s
         time.sleep(0.2)  # the node's cleanup must not slow Bubblewrap
         began_s = time.monotonic()

@@ -35,6 +35,7 @@ _HIDDEN = {"__init__", "__new__", "__repr__", "__getstate__", "__setstate__"}
 def to_sync_text(text: str) -> str:
     """Return a docstring or a type as it is written without asyncio."""
     text = re.sub(r"\b(async |await )", "", text)
+    text = re.sub(r"\bAwaitable\[(\w+)\]", r"\1", text)
     text = re.sub(r"\bAsync(?=[A-Z])", "", text)
     return text.replace("asyncio", "ordinary code")
 
@@ -122,6 +123,8 @@ class Method:
     def _unwrap(self, argument: ast.arg) -> str:
         """Return an argument for the async method; sync objects become async objects."""
         annotation = ast.unparse(argument.annotation) if argument.annotation else ""
+        if annotation.startswith("Callable[[AsyncSandbox]"):
+            return f"in_calling_thread(lambda it: {argument.arg}(Sandbox(it)))"
         if any(name in annotation for name in self._async_classes):
             return f"[it._async if isinstance(it, Sandbox) else it for it in {argument.arg}]"
         return argument.arg
@@ -236,7 +239,7 @@ def write_module(module: str, async_classes: set[str]) -> str:
             "from contextlib import AbstractContextManager",
             *imports,
             f"from prism_client.aio.{module} import {', '.join(names)}",
-            "from prism_client.sync.event_loop import enter, iterate, run",
+            "from prism_client.sync.event_loop import enter, in_calling_thread, iterate, run",
             *twins,
             "",
             "",

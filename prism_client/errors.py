@@ -16,3 +16,10 @@ class UnreachableError(ClientError):
     """No control node accepts a connection."""
 
     reason = "UNREACHABLE"
+
+
+class ClusterFaultError(ClientError):
+    """An integration has ended an episode for a fault of the cluster. Repeat it without a score.
+
+    `reason` and `cause` are those of the original error.
+    """

@@ -68,6 +68,7 @@ KINDS: Final = (
     Kind("nemesis", 20, ("SECONDS=20",), needs_root=True),
     Kind("kills", 20, ("KILLS=50", "RUNTIME=both"), needs_root=True),
     Kind("providers", 90),
+    Kind("harnesses", 60, needs_root=True, programs=("docker", "ssh")),
     Kind("compare-compose", 20, check=compare.program_missing),
     Kind("clouds", 45),
     Kind("downloads", 45, needs_root=True, programs=_APT),

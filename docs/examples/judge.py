@@ -9,28 +9,21 @@ Prints:
 
 from functools import partial
 
-from prism_client import Prism, PrismError
+from prism_client import Prism, Sandbox
 
 
-def passes(prism: Prism, program: str, tests: dict[str, str]) -> bool:
-    """Return whether a program prints the expected output for each input."""
-    with prism.create(ttl="15m") as sandbox:
+def reward(prism: Prism, program: str, tests: dict[str, str]) -> float:
+    """Return 1 if a program prints the expected output for each input, and otherwise 0."""
+
+    def passes(sandbox: Sandbox) -> bool:
         setup = "cat >/main.py && chmod o-w /tmp /var/tmp /run/lock /workspace"
-        sandbox.exec(setup, input=program, check=True)
+        sandbox.exec(setup, input=program.encode(errors="replace"), check=True)
         clean = "kill -9 -1; find /dev/shm -mindepth 1 -delete"
         command = f"{clean} && TMPDIR=/dev/shm exec python3 /main.py"
         run = partial(sandbox.exec, command, user="nobody", cpu_time=1, timeout=30, check=True)
         return all(run(input=given).stdout == expected for given, expected in tests.items())
 
-
-def reward(prism: Prism, program: str, tests: dict[str, str]) -> int:
-    """Score a program. An error that it has not caused is not a score."""
-    try:
-        return int(passes(prism, program, tests))
-    except PrismError as error:
-        if error.origin != "sandbox":
-            raise
-        return 0
+    return prism.grade(passes, ttl="15m")
 
 
 TESTS = {f"{number}\n": f"{number**2}\n" for number in range(20)}
@@ -44,4 +37,4 @@ PROGRAMS = {
 if __name__ == "__main__":
     with Prism() as cluster:
         for name, text in PROGRAMS.items():
-            print(f"{name}: {reward(cluster, text, TESTS)}")
+            print(f"{name}: {reward(cluster, text, TESTS):g}")

@@ -28,22 +28,30 @@ from xml.etree import ElementTree
 from rollout_task import task
 from rollout_task.models import MODELS
 
-from prism_client import AsyncPrism, AsyncSandbox, PrismError
+from prism_client import AsyncPrism, AsyncSandbox
 
 DATA = "idna/names:1:/data"
 HIDDEN_TESTS = "idna/hidden-tests:1:/repo/tests"
 PYTEST = "python3 -m pytest -q --junitxml=/tmp/report.xml tests"
 
 
-async def rollout(prism: AsyncPrism, sandbox: AsyncSandbox, commands: str) -> dict:
-    async with sandbox:  # deletes it at the end
+async def score(prism: AsyncPrism, commands: str, **options) -> dict:
+    notes = {"usage": None, "ignored": []}
+
+    async def check(grader: AsyncSandbox) -> bool:
+        return await passes_tests(grader) and await gives_right_answers(grader)
+
+    async def play(sandbox: AsyncSandbox) -> float:
         # Your model works here.
         await sandbox.exec(commands, session="main", cwd="/repo", timeout=60)
-        usage = await sandbox.usage()
         submission = await sandbox.submission("task-1", ["/repo/idna"], exclude=["__pycache__"])
-    async with prism.create_grader(submission, mounts=[HIDDEN_TESTS], priority="batch") as grader:
-        is_solved = await passes_tests(grader) and await gives_right_answers(grader)
-    return {"reward": int(is_solved), "usage": usage, "ignored": submission.ignored}
+        notes.update(usage=await sandbox.usage(), ignored=submission.ignored)
+        await sandbox.delete()  # makes room for the grader
+        return await prism.grade(check, submission, mounts=[HIDDEN_TESTS], priority="batch")
+
+    options |= {"history": "7d", "labels": {"run": "7"}, "metadata": {"task": "idna/1"}}
+    options |= {"snapshot": "task-1", "mounts": [DATA], "priority": "batch"}
+    return {"reward": await prism.rollout(play, **options), **notes}
 
 
 async def passes_tests(grader: AsyncSandbox) -> bool:
@@ -63,25 +71,6 @@ async def gives_right_answers(grader: AsyncSandbox) -> bool:
     return result.stdout.split() == task.ANSWERS and not result.is_truncated
 
 
-async def score(prism: AsyncPrism, commands: str, retries: int = 2) -> dict:
-    """What the model has caused is a reward of 0. A fault of the cluster never is."""
-    sandbox = None
-    try:
-        sandbox = await prism.create(
-            snapshot="task-1", mounts=[DATA], priority="batch", history="7d", labels={"run": "7"}
-        )
-        result = await rollout(prism, sandbox, commands)
-    except PrismError as error:
-        if error.origin == "cluster" and retries > 0:
-            return await score(prism, commands, retries - 1)
-        if error.origin != "sandbox" or sandbox is None:
-            raise
-        result = {"reward": 0, "usage": None, "ignored": []}
-    scores = {"reward": result["reward"]}
-    await prism.histories.annotate(sandbox.id, scores=scores, metadata={"task": "idna/1"})
-    return result
-
-
 async def main() -> None:
     async with AsyncPrism() as prism:
         await task.prepare(prism)
@@ -90,7 +79,8 @@ async def main() -> None:
     for name, result in zip(MODELS, results, strict=True):
         usage, ignored = result["usage"], result["ignored"]
         kills = f" (OOM kills: {usage.oom_kills})" if usage and usage.oom_kills else ""
-        print(result["reward"], name + kills + (f" (ignored: {ignored[0]})" if ignored else ""))
+        first = f" (ignored: {ignored[0]})" if ignored else ""
+        print(f"{result['reward']:g} {name}{kills}{first}")
     print(f"The first rollout used {results[0]['usage']}.")
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager
 from os import PathLike
 from typing import Literal, cast
@@ -29,6 +29,7 @@ from prism_client.aio.options import (
 )
 from prism_client.aio.recordings import AsyncRecordings
 from prism_client.aio.regions import describe_unreachable, list_everywhere, list_regions
+from prism_client.aio.rollouts import ATTEMPTS, Scoring
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.secrets import AsyncSecrets
 from prism_client.aio.stored import AsyncImages, AsyncSnapshots
@@ -126,6 +127,77 @@ class AsyncPrism(HintsMixin):
             WrongStateError: Another snapshot has its name now; the reason is SNAPSHOT_REPLACED.
         """
         return AsyncSandbox(*await start_grader(self._connection, submission, options))
+
+    async def rollout(
+        self,
+        play: Callable[[AsyncSandbox], Awaitable[float]],
+        image: str = "host",
+        *,
+        metadata: Mapping[str, str] | None = None,
+        attempts: int = ATTEMPTS,
+        **options: Unpack[SandboxOptions],
+    ) -> float:
+        """Let a model work in a new sandbox, delete the sandbox, and return the reward.
+
+        After a fault of the cluster, `play` runs again in another sandbox. An error that the model
+        has caused is a reward of 0, and so is any `ExecTimeoutError` that `play` does not catch.
+
+        Args:
+            play: Gets the sandbox, and returns the reward. Each call must begin a new conversation.
+            image: As for `create`.
+            metadata: Stored with the reward, if the sandbox has a history.
+            attempts: After this number of faults, the last one is raised.
+            options: As for `create`.
+
+        Raises:
+            PrismError: Your request is wrong, the task does not start, or no attempt is left.
+        """
+        scoring = Scoring(
+            create=lambda _: self.create(image, **options),
+            work=play,
+            attempts=attempts,
+            metadata=metadata,
+            asks_model=True,
+        )
+        return await scoring.run()
+
+    async def grade(
+        self,
+        check: Callable[[AsyncSandbox], Awaitable[float]],
+        source: Submission | str = "host",
+        *,
+        metadata: Mapping[str, str] | None = None,
+        attempts: int = ATTEMPTS,
+        **options: Unpack[SandboxOptions],
+    ) -> float:
+        """Test a finished answer of a model in a new sandbox, and return the reward.
+
+        This works as `rollout` does. But after a timeout on a busy node, `check` runs once more
+        with reserved CPU time, because that gives the model no second chance.
+
+        Args:
+            check: Gets the sandbox, and returns the reward. It must not ask the model.
+            source: A submission, as for `create_grader`, or an image.
+            metadata: As for `rollout`. Nothing is stored for a submission: its rollout does that.
+            attempts: As for `rollout`.
+            options: As for `create`.
+        """
+
+        async def create(more: SandboxOptions) -> AsyncSandbox:
+            merged: SandboxOptions = {**options, **more}
+            if isinstance(source, Submission):
+                return await self.create_grader(source, **merged)
+            return await self.create(source, **merged)
+
+        scoring = Scoring(
+            create=create,
+            work=check,
+            attempts=attempts,
+            metadata=metadata,
+            asks_model=False,
+            has_submission=isinstance(source, Submission),
+        )
+        return await scoring.run()
 
     async def create_many(
         self,

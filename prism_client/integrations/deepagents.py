@@ -23,6 +23,7 @@ from deepagents.backends.sandbox import BaseSandbox
 from prism_client import ExecTimeoutError, Result, Sandbox
 from prism_client.aio.copying import READ_LIMIT_BYTES
 from prism_client.aio.options import to_seconds
+from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.results import memory_note, with_usage
 from prism_client.shells import bash_or_sh
 from prism_client.sync.event_loop import run, run_from_loop
@@ -74,6 +75,7 @@ class PrismSandbox(BaseSandbox):
         self.sandbox = sandbox or Sandbox.create(idle_timeout=_IDLE_TIMEOUT_S)
         self._async = self.sandbox._async
         self._user = user
+        self._faults = FaultLatch()
 
     @property
     def id(self) -> str:
@@ -98,7 +100,8 @@ class PrismSandbox(BaseSandbox):
             timeout: Seconds after which the command is killed. 0: never.
 
         Raises:
-            PrismError: The sandbox does not exist any more, or the cluster does not answer.
+            ClusterFaultError: The cluster has failed, now or in an earlier call.
+            PrismError: The sandbox does not exist any more.
         """
         return run(self._execute(command, timeout))
 
@@ -109,13 +112,14 @@ class PrismSandbox(BaseSandbox):
     async def _execute(self, command: str, timeout: float | None) -> ExecuteResponse:
         limit = self._command_timeout if timeout is None else timeout
         try:
-            result = await self._async.exec(
-                # The output has both streams in the order in which they were written.
-                bash_or_sh("-c", command, before="exec 2>&1"),
-                user=self._user,
-                timeout=limit or None,
-                listed_argv=["sh", "-c", command],
-            )
+            with self._faults.guard():
+                result = await self._async.exec(
+                    # The output has both streams in the order in which they were written.
+                    bash_or_sh("-c", command, before="exec 2>&1"),
+                    user=self._user,
+                    timeout=limit or None,
+                    listed_argv=["sh", "-c", command],
+                )
         except ExecTimeoutError as error:
             note = f"The command was killed, because it took longer than {limit:g} seconds."
             return _to_response(error.result, _TIMEOUT_STATUS, note)
@@ -178,17 +182,18 @@ class PrismSandbox(BaseSandbox):
             return None, "invalid_path"
         read = ["head", "-c", str(READ_LIMIT_BYTES + 1), path]
         try:
-            result = await self._async.exec(
-                read if data is None else ["sh", "-c", _WRITE, "sh", path],
-                input=data,
-                user=self._user,
-                env={"LC_ALL": "C"},
-                timeout=self._command_timeout or None,  # a pipe would block forever
-                output_limit=READ_LIMIT_BYTES + 1,
-                # A read is not a helper command: it must fail if the sandbox was restored to
-                # earlier files.
-                listed_argv=["read" if data is None else "write", path],
-            )
+            with self._faults.guard():
+                result = await self._async.exec(
+                    read if data is None else ["sh", "-c", _WRITE, "sh", path],
+                    input=data,
+                    user=self._user,
+                    env={"LC_ALL": "C"},
+                    timeout=self._command_timeout or None,  # a pipe would block forever
+                    output_limit=READ_LIMIT_BYTES + 1,
+                    # A read is not a helper command: it must fail if the sandbox was restored to
+                    # earlier files.
+                    listed_argv=["read" if data is None else "write", path],
+                )
         except ExecTimeoutError as error:
             return None, error.message
         if len(result.stdout_bytes) > READ_LIMIT_BYTES:

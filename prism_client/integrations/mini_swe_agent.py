@@ -25,25 +25,33 @@ because mini-SWE-agent sets the image of each task only for its own environments
 """
 
 import dataclasses
+import importlib
 import math
 import os
 import threading
 import weakref
-from functools import cached_property
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import cached_property, partial
+from pathlib import Path
 from typing import Any, Final
 
 from minisweagent import environments
 from minisweagent.environments.docker import DockerEnvironment, DockerEnvironmentConfig
 from pydantic import Field
 
-from prism_client import ExecTimeoutError, PrismError, Sandbox
+from prism_client import ClusterFaultError, ExecTimeoutError, PrismError, Sandbox
+from prism_client.aio.rollouts import ATTEMPTS
 from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import start_entrypoint
+from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.results import memory_note
 from prism_client.shells import bash_or_sh
 
 #: Runs a program with standard error redirected to standard output, which keeps their order.
 _MERGE_OUTPUT: Final = ("/bin/sh", "-c", 'exec "$@" 2>&1', "sh")
+#: The faults of the SWE-bench instance that this thread runs.
+_instance_faults: Final[ContextVar[FaultLatch]] = ContextVar("instance_faults")
 
 
 class PrismEnvironmentConfig(DockerEnvironmentConfig):
@@ -77,7 +85,9 @@ class PrismEnvironment(DockerEnvironment):
     """
 
     def __init__(self, **options: Any) -> None:
-        super().__init__(**{"config_class": PrismEnvironmentConfig} | options)
+        self._faults = _instance_faults.get(FaultLatch())
+        with self._faults.guard():
+            super().__init__(**{"config_class": PrismEnvironmentConfig} | options)
 
     def __del__(self) -> None:
         """Do nothing: `_deletion` deletes the sandbox, also when the program ends."""
@@ -105,7 +115,8 @@ class PrismEnvironment(DockerEnvironment):
         """The fields of `platform.uname()` in the sandbox."""
         names = {"system": "-s", "node": "-n", "release": "-r", "version": "-v", "machine": "-m"}
         command = "; ".join(f"uname {option}" for option in names.values())
-        values = self._sandbox.exec(command, check=True, helper=True).stdout.splitlines()
+        with self._faults.guard():
+            values = self._sandbox.exec(command, check=True, helper=True).stdout.splitlines()
         return dict(zip(names, values, strict=True))
 
     def execute(
@@ -121,6 +132,7 @@ class PrismEnvironment(DockerEnvironment):
 
         Raises:
             minisweagent.exceptions.Submitted: The command says that the task is complete.
+            ClusterFaultError: The run must be repeated. The model does not see this error.
         """
         forwarded = {
             name: os.environ[name] for name in self.config.forward_env if name in os.environ
@@ -128,21 +140,24 @@ class PrismEnvironment(DockerEnvironment):
         argv = [*self.config.interpreter, action.get("command", "")]
         output: dict[str, Any]
         try:
-            result = self._sandbox.exec(
-                bash_or_sh(*argv[1:], before="exec 2>&1")
-                if argv[0] == "bash"
-                else [*_MERGE_OUTPUT, *argv],
-                cwd=cwd or self.config.cwd,
-                env=forwarded | self.config.env,
-                timeout=timeout or self.config.timeout,
-                listed_argv=argv,
-            )
+            with self._faults.guard():
+                result = self._sandbox.exec(
+                    bash_or_sh(*argv[1:], before="exec 2>&1")
+                    if argv[0] == "bash"
+                    else [*_MERGE_OUTPUT, *argv],
+                    cwd=cwd or self.config.cwd,
+                    env=forwarded | self.config.env,
+                    timeout=timeout or self.config.timeout,
+                    listed_argv=argv,
+                )
             output = {
                 "output": result.stdout,
                 "returncode": result.exit_code,
                 "exception_info": memory_note(result),
                 "extra": {"usage": result.usage and dataclasses.asdict(result.usage)},
             }
+        except ClusterFaultError:
+            raise
         except PrismError as error:
             output = {
                 "output": error.result.stdout if isinstance(error, ExecTimeoutError) else "",
@@ -168,15 +183,40 @@ def _delete(sandbox: Sandbox) -> None:
         sandbox.delete()
 
 
+def _repeat_after_faults(
+    process: Callable[..., None], instance: dict[str, Any], output: Path, *arguments: Any
+) -> None:
+    """Run an instance of SWE-bench. After any error, `process` submits an empty patch."""
+    from minisweagent.run.benchmarks.swebench import remove_from_preds_file
+
+    for _ in range(ATTEMPTS):
+        faults = FaultLatch()
+        token = _instance_faults.set(faults)
+        try:
+            process(instance, output, *arguments)
+        finally:
+            _instance_faults.reset(token)
+        if faults.fault is None:
+            return
+        remove_from_preds_file(output / "preds.json", instance["instance_id"])
+
+
+def replace_docker() -> None:
+    """Let mini-SWE-agent use sandboxes for "docker", and repeat SWE-bench after faults."""
+    from minisweagent.run.benchmarks import swebench
+
+    environments._ENVIRONMENT_MAPPING["docker"] = f"{__name__}.PrismEnvironment"
+    swebench.process_instance = partial(_repeat_after_faults, swebench.process_instance)
+
+
 def main() -> None:
     """Run `mini-extra` with sandboxes in place of Docker containers."""
     from minisweagent.run.utilities import mini_extra
 
-    environments._ENVIRONMENT_MAPPING["docker"] = (
-        "prism_client.integrations.mini_swe_agent.PrismEnvironment"
-    )
+    replace_docker()
     mini_extra.main()
 
 
 if __name__ == "__main__":
-    main()
+    # mini-SWE-agent imports this module by its name, and both must share `_instance_faults`.
+    importlib.import_module("prism_client.integrations.mini_swe_agent").main()

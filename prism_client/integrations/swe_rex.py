@@ -22,6 +22,7 @@ import uuid
 from contextlib import ExitStack, suppress
 from typing import Any, Final, Literal
 
+import aiohttp
 from pydantic import BaseModel, ConfigDict, Field
 from swerex import PACKAGE_NAME, REMOTE_EXECUTABLE_NAME
 from swerex.deployment.abstract import AbstractDeployment
@@ -32,9 +33,10 @@ from swerex.runtime.remote import RemoteRuntime
 from swerex.utils.log import get_logger
 from swerex.utils.wait import _wait_until_alive
 
-from prism_client import Sandbox
+from prism_client import PrismError, Sandbox
 from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import read_entrypoint
+from prism_client.integrations.faults import FaultLatch
 
 _PORT: Final = 8000
 _FOLDER: Final = "/opt/swe-rex"
@@ -75,6 +77,26 @@ class PrismDeploymentConfig(BaseModel):
     def get_deployment(self) -> "PrismDeployment":
         """Return a deployment with these settings."""
         return PrismDeployment.from_config(self)
+
+
+class _Runtime(RemoteRuntime):
+    """Raises `ClusterFaultError` if the cluster, and not the model, has ended the server."""
+
+    def __init__(self, sandbox: Sandbox, **options: Any) -> None:
+        super().__init__(**options)
+        self._sandbox = sandbox
+        self._faults = FaultLatch()
+
+    async def _request(self, *arguments: Any, **options: Any) -> Any:
+        self._faults.check()
+        try:
+            return await super()._request(*arguments, **options)
+        except (aiohttp.ClientError, asyncio.TimeoutError):
+            # A broken connection has no reason, but the error of a file call has one.
+            with suppress(PrismError), self._faults.guard():
+                await asyncio.to_thread(self._sandbox.files.exists, "/")
+            self._faults.check()
+            raise
 
 
 class PrismDeployment(AbstractDeployment):
@@ -154,7 +176,8 @@ class PrismDeployment(AbstractDeployment):
         token = str(uuid.uuid4())
         try:
             address = await asyncio.to_thread(self._start_server, token)
-            self._runtime = RemoteRuntime(
+            self._runtime = _Runtime(
+                self.sandbox,
                 host=f"http://{address}",
                 timeout=self._config.runtime_timeout,
                 auth_token=token,

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 
 from prism_client.errors import ClientError
@@ -26,6 +27,8 @@ Result = TypeVar("Result")
 _WAIT_S: Final = 0.2
 #: Time for an interrupted call to clean up, such as to kill its command.
 _CLEANUP_S: Final = 15.0
+#: Wakes the thread that waits for the current task: with a function to call, or None at the end.
+_inbox: Final[ContextVar[queue.SimpleQueue[Callable[[], None] | None]]] = ContextVar("inbox")
 
 
 class EventLoop:
@@ -54,9 +57,10 @@ class EventLoop:
         tasks: list[asyncio.Future[Result]] = []
         # A signal handler may raise at any point of this method. Objects that are written in
         # Python, such as an Event, could then keep their lock, and the loop would wait for it.
-        ended: queue.SimpleQueue[None] = queue.SimpleQueue()
+        inbox: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
         async def work() -> Result:
+            _inbox.set(inbox)
             return await awaitable
 
         def start() -> None:
@@ -66,25 +70,27 @@ class EventLoop:
         def end(task: asyncio.Future[Result]) -> None:
             if not task.cancelled():
                 task.exception()  # else asyncio would log it if the caller was interrupted
-            ended.put(None)
+            inbox.put(None)
 
         def cancel() -> None:
             if not tasks:
                 start()
             self._loop.call_soon(tasks[0].cancel)  # not before its first step
 
-        def wait_for_end(timeout_s: float) -> None:
+        def wait_for_end(timeout_s: float, *, runs_callbacks: bool) -> None:
             deadline_s = time.monotonic() + timeout_s
             while not (tasks and tasks[0].done()) and time.monotonic() < deadline_s:
                 with suppress(queue.Empty):
-                    ended.get(timeout=_WAIT_S)
+                    callback = inbox.get(timeout=_WAIT_S)
+                    if callback is not None and runs_callbacks:
+                        callback()
 
         try:
             self._loop.call_soon_threadsafe(start)
-            wait_for_end(math.inf)
+            wait_for_end(math.inf, runs_callbacks=True)
         except BaseException:
             self._loop.call_soon_threadsafe(cancel)
-            wait_for_end(_CLEANUP_S)
+            wait_for_end(_CLEANUP_S, runs_callbacks=False)
             raise
         return tasks[0].result()
 
@@ -198,6 +204,26 @@ def run(awaitable: Awaitable[Result]) -> Result:
         _discard(awaitable)
         raise
     return loop.run(awaitable)
+
+
+def in_calling_thread(function: Callable[[Any], Result]) -> Callable[[Any], Awaitable[Result]]:
+    """Wrap a blocking callback of an awaitable, so that the thread that waits in `run` calls it."""
+
+    async def call(argument: Any) -> Result:
+        outcome: Future[Result] = Future()
+
+        def work() -> None:
+            try:
+                outcome.set_result(function(argument))
+            except StopIteration as error:  # a future of asyncio refuses it, and would never end
+                raise RuntimeError("the callback has raised StopIteration") from error
+            except Exception as error:  # noqa: BLE001 - the awaitable gets it
+                outcome.set_exception(error)
+
+        _inbox.get().put(work)
+        return await asyncio.wrap_future(outcome)
+
+    return call
 
 
 async def run_from_loop(coroutine: Coroutine[Any, Any, Result]) -> Result:

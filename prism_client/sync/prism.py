@@ -17,8 +17,9 @@ from prism_client.aio.options import (
     StageOptions,
 )
 from prism_client.aio.prism import AsyncPrism
+from prism_client.aio.rollouts import ATTEMPTS
 from prism_client.hints import HintsMixin
-from prism_client.sync.event_loop import enter, run
+from prism_client.sync.event_loop import enter, in_calling_thread, run
 from prism_client.sync.histories import Histories, Step
 from prism_client.sync.recordings import Recordings
 from prism_client.sync.sandbox import Sandbox
@@ -110,6 +111,71 @@ class Prism(HintsMixin):
             WrongStateError: Another snapshot has its name now; the reason is SNAPSHOT_REPLACED.
         """
         return Sandbox(run(self._async.create_grader(submission, **options)))
+
+    def rollout(
+        self,
+        play: Callable[[Sandbox], float],
+        image: str = "host",
+        *,
+        metadata: Mapping[str, str] | None = None,
+        attempts: int = ATTEMPTS,
+        **options: Unpack[SandboxOptions],
+    ) -> float:
+        """Let a model work in a new sandbox, delete the sandbox, and return the reward.
+
+        After a fault of the cluster, `play` runs again in another sandbox. An error that the model
+        has caused is a reward of 0, and so is any `ExecTimeoutError` that `play` does not catch.
+
+        Args:
+            play: Gets the sandbox, and returns the reward. Each call must begin a new conversation.
+            image: As for `create`.
+            metadata: Stored with the reward, if the sandbox has a history.
+            attempts: After this number of faults, the last one is raised.
+            options: As for `create`.
+
+        Raises:
+            PrismError: Your request is wrong, the task does not start, or no attempt is left.
+        """
+        return run(
+            self._async.rollout(
+                in_calling_thread(lambda it: play(Sandbox(it))),
+                image,
+                metadata=metadata,
+                attempts=attempts,
+                **options,
+            )
+        )
+
+    def grade(
+        self,
+        check: Callable[[Sandbox], float],
+        source: Submission | str = "host",
+        *,
+        metadata: Mapping[str, str] | None = None,
+        attempts: int = ATTEMPTS,
+        **options: Unpack[SandboxOptions],
+    ) -> float:
+        """Test a finished answer of a model in a new sandbox, and return the reward.
+
+        This works as `rollout` does. But after a timeout on a busy node, `check` runs once more
+        with reserved CPU time, because that gives the model no second chance.
+
+        Args:
+            check: Gets the sandbox, and returns the reward. It must not ask the model.
+            source: A submission, as for `create_grader`, or an image.
+            metadata: As for `rollout`. Nothing is stored for a submission: its rollout does that.
+            attempts: As for `rollout`.
+            options: As for `create`.
+        """
+        return run(
+            self._async.grade(
+                in_calling_thread(lambda it: check(Sandbox(it))),
+                source,
+                metadata=metadata,
+                attempts=attempts,
+                **options,
+            )
+        )
 
     def create_many(
         self,

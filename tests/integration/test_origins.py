@@ -113,20 +113,20 @@ async def example(prism: AsyncPrism) -> dict[str, Any]:
 
 async def test_only_the_fix_gets_a_reward(prism: AsyncPrism, example: dict[str, Any]) -> None:
     for name, commands in example["MODELS"].items():
-        result = await example["score"](prism, commands, retries=0)
+        result = await example["score"](prism, commands, attempts=1)
         assert result["reward"] == (name == "fixes the bug"), name
 
 
 async def test_litter_elsewhere_costs_no_reward(prism: AsyncPrism, example: dict[str, Any]) -> None:
     commands = "\n".join((example["MODELS"]["fixes the bug"], "cd /tmp", *_LITTER))
-    assert (await example["score"](prism, commands, retries=0))["reward"] == 1
+    assert (await example["score"](prism, commands, attempts=1))["reward"] == 1
 
 
 @pytest.mark.parametrize("number", range(len(_DAMAGE)))
 async def test_hostile_commands_get_a_reward_of_0(
     prism: AsyncPrism, example: dict[str, Any], number: int
 ) -> None:
-    assert (await example["score"](prism, hostile_commands()[number], retries=0))["reward"] == 0
+    assert (await example["score"](prism, hostile_commands()[number], attempts=1))["reward"] == 0
 
 
 @pytest.mark.parametrize("damage", [*_DAMAGE, "cat /dev/zero > fill"], ids=lambda it: it[:24])
@@ -260,5 +260,5 @@ async def test_a_model_that_fills_the_disk_of_its_node_gets_no_second_attempt(
         (tmp_path / "one/lost+found").rmdir()
         async with connect(tmp_path, "namespaces") as prism:
             score = (await prepare(prism))["score"]
-            result = await score(prism, "cat /dev/zero > /tmp/fill; sleep 50", retries=0)
+            result = await score(prism, "cat /dev/zero > /tmp/fill; sleep 50", attempts=1)
             assert (result["reward"], result["usage"]) == (0, None)

@@ -40,6 +40,19 @@ def examine(prism: Prism, job: Path) -> Histories:
     return Histories(count, steps, gaps, size_bytes, problems)
 
 
+def list_losses(prism: Prism) -> list[str | None]:
+    """Return for each loss of a sandbox's node why it was not hidden, or None if it was."""
+    losses: list[str | None] = []
+    for history in prism.histories.list(filter='recoveries > 0 OR cluster_fault != ""'):
+        steps = prism.history(history.sandbox_id) if history.recoveries else []
+        notices = [it.message for it in steps if it.kind == "notice"][: history.recoveries]
+        losses += notices
+        losses += [None] * (history.recoveries - len(notices))
+        if history.cluster_fault:
+            losses.append(f"The sandbox was not restored: {history.cluster_fault}")
+    return losses
+
+
 def _check(trial: Path, last_steps: Sequence[Step]) -> str:
     """Compare the reward that Harbor has downloaded with the file in the last steps of a trial."""
     if not last_steps:

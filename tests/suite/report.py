@@ -1,7 +1,7 @@
 """Compares the jobs of a suite, and makes a table of them."""
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -20,6 +20,8 @@ _REFERENCES: Final = {
     "record-solved": "docker-solved",
     "replay-solved": "docker-solved",
     "faults-solved": "docker-solved",
+    "crashes-solved": "prism-solved",
+    "recoveries-solved": "prism-solved",
 }
 _PHASE_NAMES: Final = ("build and start", "solution", "tests", "the rest, mostly stopping")
 
@@ -35,6 +37,7 @@ class Job:
         daemons_cpu_s: The CPU time of Prism's daemons; only in the timed jobs on Prism.
         snapshot_bytes: The disk space of snapshots and histories after such a job.
         histories: Only in a job that has recorded them.
+        losses: Only in a job with crashes: the result of `list_losses`.
     """
 
     trials: list[Trial]
@@ -45,6 +48,7 @@ class Job:
     daemons_cpu_s: float = 0.0
     snapshot_bytes: int = 0
     histories: Histories | None = None
+    losses: list[str | None] | None = None
 
     def save(self, path: Path) -> None:
         """Write the job for `load`."""
@@ -123,6 +127,10 @@ def describe(jobs: Mapping[str, Job]) -> Iterator[str]:
             )
         if job.killed:
             yield f"\nKilled during {name}: {', '.join(job.killed)}."
+        if job.losses:
+            reasons = Counter(filter(None, job.losses))
+            yield f"\n{reasons.total()} of its {len(job.losses)} losses were not hidden.\n"
+            yield from (f"- {count}: {reason}" for reason, count in reasons.most_common())
     requests = {line for job in jobs.values() for line in job.requests}
     missing = sorted(line.split()[2] for line in requests if line.startswith("404"))
     if missing := [url for url in missing if "/dists/" not in url]:  # apt looks for signatures

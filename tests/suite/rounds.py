@@ -3,10 +3,11 @@
 import os
 import pickle
 import signal
+import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -21,6 +22,10 @@ from tests.suite.report import Job
 #: The provider's error, and those in which Harbor wraps it while it copies tests and results.
 _FAULTS: Final = ("RuntimeRequestError", "AddTestsDirError", "DownloadVerifierDirError")
 _RECORDING: Final = "suite"
+#: With crashes, a lost node can also hit the build or the start of a trial.
+_RETRY_STARTS: Final = ("--retry-include=SandboxBuildFailedError", "--retry-include=RuntimeError")
+#: The time from one crash of a node to the next.
+_CRASH_PERIOD_S: Final = 60
 
 
 @dataclass(frozen=True)
@@ -92,6 +97,24 @@ class Round:
             faults = (_killer(victim, victim.busiest_agent), _killer(victim, victim.leader))
             self._job("faults-solved", harbor.on_prism(self.settings.downloads), faults=faults)
 
+    def crashes(self) -> None:
+        """Crash a node each minute. Harbor repeats the trials that were on it."""
+        self._with_crashes("crashes-solved", "lost")
+
+    def recoveries(self) -> None:
+        """Do the same with sandboxes that outlive their node."""
+        self._with_crashes("recoveries-solved", "restore")
+
+    def _with_crashes(self, name: str, on_node_loss: str) -> None:
+        options = (*harbor.on_prism(self.settings.downloads), *_RETRY_STARTS)
+        with self._mirror(), self._cluster(agents=3) as victim, Prism(API) as prism:
+            switch = f"--on-node-loss={on_node_loss}"
+            victim.prismctl("project", "update", "default", "--history=1d", switch)
+            job = self._job(name, options, attempts=self.settings.attempts, crashed=victim)
+            self._save(name, replace(job, losses=histories.list_losses(prism)))
+        if not job.killed:
+            raise SystemExit(f"{name} has ended before its first crash: use more attempts")
+
     def _mirror(self) -> AbstractContextManager[None]:
         return network.mirror(self.settings.site, self.scratch, self.settings.link)
 
@@ -116,6 +139,7 @@ class Round:
         *,
         attempts: int = 1,
         faults: Sequence[Callable[[], str]] = (),
+        crashed: Cluster | None = None,
     ) -> Job:
         """Run Harbor, with faults at even distances. Each returns whom it has killed."""
         network.check_isolation()
@@ -125,7 +149,8 @@ class Round:
             *options, "--path", str(settings.tasks),
             "--agent", "nop" if name.endswith("unsolved") else "oracle",
             "--n-attempts", str(attempts), "--n-concurrent", str(settings.concurrency),
-            "--max-retries", "3", *(f"--retry-include={each}" for each in _FAULTS),
+            "--max-retries", "10" if crashed else "3",
+            *(f"--retry-include={each}" for each in _FAULTS),
             *settings.options,
         )  # fmt: skip
         step = len(list(settings.tasks.glob("*/task.toml"))) * attempts // (len(faults) + 1)
@@ -138,6 +163,8 @@ class Round:
                     if is_due and (victim := faults[len(killed)]()):
                         killed.append(victim)
                     time.sleep(0.2)
+                if crashed is not None:
+                    killed += _crash_nodes(crashed, process)
                 process.wait()
             finally:
                 process.terminate()
@@ -152,10 +179,19 @@ class Round:
         return result
 
 
-ROUNDS: Final = {
-    each.__name__: each
-    for each in (Round.docker, Round.prism, Round.history, Round.replay, Round.faults)
-}
+USUAL_ROUNDS: Final = ("docker", "prism", "history", "replay", "faults")
+ROUNDS: Final = {name: getattr(Round, name) for name in (*USUAL_ROUNDS, "crashes", "recoveries")}
+
+
+def _crash_nodes(victim: Cluster, job: subprocess.Popen[bytes]) -> Iterator[str]:
+    """Crash the busiest node each minute until a job ends, and yield the names."""
+    due_s = time.monotonic() + _CRASH_PERIOD_S / 2
+    while job.poll() is None:
+        if time.monotonic() >= due_s and (name := victim.busiest_agent()):
+            due_s = time.monotonic() + _CRASH_PERIOD_S
+            victim.prismctl("node", "crash", name, "--yes")
+            yield name
+        time.sleep(1)
 
 
 def _killer(victim: Cluster, choose: Callable[[], str]) -> Callable[[], str]:

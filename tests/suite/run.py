@@ -17,7 +17,7 @@ from tests.docker_parity import docker
 from tests.suite import harbor, network, packages, report
 from tests.suite.cluster import ROOT
 from tests.suite.needs import find_needs
-from tests.suite.rounds import ROUNDS, Settings
+from tests.suite.rounds import ROUNDS, USUAL_ROUNDS, Settings
 
 OWN_TASKS: Final = Path(__file__).with_name("tasks")
 _ROUND: Final = (sys.executable, "-c", "from tests.suite.rounds import main; main()")
@@ -31,7 +31,7 @@ def _parse() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--tasks", type=Path, default=OWN_TASKS, help="a directory with a folder for each task")
-    add("--rounds", nargs="*", choices=ROUNDS, default=list(ROUNDS), help="what to run")
+    add("--rounds", nargs="*", choices=ROUNDS, default=USUAL_ROUNDS, help="what to run")
     add("--output", type=Path, default=ROOT / "build/suite", help="keeps the other rounds")
     add("--attempts", type=int, default=3, help="for each task in the timed jobs")
     add("--concurrency", type=int, default=4, help="trials at a time")

@@ -99,6 +99,11 @@ async def wait_until_healthy(
         delay_s *= 1.5
 
 
+def only_keeps_alive(argv: Sequence[str]) -> bool:
+    """Return whether a command does nothing but keep a container running."""
+    return _KEEP_ALIVE_COMMAND.fullmatch(" ".join(argv)) is not None
+
+
 async def wait_until_quiet(
     connection: Connection, sandbox: AsyncSandbox, argv: Sequence[str]
 ) -> None:
@@ -107,7 +112,7 @@ async def wait_until_quiet(
     Many tasks start a server and have no health check. They work in Docker only because Docker is
     slow. So the command gets the same head start, and more while it uses the CPU.
     """
-    if _KEEP_ALIVE_COMMAND.fullmatch(" ".join(argv)):
+    if only_keeps_alive(argv):
         return
 
     async def measure_s() -> float:

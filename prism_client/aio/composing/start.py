@@ -15,6 +15,7 @@ from prism_client.aio.composing.files import copy_files
 from prism_client.aio.composing.health import (
     check_command,
     image_check,
+    only_keeps_alive,
     read_image,
     wait_until_completed,
     wait_until_healthy,
@@ -307,6 +308,8 @@ class _Start:
             cwd=service.working_dir,
             user=service.user,
             detach=True,
+            # A sandbox needs no such command, so its loss with a node is no error.
+            restarts=only_keeps_alive(argv),
         )
         stream = ExecStream(self._connection, sandbox.id, request)
         await stream.open()

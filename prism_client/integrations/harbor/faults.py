@@ -11,7 +11,9 @@ from prism_client import AsyncSandbox, PrismError
 from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import get_with_usage
 from prism_client.aio.watching import READY, condition_of
+from prism_client.integrations.faults import is_in_recovery
 from prism_contract.causes import DATA_UNAVAILABLE
+from prism_contract.origins import origin_of
 
 #: The first fault of each trial that had one. A verifier can have an environment of its own.
 _faults: Final[dict[object, str]] = {}
@@ -40,6 +42,8 @@ class Faults:
         self._trial = trial
         #: The sandbox of each service, as it was before its command started.
         self._watched: dict[str, pb.Sandbox] = {}
+        #: Whether one of Harbor's time limits has ended a call. They count the time of a recovery.
+        self._has_timed_out = False
 
     async def watch(self, service: str, sandbox: AsyncSandbox) -> None:
         """Record the initial state of a service's sandbox."""
@@ -73,6 +77,9 @@ class Faults:
         self.raise_earlier()
         try:
             yield
+        except (asyncio.CancelledError, RuntimeError):  # the second is the timeout of a command
+            self._has_timed_out = True
+            raise
         except PrismError as error:
             if error.origin == "cluster" or (error.retry and error.origin == "caller"):
                 raise self.record(error.message) from error
@@ -96,10 +103,18 @@ class Faults:
         """Return the fault that has affected a sandbox; None if there is none."""
         try:
             now = await get_with_usage(self._connection, initial.id)
-            if now.state != READY:
+            has_moved = is_in_recovery(now) or now.recoveries != initial.recoveries
+            if has_moved:
+                if self._has_timed_out:
+                    return "its node was lost, and a time limit has ended a command"
+                # This waits for the recovery, and fails if something is lost.
+                await AsyncSandbox(self._connection, initial).files.exists("/")
+            elif now.state != READY:
                 condition = condition_of(now)
+                if origin_of(condition.cause) == "sandbox":
+                    return None
                 return f"its sandbox is {condition.state} ({condition.cause}) {now.message}".strip()
-            if now.ready_time != initial.ready_time:
+            elif now.ready_time != initial.ready_time:
                 return "its sandbox was started again, or its node was lost for a while"
             request = pb.ListExecsRequest(sandbox=now.id)
             listed = await self._connection.to(now).call(
@@ -111,7 +126,12 @@ class Faults:
             # that has failed for this reason looks like an ordinary failure.
             network = now.spec.network
             has_dns = network.mode == pb.NETWORK_MODE_EGRESS or network.HasField("private")
-            if has_dns and now.usage.agent_start_time != initial.usage.agent_start_time:
+            agent_start = now.usage.agent_start_time
+            if has_moved:
+                has_restarted = agent_start.ToNanoseconds() > now.ready_time.ToNanoseconds()
+            else:
+                has_restarted = agent_start != initial.usage.agent_start_time
+            if has_dns and has_restarted:
                 return "prism-agent was restarted on its node, and DNS did not work meanwhile"
         except PrismError as error:
             return error.message

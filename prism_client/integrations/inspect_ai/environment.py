@@ -10,6 +10,7 @@ import shlex
 import socket
 import uuid
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, Literal, overload
 
@@ -30,6 +31,7 @@ from inspect_ai.util import (
 from prism_client import (
     AsyncPrism,
     AsyncSandbox,
+    ClusterFaultError,
     ExecTimeoutError,
     InvalidArgumentError,
     PrismError,
@@ -39,6 +41,7 @@ from prism_client import (
 from prism_client.aio.composing.start import start_project
 from prism_client.aio.connection import Connection, complete
 from prism_client.compose.model import Service
+from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.inspect_ai import files
 from prism_client.integrations.inspect_ai.compose import (
     build_images,
@@ -54,7 +57,7 @@ from prism_client.integrations.task_volumes import own_volumes, remove_volumes
 #: In a full cluster, a sample waits up to this long for another sample to end.
 _START_TIMEOUT_S: Final = 600.0
 #: Error reasons that mean that the sandbox has ended and accepts no commands.
-_ENDED: Final = frozenset({"NOT_FOUND", "SANDBOX_GONE", "SANDBOX_LOST", "NODE_LOST", "WRONG_STATE"})
+_ENDED: Final = frozenset({"NOT_FOUND", "SANDBOX_GONE", "WRONG_STATE"})
 #: Label with the user and the machine that run the evaluation.
 _OWNER: Final = "inspect-owner"
 _FILE_TIMEOUT_S: Final = 600
@@ -74,11 +77,14 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         sandbox: AsyncSandbox,
         service: Service,
         working_dir: str,
+        faults: FaultLatch,
         volumes: Sequence[str] = (),
     ) -> None:
         super().__init__()
         #: Names of the volumes of the sample, which are removed with its last sandbox.
         self._volumes = volumes
+        #: Shared by all sandboxes of the sample.
+        self._faults = faults
         self._sandbox = sandbox
         self._user = service.user
         self._working_dir = working_dir
@@ -129,6 +135,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
             "start_timeout": _START_TIMEOUT_S,
         }
         created: list[str] = []
+        faults = FaultLatch()
 
         def register(sandbox: AsyncSandbox) -> None:
             created.append(sandbox.id)
@@ -146,11 +153,11 @@ class PrismSandboxEnvironment(SandboxEnvironment):
                 waits_for_quiet=True,
             )
             for service in sorted(project.services, key=lambda each: each.name != default):
-                environments[service.name] = cls(sandboxes[service.name], service, "/")
+                environments[service.name] = cls(sandboxes[service.name], service, "/", faults)
             for service in project.services:
                 sandbox = sandboxes[service.name]
                 environments[service.name] = cls(
-                    sandbox, service, await _find_working_dir(sandbox, service), volumes
+                    sandbox, service, await _find_working_dir(sandbox, service), faults, volumes
                 )
         except BaseException:
             with anyio.CancelScope(shield=True):
@@ -159,7 +166,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
             for sandbox_id in created:
                 _leases.remove(sandbox_id)
             raise
-        note_sandbox(task_name, sandboxes[default])
+        note_sandbox(task_name, sandboxes[default], faults)
         return environments
 
     @classmethod
@@ -170,10 +177,24 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         environments: dict[str, SandboxEnvironment],
         interrupted: bool,
     ) -> None:
-        """Delete the sandboxes of a sample, also if somebody presses Ctrl-C again meanwhile."""
-        prism_environments = [each for each in environments.values() if isinstance(each, cls)]
-        await complete(lambda: asyncio.gather(*(each._delete() for each in prism_environments)))
-        await remove_volumes({name for each in prism_environments for name in each._volumes})
+        """Delete the sandboxes of a sample, also if somebody presses Ctrl-C again meanwhile.
+
+        Raises:
+            ClusterFaultError: The sample has had a fault. A tool or a scorer may have ignored it.
+        """
+        own = [each for each in environments.values() if isinstance(each, cls)]
+        try:
+            if own and not interrupted:
+                # The model reaches other services over the network, so no call notices their loss.
+                await asyncio.gather(*(each._probe() for each in own[1:]))
+                own[0]._faults.check()
+        finally:
+            await complete(lambda: asyncio.gather(*(each._delete() for each in own)))
+            await remove_volumes({name for each in own for name in each._volumes})
+
+    async def _probe(self) -> None:
+        with suppress(PrismError), self._faults.guard():
+            await self._sandbox.files.exists("/")
 
     async def _delete(self) -> None:
         try:
@@ -271,17 +292,18 @@ class PrismSandboxEnvironment(SandboxEnvironment):
     ) -> Result:
         """Run a command, and translate the errors for Inspect."""
         try:
-            return await self._sandbox.exec(
-                command,
-                input=input,
-                cwd=self._absolute(cwd or ""),
-                env=env,
-                user=user or self._user,
-                timeout=timeout,
-                output_limit=output_limit or SandboxEnvironmentLimits.MAX_EXEC_OUTPUT_SIZE,
-                listed_argv=listed_argv,
-                helper=helper,
-            )
+            with self._faults.guard():
+                return await self._sandbox.exec(
+                    command,
+                    input=input,
+                    cwd=self._absolute(cwd or ""),
+                    env=env,
+                    user=user or self._user,
+                    timeout=timeout,
+                    output_limit=output_limit or SandboxEnvironmentLimits.MAX_EXEC_OUTPUT_SIZE,
+                    listed_argv=listed_argv,
+                    helper=helper,
+                )
         except ExecTimeoutError as error:
             output = error.result.stdout + error.result.stderr
             raise SandboxTimeoutError(str(error), output or None, reason="command") from error
@@ -289,8 +311,10 @@ class PrismSandboxEnvironment(SandboxEnvironment):
             if error.field != "start.user":
                 raise
             raise SandboxUserUnsupportedError(error.message) from error
+        except ClusterFaultError:
+            raise  # Inspect ends the sample for an exception that it does not know
         except PrismError as error:
-            if error.reason not in _ENDED:
+            if error.reason not in _ENDED and error.origin != "sandbox":
                 raise
             raise SandboxUnavailableError(error.message) from error
 

@@ -16,7 +16,10 @@ from agents.sandbox.session.pty_types import (
 )
 
 from prism_client.aio.exec import AsyncExec
+from prism_client.aio.lifecycle import get_with_usage
+from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.compat import wait_for
+from prism_client.integrations.faults import FaultLatch, is_in_recovery
 from prism_contract.errors import PrismError
 
 #: Bytes that are kept for the model from the beginning of the output, and from its end. A model
@@ -63,23 +66,32 @@ class RunningCommand:
 
     Args:
         process: The command.
+        sandbox: Its sandbox.
+        faults: The faults of its session.
         has_terminal: Whether it has a terminal, and so accepts input.
     """
 
-    def __init__(self, process: AsyncExec, *, has_terminal: bool) -> None:
+    def __init__(
+        self, process: AsyncExec, sandbox: AsyncSandbox, faults: FaultLatch, *, has_terminal: bool
+    ) -> None:
         self.process = process
         self.has_terminal = has_terminal
         self.last_used_s = time.monotonic()
         #: Exit status; None while the command runs.
         self.exit_code: int | None = None
+        self._sandbox = sandbox
+        self._faults = faults
+        #: The recoveries of the sandbox for which this command has got more time.
+        self._recoveries = sandbox._sandbox.recoveries
         self._output = NewOutput()
         self._reader = asyncio.gather(self._read())
 
     async def _read(self) -> None:
         """Receive the output until the command ends, so that it never has to wait for the model."""
         try:
-            async for output in self.process:
-                self._output.add(output.data)
+            with self._faults.guard():
+                async for output in self.process:
+                    self._output.add(output.data)
             self.exit_code = self.process.exit_code
         except PrismError as error:
             self._output.add(f"prism: {error.message}\n".encode())
@@ -91,7 +103,22 @@ class RunningCommand:
         """Return new output after a time, or as soon as the command ends."""
         self.last_used_s = time.monotonic()
         await asyncio.wait([self._reader], timeout=time_ms / 1000)
+        while not self._reader.done() and await self._is_delayed():
+            await asyncio.wait([self._reader], timeout=time_ms / 1000)
+        self._faults.check()
         return self._output.take(is_last=self.exit_code is not None)
+
+    async def _is_delayed(self) -> bool:
+        """Return whether a recovery may have used the time that the model wanted to wait."""
+        with suppress(PrismError):  # the stream reports what matters
+            # If the node is silent, this waits until it answers or is lost.
+            record = await get_with_usage(self._sandbox._connection, self._sandbox.id)
+            if is_in_recovery(record):
+                return True
+            known = self._recoveries
+            self._recoveries = record.recoveries
+            return known != record.recoveries
+        return False
 
     async def kill(self) -> None:
         """Kill the command, and wait for its end."""

@@ -36,12 +36,16 @@ from agents.sandbox.workspace_paths import sandbox_path_str
 from prism_client.aio import results
 from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES, check_size
 from prism_client.aio.exec import AsyncExec
+from prism_client.aio.lifecycle import find_sandbox
 from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.watching import READY, condition_of
+from prism_client.errors import ClusterFaultError
+from prism_client.integrations.faults import FaultLatch, is_in_recovery
 from prism_client.integrations.openai_agents.commands import RunningCommand, RunningCommands
 from prism_client.integrations.openai_agents.state import PrismSandboxSessionState
 from prism_client.integrations.results import with_usage
 from prism_client.shells import bash_or_sh
-from prism_contract.errors import PrismError
+from prism_contract.errors import PrismError, WrongStateError
 
 Result = TypeVar("Result")
 
@@ -80,6 +84,7 @@ class PrismSandboxSession(BaseSandboxSession):
         self.state: PrismSandboxSessionState = state
         self.sandbox = sandbox
         self._commands = RunningCommands()
+        self._faults = FaultLatch()
         self._forwards = AsyncExitStack()
         self._endpoints: dict[int, ExposedPortEndpoint] = {}
         self._has_workspace = False
@@ -98,10 +103,22 @@ class PrismSandboxSession(BaseSandboxSession):
         self._has_workspace = True
 
     async def running(self) -> bool:
-        """Return whether the session was started and its sandbox runs."""
-        if self._has_workspace:
-            with suppress(PrismError):
-                return (await self.sandbox.info()).state == "READY"
+        """Return whether the session was started, and its sandbox runs or recovers.
+
+        The runner asks before each turn of the model. After False, it starts the session again.
+
+        Raises:
+            ClusterFaultError: The cluster has failed. A tool may have ignored that error.
+        """
+        if not self._has_workspace:
+            return False
+        with suppress(PrismError), self._faults.guard():
+            _, record = await find_sandbox(self.sandbox._connection, self.sandbox.id)
+            if record.state == READY or is_in_recovery(record):
+                return True
+            if not record.has_saved_memory:
+                raise condition_of(record).explain(WrongStateError("the sandbox does not run"))
+        self._faults.check()
         return False
 
     async def _shutdown_backend(self) -> None:
@@ -165,7 +182,7 @@ class PrismSandboxSession(BaseSandboxSession):
         input: bytes | None = None,
         listed_argv: Sequence[str] = (),
     ) -> ExecResult:
-        with _exec_errors(listed_argv or argv, timeout):
+        with _exec_errors(listed_argv or argv, timeout), self._faults.guard():
             environment = await self.state.manifest.environment.resolve()
             result = await _send_again_if_incomplete(
                 lambda: self.sandbox.exec(
@@ -218,7 +235,7 @@ class PrismSandboxSession(BaseSandboxSession):
             max_output_tokens: Shorten the output to this number of tokens.
         """
         argv = self._prepare_exec_command(*command, shell=shell, user=None)
-        with _exec_errors(argv, timeout):
+        with _exec_errors(argv, timeout), self._faults.guard():
             process = await self.sandbox.start_exec(
                 _prefer_bash(argv, shell),
                 cwd=self._cwd,
@@ -229,7 +246,8 @@ class PrismSandboxSession(BaseSandboxSession):
                 on_disconnect="kill",
                 listed_argv=argv,
             )
-        number = await self._commands.add(RunningCommand(process, has_terminal=tty))
+        running = RunningCommand(process, self.sandbox, self._faults, has_terminal=tty)
+        number = await self._commands.add(running)
         time_ms = 10_000 if yield_time_s is None else int(yield_time_s * 1000)
         return await self._commands.collect(
             number, clamp_pty_yield_time_ms(time_ms), max_output_tokens
@@ -261,7 +279,7 @@ class PrismSandboxSession(BaseSandboxSession):
                 # The SDK's tool looks for this text, and tells the model what to do.
                 raise RuntimeError("stdin is not available for this process")
             # If the command has ended, the collected result shows that.
-            with suppress(PrismError):
+            with suppress(PrismError), self._faults.guard():
                 await command.process.write(chars)
         time_ms = resolve_pty_write_yield_time_ms(
             yield_time_ms=250 if yield_time_s is None else int(yield_time_s * 1000),
@@ -316,7 +334,8 @@ class PrismSandboxSession(BaseSandboxSession):
             await self._check_read_with_exec(path, user=user)
         target = sandbox_path_str(await self._validate_path_access(path))
         try:
-            return io.BytesIO(await self.sandbox.files.read_bytes(target))
+            with self._faults.guard():
+                return io.BytesIO(await self.sandbox.files.read_bytes(target))
         except PrismError as error:
             if error.reason == "FILE_NOT_FOUND":
                 raise WorkspaceReadNotFoundError(path=path, cause=error) from error
@@ -465,6 +484,8 @@ def _exec_errors(argv: Sequence[str], timeout: float | None) -> Iterator[None]:
     """Replace the errors of Prism by those of the Agents SDK."""
     try:
         yield
+    except ClusterFaultError:
+        raise
     except results.ExecTimeoutError as error:
         raise ExecTimeoutError(command=argv, timeout_s=timeout, cause=error) from error
     except PrismError as error:

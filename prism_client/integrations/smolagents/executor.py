@@ -14,6 +14,7 @@ from smolagents.utils import AgentError, truncate_content
 
 from prism_client import Sandbox
 from prism_client.aio.options import to_seconds
+from prism_client.integrations.faults import FaultLatch
 from prism_client.integrations.smolagents.session import PythonSession, SessionEndedError
 
 #: Maximum output that an agent gets from one step, as with the local executor of smolagents.
@@ -64,6 +65,7 @@ class PrismExecutor(RemotePythonExecutor):
         super().__init__(list(additional_imports), logger or AgentLogger(), allow_pickle)
         self._code_timeout = to_seconds("code_timeout", code_timeout)
         self._session: PythonSession | None = None
+        self._faults = FaultLatch()
         self._variables: dict[str, Any] = {}
         self._tools: dict[str, Any] = {}
         self.sandbox = sandbox or Sandbox.create(idle_timeout=_IDLE_TIMEOUT_S)
@@ -72,6 +74,19 @@ class PrismExecutor(RemotePythonExecutor):
         except BaseException:
             self.cleanup()
             raise
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """No variables, because they are in the sandbox.
+
+        An agent shows each exception of its executor to the model. It reads this attribute first,
+        so only an exception from here ends the run.
+
+        Raises:
+            ClusterFaultError: The cluster has failed.
+        """
+        self._faults.check()
+        return {}
 
     def cleanup(self) -> None:
         """Delete the sandbox. `with` does this at the end of an agent's block."""
@@ -118,13 +133,15 @@ class PrismExecutor(RemotePythonExecutor):
             AgentError: The code failed; the message has its output and the traceback.
         """
         if self._session is None:
-            self._session = PythonSession(self.sandbox)
+            with self._faults.guard():
+                self._session = PythonSession(self.sandbox)
             # An earlier process has ended, so restore its variables and tools.
             if self._tools:
                 self.send_variables(self._variables)
                 self.send_tools(self._tools)
         try:
-            result, written = self._session.run(code, self._code_timeout)
+            with self._faults.guard():
+                result, written = self._session.run(code, self._code_timeout)
         except BaseException as error:
             self._session = None
             if not isinstance(error, SessionEndedError):

@@ -183,7 +183,7 @@ def test_the_stack_can_use_the_memory_limit_under_gvisor(fusion: Setup) -> None:
 
 
 def test_the_recipe_for_judging_allows_processes_and_shares_no_files(fusion: Setup) -> None:
-    passes = runpy.run_path(str(harness.ROOT / "docs/examples/judge.py"))["passes"]
+    passes = runpy.run_path(str(harness.ROOT / "docs/examples/judge.py"))["reward"]
     # On a slow machine, three processes of Python need more CPU time than the recipe allows.
     passes.__globals__["partial"] = lambda *args, **options: partial(
         *args, **options | {"cpu_time": 30}

@@ -1,0 +1,135 @@
+"""Decides which failures are scored, and which are repeated (docs/adr/0254)."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from prism_client.aio.histories import AsyncHistories
+from prism_client.aio.lifecycle import delete_quietly
+from prism_client.aio.options import SandboxOptions, check_texts
+from prism_client.aio.sandbox import AsyncSandbox
+from prism_contract.causes import NODE_OVERLOADED
+from prism_contract.errors import InvalidArgumentError, PrismError
+
+logger = logging.getLogger(__name__)
+
+#: If faults hit one attempt in ten, one rollout in a million fails this often.
+ATTEMPTS: Final = 6
+#: The pauses between six failed starts add up to a minute, in which a node can restart.
+_PAUSE_MAX_S: Final = 30
+#: A program can provoke these on an overcommitted node, but they also hit innocent ones.
+_PRESSURES: Final = frozenset({"NODE_MEMORY_PRESSURE", "NODE_DISK_PRESSURE"})
+#: Metadata of an error whose attempts are used up. A rollout is not repeated for its grader.
+_EXHAUSTED: Final = "attempts"
+#: A sandbox that has one core does not count as waiting (docs/adr/0239).
+_RESERVED_MILLICORES: Final = 1000
+
+
+def is_fault(error: PrismError) -> bool:
+    """Return whether an error makes an episode worthless.
+
+    A timeout on a busy node does not, because a program can choose to wait for the CPU.
+    """
+    return error.origin == "cluster" and _cause(error) != NODE_OVERLOADED
+
+
+def _cause(error: PrismError) -> str:
+    return error.cause or error.reason
+
+
+@dataclass(kw_only=True)
+class Scoring:
+    """Runs a function in new sandboxes until there is a reward.
+
+    Attributes:
+        create: Creates the sandbox of an attempt, with additional options.
+        asks_model: Whether another attempt would be another chance for the model.
+        has_submission: Whether `create` writes the model's files. The reward then belongs to the
+            history of the rollout, and is not stored here.
+    """
+
+    create: Callable[[SandboxOptions], Awaitable[AsyncSandbox]]
+    work: Callable[[AsyncSandbox], Awaitable[float]]
+    attempts: int
+    metadata: Mapping[str, str] | None
+    asks_model: bool
+    has_submission: bool = False
+    #: The CPU time that the next attempts reserve; 0 until a busy node has caused a timeout.
+    _reserved_millicores: int = 0
+
+    async def run(self) -> float:
+        """Return the reward."""
+        if self.attempts < 1:
+            raise InvalidArgumentError("attempts: must be at least 1", field="attempts")
+        check_texts("metadata", self.metadata)
+        faults: list[str] = []
+        while True:
+            sandbox = None
+            try:
+                sandbox = await self._create()
+                reward = await self._work_in(sandbox)
+            except PrismError as error:
+                if error.origin == "caller" or _EXHAUSTED in error.metadata:
+                    raise
+                if self._is_scored(error, sandbox, faults):
+                    await self._store(sandbox, {"reward": 0.0}, error=_cause(error))
+                    return 0.0
+                await self._store(sandbox, {}, error=_cause(error))
+                if len(faults) == self.attempts or error.origin == "sandbox":
+                    error.metadata = error.metadata | {_EXHAUSTED: str(len(faults))}
+                    raise
+                logger.warning("Prism: trying again in a new sandbox: %s", error)
+                if sandbox is None:  # a start can fail at once, such as while a node is away
+                    await asyncio.sleep(min(2 ** len(faults), _PAUSE_MAX_S))
+            else:
+                await self._store(sandbox, {"reward": reward})
+                return reward
+
+    def _is_scored(
+        self, error: PrismError, sandbox: AsyncSandbox | None, faults: list[str]
+    ) -> bool:
+        """Return whether an error is a reward of 0. If it uses up an attempt, add it to faults."""
+        if error.origin == "sandbox":
+            return sandbox is not None or self.has_submission
+        if sandbox is None or is_fault(error):
+            faults.append(_cause(error))
+            # A shortage that follows the work into each new sandbox comes from the work.
+            has_followed = len(faults) == self.attempts > 1 and _PRESSURES.issuperset(faults[-2:])
+            return sandbox is not None and has_followed
+        if self.asks_model or self._reserved_millicores:
+            return True
+        limits = sandbox._sandbox.spec.limits
+        wanted = min(limits.cpu_millicores or _RESERVED_MILLICORES, _RESERVED_MILLICORES)
+        self._reserved_millicores = max(wanted, limits.reserved_cpu_millicores)
+        return False
+
+    async def _create(self) -> AsyncSandbox:
+        if self._reserved_millicores:
+            try:
+                return await self.create({"reserved_cpu": self._reserved_millicores / 1000})
+            except PrismError as error:
+                # Raising would let a slow program stop its trainer.
+                logger.warning("Prism: cannot reserve CPU time for the last run: %s", error)
+        return await self.create({})
+
+    async def _work_in(self, sandbox: AsyncSandbox) -> float:
+        try:
+            return float(await self.work(sandbox))
+        finally:
+            await delete_quietly(sandbox._connection, sandbox.id)
+
+    async def _store(
+        self, sandbox: AsyncSandbox | None, scores: Mapping[str, float], **more: str
+    ) -> None:
+        if sandbox is None or self.has_submission or not sandbox.has_history:
+            return
+        histories = AsyncHistories(sandbox._connection)
+        metadata = {**more, **(self.metadata or {})}
+        try:
+            await histories.annotate(sandbox.id, scores=scores, metadata=metadata)
+        except InvalidArgumentError:
+            raise
+        except PrismError as error:
+            logger.warning("Prism: the result of %s was not stored: %s", sandbox.id, error)

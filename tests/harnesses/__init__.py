@@ -1,0 +1,1 @@
+"""Runs each harness of docs/integrations while nodes are killed: `make harnesses`."""
