@@ -67,7 +67,8 @@ def _set_up_descriptors(descriptors: list[int]) -> None:
         socket.send_fds(answer, [b"\0"], [os.pidfd_open(os.getpid())])
     for number, descriptor in enumerate(descriptors):
         os.dup2(descriptor, number)
-    os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+    # A Python that was built for an old Linux makes a system call for each number in the range.
+    os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)
 
 
 class Parent:
