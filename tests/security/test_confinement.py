@@ -16,6 +16,7 @@ from prism_agent.data.workers.grants import OpenFile
 from prism_agent.data.workers.jobs import JOBS
 from prism_agent.data.workers.seat import Seat
 from prism_agent.linux import loop_device, project_processes
+from prism_agent.network.proxy import process as proxy
 from prism_control.archive.protocol import Reply, Update, encode
 from prism_daemon_base.confinement.files import landlock_version
 from tests import needs
@@ -128,3 +129,10 @@ def test_a_running_data_worker_can_import_all_jobs() -> None:
     modules = {it.function.__module__ for it in JOBS.values()}
     own = [it for it in modules if it.startswith("prism_agent.")]
     Seat("red").call(helper_probes.import_modules, own)
+
+
+def test_a_proxy_may_read_each_directory_of_authorities(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("SSL_CERT_DIR", f"/etc/ssl/certs:{tmp_path}")
+    assert str(tmp_path) in (proxy.rights().readable or ())

@@ -436,7 +436,8 @@ def rights() -> Rights:
     """Return the rights of a proxy. It can create no connection and no process."""
     # OpenSSL reads a directory of authorities on demand. Debian's has links to the other two.
     authorities = ["/usr/share/ca-certificates", "/usr/local/share/ca-certificates"]
-    if directory := ssl.get_default_verify_paths().capath:
+    directories = os.environ.get("SSL_CERT_DIR", ssl.get_default_verify_paths().openssl_capath)
+    for directory in filter(os.path.isdir, directories.split(os.pathsep)):
         authorities += [os.path.abspath(directory), os.path.realpath(directory)]
     allowed = (
         *calls.READING,
