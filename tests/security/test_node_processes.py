@@ -68,7 +68,8 @@ def _row_of(process: psutil.Process, secret: Path) -> str:
 def _rows_below(agent: int, secret: Path) -> set[str]:
     rows = set()
     for each in psutil.Process(agent).children(recursive=True):
-        with contextlib.suppress(psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):
+        # The links in /proc of a process that is ending can also fail with EACCES.
+        with contextlib.suppress(psutil.NoSuchProcess, OSError):
             is_of_node = os.path.samefile(f"/proc/{each.pid}/ns/pid", "/proc/self/ns/pid")
             is_starter = each.ppid() == agent and _STARTERS.search(" ".join(each.cmdline()))
             if is_of_node and not is_starter and each.status() != psutil.STATUS_ZOMBIE:
