@@ -6,8 +6,9 @@ not know them. Programs expect that. The numbers are the same on x86-64 and ARM6
 """
 
 import errno
-import struct
 from typing import Final
+
+from prism_agent.linux import bpf
 
 _TERMINALS: Final = (
     # TCGETS to TIOCOUTQ: settings, flow control, the controlling terminal and its process group.
@@ -60,34 +61,19 @@ _CLOSED_FAMILIES: Final = (
     0x97, 0xCF, ord("o"),  # Ceph, SMB, OCFS2
 )  # fmt: skip
 
-#: Instructions of BPF, and results of a filter.
-_LOAD, _AND, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x54, 0x15, 0x06
-_ALLOW, _REFUSE = 0x7FFF_0000, 0x0005_0000 | errno.ENOTTY
-#: Offsets in `struct seccomp_data`. The kernel uses only the lower 32 bits of a request.
-_CALL, _REQUEST = 0, 24
-
 
 def build_filter(call: int, *, has_devices: bool) -> bytes:
     """Return the filter as a BPF program. It must be used with one that checks the architecture.
-
-    libseccomp cannot express a list of allowed values with an error of its own.
 
     Args:
         call: The number of the system call `ioctl`.
         has_devices: Whether to allow the requests of all drivers too. A filter cannot see to which
             file a request goes, and nobody has a list for each driver.
     """
-    code = [(_LOAD, 0, 0, _CALL), (_JUMP_IF_EQUAL, 1, 0, call), (_RETURN, 0, 0, _ALLOW)]
-    code += [(_LOAD, 0, 0, _REQUEST), *_return_if_among(ALLOWED, _ALLOW)]
+    refuse = bpf.refuse(errno.ENOTTY)
+    unlisted = refuse
     if has_devices:
-        families = tuple(family << 8 for family in _CLOSED_FAMILIES)
-        code += [(_AND, 0, 0, 0xFF00), *_return_if_among(families, _REFUSE)]
-    code.append((_RETURN, 0, 0, _ALLOW if has_devices else _REFUSE))
-    return b"".join(struct.pack("=HBBI", *instruction) for instruction in code)
-
-
-def _return_if_among(values: tuple[int, ...], result: int) -> list[tuple[int, int, int, int]]:
-    """Return instructions that end the filter if the loaded word is one of up to 256 values."""
-    last = len(values) - 1
-    jumps = [(_JUMP_IF_EQUAL, last - at, int(at == last), each) for at, each in enumerate(values)]
-    return [*jumps, (_RETURN, 0, 0, result)]
+        families = [family << 8 for family in _CLOSED_FAMILIES]
+        unlisted = bpf.keep_bits(0xFF00) + bpf.if_among(families, refuse) + bpf.ALLOW
+    check_request = bpf.load_argument(1) + bpf.if_among(ALLOWED, bpf.ALLOW) + unlisted
+    return bpf.LOAD_CALL + bpf.if_among((call,), check_request) + bpf.ALLOW

@@ -2,7 +2,8 @@
 
 There are two filters, and a system call must pass both. The first one is a list of allowed calls.
 All other calls fail with ENOSYS, or with EPERM where programs expect that error. The second filter
-checks the arguments of allowed calls. `ioctls.py` adds a filter for the requests of `ioctl`.
+checks the arguments of allowed calls, and begins with `socket_rules.py`. `ioctls.py` adds a filter
+for the requests of `ioctl`.
 
 The list follows Docker's default profile, without its rules for additional capabilities. Calls that
 affect the whole machine are not available: asynchronous I/O (`io_setup`, since all processes of the
@@ -13,9 +14,13 @@ import errno
 from collections.abc import Container, Iterator, Mapping
 from typing import Final
 
+from prism_agent.linux import socket_rules
 from prism_daemon_base.seccomp import ALLOW, ERRNO, Builder, Rule
 
-_NE, _EQ, _GT, _MASKED_EQ = 1, 4, 6, 7
+#: SCMP_CMP_EQ: the argument has a value.
+_EQ: Final = 4
+#: SCMP_CMP_MASKED_EQ: some bits of the argument have a value.
+_MASKED_EQ: Final = 7
 
 _ALLOWED_TEXT: Final = """
 accept accept4 access adjtimex alarm arch_prctl bind brk cachestat capget capset chdir chmod chown
@@ -70,7 +75,6 @@ _PERSONALITIES: Final = (0x0, 0x0008, 0x20000, 0x20008, 0x40000, 0xFFFFFFFF)
 _NAMESPACE_FLAGS: Final = (
     0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000,
 )  # fmt: skip
-_AF_UNIX, _AF_INET, _AF_INET6, _AF_NETLINK = 1, 2, 10, 16
 _S_IFMT, _S_IFCHR, _S_IFBLK = 0o170000, 0o020000, 0o060000
 #: Values of `which` that select all processes of a user, for setpriority and for ioprio_set.
 _PRIO_USER, _IOPRIO_WHO_USER = 2, 3
@@ -102,15 +106,6 @@ def _argument_rules() -> Iterator[Rule]:
         yield Rule(call, errno.EPERM, ((argument, _MASKED_EQ, 0xFFFFFFFF, 1),))
     for call, which in (("setpriority", _PRIO_USER), ("ioprio_set", _IOPRIO_WHO_USER)):
         yield Rule(call, errno.EPERM, ((0, _MASKED_EQ, 0xFFFFFFFF, which),))
-    allowed = (_AF_UNIX, _AF_INET, _AF_INET6, _AF_NETLINK)
-    for family in range(_AF_NETLINK):
-        if family not in allowed:
-            yield Rule("socket", errno.EAFNOSUPPORT, ((0, _EQ, family, 0),))
-    # All higher address families, such as VSOCK and ALG, and future ones. Some of them ignore
-    # network namespaces.
-    yield Rule("socket", errno.EAFNOSUPPORT, ((0, _GT, _AF_NETLINK, 0),))
-    # Allow only NETLINK_ROUTE (protocol 0), with which the C library lists network interfaces.
-    yield Rule("socket", errno.EPROTONOSUPPORT, ((0, _EQ, _AF_NETLINK, 0), (2, _NE, 0, 0)))
 
 
 def build_filter(refused: Mapping[str, int]) -> bytes:
@@ -157,4 +152,4 @@ def build_filters() -> tuple[bytes, bytes]:
     arguments = Builder(ALLOW)
     for rule in _argument_rules():
         arguments.add(rule)
-    return names.export(), arguments.export()
+    return names.export(), socket_rules.build_rules() + arguments.export()

@@ -2,7 +2,9 @@
 
 import ctypes
 import errno
+import itertools
 import platform
+import socket
 import struct
 
 import pytest
@@ -80,11 +82,62 @@ def test_filter_result_of_each_call_matches_the_lists() -> None:
         ("prlimit64", (1 << 32 | 1,), errno.EPERM),  # the kernel ignores the upper half
         ("setpriority", (0, 1), errno.EPERM),
         ("setpriority", (2, 0), errno.EPERM),  # all processes of the user
-        ("socket", (2,), None),
-        ("socket", (40,), errno.EAFNOSUPPORT),  # AF_VSOCK
-        ("socket", (16, 0, 12), errno.EPROTONOSUPPORT),  # NETLINK_NETFILTER
     ],
 )
 def test_rules_for_arguments(call: str, arguments: tuple[int, ...], error: int | None) -> None:
     result = _decide(seccomp.build_filters()[1], number_of(call), *(*arguments, *[0] * 6)[:6])
     assert result == (0x7FFF0000 if error is None else 0x50000 | error)
+
+
+@pytest.mark.parametrize("call", ["socket", "socketpair"])
+def test_only_listed_sockets_can_be_created(call: str) -> None:
+    program = seccomp.build_filters()[1]
+    number = number_of(call)
+
+    def error(family: int, kind: int, protocol: int) -> int:
+        result = _decide(program, number, family, kind, protocol, 0, 0, 0)
+        upper = 1 << 32  # the kernel ignores these bits
+        kind |= socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK | upper
+        assert _decide(program, number, family | upper, kind, protocol | upper, 0, 0, 0) == result
+        return result & 0xFFFF
+
+    assert {it for it in range(64) if error(it, 2, 0) != errno.EAFNOSUPPORT} == {1, 2, 10, 16}
+    assert [error(socket.AF_UNIX, kind, 0) for kind in (1, 2, 5)] == [0, 0, 0]
+    netlink = [error(socket.AF_NETLINK, socket.SOCK_RAW, protocol) for protocol in range(32)]
+    assert netlink == [0] + 31 * [errno.EPROTONOSUPPORT]
+    errors = {1: errno.EPROTONOSUPPORT, 2: errno.EPROTONOSUPPORT, 3: errno.EPERM}
+    for family, ping in ((socket.AF_INET, 1), (socket.AF_INET6, 58)):
+        allowed = {(1, 0), (1, 6), (2, 0), (2, 17), (2, 136), (2, ping)}
+        for kind, protocol in itertools.product(range(11), range(264)):
+            expected = 0 if (kind, protocol) in allowed else errors.get(kind, errno.ESOCKTNOSUPPORT)
+            assert error(family, kind, protocol) == expected, (family, kind, protocol)
+
+
+@pytest.mark.parametrize("call", ["setsockopt", "getsockopt"])
+@pytest.mark.parametrize(
+    ("level", "allowed", "refused"),
+    [
+        # SO_ATTACH_BPF, SO_ZEROCOPY
+        (socket.SOL_SOCKET, (socket.SO_DEBUG, socket.SO_ERROR, socket.SO_PEERCRED), (50, 60)),
+        # IP_OPTIONS, IP_XFRM_POLICY, MCAST_MSFILTER, iptables, multicast routing
+        (socket.IPPROTO_IP, (socket.IP_TOS, socket.IP_ADD_MEMBERSHIP), (4, 17, 48, 64, 200)),
+        # IPV6_ADDRFORM, IPV6_FLOWLABEL_MGR, IPV6_XFRM_POLICY, IPV6_RTHDR, ip6tables
+        (socket.IPPROTO_IPV6, (socket.IPV6_V6ONLY, socket.IPV6_TCLASS), (1, 32, 35, 57, 64)),
+        # TCP_MD5SIG, TCP_REPAIR, TCP_ULP, TCP_ZEROCOPY_RECEIVE, TCP_AO_ADD_KEY
+        (socket.IPPROTO_TCP, (socket.TCP_NODELAY, socket.TCP_USER_TIMEOUT), (14, 19, 31, 35, 38)),
+        # The kernel accepts UDP_ENCAP at both levels.
+        (socket.IPPROTO_UDP, (1, 103, 104), (100,)),
+        (socket.IPPROTO_UDPLITE, (10, 11), (100,)),
+        (270, (1, 11, 12), (8,)),  # NETLINK_LISTEN_ALL_NSID
+        (socket.IPPROTO_SCTP, (), (1,)),
+        (282, (), (1,)),  # kernel TLS
+    ],
+)
+def test_only_listed_socket_options_can_be_used(
+    call: str, level: int, allowed: tuple[int, ...], refused: tuple[int, ...]
+) -> None:
+    program = seccomp.build_filters()[1]
+    number = number_of(call)
+    for option, upper in itertools.product((*allowed, *refused, 999), (0, 1 << 32)):
+        result = _decide(program, number, 3, level | upper, option | upper, 0, 0, 0)
+        assert result == (0x7FFF0000 if option in allowed else 0x50000 | errno.ENOPROTOOPT), option
