@@ -146,7 +146,7 @@ mutants: install-dev ## Check that tests find known bugs and broken promises: ma
 runtimes: install-dev ## Run the tests that every runtime must pass, and print a table by runtime (as root).
 	$(BIN)/python -m pytest -q tests/integration/agent/suite --table
 
-gvisor: install ## Install gVisor's runsc from Debian 13, and test it.
+gvisor: install ## Install the recommended release of gVisor, and test it.
 	@deploy/fetch_gvisor.sh
 	@$(BIN)/prism-agent --probe --runtime=gvisor --log-level=error
 

@@ -145,6 +145,7 @@ done
 if [ "$kind" != run ]; then
   # Programs that tests run in sandboxes.
   need curl command -v curl
+  need bzip2 command -v bzip2
   need procps command -v pgrep
   # Test images, and the files that Podman would make of them.
   need skopeo command -v skopeo
@@ -208,7 +209,7 @@ if [ "$vm" != off ] && ! ls /usr/local/lib/prism/vm/boot/vmlinuz-* >/dev/null 2>
     echo "install: that has failed, so virtual machines need a kernel in /boot"
 fi
 if [ "$gvisor" != off ]; then
-  deploy/fetch_gvisor.sh >/dev/null || echo "install: gVisor is not available, so its tests will be skipped"
+  deploy/fetch_gvisor.sh --debian >/dev/null || echo "install: gVisor is not available, so its tests will be skipped"
 fi
 
 "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || {

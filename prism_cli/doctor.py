@@ -314,6 +314,8 @@ def probe_checks() -> Iterator[Check]:
 def _runtime_check(name: str, ready: bool, version: str, message: str, any_ready: bool) -> Check:
     words = "; ".join(filter(None, (version, message)))
     status: Status = "OK" if ready else "WARNING" if any_ready else "CRITICAL"
+    if ready and name == "gvisor" and message:  # it has a message only for an old release
+        status = "WARNING"
     state = "ready" if ready else "not ready"
     return Check(f"runtime {name}", status, f"{state}: {words}" if words else state)
 

@@ -151,6 +151,12 @@ def _has_runsc() -> bool:
     return True
 
 
+def _has_current_runsc() -> bool:
+    from prism_agent.runtime.gvisor import release
+
+    return _has_runsc() and release.find_runsc().is_current
+
+
 def _has_guest_kernel() -> bool:
     from prism_agent.errors import StartError
     from prism_agent.runtime.vm import kernel, qemu
@@ -200,6 +206,10 @@ x86_64: Final = Need(
     "x86-64", lambda: os.uname().machine == "x86_64", "use such a machine", is_optional=True
 )
 gvisor: Final = Need("gVisor", _has_runsc, "sudo make gvisor test", (root, cgroups))
+#: CI has the old release of Debian.
+current_gvisor: Final = Need(
+    "a current gVisor", _has_current_runsc, "sudo make gvisor test", (gvisor,), is_optional=True
+)
 vm: Final = Need(
     "QEMU and a guest kernel",
     _has_guest_kernel,

@@ -28,8 +28,10 @@ class RuntimeWrapper(Runtime):
         return self._inner.memory_format
 
     async def probe(self, image: Image) -> Probe:
-        """Test the wrapped runtime."""
-        return await self._inner.probe(image)
+        """Test the wrapped runtime, which may find that it lacks some capabilities on this node."""
+        result = await self._inner.probe(image)
+        self.capabilities &= self._inner.capabilities
+        return result
 
     async def start(
         self, record: Record, spec: sandbox_pb2.SandboxSpec, disks: SandboxDisks, devices: Edits

@@ -17,6 +17,7 @@ from prism_cli.bench.figures import Round, latencies_ms
 from prism_cli.bench.load import run_concurrently
 from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
+from prism_cli.node.commands import list_nodes
 from prism_cli.terminal.errors import CliError
 from prism_client.aio.options import make_request
 from prism_client.aio.sandbox import AsyncSandbox
@@ -34,8 +35,8 @@ BWRAP: Final = (
     "--symlink", "usr/lib", "/lib", "--symlink", "usr/lib64", "/lib64", "--proc", "/proc",
     "--dev", "/dev", "--tmpfs", "/run", "--",
 )  # fmt: skip
-#: Starts /bin/true in gVisor with the platform that Prism uses, and without a network.
-_RUNSC: Final = ("--platform=ptrace", "--network=none", "--ignore-cgroups", "do", "/bin/true")
+#: Starts /bin/true in gVisor, without a network.
+_RUNSC: Final = ("--network=none", "--ignore-cgroups", "do", "/bin/true")
 #: Directories to which deploy/fetch_gvisor.sh installs runsc.
 _RUNSC_PATHS: Final = ("/usr/local/lib/prism/runsc", "~/.local/lib/prism/runsc")
 
@@ -60,15 +61,29 @@ def _run_program(*argv: str) -> None:
         raise CliError(f"{argv[0]} failed: {done.stderr.strip()}")
 
 
-def _bare_command(runtime: str) -> tuple[str, ...]:
+def _bare_command(target: Target, runtime: str) -> tuple[str, ...]:
     """Return a command that runs /bin/true in the runtime without Prism; () if it cannot run."""
     if runtime == "namespaces" and shutil.which("bwrap") is not None:
         return (*BWRAP, "/bin/true")
     if runtime == "gvisor" and os.geteuid() == 0:
-        candidates = (os.environ.get("PRISM_RUNSC"), shutil.which("runsc"), *_RUNSC_PATHS)
-        paths = (os.path.expanduser(candidate) for candidate in candidates if candidate)
-        runsc = next((path for path in paths if os.access(path, os.X_OK)), "")
-        return (runsc, *_RUNSC) if runsc else ()
+        return _runsc_command(target)
+    return ()
+
+
+def _runsc_command(target: Target) -> tuple[str, ...]:
+    """Return the command for gVisor, with the release and the platform that a node uses."""
+    statuses = (each for node in list_nodes(target.client) for each in node.runtimes)
+    status = next(each for each in statuses if each.name == "gvisor" and each.ready)
+    # Only an old release has a message. Without its second flag, a current one leaves a mount.
+    flags = ["--platform=systrap", "--gofer-network-namespace=new"]
+    if status.message:
+        flags = ["--platform=ptrace"]
+    candidates = (os.environ.get("PRISM_RUNSC"), shutil.which("runsc"), *_RUNSC_PATHS)
+    for path in map(os.path.expanduser, filter(None, candidates)):
+        if os.access(path, os.X_OK):
+            version = subprocess.check_output([path, "--version"], text=True)  # noqa: S603
+            if status.version in version:
+                return (path, *flags, *_RUNSC)
     return ()
 
 
@@ -109,7 +124,7 @@ def first_command(target: Target, size: Size) -> Round:
 def _first_command(target: Target, runtime: str, count: int) -> dict[str, float]:
     """Measure the SDK, the raw API and, on a local cluster, the bare runtime, alternately."""
     sdk, api, bare = list[float](), list[float](), list[float]()
-    bare_argv = _bare_command(runtime) if target.is_local else ()
+    bare_argv = _bare_command(target, runtime) if target.is_local else ()
     for _ in range(count):
         if bare_argv:
             bare.append(_time(lambda: _run_program(*bare_argv)))

@@ -59,8 +59,10 @@ NAMES = (
 #: Suffixes of the files in RUN for each daemon: data, record, unfinished record and log.
 SUFFIXES = ("", ".json", ".partial", ".log")
 #: Environment of the started programs. Variables that begin with PRISM_ are settings of this module
-#: or of another cluster.
-ENVIRONMENT = {k: v for k, v in os.environ.items() if not k.startswith("PRISM_")}
+#: or of another cluster, except for PRISM_RUNSC, which describes the machine.
+ENVIRONMENT = {
+    k: v for k, v in os.environ.items() if k == "PRISM_RUNSC" or not k.startswith("PRISM_")
+}
 # The control nodes may start agents here.
 ENVIRONMENT["LOCAL_NODES_DIRECTORY"] = str(NODES)
 if sys.platform == "linux" and os.geteuid() == 0 and os.environ.get("SUDO_UID", "0") != "0":

@@ -35,8 +35,8 @@ def describe_missing(runtimes: Mapping[str, Any]) -> Iterator[str]:
     if "disk" not in capabilities:
         missing.append((_NEED_ROOT, as_root))
     elif "limits" in capabilities and not runtimes["gvisor"].get("ready"):
-        install = "make gvisor" if IS_CHECKOUT else "apt-get install runsc"
         sudo = "sudo " if SUDO_UID else ""
-        missing.append(("gVisor, for hostile code", f"{sudo}{install} && {restart}"))
+        install = f"{sudo}make gvisor &&" if IS_CHECKOUT else "install it from gvisor.dev, then:"
+        missing.append(("gVisor, for hostile code", f"{install} {restart}"))
     for what, command in missing:
         yield f"Missing here: {what}. To change that:\n  {command}"

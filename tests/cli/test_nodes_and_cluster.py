@@ -172,4 +172,8 @@ def test_doctor_tries_the_runtimes_unless_an_agent_runs_on_this_machine(
             "WARNING",
             "not ready: no runsc, as node agent-1 says",
         )
+        (gvisor,) = (each for each in node.runtimes if each.name == "gvisor")
+        gvisor.ready = True
+        gvisor.message = "this release is old"
+        assert checks()["runtime gvisor"][0] == "WARNING"
         process.communicate(b"\n")

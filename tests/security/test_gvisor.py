@@ -14,9 +14,11 @@ import grpc
 import grpc.aio
 import psutil
 import pytest
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.guest.supervisor.output_store import MEMORY
 from prism_agent.runtime.gvisor.bundle import SHARED, SUPERVISOR_INSIDE
+from prism_agent.runtime.gvisor.release import find_runsc
 from prism_contract.limits import MIB
 from prism_formats.archive.entry import END
 from tests.integration.agent import file_calls
@@ -73,12 +75,28 @@ attempt('root', lambda: os.listdir('/proc/1/root'))
 attempt('supervisor', lambda: open('/dev/.prism-supervisor', 'r+b'))
 attempt('etc', lambda: open('/etc/passwd', 'w'))
 attempt('shadow', lambda: open('/etc/shadow'))
-for fd in os.listdir('/proc/1/fd'):
+try: descriptors = os.listdir('/proc/1/fd')
+except PermissionError: descriptors = []  # only an old release lists them
+for fd in descriptors:
     name = os.readlink('/proc/1/fd/' + fd)
     if 'ring' in name or name.startswith('socket'):
         attempt(name, lambda: os.open('/proc/1/fd/' + fd, os.O_RDONLY))
         attempt(name, lambda: os.open('/proc/1/fd/' + fd, os.O_RDWR))
 print('tried')
+"""
+#: Ways to send the signal `number` to PID 1 without its pid in the first argument of a call.
+_SIGNALS: Final = {
+    "pidfd": "signal.pidfd_send_signal(os.pidfd_open(1), number)",
+    "proc": "signal.pidfd_send_signal(os.open('/proc/1', os.O_RDONLY), number)",
+    "file_owner": "r, w = os.pipe(); fcntl.fcntl(r, fcntl.F_SETOWN, 1); "
+    "fcntl.fcntl(r, fcntl.F_SETSIG, number); fcntl.fcntl(r, fcntl.F_SETFL, os.O_ASYNC); "
+    "os.write(w, b'x')",
+}
+_SEND_SIGNALS: Final = """
+import contextlib, fcntl, os, signal
+for number in range(65):
+    with contextlib.suppress(OSError):
+        {send}
 """
 
 
@@ -137,6 +155,47 @@ async def test_root_of_a_user_namespace_cannot_reach_the_supervisor(
     result = await agent.python(sandbox, _AS_NAMESPACE_ROOT, user="sandbox")
     assert (result.stdout, result.stderr) == (b"tried\n", b"")
     assert (await agent.run(sandbox, ["echo", "lives"])).stdout == b"lives\n"
+
+
+@pytest.mark.parametrize("way", _SIGNALS)
+async def test_root_cannot_end_or_stop_the_supervisor_with_a_signal(
+    agent: AgentProcess, sandbox: str, way: str
+) -> None:
+    result = await agent.python(sandbox, _SEND_SIGNALS.format(send=_SIGNALS[way]), user="root")
+    assert (result.code, result.stderr) == (0, b"")
+    # The supervisor lives, and programs do not inherit its blocked signals.
+    blocked = "import signal; print(signal.pthread_sigmask(signal.SIG_BLOCK, []))"
+    assert (await agent.python(sandbox, blocked)).stdout == b"set()\n"
+
+
+async def test_set_user_id_bits_in_mounts_have_no_effect(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    """The host mounts them with nosuid, which gVisor does not see."""
+    for read_only in (False, True):
+        name = "sb-reader" if read_only else "sb-writer"
+        volume = sandbox_pb2.VolumeMount(
+            path="/data", volume_id="vol-1", size_bytes=32 * MIB, read_only=read_only
+        )
+        await control_plane.create(name, spec=sandbox_pb2.SandboxSpec(volumes=[volume]))
+        if not read_only:
+            assert await agent.sh(name, "cp /usr/bin/id /data; chmod u+s /data/id") == ""
+        assert (await agent.run(name, ["/data/id", "-u"], user="sandbox")).stdout == b"1000\n"
+        # An old release ignores the bit anyway.
+        flags = await agent.python(name, "import os; print(os.statvfs('/data').f_flag)")
+        assert int(flags.stdout) & os.ST_NOSUID
+
+
+async def test_only_an_old_release_has_a_warning_and_lacks_capabilities(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    (status,) = control_plane.registrations[-1].runtimes
+    missing = {"setuid", "dev-tty", "file-attributes"} - set(status.capabilities)
+    if find_runsc().is_current:
+        assert (status.message, missing) == ("", set())
+    else:
+        assert "this release is older" in status.message
+        assert len(missing) == 3
 
 
 async def test_execs_have_only_the_rights_of_their_user_and_standard_descriptors(

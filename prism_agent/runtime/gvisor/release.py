@@ -12,6 +12,9 @@ from prism_agent.errors import StartError
 #: The oldest release that is known to work. Debian 12 has a release from 2022 that lacks statx,
 #: which makes coreutils fail.
 OLDEST: Final = 20240729
+#: The release that deploy/fetch_gvisor.sh installs. Releases between the two were not tested, so
+#: they are used like the oldest one.
+RECOMMENDED: Final = 20260817
 #: If this environment variable has the path of a runsc, no other one is used.
 VARIABLE: Final = "PRISM_RUNSC"
 #: Where deploy/fetch_gvisor.sh installs runsc.
@@ -30,12 +33,29 @@ class Runsc:
 
     path: str
     version: str
+    #: The date of the release, as YYYYMMDD.
+    date: int
+
+    @property
+    def is_current(self) -> bool:
+        """Whether this is the recommended release or a later one."""
+        return self.date >= RECOMMENDED
+
+    @property
+    def warning(self) -> str | None:
+        """Why and how to replace this release; None if it is current."""
+        if self.is_current:
+            return None
+        return (
+            f"this release is older than {RECOMMENDED}, so it lacks security fixes, sudo, /dev/tty "
+            f"and extended attributes: {_HINT}"
+        )
 
 
 def find_runsc() -> Runsc:
-    """Return the first runsc that is new enough.
+    """Return the newest runsc that is installed.
 
-    If $PRISM_RUNSC is set, only that file is checked. Otherwise the search covers $PATH, and then
+    If $PRISM_RUNSC is set, only that file is checked. Otherwise the search covers $PATH, and
     the paths to which deploy/fetch_gvisor.sh installs.
 
     Raises:
@@ -43,14 +63,17 @@ def find_runsc() -> Runsc:
     """
     configured = os.environ.get(VARIABLE)
     candidates = [configured] if configured else [shutil.which("runsc") or "", *_INSTALL_PATHS]
+    found: list[Runsc] = []
     problems: list[str] = []
     for candidate in candidates:
         path = os.path.expanduser(candidate)
         if path and (configured or os.access(path, os.X_OK)):
             try:
-                return _check_release(path)
+                found.append(_check_release(path))
             except NoRunscError as problem:
                 problems.append(f"{VARIABLE}: {problem}" if configured else str(problem))
+    if found:
+        return max(found, key=lambda runsc: runsc.date)
     if problems:
         raise NoRunscError("; ".join(problems))
     raise NoRunscError(f"runsc is not installed: {_HINT}")
@@ -76,4 +99,5 @@ def _check_release(path: str) -> Runsc:
         raise NoRunscError(
             f"{path} has release {match[1]}, but {OLDEST} or later is needed: {_HINT}"
         )
-    return Runsc(path, match[1])
+    # Resolve links now, so that an agent stays with the release that it has tested.
+    return Runsc(os.path.realpath(path), match[1], int(match[2]))

@@ -69,9 +69,17 @@ _TOO_LITTLE_MEMORY: Final = (
     f"limits.memory_bytes: gvisor needs {_MEMORY_BYTES_MIN // MIB} MiB or more, because the "
     "sandbox's own kernel uses part of it"
 )
-#: How gVisor intercepts system calls. ptrace needs no device, and no CPU while the sandbox is idle.
-#: systrap uses CPU when idle, and kvm can hang.
-PLATFORM: Final = "ptrace"
+#: Flags for a current release. The platform is how gVisor intercepts system calls.
+_CURRENT_FLAGS: Final = ("--platform=systrap", "--allow-suid")
+#: Flags for an old release, whose platform systrap uses CPU while the sandbox is idle.
+_OLD_FLAGS: Final = ("--platform=ptrace",)
+#: What an old release cannot do.
+NEED_CURRENT_RELEASE: Final = frozenset(
+    {Capability.SETUID, Capability.FILE_ATTRIBUTES, Capability.DEV_TTY}
+)
+#: The note for these capabilities.
+_ONLY_CURRENT: Final = f"only with release {release.RECOMMENDED} or later"
+#: Flags for all releases.
 _FLAGS: Final = (
     # For the supervisor's socket and for standard input. Both are in a directory that only the
     # supervisor can access.
@@ -85,9 +93,9 @@ _FLAGS: Final = (
     "--ignore-cgroups",
     "--net-raw=false",
 )
-#: gVisor reads extended attributes in a way that fails with EBADF for symbolic links, which `ls -l`
-#: reports as an error. It cannot write them, so files in a sandbox have none anyway.
-_REFUSED_SYSCALLS: Final = {"fgetxattr": errno.EOPNOTSUPP}
+#: An old release reads extended attributes in a way that fails with EBADF for symbolic links, which
+#: `ls -l` reports as an error. It cannot write them anyway.
+_OLD_REFUSED_SYSCALLS: Final = {"fgetxattr": errno.EOPNOTSUPP}
 _CONTAINER: Final = "sandbox"
 _MEMINFO: Final = "meminfo"
 _SHARED: Final = "shared"
@@ -130,6 +138,7 @@ class GvisorRuntime(CgroupRuntime):
             Capability.PAUSE,
             Capability.PAUSED_FILES,
             Capability.LIVE_MEMORY_LIMIT,
+            *NEED_CURRENT_RELEASE,
         }
     )
     notes = MappingProxyType(
@@ -137,7 +146,9 @@ class GvisorRuntime(CgroupRuntime):
             Capability.OWN_KERNEL: "a sandbox with a network uses the node's kernel for sockets",
             Capability.SHARED_LOCKS: "file locks are not visible to other sandboxes",
             Capability.DEVICES: "gVisor has no drivers for the devices",
-            Capability.SETUID: "use `exec --user`",
+            Capability.SETUID: _ONLY_CURRENT,
+            Capability.FILE_ATTRIBUTES: f"{_ONLY_CURRENT}; programs can set only `user.*`",
+            Capability.DEV_TTY: _ONLY_CURRENT,
             Capability.SPECIAL_FILES: "these files exist only inside gVisor's kernel",
             Capability.SURVIVES_OOM: "the whole sandbox stops with `OUT_OF_MEMORY`, and keeps its "
             "files",
@@ -152,7 +163,8 @@ class GvisorRuntime(CgroupRuntime):
         # subdirectory.
         used = (RuntimeState(record).uid for record in journal.load()[0].values())
         super().__init__(data, journal, cgroups, IdRanges(journal.path, used))
-        self._runsc = ""
+        #: Empty until the probe has found a runsc.
+        self._runsc = release.Runsc(path="", version="", date=0)
 
     def _prepare(self) -> str:
         if not has_root():
@@ -161,13 +173,17 @@ class GvisorRuntime(CgroupRuntime):
             raise StartError(
                 "gvisor needs cgroups, to kill sandboxes reliably; see the node's health"
             )
-        runsc = release.find_runsc()
-        self._runsc = runsc.path
-        self._filters = (seccomp.build_filter(_REFUSED_SYSCALLS),)
+        self._runsc = release.find_runsc()
+        if not self._runsc.is_current:
+            self.capabilities -= NEED_CURRENT_RELEASE
+            self._filters = (seccomp.build_filter(_OLD_REFUSED_SYSCALLS),)
         super()._prepare()
         (self._base / SHARED.lstrip("/")).mkdir(exist_ok=True)
         (self._base / SUPERVISOR_INSIDE.lstrip("/")).touch()
-        return runsc.version
+        return self._runsc.version
+
+    def _missing_features(self) -> str | None:
+        return self._runsc.warning
 
     # ── start ──
 
@@ -260,9 +276,10 @@ class GvisorRuntime(CgroupRuntime):
         yield from (f"bind={self._program}", f"at={stage}/supervisor")
         yield from (f"share={directory / 'runsc'}", f"at={stage}/runsc")
         yield from (f"share={self._shared_directory(record)}", f"at={stage}/shared")
-        yield f"program={self._runsc}"
+        yield f"program={self._runsc.path}"
+        release_flags = _CURRENT_FLAGS if self._runsc.is_current else _OLD_FLAGS
         for argument in (
-            *("runsc", f"--root={stage}/runsc", f"--platform={PLATFORM}", *_FLAGS),
+            *("runsc", f"--root={stage}/runsc", *release_flags, *_FLAGS),
             *(_network(record), "run", "--detach", f"--bundle={stage}/bundle"),
             *(f"--pid-file={stage}/runsc/pid", _CONTAINER),
         ):
@@ -430,7 +447,7 @@ def _network(record: Record) -> str:
     """Return the runsc flag for the network: only a loopback, or the prepared namespace.
 
     In a prepared namespace, the sandbox uses the network stack of the host's kernel. gVisor's own
-    stack cannot use a network device there on Linux 6.11 and later.
+    stack writes packets directly to the device, and so would bypass the firewall's output chain.
     """
     return "--network=host" if record.device else "--network=none"
 

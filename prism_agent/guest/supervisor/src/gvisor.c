@@ -2,10 +2,13 @@
 #include "gvisor.h"
 
 #include <errno.h>
+#include <fcntl.h>
 #include <linux/capability.h>
 #include <linux/filter.h>
 #include <linux/seccomp.h>
+#include <signal.h>
 #include <stddef.h>
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/mount.h>
@@ -23,11 +26,27 @@
 /* Unlike Linux, gVisor delivers signals to PID 1 even if it has no handler for them, including
  * SIGKILL. So this filter makes system calls that signal PID 1 do nothing and report success. It
  * does the same for changes to PID 1's resource limits, which root in the sandbox could set so low
- * that no command can start any more. */
+ * that no command can start any more.
+ *
+ * A filter cannot see which process a descriptor means. So pidfd_send_signal() does not exist, and
+ * programs fall back to kill(). A file also sends a signal to its owner, which can be PID 1. That
+ * must be a signal that the supervisor can block. */
 static int ignore_signals_and_limits(void)
 {
     struct sock_filter program[] = {
         BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_pidfd_send_signal, 0, 1),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | ENOSYS),
+
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_fcntl, 0, 7),
+        BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, args[1])),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, F_SETSIG, 0, 4),
+        BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, args[2])),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SIGKILL, 1, 0),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SIGSTOP, 0, 1),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | EINVAL),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
+
         IF_CALL(SYS_kill, 6),
         IF_CALL(SYS_tkill, 5),
         IF_CALL(SYS_tgkill, 4),
@@ -62,12 +81,14 @@ static int mount_each(const char *prefix, const char *target, unsigned long flag
 /* gVisor treats the host's mounts as directories of one writable file system. It would let root
  * rename such a directory and put other files in its place, and it would keep new pipes of a
  * read-only mount in its own memory. So each host mount becomes a mount inside gVisor too. A new
- * mount inherits the flags of its parent mount, so the read-only flags are set last. */
+ * mount inherits the flags of its parent mount, so the read-only flags are set last.
+ * gVisor does not see the host's nosuid flag either. */
 static int repeat_mounts(void)
 {
-    if (mount_each("MOUNT", NULL, MS_BIND) != 0)
+    unsigned long remount = MS_REMOUNT | MS_BIND | MS_NOSUID;
+    if (mount_each("MOUNT", NULL, MS_BIND) != 0 || mount_each("MOUNT", NULL, remount) != 0)
         return -1;
-    return mount_each("READ_ONLY", NULL, MS_REMOUNT | MS_BIND | MS_RDONLY);
+    return mount_each("READ_ONLY", NULL, remount | MS_RDONLY);
 }
 
 /* The gVisor version of hold_directories() in launcher/volumes.h. */
@@ -95,4 +116,11 @@ int protect_in_gvisor(const char *shared_directory)
         return -1;
     /* Other programs never get the capability to mount. */
     return ignore_signals_and_limits() != 0 ? -1 : prctl(PR_CAPBSET_DROP, CAP_SYS_ADMIN, 0, 0, 0);
+}
+
+void block_signals_in_gvisor(void)
+{
+    /* The functions of the C library would leave out the signals that it reserves for threads. */
+    uint64_t all = UINT64_MAX;
+    syscall(SYS_rt_sigprocmask, SIG_SETMASK, &all, NULL, sizeof all);
 }

@@ -7,4 +7,8 @@
  * directory, which stays accessible in this way only. Returns 0 or -1. */
 int protect_in_gvisor(const char *shared_directory);
 
+/* Block all signals, because gVisor does not discard those that PID 1 does not handle. It limits the
+ * queue of each process, so blocked signals take nothing from other processes. */
+void block_signals_in_gvisor(void);
+
 #endif

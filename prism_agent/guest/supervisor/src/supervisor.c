@@ -52,6 +52,7 @@
 #include "processes.h"
 #include "rate.h"
 #include "forward.h"
+#include "gvisor.h"
 #include "requests.h"
 #include "scan/plain_files.h"
 #include "scan/scan.h"
@@ -253,11 +254,14 @@ static int supervise(int argc, char **argv)
         return 2;
     if (strcmp(argv[2], "bridge") == 0)
         return run_bridge(argv[3]);
-    listen_fd = argv[2][0] == '/' ? listen_in_directory(argv[2]) : atoi(argv[2]);
+    bool in_gvisor = argv[2][0] == '/';
+    listen_fd = in_gvisor ? listen_in_directory(argv[2]) : atoi(argv[2]);
     open_files_max = (rlim_t)atoll(argv[3]);
     processes_max = (rlim_t)atoll(argv[4]);
     if (!prepare() || fcntl(listen_fd, F_SETFD, FD_CLOEXEC) != 0 || fcntl(listen_fd, F_SETFL, O_NONBLOCK) != 0)
         return 4;
+    if (in_gvisor)
+        block_signals_in_gvisor();
     for (int fd = 3; fd < 256; fd++)
         if (fd != listen_fd && fd != signal_fd && fd != epoll_fd && fd != SYSTEM_FILES_FD &&
             fd != CPUINFO_FD && fd != MEMINFO_FD && fd != CALLS_FD)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from prism_agent.runtime.gvisor.runtime import NEED_CURRENT_RELEASE
 from prism_agent.runtime.registry import AUTO, RUNTIMES, candidates
 from prism_daemon_base.capabilities import Capability
 from tests import needs
@@ -75,6 +76,8 @@ def capabilities(
             needs.root.check()
         if missing & {Capability.NETWORKS, Capability.PRIVATE_NETWORKS}:
             needs.networks.check()
+        if status.name == "gvisor" and missing <= NEED_CURRENT_RELEASE:
+            needs.current_gvisor.check()
         needs.cgroups.check()
         pytest.fail(f"the agent does not report {missing}")
     return reported

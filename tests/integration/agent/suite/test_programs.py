@@ -101,7 +101,8 @@ _PROOFS = {
     Capability.SETUID: "cp /usr/bin/id /opt/id; chmod u+s /opt/id;"
     "[ $(setpriv --reuid=1000 /opt/id -u) = 0 ]",
     Capability.FILE_ATTRIBUTES: "touch f;"
-    "python3 -c \"import os; os.setxattr('f', 'user.a', b'1')\"",
+    "python3 -c \"import os; os.setxattr('f', 'user.a', b'1')\"; cp --preserve=xattr f g;"
+    "python3 -c \"import os; assert os.getxattr('g', 'user.a') == b'1'\"",
     Capability.DEV_TTY: "echo 1 > /dev/tty",
     Capability.OWN_KERNEL: f'[ "$(uname -v)" != {shlex.quote(os.uname().version)} ]',
 }

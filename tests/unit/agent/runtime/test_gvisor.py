@@ -1,11 +1,26 @@
-"""The search for a usable runsc."""
+"""The installation of gVisor, and the search for a usable runsc."""
 
+import hashlib
+import os
+import shutil
+import subprocess
+import threading
+from collections.abc import Iterator
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
+from typing import Final
 
 import pytest
 
 from prism_agent.runtime.gvisor import release as gvisor_release
 from prism_agent.runtime.gvisor.release import find_runsc
+from tests import needs
+
+_SCRIPT: Final = Path(__file__).parents[4] / "deploy" / "fetch_gvisor.sh"
+_PATH: Final = os.environ["PATH"]
+_OLD: Final = f"runsc version 0.0~{gvisor_release.OLDEST}.0\n"
+_CURRENT: Final = f"runsc version release-{gvisor_release.RECOMMENDED}.0\n"
 
 
 def fake_runsc(path: Path, output: str) -> Path:
@@ -36,4 +51,72 @@ def test_new_release_is_used_although_an_old_one_is_in_the_path(
 ) -> None:
     fake_runsc(tmp_path / "bin" / "runsc", "runsc version 0.0~20221219.0\n")
     path = fake_runsc(tmp_path / "own" / "runsc", output)
-    assert find_runsc() == gvisor_release.Runsc(str(path), version)
+    runsc = find_runsc()
+    assert (runsc.path, runsc.version) == (str(path), version)
+    assert "lacks security fixes" in str(runsc.warning)
+
+
+@pytest.fixture
+def archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A release on a local server, which has the layout of the official one."""
+    files = tmp_path / "files"
+    (files / "gvisor-bin").mkdir(parents=True)
+    fake_runsc(files / "runsc", _CURRENT)
+    fake_runsc(files / "gvisor-bin" / "gvisor_sentry", "")
+    name = tmp_path / f"{gvisor_release.RECOMMENDED}.0" / os.uname().machine / "gvisor"
+    path = Path(shutil.make_archive(str(name), "bztar", files))
+    digest = hashlib.sha512(path.read_bytes()).hexdigest()
+    Path(f"{path}.sha512").write_text(f"{digest}  {path.name}\n")
+    handler = partial(SimpleHTTPRequestHandler, directory=str(tmp_path))
+    with HTTPServer(("127.0.0.1", 0), handler) as server:
+        monkeypatch.setenv("GVISOR_MIRROR", f"http://127.0.0.1:{server.server_port}")
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield path
+        server.shutdown()
+
+
+def fetch(*arguments: str | Path, digest: str = "") -> subprocess.CompletedProcess[str]:
+    variables = {
+        "PATH": _PATH,
+        "GVISOR_MIRROR": os.environ["GVISOR_MIRROR"],
+        "GVISOR_SHA512": digest,
+    }
+    command = [_SCRIPT, *arguments]
+    return subprocess.run(
+        command, env=variables, umask=0o077, capture_output=True, text=True, check=False
+    )
+
+
+@needs.programs("curl", "bzip2")
+def test_the_installed_release_is_used_in_place_of_old_ones(tmp_path: Path, archive: Path) -> None:
+    fake_runsc(tmp_path / "bin" / "runsc", _OLD)
+    fake_runsc(tmp_path / "own" / "runsc", _OLD)
+    result = fetch(tmp_path / "own")
+    assert result.returncode == 0, result.stderr
+    runsc = find_runsc()
+    assert (runsc.is_current, runsc.warning) == (True, None)
+    directory = Path(runsc.path).parent
+    for path in (directory, directory / "gvisor-bin" / "gvisor_sentry"):
+        assert path.stat().st_mode & 0o777 == 0o755
+    archive.unlink()
+    assert "already installed" in fetch(tmp_path / "own").stdout
+    assert "already installed" in fetch("--debian", tmp_path / "own").stdout
+
+
+@needs.programs("curl", "bzip2")
+@pytest.mark.parametrize("fault", ["changed", "no digest", "empty digest", "pinned"])
+def test_an_archive_without_the_right_digest_is_not_installed(
+    tmp_path: Path, archive: Path, fault: str
+) -> None:
+    old = fake_runsc(tmp_path / "own" / "runsc", _OLD)
+    if fault == "changed":
+        archive.write_bytes(archive.read_bytes() + b"\0")
+    elif fault == "no digest":
+        Path(f"{archive}.sha512").unlink()
+    elif fault == "empty digest":
+        Path(f"{archive}.sha512").write_text("")
+    result = fetch(old.parent, digest="0" * 128 if fault == "pinned" else "")
+    assert result.returncode == 1
+    assert ("cannot download" if fault == "no digest" else "SHA-512") in result.stderr
+    assert list(old.parent.iterdir()) == [old]
+    assert not find_runsc().is_current
