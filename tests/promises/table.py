@@ -1,4 +1,4 @@
-"""Reads the table of promises. `security.toml` has those of `docs/security.md`, and so on."""
+"""Reads the table of promises. `security.toml` has those of `docs/security`, and so on."""
 
 import tomllib
 from dataclasses import dataclass

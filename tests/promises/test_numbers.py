@@ -35,6 +35,8 @@ from tests.promises.table import ROOT
 
 _LIVENESS = LivenessConfig()
 _LOST_S = (_LIVENESS.lease_ms_min * 11 // 10 + _LIVENESS.margin_ms) // 1000
+#: The page with the limits of parsers.
+_INPUT = "security/untrusted-input"
 
 
 @pytest.mark.parametrize(
@@ -44,14 +46,14 @@ _LOST_S = (_LIVENESS.lease_ms_min * 11 // 10 + _LIVENESS.margin_ms) // 1000
         ("concepts", f"more than {requests.PROJECT_IDS_MAX:,} ids"),
         ("concepts", f"last {agent.REQUESTS_KEPT_MAX:,} execs of each sandbox"),
         ("concepts", f"After about {_LOST_S} s its sandboxes are `LOST`"),
-        ("security", f"of a daemon, and {ANONYMOUS_CLIENTS_MAX:,} connections"),
-        ("security", f"| {agent.LIST_ENTRIES_MAX:,} entries in a list"),
-        ("security", f"| {agent.RING_BYTES // MIB} MiB for each command"),
-        ("security", f"| {MESSAGE_BYTES_MAX // MIB} MiB for a message"),
-        ("security", f"| {HEADER_BYTES_MAX // MIB} MiB of headers for each file"),
-        ("security", f"| {worker.MEMORY_BYTES // MIB} MiB of memory, and {worker.CPU_S} s of CPU"),
-        ("security", f"| {builds.MEMORY_BYTES // MIB} MiB of memory, and {builds.CPU_S // 60} min"),
-        ("security", f"; {LAYERS_MAX} layers, each with up to {LAYER_FILES_MAX:,} files"),
+        (_INPUT, f"of a daemon, and {ANONYMOUS_CLIENTS_MAX:,} connections"),
+        (_INPUT, f"| {agent.LIST_ENTRIES_MAX:,} entries in a list"),
+        (_INPUT, f"| {agent.RING_BYTES // MIB} MiB for each command"),
+        (_INPUT, f"| {MESSAGE_BYTES_MAX // MIB} MiB for a message"),
+        (_INPUT, f"| {HEADER_BYTES_MAX // MIB} MiB of headers for each file"),
+        (_INPUT, f"| {worker.MEMORY_BYTES // MIB} MiB of memory, and {worker.CPU_S} s of CPU"),
+        (_INPUT, f"| {builds.MEMORY_BYTES // MIB} MiB of memory, and {builds.CPU_S // 60} min"),
+        (_INPUT, f"; {LAYERS_MAX} layers, each with up to {LAYER_FILES_MAX:,} files"),
         ("limits", f"In one pass: {PLACEMENTS_MAX:,} placements"),
         ("limits", f"room, {PREEMPTIONS_MAX} preemptions"),
         ("limits", f"¾ of {project_handlers.SANDBOXES_BYTES_MAX / GIB:g} GiB. Each counts"),
