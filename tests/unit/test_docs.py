@@ -68,6 +68,18 @@ def test_links_and_file_names_on_a_page_exist(page: Path) -> None:
             assert (ROOT / name).exists(), f"a file that is named does not exist: {name}"
 
 
+def test_the_code_of_each_stage_is_where_the_architecture_says() -> None:
+    text = (ROOT / "docs/architecture.md").read_text(encoding="utf-8")
+    places = re.findall(rf"`([\w.]+)`\s+in\s+{FILE_NAME}", text)
+    assert places
+    for name, file in places:
+        source = (ROOT / file).read_text(encoding="utf-8")
+        for part in name.split("."):
+            # A function or a class, a constant, or a function in C.
+            definition = rf"(def|class) {part}\b|^{part}:|^\w+ {part}\("
+            assert re.search(definition, source, re.M), f"{file} does not define {name}"
+
+
 @pytest.mark.parametrize("page", sorted(ROOT.glob("docs/guides/*.md")), ids=lambda page: page.name)
 def test_the_programs_of_a_guide_are_examples_that_tests_run(page: Path) -> None:
     files = [*ROOT.glob("docs/examples/**/*.py"), *ROOT.glob("docs/examples/typescript/*.ts")]
