@@ -125,6 +125,8 @@ def _show_step(output: Format, client: Client, history: pb.History, number: int)
     step = next(_read_steps(client, history, request), None)
     if step is None or step.number != number:
         why = "it is lost" if number <= history.last_step else f"the last is {history.last_step}"
+        if step is not None and views.is_skipped(number, step):
+            why = f"a recovery has skipped this number, and went on with step {step.number}"
         raise CliError(f"sandbox {history.sandbox_name} has no step {number}: {why}")
     if output is not Format.TABLE:
         write_change(output, step, step_name(history.sandbox_id, number))

@@ -14,11 +14,17 @@ from prism_cli.terminal.errors import escape_controls
 from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_duration
 from prism_client.aio.histories import command_of
+from prism_contract.errors import SandboxRestoredError
+from prism_contract.limits import UNCOPIED_STEPS_MAX
 
 #: Maximum lengths of a command, a file name and a task in a list.
 _COMMAND_LENGTH, _FILE_LENGTH, _TASK_LENGTH = 100, 20, 40
 #: ANSI color sequences. They are removed, because in escaped form they make the text hard to read.
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
+#: Explains the jump in the numbers of a list of steps.
+_SKIPPED: Final = (
+    "a recovery skips numbers; the last calls before it may be unlisted if they changed no file"
+)
 
 
 # ── Histories ────────────────────────────────────────────────────────────────────────────────────
@@ -107,11 +113,18 @@ def history_facts(history: pb.History) -> list[tuple[str, str]]:
 # ── Steps ────────────────────────────────────────────────────────────────────────────────────────
 
 
+def is_skipped(number: int, next_step: pb.Step) -> bool:
+    """Return whether a recovery has skipped a number. `next_step` is the first step after it."""
+    is_start = next_step.kind == pb.STEP_KIND_START
+    is_recovery = is_start and next_step.reason == SandboxRestoredError.reason
+    return is_recovery and 0 < next_step.number - number <= UNCOPIED_STEPS_MAX
+
+
 def with_lost(steps: Iterable[pb.Step]) -> Iterator[pb.Step]:
-    """Yield the steps, with a placeholder step (without a kind) for each gap in their numbers."""
+    """Yield the steps, with a placeholder step (without a kind) for each run of lost steps."""
     expected = 0
     for step in steps:
-        if (count := step.number - expected) > 0:
+        if (count := step.number - expected) > 0 and not is_skipped(expected, step):
             text = "this step is" if count == 1 else f"steps {expected} to {step.number - 1} are"
             yield pb.Step(number=expected, message=f"{text} lost")
         yield step
@@ -178,7 +191,11 @@ STEP_COLUMNS: Final = (
 def legend(steps: Iterable[pb.Step]) -> list[str]:
     """Return the explanations of the marks in a list of steps."""
     lines: dict[str, None] = {}
+    expected = 0
     for step in steps:
+        if is_skipped(expected, step):
+            lines[_SKIPPED] = None
+        expected = step.number + 1
         if step.overlaps:
             lines["*: other commands or marks came at the same time, and may share its changes"] = (
                 None

@@ -107,7 +107,7 @@ class AsyncStep:
 
     @property
     def number(self) -> int:
-        """The step number. The start of the sandbox is 0. A missing number means a lost step."""
+        """The step number. The start of the sandbox is 0. A recovery can skip numbers."""
         return self._step.number
 
     @property

@@ -30,7 +30,7 @@ class Step:
 
     @property
     def number(self) -> int:
-        """The step number. The start of the sandbox is 0. A missing number means a lost step."""
+        """The step number. The start of the sandbox is 0. A recovery can skip numbers."""
         return self._async.number
 
     @property

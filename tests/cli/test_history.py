@@ -44,6 +44,17 @@ def test_the_list_shows_gaps_overlaps_lost_steps_and_recoveries(
     assert [(it["sandbox_id"], it["step"]) for it in lines] == [("sb-web", n) for n in (0, 1, 4)]
 
 
+def test_the_numbers_that_a_recovery_skips_are_not_lost_steps(inline: Run, fake: FakePrism) -> None:
+    recovery = pb.Step(number=1001, kind=pb.STEP_KIND_START, reason=SandboxRestoredError.reason)
+    fake.steps = [command(0, "make"), recovery]
+    done = inline("history", "web")
+    assert [line.split()[0] for line in done.stdout.splitlines()[1:]] == [b"0", b"1001"]
+    assert b"a recovery skips numbers" in done.stderr
+    assert b"a recovery has skipped this number" in inline("history", "web", "1").stderr
+    recovery.number += 1
+    assert b"are lost" in inline("history", "web").stdout
+
+
 @pytest.mark.parametrize("line", ["web", "web 0", "export web", "web -o json", "web -o yaml"])
 def test_no_text_of_a_step_controls_the_terminal(inline: Run, fake: FakePrism, line: str) -> None:
     texts = {"message": HOSTILE, "gap": HOSTILE, "changed_paths": [HOSTILE], "changed_count": 1}

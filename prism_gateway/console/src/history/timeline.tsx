@@ -15,6 +15,8 @@ import { elapsed } from "./texts";
 
 /** Maximum number of steps per page. More rows would make the page slow. */
 const ROWS_MAX = 2000;
+/** How many numbers a recovery skips: `UNCOPIED_STEPS_MAX` in prism_contract/limits.py. */
+const SKIPPED_MAX = 1000;
 
 interface Steps {
   steps: Step[];
@@ -96,7 +98,7 @@ export function Timeline({ route }: { route: Route }) {
           <tbody>
             {steps.map((step, index) => (
               <Fragment key={numberOf(step)}>
-                {!search && after(index) < numberOf(step) && <Missing first={after(index)} last={numberOf(step) - 1} />}
+                {!search && after(index) < numberOf(step) && <Missing first={after(index)} next={step} />}
                 <StepRow
                   history={history} step={step} search={search} request={numberOf(step) === wanted ? route : undefined}
                   onOpen={(number) => window.history.replaceState(null, "", address(number))}
@@ -117,7 +119,11 @@ export function Timeline({ route }: { route: Route }) {
   );
 }
 
-function Missing({ first, last }: { first: number; last: number }) {
+function Missing({ first, next }: { first: number; next: Step }) {
+  const last = numberOf(next) - 1;
+  if (next.kind === "STEP_KIND_START" && next.reason === "SANDBOX_RESTORED" && last - first < SKIPPED_MAX) {
+    return <FullRow kind="skipped">A recovery skips numbers. The last calls before it may be unlisted if they changed no file.</FullRow>;
+  }
   return (
     <FullRow kind="missing">
       {first === last ? `Step ${first} is` : `Steps ${first} to ${last} are`} missing: either lost with a node, or never stored.

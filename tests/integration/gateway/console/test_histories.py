@@ -126,7 +126,7 @@ class LargeRun:
                 "output": base64.b64encode(b"made %d" % number).decode(),
             }
             for number in range(1003)
-            if number not in (5, 6, 7)
+            if number not in (5, 7, 9)
         }  # fmt: skip
         self.steps[2]["gap"], self.steps[3]["overlaps"] = "the quota is full", True
         back = "went back to step 4, because its node was lost"
@@ -213,7 +213,8 @@ def test_long_timeline_shows_gaps_overlaps_recoveries_and_missing_steps(page: Pa
     page.goto("/#/histories/sb-0?step=900")
     expect(page.get_by_text("made 900")).to_be_in_viewport()
     expect(page.locator("tr.step")).to_have_count(1000)
-    expect(page.locator(".missing")).to_contain_text("Steps 5 to 7 are missing")
+    expect(page.locator(".missing")).to_contain_text(["Step 5 is missing", "Step 9 is missing"])
+    expect(page.locator(".skipped")).to_contain_text("A recovery skips numbers")
     expect(step(page, "Recovery")).to_contain_text("went back to step 4")
     expect(step(page, "overlaps")).to_contain_text("part-3")
     step(page, "gap").click()
