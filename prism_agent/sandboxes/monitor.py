@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import signal
 import time
 from collections.abc import Awaitable, Callable
 
@@ -174,4 +175,8 @@ def crash_node(state: AgentState, silence_s: float) -> None:
         if time.monotonic() < end_s:
             with contextlib.suppress(OSError):
                 footprint.kill()
+    # The usual handler needs the event loop, so a stop of the agent would wait for the whole time.
+    handler = signal.signal(signal.SIGTERM, signal.SIG_DFL)
     time.sleep(max(0.0, end_s - time.monotonic()))
+    signal.signal(signal.SIGTERM, handler)
+    signal.siginterrupt(signal.SIGTERM, False)  # as the event loop has set it

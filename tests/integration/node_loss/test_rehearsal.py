@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import signal
 from pathlib import Path
 
 import psutil
@@ -13,6 +14,7 @@ from tests import needs
 from tests.integration.harness import until, until_result
 from tests.integration.node_loss.lab import run_lab
 from tests.integration.test_catalogue import Cluster, pytestmark  # noqa: F401
+from tests.integration.test_overlapping_faults import start
 
 
 def _runs(marker: str) -> bool:
@@ -87,3 +89,11 @@ async def test_a_run_outlives_a_rehearsed_crash(tmp_path: Path, slack: int) -> N
         rows = map(json.loads, (tmp_path / "out/episodes.jsonl").read_text().splitlines())
         counts = {it["sandbox_id"]: (it["recoveries"], it["noticed_recoveries"]) for it in rows}
         assert counts == {hidden.id: (1, 0), noticed.id: (1, 1)}
+
+
+async def test_a_crashed_agent_can_be_stopped(tmp_path: Path, slack: int) -> None:
+    async with start(tmp_path, None, 4 * slack, nodes=1) as lab:
+        lab.control.call("CrashNode", node="one", downtime={"seconds": 600})
+        lab.wait_until_lost("one")
+        async with asyncio.timeout(10 * slack):
+            await lab.agents["one"].end(signal.SIGTERM)
