@@ -29,6 +29,10 @@ from prism_contract.rpc.status import from_rpc_error
 _WAIT_S: Final = 0.1
 #: Timeout for a grant, and for the first answer of its node.
 _TIMEOUT_S: Final = 10.0
+#: A link without calls sends no pings. After this time, its node must answer a probe before a call.
+_IDLE_S: Final = 5.0
+#: Timeout for that probe. After it, a control node takes the call.
+_PROBE_S: Final = 2.0
 #: How long a sandbox uses the control plane after a failure.
 _PAUSE_S: Final = 1.0
 #: The same for a node that cannot be reached, and after a control node has given no grant.
@@ -81,6 +85,21 @@ class _Node:
     #: Monotonic time until which the node gets calls. A route alone does not prove that the node is
     #: still in the cluster, because it can come from an old record.
     until_s: float
+    #: Monotonic time of the last call.
+    used_s: float = field(default_factory=time.monotonic)
+
+    async def is_silent(self, timeout_s: float) -> bool:
+        """Return whether the node has stopped answering while its link was idle."""
+        if time.monotonic() > self.used_s + _IDLE_S:
+            stubs = NodeStubs(self.link.channel)
+            metadata = ((direct.GRANT, self.secret),)
+            try:
+                await stubs.node.GetGrant(Empty(), timeout=timeout_s, metadata=metadata)
+            except grpc.RpcError as error:
+                if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    return True
+        self.used_s = time.monotonic()
+        return False
 
     @property
     def is_connected(self) -> bool:
@@ -153,12 +172,15 @@ class DirectPath:
         not be faster with the call, and the calls of all sandboxes would keep it that busy.
         """
         route, now_s = self._routes.get(sandbox, _UNKNOWN), time.monotonic()
-        if (link := self._link(sandbox, method)) is not None:
+        if self._link(sandbox, method) is not None:
             if now_s > route.until_s - _RENEWAL_S:
                 self._ask(sandbox, sandbox, connect)
             elif now_s > self._nodes[route.node_id].until_s - _RENEWAL_S:
                 self._ask(route.node_id, sandbox, connect)
-            return link
+            if await self._nodes[route.node_id].is_silent(min(timeout_s, _PROBE_S)):
+                self._ask(sandbox, sandbox, connect)  # it may be on another node by now
+                return None
+            return self._link(sandbox, method)
         is_known = now_s < route.until_s
         if is_known and (not route.node_id or now_s < self._blocked.get(route.node_id, now_s)):
             return None

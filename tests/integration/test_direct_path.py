@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import os
 import re
 import signal
 import socket
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client import AsyncPrism, AsyncSandbox
 from prism_client.aio import channels
@@ -96,6 +98,21 @@ async def test_commands_files_and_diffs_need_no_control_node(lab: Lab, tmp_path:
             finally:
                 for node in lab.cluster.nodes:
                     node.signal(signal.SIGCONT)
+
+
+async def test_a_call_avoids_a_node_that_fell_silent_while_its_link_was_idle(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with lab.client() as prism, prism.create() as sandbox:
+        await wait_until_direct(sandbox, *lab.cluster.nodes)
+        monkeypatch.setattr("prism_client.aio.direct._IDLE_S", 0)
+        request = sandbox_pb2.ExecRequest(start={"sandbox": sandbox.id})
+        assert (await sandbox._connection.route(request)).direct  # noqa: SLF001
+        os.kill(lab.agent.pid, signal.SIGSTOP)
+        try:
+            assert not (await sandbox._connection.route(request)).direct  # noqa: SLF001
+        finally:
+            os.kill(lab.agent.pid, signal.SIGCONT)
 
 
 async def test_calls_wait_for_the_grant_of_a_slow_control_node_and_add_no_load(

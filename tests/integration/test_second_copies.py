@@ -8,6 +8,7 @@ import pytest
 
 from prism_client import AsyncSandbox, PrismError
 from tests.integration.harness import wait_for
+from tests.integration.replication import replicated
 from tests.integration.test_overlapping_faults import held, pytestmark, recovered, start  # noqa: F401
 from tests.integration.test_protection_lag import _QUICK_REPORTS
 from tests.object_store import run_object_store
@@ -63,6 +64,22 @@ async def test_commands_go_on_without_a_second_place_and_a_further_loss_is_an_er
         with pytest.raises(PrismError) as lost:
             await sandbox.exec("cat a")
         assert (lost.value.cause, lost.value.origin) == ("HISTORY_LOST", "cluster")
+
+
+async def test_commands_after_a_recovery_on_the_last_node_do_not_wait_for_the_lost_one(
+    tmp_path: Path, slack: int
+) -> None:
+    async with start(tmp_path, None, 4 * slack) as lab:
+        sandbox, owner = await lab.episode(1)
+        # The recovery then writes to an open log whose replica is on the lost node.
+        with lab.only(lab.other(owner)):
+            neighbour = await lab.prism.create(on_node_loss="restore")
+        await neighbour.exec("echo 1 >> a")
+        await replicated(lab.prism, neighbour)
+        await lab.lose(owner)
+        async with asyncio.timeout(30 * slack):
+            await sandbox.exec("echo 2 >> a")
+        assert await recovered(sandbox) == "12"
 
 
 async def test_all_logs_of_a_project_share_ten_writes_a_second(tmp_path: Path) -> None:
