@@ -70,15 +70,16 @@ proto: install-dev ## Generate the Python code of the protos, and of the supervi
 sync: install-dev ## Generate the synchronous client from prism_client/aio.
 	$(BIN)/python deploy/generate_sync_client.py
 
-docs: install-dev ## Generate the CLI and configuration reference, and the tables of the benchmarks.
+docs: install-dev ## Generate the CLI and configuration reference, the list of stable names, and the tables of the benchmarks.
 	PYTHONPATH=.:proto $(BIN)/python docs/generate.py
+	PYTHONPATH=.:proto $(BIN)/python -m docs.surface
 	PYTHONPATH=.:proto $(BIN)/python -m bench.page
 
 bench-quick: install-dev ## Compare the headline figures with the baseline, as root. Optional: AGAINST=HEAD~5 MINUTES=15, or RECORD=1 after a gain.
 	@$(BIN)/python -m bench.quick $(AGAINST) $(if $(RECORD),--record) $(if $(MINUTES),--minutes $(MINUTES))
 
 ##@ What CI runs besides `make test`, and all tests together
-.PHONY: lint test-full test-all coverage test-status
+.PHONY: lint test-unit test-full test-all coverage test-status
 
 lint: ## Check style, types, imports, protos and generated code.
 	@deploy/install.sh lint
@@ -91,6 +92,10 @@ lint: ## Check style, types, imports, protos and generated code.
 	$(BIN)/lint-imports --no-cache
 	deploy/check_protos.sh
 	deploy/check_compatibility.sh
+
+test-unit: ## Run the quick unit tests. In a new clone, PYTHON=python3.14 chooses the version.
+	@deploy/install.sh test
+	$(PYTEST) --part=quick tests/unit tests/client tests/cli
 
 test-full: install-dev ## Run the tests that `make test` leaves out. CI runs lint, test, test-full and soak.
 	@$(BIN)/python -m tests.prepare

@@ -256,7 +256,8 @@ def _read_node_id(data_dir: Path) -> str:
     type=click.Choice(ACCELERATORS),
     default=AUTO,
     show_default=True,
-    help="What runs virtual machines. auto is KVM if a test machine boots with it. Otherwise it is "
+    help="Experimental. What runs virtual machines. "
+    "auto is KVM if a test machine boots with it. Otherwise it is "
     "emulation, which is many times slower, but only with --runtime=vm. With kvm or emulation, "
     "--runtime=auto also offers the runtime vm.",
 )
@@ -335,8 +336,8 @@ def _read_node_id(data_dir: Path) -> str:
     "--cdi-spec-dir",
     multiple=True,
     metavar="DIRECTORY",
-    help="Directory with CDI files, which describe devices for sandboxes, such as GPUs; "
-    "repeatable.  [default: /etc/cdi and /var/run/cdi]",
+    help="Experimental. Directory with CDI files, which describe devices for sandboxes, such as "
+    "GPUs; repeatable.  [default: /etc/cdi and /var/run/cdi]",
 )
 @click.option(
     "--store-disk",

@@ -56,6 +56,7 @@ def command(
     *,
     examples: Sequence[str],
     takes: CommandLine | None = None,
+    common: Sequence[str] = (),
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Define a command. `prism_cli/app.py` assigns it to a command group.
 
@@ -68,6 +69,7 @@ def command(
         examples: Command lines to show in the help.
         takes: How the command accepts a command line for the sandbox, or None if it accepts none.
             The function receives the command line as `argv`.
+        common: The options that most users need. The help shows them first.
     """
 
     def define(function: Callable[..., None]) -> Callable[..., None]:
@@ -105,9 +107,10 @@ def command(
         definition = typer.Typer(
             add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False
         )
+        base = _command_class_with_argv(takes) if takes else TyperCommand
         definition.command(
             name,
-            cls=_command_class_with_argv(takes) if takes else None,
+            cls=_command_class_with_common_options(base, common) if common else base,
             help=f"{text}\n\n\b\nExamples:\n{example_lines}",
         )(call)
         _definitions[function.__module__, name] = definition
@@ -188,6 +191,33 @@ def find_command(module: str, name: str) -> click.Command:
             parameter.type = _Number(parameter.type.min, parameter.type.max)
     click_command.params.extend(GLOBAL_OPTIONS)
     return click_command
+
+
+def _command_class_with_common_options(
+    base: type[TyperCommand], common: Sequence[str]
+) -> type[TyperCommand]:
+    """Return a class for commands whose help shows some options right after the summary."""
+
+    class CommandWithCommonOptions(base):  # type: ignore[valid-type,misc]
+        def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+            rows = {
+                max(parameter.opts, key=len): row
+                for parameter in self.get_params(ctx)
+                if (row := parameter.get_help_record(ctx))
+            }
+            summary, _, details = self.help.partition("\n\n")
+            self.format_usage(ctx, formatter)
+            formatter.write_paragraph()
+            with formatter.indentation():
+                formatter.write_text(summary)
+            with formatter.section("Common options"):
+                formatter.write_dl([rows.pop(flag) for flag in common])
+            with formatter.section("Details"):
+                formatter.write_text(details)
+            with formatter.section("Arguments and other options"):
+                formatter.write_dl(list(rows.values()))
+
+    return CommandWithCommonOptions
 
 
 def _command_class_with_argv(command_line: CommandLine) -> type[TyperCommand]:

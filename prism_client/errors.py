@@ -6,7 +6,7 @@ from prism_contract.errors import PrismError
 class ClientError(PrismError):
     """An error that the client detects itself; no server reported it.
 
-    The attribute `reason` is a stable code that identifies the error.
+    The attribute `reason` identifies the error. docs/stability.md lists the stable reasons.
     """
 
     reason = "FAILED"

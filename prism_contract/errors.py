@@ -34,7 +34,7 @@ class PrismError(Exception):
         field: Name of the wrong request field or flag, if there is one.
         retry_after_s: Time after which a retry of the same call can succeed; None if a retry does
             not help.
-        reason: Stable code for programs. Default: the `reason` of the class.
+        reason: Code for programs. Default: the `reason` of the class.
         metadata: Additional data for programs, such as the address of the leader.
     """
 

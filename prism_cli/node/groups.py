@@ -84,7 +84,8 @@ def create(
             "--provider",
             metavar="PROVIDER",
             help="Program that starts and stops the nodes: aws, azure, gcp, "
-            "kubernetes, local, ray, slurm, or a file in the directory prismd --providers.",
+            "kubernetes, local, ray, slurm, or a file in the directory prismd --providers. "
+            "aws, azure and gcp are experimental.",
         ),
     ],
     maximum: Annotated[

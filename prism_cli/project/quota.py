@@ -49,7 +49,8 @@ def make_quota(
         ),
     ] = None,
     devices: Annotated[
-        int | None, _count("--devices", "Devices of all sandboxes together, such as GPUs")
+        int | None,
+        _count("--devices", "Experimental. Devices of all sandboxes together, such as GPUs"),
     ] = None,
     volumes: Annotated[int | None, _count("--volumes", "Number of volumes")] = None,
     images: Annotated[int | None, _count("--images", "Number of images")] = None,

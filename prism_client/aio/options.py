@@ -144,7 +144,7 @@ class SandboxOptions(StageOptions, total=False):
         secrets: Secrets of the project, each as "NAME" or "NAME=VARIABLE" for an environment
             variable, or "NAME:/run/secrets/FILE" for a file in memory.
         devices: Devices for the exclusive use of the sandbox: the number of each kind, such as
-            {"nvidia.com/gpu": 1}.
+            {"nvidia.com/gpu": 1}. Experimental.
         node_selector: Labels that the node must have.
         node: Name or id of the only node on which it may run.
         near: Name of another sandbox, on whose node this one is placed.

@@ -65,7 +65,7 @@ class Refused(Struct, frozen=True, array_like=True, gc=False, tag=2):
 
     @property
     def reason(self) -> str:
-        """The stable reason code."""
+        """The reason code."""
         return _ERROR_OF[self.kind].reason
 
     def error(self) -> errors.PrismError:

@@ -25,6 +25,18 @@ from prism_client.aio.options import reset_fields
 @command(
     "create",
     takes=CommandLine.AFTER_DASHES,
+    common=[
+        "--image",
+        "--snapshot",
+        "--name",
+        "--cpu",
+        "--memory",
+        "--env",
+        "--ttl",
+        "--allow-dns",
+        "--history",
+        "--on-node-loss",
+    ],
     examples=[
         "prismctl create",
         "prismctl create web --cpu 2 --memory 1Gi --ttl 1h",

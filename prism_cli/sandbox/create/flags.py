@@ -379,7 +379,7 @@ FLAGS: Final = (
             typer.Option(
                 "--device",
                 metavar="KIND[=N]",
-                help="Give the sandbox exclusive use of N devices of a kind, such as "
+                help="Experimental. Give the sandbox exclusive use of N devices of a kind, such as "
                 "nvidia.com/gpu=2; repeatable. `prismctl node info` lists the devices of a node.",
             ),
         ],

@@ -280,7 +280,7 @@ class NodeFailure(_message.Message):
     code: _builtins.int
     """A google.rpc.Code; never 0."""
     reason: _builtins.str
-    """Stable reason of the error."""
+    """Reason of the error."""
     message: _builtins.str
     """Human-readable explanation of the error."""
     def __init__(

@@ -5,7 +5,7 @@ The API for sandboxes: create them, run commands in them, and delete them.
 
 Every control node serves all methods. A follower forwards writes to the leader, and serves reads
 itself after it has confirmed with the leader that its data is current. Errors carry
-google.rpc.ErrorInfo with the domain "prism" and a stable reason, and google.rpc.RetryInfo if a
+google.rpc.ErrorInfo with the domain "prism" and a reason, and google.rpc.RetryInfo if a
 retry of the same request can succeed.
 """
 
@@ -1937,7 +1937,7 @@ class ItemResult(_message.Message):
     code: _builtins.int
     """A google.rpc.Code; 0 means success."""
     reason: _builtins.str
-    """Stable reason of the error, if `code` is not 0."""
+    """Reason of the error, if `code` is not 0."""
     message: _builtins.str
     """Human-readable explanation of the error."""
     @_builtins.property

@@ -1,0 +1,147 @@
+"""Adds new stable names to docs/surface.txt: `make docs`.
+
+This program never removes a line. So `tests/unit/test_stability.py` fails after a breaking change,
+until somebody removes the line by hand. docs/stability.md says when that is allowed.
+"""
+
+import re
+from collections.abc import Iterator
+from typing import Any, Final
+
+import click
+import griffe
+import yaml
+
+import prism_client
+from docs.generate import DOCS, walk
+from prism_agent.main import command as agent_command
+from prism_cli.app import app
+from prism_cli.global_options import GLOBAL_OPTIONS
+from prism_contract.origins import CLUSTER_FAULTS, REASONS, origin_of
+from prism_control.main import command as control_command
+from prism_gateway.main import command as gateway_command
+from prism_gateway.rest.routes import read_routes
+
+#: The checked-in list, with one name on each line.
+LIST: Final = DOCS / "surface.txt"
+#: The classes that the integration pages name. Their frameworks define their methods.
+_INTEGRATIONS: Final = (
+    "deepagents.PrismSandbox",
+    "harbor.PrismEnvironment",
+    "mini_swe_agent.PrismEnvironment",
+    "openai_agents.PrismSandboxClient",
+    "openai_agents.PrismSandboxClientOptions",
+    "smolagents.PrismExecutor",
+    "swe_rex.PrismDeployment",
+)
+#: The name of experimental attributes in the SDK. Experimental flags say so in their help.
+_EXPERIMENTAL_ATTRIBUTE: Final = "devices"
+#: The classes whose constructors are for users. The SDK creates all other objects.
+_CONSTRUCTED: Final = ("Prism", "AsyncPrism")
+#: Kubernetes defines the keys below these values of the Helm chart.
+_KUBERNETES_VALUES: Final = ("resources", "nodeSelector")
+
+
+def listed() -> set[str]:
+    """Return the names in the checked-in list."""
+    return set(LIST.read_text(encoding="utf-8").splitlines())
+
+
+def current() -> set[str]:
+    """Return the stable names that the code has now."""
+    names = {*_sdk(), *_reasons(), *_options("prismctl", list(GLOBAL_OPTIONS))}
+    names.update(f"rest {route.http_method} {route.template}" for route in read_routes())
+    for words, command in walk(app, ("prismctl",)):
+        own = [each for each in command.params if each not in GLOBAL_OPTIONS]
+        names.update(_options(" ".join(words), own))
+    for daemon in (control_command, agent_command, gateway_command):
+        names.update(_options(str(daemon.name), daemon.params))
+    values = (DOCS.parent / "deploy/helm/prism/values.yaml").read_text(encoding="utf-8")
+    names.update(_helm_values("helm ", yaml.safe_load(values)))
+    return names
+
+
+def _options(command: str, parameters: list[click.Parameter]) -> Iterator[str]:
+    yield command
+    for option in parameters:
+        if not isinstance(option, click.Option) or option.hidden:
+            continue
+        if not (option.help or "").startswith("Experimental."):
+            yield from (f"{command} {flag}" for flag in option.opts + option.secondary_opts)
+
+
+def _helm_values(prefix: str, values: dict[str, Any]) -> Iterator[str]:
+    for key, value in values.items():
+        yield prefix + key
+        if isinstance(value, dict) and key not in _KUBERNETES_VALUES:
+            yield from _helm_values(f"{prefix}{key}.", value)
+
+
+def _reasons() -> Iterator[str]:
+    """Yield the reasons in the table of docs/stability.md, with their origins."""
+    known = CLUSTER_FAULTS.union(*(text.split() for text in REASONS.values()))
+    page = (DOCS / "stability.md").read_text(encoding="utf-8")
+    for reason in re.findall(r"^\| `([A-Z_]+)` \|", page, re.M):
+        if reason not in known:
+            raise ValueError(f"docs/stability.md names {reason}, but origins.py does not")
+        yield f"reason {reason} has the origin {origin_of(reason)}"
+
+
+def _sdk() -> Iterator[str]:
+    # griffe reads the source, so the frameworks of the integrations need not be installed.
+    loader = griffe.GriffeLoader(search_paths=[DOCS.parent], allow_inspection=False)
+    loader.load("prism_contract")
+    loader.load("prism_formats")
+    package = loader.load("prism_client")
+    for name in prism_client.__all__:
+        yield from (f"sdk {line}" for line in describe_class(package[name].final_target))
+    for name in _INTEGRATIONS:
+        if package[f"integrations.{name}"].is_class:
+            yield f"sdk integrations.{name}"
+
+
+def describe_class(class_: griffe.Class) -> Iterator[str]:
+    """Yield lines for a class, so that an added member or optional argument changes no line."""
+    yield class_.name
+    exported_bases = [base for base in class_.mro() if base.name in prism_client.__all__]
+    yield from (f"{class_.name} is a {base.name}" for base in exported_bases)
+    for name, member in class_.all_members.items():
+        if member.inherited and any(name in base.all_members for base in exported_bases):
+            continue
+        if member.is_private or member.is_class_private or name == _EXPERIMENTAL_ATTRIBUTE:
+            continue
+        if name in ("__getattr__", "__init_subclass__", "__post_init__", "__repr__", "__slots__"):
+            continue
+        if name == "__init__" and class_.name not in _CONSTRUCTED:
+            continue
+        if member.is_function:
+            yield from _describe_method(f"{class_.name}.{name}", member.parameters)
+        else:
+            yield f"{class_.name}.{name}"
+
+
+def _describe_method(method: str, parameters: griffe.Parameters) -> Iterator[str]:
+    """Yield a line with all required arguments, and a line for each optional argument."""
+    required = []
+    arguments = [each for each in parameters if each.name not in ("self", "cls")]
+    for position, argument in enumerate(arguments, 1):
+        match argument.kind:
+            case griffe.ParameterKind.var_positional:
+                text = "*"
+            case griffe.ParameterKind.var_keyword:
+                text = "**"
+            case griffe.ParameterKind.keyword_only:
+                text = f"{argument.name}="
+            case griffe.ParameterKind.positional_only:
+                text = str(position)
+            case _:
+                text = f"{position}:{argument.name}"
+        if argument.required:
+            required.append(text)
+        else:
+            yield f"{method} accepts {text}"
+    yield f"{method}({', '.join(required)})"
+
+
+if __name__ == "__main__":
+    LIST.write_text("\n".join(sorted(listed() | current())) + "\n", encoding="utf-8")
