@@ -14,17 +14,18 @@ WITH_MORE_RIGHTS = (
 )  # fmt: skip
 
 
-def assert_has_no_rights(pid: int, user: int | None = None) -> None:
+def assert_has_no_rights(pid: int, user: int | None = None, *, parent: int | None = None) -> None:
     """Check that no thread of a process has a capability, or can get one.
 
     Args:
         pid: The process.
         user: Its user and group on the machine, if the tests run as root. By default,
             it has a user of its own, the group of nobody, and a filter for system calls.
+        parent: The helper whose user it shares, if there is one.
     """
     group = user or NOBODY
     is_filtered = user is None
-    user = user or FIRST_USER + pid
+    user = user or FIRST_USER + (parent or pid)
     for thread in Path(f"/proc/{pid}/task").iterdir():
         lines = (line.partition(":") for line in (thread / "status").read_text().splitlines())
         status = {name: value.split() for name, _, value in lines}

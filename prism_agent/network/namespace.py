@@ -23,6 +23,7 @@ from prism_agent.linux.mounts import unmount
 from prism_agent.linux.network_namespace import enter_new_network_namespace
 from prism_agent.linux.process import Process
 from prism_agent.network import refusals, tools
+from prism_agent.network.policy import CHECK_MARK
 
 #: Name of the device in every sandbox.
 DEVICE: Final = "eth0"
@@ -38,6 +39,11 @@ _MTU: Final = 65_535
 _TUN: Final = Path("/dev/net/tun")
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x4004_54CA, 0x0001, 0x1000
 _INTERFACE_REQUEST: Final = struct.Struct("16sH22x")
+#: The level and number of IP_RECVERR and of IPV6_RECVERR.
+_REPORT_ERRORS: Final = {
+    socket.AF_INET: (socket.IPPROTO_IP, 11),
+    socket.AF_INET6: (socket.IPPROTO_IPV6, 25),
+}
 _MS_BIND: Final = 4096
 #: As in Docker's containers: programs without root may listen on port 80 and use ping.
 _SETTINGS: Final = {
@@ -138,8 +144,8 @@ def configure(rules: str, with_ipv6: bool) -> list[int]:
 
     Returns:
         The file descriptors for the relay: the device, the socket of `refusals.listen`, and a
-        listening socket for each IP version. The caller must close them. Unless a relay has
-        inherited them, closing them removes the device.
+        listening socket and a result of `open_check` for each IP version. The caller must close
+        them. Unless a relay has inherited them, closing them removes the device.
 
     Raises:
         OSError: A part cannot be created.
@@ -163,8 +169,21 @@ def configure(rules: str, with_ipv6: bool) -> list[int]:
             listener.setblocking(False)
             descriptors.append(listener.detach())
             undo.callback(os.close, descriptors[-1])
+            descriptors.append(open_check(listener.family))
+            undo.callback(os.close, descriptors[-1])
         undo.pop_all()
         return descriptors
+
+
+def open_check(family: socket.AddressFamily) -> int:
+    """Return a socket on which sending fails unless this namespace's firewall allows the packet."""
+    with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_RAW) as raw:
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, CHECK_MARK)
+        # Otherwise the kernel reports success if it has no memory for the packet.
+        raw.setsockopt(*_REPORT_ERRORS[family], 1)
+        # This chooses the route, whatever address a packet has. Loopback has no queue to fill up.
+        raw.connect(("127.0.0.1" if family == socket.AF_INET else "::1", 0))
+        return raw.detach()
 
 
 def divert(mark: int, address: IPv4Address) -> None:

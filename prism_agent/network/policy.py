@@ -74,6 +74,9 @@ PROXY_MARK: Final = 0x7072_6978
 DOWNLOAD_MARK: Final = PROXY_MARK + 1
 #: Packets with this mark stay in the sandbox, whatever their address is, and reach the proxy.
 DIVERT_MARK: Final = PROXY_MARK + 2
+#: Marks the packets with which the connector asks the firewall (`relay/connector.c`). It asks for
+#: the connections of programs and of the proxy, so it passes the rules of both.
+CHECK_MARK: Final = PROXY_MARK + 3
 #: With this bit in the agent's mark, the relay connects to the operator's proxy (docs/adr/0084).
 TUNNEL_BIT: Final = 4
 _PROTOCOLS: Final = {
@@ -100,7 +103,8 @@ class Traffic:
     def match(self) -> str:
         """Return the nftables expression that matches this traffic."""
         if self.is_proxied:
-            return f"meta mark {{ {PROXY_MARK}, {PROXY_MARK | TUNNEL_BIT} }} tcp dport {HTTPS_PORT}"
+            marks = f"{PROXY_MARK}, {PROXY_MARK | TUNNEL_BIT}, {CHECK_MARK}"
+            return f"meta mark {{ {marks} }} tcp dport {HTTPS_PORT}"
         if not self.ports:
             return f"meta l4proto {self.protocol}"
         ports = ", ".join(
@@ -276,6 +280,7 @@ def rules(
         lines.append(f'add rule {_CHAIN} oifname "{PEER}*" ip daddr {peers} accept')
     lines += [f"add rule {_CHAIN} {rule}" for rule in _output(policy)]
     lines.append(f"add chain {_INPUT} {{ type filter hook input priority filter; }}")
+    lines.append(f"add rule {_INPUT} meta mark {CHECK_MARK} drop")
     if peers:
         lines += _private_network(peers)
     lines.append(_dns_limit())
@@ -285,7 +290,7 @@ def rules(
 
 
 def _output(policy: Policy) -> Iterator[str]:
-    yield "oifname lo accept"
+    yield f"oifname lo meta mark != {CHECK_MARK} accept"
     # The relay accepts later packets only for a connection whose first packet has passed the rules.
     yield "tcp flags & (syn | ack) != syn accept"
     if policy.groups:

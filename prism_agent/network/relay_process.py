@@ -1,9 +1,10 @@
 """Starts, finds and ends the relay of a sandbox: `relay/relay.c`, which connects it to the network.
 
-A relay continues to run while no agent does. It holds a lock on a file in the sandbox's directory,
-and the next agent finds the relay by asking the kernel who holds that lock. Blocking.
+A relay and its connector continue to run while no agent does. Each holds a lock on a file in the
+sandbox's directory, and the next agent asks the kernel who holds these locks. Blocking.
 """
 
+import contextlib
 import fcntl
 import functools
 import os
@@ -24,21 +25,25 @@ from prism_daemon_base.confinement.rights import FIRST_USER, Rights, has_own_use
 
 #: File in a sandbox's directory that the relay locks.
 _FILE: Final = "relay"
+#: The byte of that file that the relay locks.
+_RELAY_BYTE: Final = 0
+#: The byte that its connector locks.
+_CONNECTOR_BYTE: Final = 1
 #: The struct flock of fcntl(2): type, whence, start, length, process id.
 _FLOCK: Final = struct.Struct("hhqqi4x")
-#: The struct proxy of `relay/tcp.c`.
+#: The struct proxy of `relay/connector.h`.
 _PROXY: Final = struct.Struct("!16sHH")
 _KILL_TIMEOUT_S: Final = 10.0
 #: The number of small port ranges that are reserved for projects, as in `relay/routes.c`.
 _PORT_RESERVES: Final = 16
-#: The socket option with which the relay chooses its ports.
+#: The socket option with which the connector chooses its ports.
 _IP_LOCAL_PORT_RANGE: Final = 51
-#: The relay applies these in C. It can open no file, and only outgoing connections of TCP and UDP.
-RIGHTS: Final = Rights(
+#: The relay applies these in C. It can open no file or socket, and can name no destination.
+RIGHTS: Final = Rights((*calls.CONNECTED_SOCKETS, *calls.WAITING, *calls.named("dup2 dup3")))
+#: The connector can open no file, and only outgoing connections of TCP and UDP.
+CONNECTOR_RIGHTS: Final = Rights(
     (
-        *calls.SOCKETS,
-        *calls.WAITING,
-        *calls.named("connect dup2 dup3"),
+        *calls.named("connect dup2 dup3 recvfrom sendmsg sendto"),
         *calls.new_sockets(socket.AF_INET, socket.SOCK_STREAM),
         *calls.new_sockets(socket.AF_INET, socket.SOCK_DGRAM),
         *calls.new_sockets(socket.AF_INET6, socket.SOCK_STREAM),
@@ -50,9 +55,11 @@ RIGHTS: Final = Rights(
 
 @functools.cache
 def _encoded_rights() -> bytes:
-    """Return the `struct rights` of `relay/relay.c`."""
+    """Return the `rights` of `relay/relay.c`."""
     first_user = FIRST_USER if has_own_users() else 0
-    return struct.pack("=I", first_user) + calls.build_filter(RIGHTS.calls)
+    filters = [calls.build_filter(it.calls) for it in (RIGHTS, CONNECTOR_RIGHTS)]
+    lengths = [len(it) // calls.INSTRUCTION_BYTES for it in filters]
+    return struct.pack("=IHH", first_user, *lengths) + b"".join(filters)
 
 
 def choose_port_reserve(project: str, taken: Mapping[str, int]) -> int:
@@ -80,7 +87,7 @@ def start(directory: Path, descriptors: Sequence[int], port_reserve: int) -> Non
     Raises:
         OSError: The relay cannot be started.
     """
-    files = str(directory / _FILE), str(directory / relay_table.FILE)
+    files = [str(directory / it) for it in (_FILE, relay_table.FILE, relay_table.RULES_FILE)]
     # This call returns when the relay closes its output. The relay does not block before that.
     result = subprocess.run(  # noqa: S603
         [str(RELAY), *files, str(port_reserve), *map(str, descriptors)],
@@ -109,18 +116,19 @@ def set_proxy(directory: Path, address: Address, port: int, *, for_https: bool) 
 
 def is_running(directory: Path) -> bool:
     """Return whether the relay of a sandbox runs."""
-    return _find_pid(directory) != 0
+    return _find_pid(directory, _RELAY_BYTE) != 0
 
 
 def enter(directory: Path, procs_files: Sequence[str]) -> None:
-    """Move the relay of a sandbox into cgroups, given by their files for process ids.
+    """Move a relay and its connector into cgroups, given by their files for process ids.
 
     Raises:
         OSError: A cgroup does not accept the process.
     """
-    pid = _find_pid(directory)
-    for path in procs_files if pid else ():
-        Path(path).write_text(str(pid), encoding="ascii")
+    for byte in (_RELAY_BYTE, _CONNECTOR_BYTE):
+        pid = _find_pid(directory, byte)
+        for path in procs_files if pid else ():
+            Path(path).write_text(str(pid), encoding="ascii")
 
 
 def end(directory: Path) -> None:
@@ -129,38 +137,46 @@ def end(directory: Path) -> None:
     Raises:
         OSError: The process did not end in time.
     """
-    pid = _find_pid(directory)
-    if pid:
-        _kill(directory, pid)
+    with contextlib.ExitStack() as stack:
+        # Open both first: each ends with the other, and loses its lock before it has ended.
+        processes = [_open_process(directory, it, stack) for it in (_RELAY_BYTE, _CONNECTOR_BYTE)]
+        for process in processes:
+            if process is not None:
+                _kill(process)
     (directory / _FILE).unlink(missing_ok=True)
 
 
-def _find_pid(directory: Path) -> int:
-    """Return the process id of the relay of a sandbox; 0 if none runs."""
+def _find_pid(directory: Path, byte: int) -> int:
+    """Return the id of the process that locks a byte; 0 if none runs."""
     try:
         lock = os.open(directory / _FILE, os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError:
         return 0
     try:
-        wanted = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+        wanted = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
         kind, _, _, _, pid = _FLOCK.unpack(fcntl.fcntl(lock, fcntl.F_GETLK, wanted))
     finally:
         os.close(lock)
     return 0 if kind == fcntl.F_UNLCK else int(pid)
 
 
-def _kill(directory: Path, pid: int) -> None:
+def _open_process(directory: Path, byte: int, stack: contextlib.ExitStack) -> int | None:
+    """Return a pidfd of the process that locks a byte, if there is one."""
+    if not (pid := _find_pid(directory, byte)):
+        return None
     try:
         process = os.pidfd_open(pid)
     except ProcessLookupError:
-        return
-    try:
-        # If the process had ended before it was opened, another one may have its id now.
-        if _find_pid(directory) == pid:
-            signal.pidfd_send_signal(process, signal.SIGKILL)
-            poll = select.poll()  # `select.select` fails for descriptors from 1024 on
-            poll.register(process, select.POLLIN)
-            if not poll.poll(_KILL_TIMEOUT_S * 1000):
-                raise OSError(0, f"process {pid}, the relay of a sandbox, does not end")
-    finally:
-        os.close(process)
+        return None
+    stack.callback(os.close, process)
+    # If the process had ended before it was opened, another one may have its id now.
+    return process if _find_pid(directory, byte) == pid else None
+
+
+def _kill(process: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        signal.pidfd_send_signal(process, signal.SIGKILL)
+    poll = select.poll()  # `select.select` fails for descriptors from 1024 on
+    poll.register(process, select.POLLIN)
+    if not poll.poll(_KILL_TIMEOUT_S * 1000):
+        raise OSError(0, "the relay of a sandbox does not end")

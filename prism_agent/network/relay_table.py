@@ -2,8 +2,8 @@
 
 The relay writes to a memory mapping of the file. So counting a connection needs no system call and
 no work of the agent, and continues while no agent runs. The relay parses untrusted packets, so
-nothing that it can write is trusted. After the mapped part, the file contains the rules that were
-in effect.
+nothing that it can write is trusted. The rules that were in effect are in a second file, which the
+relay cannot reach.
 """
 
 import os
@@ -23,6 +23,8 @@ from prism_contract.egress import RULES_MAX, Address
 
 #: Name of the file in a sandbox's directory.
 FILE: Final = "relay-table"
+#: The file with `_OWN`, which the connector reads, and then the rules.
+RULES_FILE: Final = "relay-rules"
 #: Number of answers, number of destinations, id of the table.
 _HEADER: Final = struct.Struct("=IIQ")
 _COUNT: Final = struct.Struct("=I")
@@ -33,10 +35,9 @@ ANSWERS_MAX: Final = 512
 #: Where the parts of the file begin. Two sums of dropped connections follow the header.
 _DESTINATIONS_AT: Final = _HEADER.size + 2 * _DESTINATION.size
 _ANSWERS_AT: Final = _DESTINATIONS_AT + _DESTINATIONS_MAX * _DESTINATION.size
-_OWN_AT: Final = _ANSWERS_AT + ANSWERS_MAX * _ANSWER.size
+_TABLE_BYTES: Final = _ANSWERS_AT + ANSWERS_MAX * _ANSWER.size
 #: The addresses that the sandbox may reach even if they belong to the node, and their number.
 _OWN: Final = struct.Struct(f"={16 * RULES_MAX}sQ")
-_RULES_AT: Final = _OWN_AT + _OWN.size
 #: Counters are clamped to this value. No real counter is larger, and sums of clamped values still
 #: fit into the messages.
 _NUMBER_MAX: Final = 2**62 - 1
@@ -57,11 +58,11 @@ def reset(directory: Path, rules: Sequence[Rule]) -> None:
     file = os.open(directory / FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         # On a full disk, a write to a hole in the mapping would kill the relay.
-        os.posix_fallocate(file, 0, _RULES_AT)
+        os.posix_fallocate(file, 0, _TABLE_BYTES)
         os.posix_fadvise(file, 0, 0, os.POSIX_FADV_RANDOM)
         start = _HEADER.pack(0, 0, int.from_bytes(os.urandom(8))).ljust(_DESTINATIONS_AT, b"\0")
         os.pwrite(file, start[_COUNT.size :], _COUNT.size)
-        _write_rules(file, rules)
+        _write_rules(directory, rules)
     finally:
         os.close(file)
 
@@ -76,27 +77,35 @@ def extend(directory: Path, rules: Sequence[Rule]) -> bool:
         OSError: The disk is full.
     """
     try:
-        with (directory / FILE).open("r+b", buffering=0) as file:
-            file.seek(_RULES_AT)
-            earlier = msgspec.msgpack.decode(file.read(), type=list[Rule])
-            added = added_rules(earlier, rules)
-            if added:
-                now_ns = time.time_ns()
-                dated = (msgspec.structs.replace(each, added_ns=now_ns) for each in added)
-                _write_rules(file.fileno(), [*earlier, *dated])
-            return added is not None
+        earlier = _read_rules(directory)
+        added = added_rules(earlier, rules)
+        if added:
+            now_ns = time.time_ns()
+            dated = (msgspec.structs.replace(each, added_ns=now_ns) for each in added)
+            _write_rules(directory, [*earlier, *dated])
+        return added is not None
     except (FileNotFoundError, ValueError):
         return False
 
 
-def _write_rules(file: int, rules: Sequence[Rule]) -> None:
+def _read_rules(directory: Path) -> list[Rule]:
+    data = (directory / RULES_FILE).read_bytes()
+    return msgspec.msgpack.decode(data[_OWN.size :], type=list[Rule])
+
+
+def _write_rules(directory: Path, rules: Sequence[Rule]) -> None:
     own = [
         ip_address(rule.target).packed.ljust(16, b"\0")
         for rule in rules
         if not rule.is_name and "/" not in rule.target
     ]
     data = _OWN.pack(b"".join(own), len(own)) + msgspec.msgpack.encode(rules)
-    os.ftruncate(file, _OWN_AT + max(os.pwrite(file, data, _OWN_AT), _OWN.size))
+    # In place, because the connector has the file open.
+    file = os.open(directory / RULES_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        os.ftruncate(file, max(os.write(file, data), _OWN.size))
+    finally:
+        os.close(file)
 
 
 def add_answers(directory: Path, name: str, addresses: Sequence[Address]) -> None:
@@ -125,10 +134,8 @@ def read(directory: Path) -> tuple[int, pb.ListConnectionsResponse]:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
             _, count, table_id = _HEADER.unpack(file.read(_HEADER.size))
             data = file.read((2 + min(count, _DESTINATIONS_MAX)) * _DESTINATION.size)
-            file.seek(_RULES_AT)
-            rules = msgspec.msgpack.decode(file.read(), type=list[Rule])
         allowed, refused, *destinations = _DESTINATION.iter_unpack(data)
-        reasons = Reasons(rules)
+        reasons = Reasons(_read_rules(directory))
     except (FileNotFoundError, struct.error, ValueError):  # also: damaged by a crash of the machine
         return 0, response
     response.dropped.allowed_count = _number(allowed[0])

@@ -11,10 +11,14 @@ from prism_daemon_base.seccomp import ERRNO, Builder, Rule
 
 Calls: TypeAlias = tuple[Rule, ...]
 
+#: The size of a BPF instruction.
+INSTRUCTION_BYTES: Final = 8
 #: SCMP_CMP_MASKED_EQ of libseccomp.
 _MASKED_EQUAL: Final = 7
 #: The kernel ignores the other bits of an `int`.
 _INT_MASK: Final = 0xFFFF_FFFF
+#: All bits of a pointer count.
+_POINTER_MASK: Final = (1 << 64) - 1
 #: The type of a socket, without its flags.
 _SOCKET_TYPE_MASK: Final = 0xF
 #: The flags of `clone` for new namespaces.
@@ -66,9 +70,9 @@ WAITING: Final = named("""
     clock_nanosleep epoll_create1 epoll_ctl epoll_pwait epoll_wait eventfd2 nanosleep poll ppoll
     pselect6 sched_yield select
 """)
-#: Use sockets that are open. The options are those that asyncio and Prism set.
-SOCKETS: Final = (
-    *named("accept4 getpeername getsockname getsockopt recvfrom recvmsg sendmsg sendto shutdown"),
+#: Use sockets that are open, except to send. The options are those that asyncio and Prism set.
+_RECEIVING: Final = (
+    *named("accept4 getpeername getsockname getsockopt recvfrom recvmsg shutdown"),
     *with_arguments("setsockopt", 1, socket.SOL_SOCKET, socket.SO_KEEPALIVE),
     *with_arguments("setsockopt", 1, socket.SOL_SOCKET, socket.SO_LINGER),
     *with_arguments("setsockopt", 1, socket.SOL_SOCKET, socket.SO_RCVBUF),
@@ -78,6 +82,10 @@ SOCKETS: Final = (
     *with_arguments("setsockopt", 1, socket.IPPROTO_TCP, socket.TCP_NODELAY),
     *when("ioctl", 1, termios.FIONBIO),
 )
+#: Use sockets that are open.
+SOCKETS: Final = (*_RECEIVING, *named("sendmsg sendto"))
+#: Send only to the peer of a socket. With an address, UDP and TCP Fast Open would reach any host.
+CONNECTED_SOCKETS: Final = (*_RECEIVING, *when("sendto", 4, 0, mask=_POINTER_MASK))
 #: Open and read files, and import modules. `F_SETOWN` is missing, because it sends signals.
 READING: Final = (
     *STATUS,

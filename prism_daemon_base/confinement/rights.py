@@ -35,8 +35,6 @@ _PR_SET_SECCOMP: Final = (22, 2)
 _PR_SET_SECUREBITS: Final = (28, 4)
 #: With PR_CAP_AMBIENT_RAISE: a program that the helper starts gets the capability too.
 _PR_CAP_AMBIENT: Final = (47, 2)
-#: The size of a BPF instruction.
-_INSTRUCTION_BYTES: Final = 8
 
 
 class Capability(enum.IntEnum):
@@ -113,7 +111,7 @@ def confine(rights: Rights) -> None:
     if rights.readable is not None and not has_own_root and not rights.gets_directories:
         files.restrict_paths([*files.code_paths(), *rights.readable], rights.writable)
     buffer = ctypes.create_string_buffer(code)
-    program = struct.pack("HP", len(code) // _INSTRUCTION_BYTES, ctypes.addressof(buffer))
+    program = struct.pack("HP", len(code) // calls.INSTRUCTION_BYTES, ctypes.addressof(buffer))
     prctl(*_PR_SET_SECCOMP, program)
 
 

@@ -37,8 +37,8 @@ PROGRAMS = {
     "http2": _Program(),
     "packets": _Program(
         (f"{_RELAY}/*.c",),
-        "accept4 connect getrandom getsockopt recv recvfrom send socket",
-        "flows.c relay.c routes.c table.c",
+        "accept4 getrandom getsockopt recv recvfrom send socket",
+        "connector.c flows.c relay.c routes.c table.c",
     ),
     "port_frames": _Program(
         (f"{_SUPERVISOR}/forward.c", f"{_SUPERVISOR}/epoll.c", f"{_SUPERVISOR}/state.c"), "connect"

@@ -93,6 +93,7 @@ def main(daemon: str, top: str, port: str) -> None:
         "parser": parser.RIGHTS,
         "proxy": proxy.rights(),
         "relay": relay_process.RIGHTS,
+        "connector": relay_process.CONNECTOR_RIGHTS,
         "index worker": index_worker.rights(Path(top, "own")),
     }
     if daemon == "rootless":

@@ -39,7 +39,8 @@ _ALLOWED = {
     "chunk server": ["own-files"],
     "parser": [],
     "proxy": [],
-    "relay": ["tcp"],
+    "relay": [],
+    "connector": ["tcp"],
     "index worker": ["own-files"],
 }
 

@@ -157,5 +157,7 @@ async def test_queries_carry_no_data_out_and_floods_are_limited(
     assert (await internet_agent.python("sb-1", _FLOWS)).code == 0
     (relay,) = internet.relays()
     assert len(os.listdir(f"/proc/{relay}/fd")) < 600
-    assert_has_no_rights(relay)
+    (connector,) = internet.relays("prism-connector")
+    assert_has_no_rights(connector)
+    assert_has_no_rights(relay, parent=connector)
     assert psutil.Process(relay).environ() == {}

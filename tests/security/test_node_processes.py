@@ -51,16 +51,18 @@ def _table() -> list[_Row]:
 
 def _row_of(process: psutil.Process, secret: Path) -> str:
     """Return the name of the row that gives a process its rights, or else what it is."""
-    command = " ".join(process.cmdline())
+    # A connector differs from its relay only by its name.
+    command = " ".join([process.name(), *process.cmdline()[1:]])
     status = Path(f"/proc/{process.pid}/status").read_text()
-    # The chunk server has the user of its watchdog.
+    # The chunk server has the user of its watchdog, and a relay that of its connector.
     has_own_user = {*process.uids()} <= {FIRST_USER + process.pid, FIRST_USER + process.ppid()}
     sees_node = os.path.exists(f"/proc/{process.pid}/root{secret}")
     for row in _table():
         lines = f"CapPrm:\t{row.capabilities:016x}", "NoNewPrivs:\t1", "Seccomp:\t2"
         is_confined = has_own_user and all(it in status for it in lines)
-        # No system call of the relay takes a path.
-        if row.program in command and is_confined and (row.name == "relay" or not sees_node):
+        # No system call of these two takes a path.
+        has_no_files = row.name in ("relay", "connector")
+        if row.program in command and is_confined and (has_no_files or not sees_node):
             return row.name
     return f"without a row: {command}"
 
@@ -93,12 +95,13 @@ async def test_the_processes_of_a_busy_node_have_the_rights_in_the_table(
         await agent.sh("sb-1", "echo a > /a")
         save = snapshot_pb2.CreateSnapshotRequest(sandbox="sb-1", name="ready")
         await control_plane.create("sb-2", spec=(await agent.snapshots.CreateSnapshot(save)).spec)
+        expected = {"relay", "connector", "parser", "proxy", "data worker", "chunk server"}
         seen: list[set[str]] = []
 
         # Helpers are root while they start, and the agent runs tools such as nft for a moment.
         def has_only_helpers() -> bool:
             seen.append(_rows_below(agent.pid, agent.data_dir / "node"))
-            return seen[-1] == {"relay", "parser", "proxy", "data worker", "chunk server"}
+            return seen[-1] == expected
 
         try:
             await wait_until(has_only_helpers)

@@ -20,7 +20,6 @@
 #include "device.h"
 #include "events.h"
 #include "outbound.h"
-#include "routes.h"
 
 enum {
     /* Number of datagrams to read from one socket before other sockets get their turn. */
@@ -31,7 +30,7 @@ enum {
     HEADER_BYTES = 8,
 };
 
-static int pings[2] = {-1, -1};
+int pings[2] = {-1, -1};
 /* The remaining bits of the identifiers. They are random, and identify this process. */
 static uint16_t mark;
 static _Alignas(8) uint8_t buffer[HEADERS_BYTES_MAX + PACKET_BYTES_MAX];
@@ -59,19 +58,8 @@ int open_pings(void)
     return 0;
 }
 
-/* Opens the socket of a new flow. Returns false if the destination refuses it. */
-static bool open_flow(struct flow *flow)
+static void send_ping(struct flow *flow, const struct packet *packet)
 {
-    if (flow->protocol != IPPROTO_UDP)
-        return pings[flow->is_ipv6] >= 0;
-    flow->outer = open_outer(flow, SOCK_DGRAM);
-    return flow->outer >= 0 && connect_outer(flow) && watch(FLOW, flow->outer, EPOLLIN, flow) == 0;
-}
-
-static void send_ping(const struct flow *flow, const struct packet *packet)
-{
-    struct sockaddr_storage address;
-    socklen_t length = socket_address(flow, &address);
     struct icmphdr *request = (struct icmphdr *)packet->transport;
     size_t size = packet->transport_length;
     struct address none = {0};
@@ -80,8 +68,7 @@ static void send_ping(const struct flow *flow, const struct packet *packet)
     request->un.echo.id = htons((uint16_t)(mark | flow_number(flow)));
     /* This computes the checksum for IPv4. For IPv6, the kernel computes it. */
     finish_packet(buffer + HEADERS_BYTES_MAX, &size, false, IPPROTO_ICMP, &none, &none);
-    sendto(pings[flow->is_ipv6], request, packet->transport_length, 0, (struct sockaddr *)&address,
-           length);
+    send_echo(flow, request, packet->transport_length);
 }
 
 void handle_datagram(struct packet *packet)
@@ -91,7 +78,7 @@ void handle_datagram(struct packet *packet)
         flow = begin_flow(packet, DATAGRAMS);
         if (flow == NULL)
             return;
-        if (!open_flow(flow)) {
+        if (flow->protocol == IPPROTO_UDP && watch(FLOW, flow->outer, EPOLLIN, flow) != 0) {
             fail_flow(flow);
             return;
         }

@@ -4,16 +4,14 @@
 
 #include "flows.h"
 
-#include <sys/socket.h>
+/* The relay's socket to its connector. */
+extern int connector_channel;
 
 /* Returns a new flow for a packet, or NULL if the sandbox cannot have it. In both cases, the
- * attempt is counted in the table. */
+ * attempt is counted in the table. For TCP and UDP, the outer socket has begun to connect. */
 struct flow *begin_flow(const struct packet *packet, enum state state);
 
-/* Connects the outer socket of a flow to its destination. Returns false if that fails at once. */
-bool connect_outer(const struct flow *flow);
-
-/* Returns the address that sockets use for the destination of a flow, and its length. */
-socklen_t socket_address(const struct flow *flow, struct sockaddr_storage *address);
+/* Sends an ICMP echo request to the destination of a flow. */
+void send_echo(struct flow *flow, const void *echo, size_t echo_bytes);
 
 #endif

@@ -3,17 +3,17 @@
  * The sandbox's packets come from a TUN device in its network namespace. This process passes their
  * contents on through ordinary sockets of the node, as a program of the node would. After its start it
  * has only the rights on its input. The agent decides what the sandbox may reach, by firewall rules in its
- * namespace. Here only the node's own addresses are refused, because no rule in that namespace knows
- * them.
+ * namespace. The relay gets its sockets from its parent, the connector (connector.h), which checks these rules
+ * again. The connector also refuses the node's own addresses, because no rule in that namespace knows them.
  *
- * usage: prism-relay LOCK TABLE RESERVE DEVICE REFUSALS LISTENER...
+ * usage: prism-relay LOCK TABLE RULES RESERVE DEVICE REFUSALS LISTENER CHECK [LISTENER CHECK]
  *
- * LOCK is a file on which the process holds a lock while it runs, and in which it finds the
- * operator's proxies. In the file TABLE, it counts
- * connections, and finds the addresses of the node that the sandbox may reach. RESERVE is the
- * number of the project's reserved port range. The other arguments are file descriptors; on
- * REFUSALS, the firewall reports the packets that it has refused. The relay runs in the background.
- * When it is ready, it prints "ready" and closes its output.
+ * LOCK is a file on which both processes hold a lock while they run, and which has the operator's
+ * proxies. In the file TABLE, the relay counts connections. RULES has the addresses of the node that
+ * the sandbox may reach. RESERVE is the number of the project's reserved port range. The other
+ * arguments are file descriptors, the optional ones for IPv6; on REFUSALS, the firewall reports the
+ * packets that it has refused. Both processes run in the background. When they are ready, they have
+ * printed only "ready", and closed their output.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -23,6 +23,7 @@
 #include <linux/filter.h>
 #include <linux/seccomp.h>
 #include <netinet/in.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -31,10 +32,11 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include "connector.h"
 #include "datagrams.h"
 #include "device.h"
 #include "events.h"
-#include "routes.h"
+#include "outbound.h"
 #include "tcp.h"
 
 enum {
@@ -49,6 +51,12 @@ enum {
     FILES_MAX = 2 * OPEN_FLOWS_MAX + OWN_FILES_MAX,
     NOBODY = 65534,
 };
+
+/* The positions of the arguments. */
+enum { LOCK_AT = 1, TABLE_AT, RULES_AT, RESERVE_AT, DEVICE_AT, REFUSALS_AT, SOCKETS_AT };
+
+/* For each process: the index of its filter, and the byte that it locks. See ../relay_process.py. */
+enum role { RELAY, CONNECTOR, ROLES };
 
 static void read_device(void)
 {
@@ -111,22 +119,20 @@ static int fail(const char *what)
     return 1;
 }
 
-/* The standard input. The filter ends with it. */
-struct rights {
-    /* The user is this plus the process id; 0 means nobody. */
+/* The standard input. */
+static struct {
+    /* The user of both processes is this plus the connector's process id; 0 means nobody. */
     uint32_t first_user;
-    struct sock_filter filter[BPF_MAXINSNS];
-};
+    uint16_t lengths[ROLES];
+    /* The filters, one after the other. */
+    struct sock_filter code[BPF_MAXINSNS];
+} rights;
 
 /* Does what `confine` of prism_daemon_base/confinement does for helpers in Python. */
-static int restrict_process(void)
+static int restrict_process(enum role role, pid_t connector_pid)
 {
-    static struct rights rights;
-    size_t size = fread(&rights, 1, sizeof rights, stdin);
-    if (size <= sizeof rights.first_user)
-        return -1;
-    struct sock_fprog program = {(unsigned short)((size - sizeof rights.first_user) / sizeof *rights.filter), rights.filter};
-    uid_t user = rights.first_user == 0 ? NOBODY : rights.first_user + (uid_t)getpid();
+    struct sock_fprog program = {rights.lengths[role], rights.code + (role == RELAY ? 0 : rights.lengths[RELAY])};
+    uid_t user = rights.first_user == 0 ? NOBODY : rights.first_user + (uid_t)connector_pid;
     struct rlimit files, none = {0, 0};
     if (getrlimit(RLIMIT_NOFILE, &files) != 0)
         return -1;
@@ -148,35 +154,69 @@ static int restrict_process(void)
     /* Other processes of this user must not be able to trace this one. */
     if (prctl(PR_SET_DUMPABLE, 0, 0, 0, 0) != 0)
         return -1;
+    /* A relay could give up its lock, to hide from the agent. It still ends with its connector. */
+    if (role == RELAY && (prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0) != 0 || getppid() != connector_pid))
+        return -1;
     return prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &program, 0, 0);
 }
 
-int main(int argc, char **argv)
+static int finish_start(enum role role, pid_t connector_pid)
 {
-    if (argc < 7)
-        return 2;
-    pid_t child = fork();
-    if (child != 0)
-        return child < 0 ? fail("fork") : 0;
-    device = atoi(argv[4]);
-    struct flock lock = {.l_type = F_WRLCK, .l_whence = SEEK_SET};
-    int file = open(argv[1], O_RDWR | O_CREAT | O_CLOEXEC, 0600);
-    if (file < 0 || fcntl(file, F_SETLK, &lock) != 0 || open_proxies(file) != 0)
-        return fail("lock");
-    epoll_fd = epoll_create1(EPOLL_CLOEXEC);
-    if (epoll_fd < 0 || watch(DEVICE, device, EPOLLIN, NULL) != 0 || open_routes() != 0)
-        return fail("start");
-    if (open_table(argv[2]) != 0 || watch(REFUSALS, atoi(argv[5]), EPOLLIN, NULL) != 0)
-        return fail("table");
-    for (int i = 6; i < argc; i++)
-        if (watch(LISTENER, atoi(argv[i]), EPOLLIN, NULL) != 0)
-            return fail("listen");
-    if (open_pings() != 0)
-        return fail("ICMP");
-    read_port_range((unsigned)atoi(argv[3]));
     int null = open("/dev/null", O_RDWR | O_CLOEXEC);
-    if (null < 0 || restrict_process() != 0 || write(STDOUT_FILENO, "ready\n", 6) != 6 ||
-        dup2(null, STDOUT_FILENO) < 0 || dup2(null, STDERR_FILENO) < 0)
+    if (null < 0 || restrict_process(role, connector_pid) != 0)
+        return -1;
+    if (role == RELAY && write(STDOUT_FILENO, "ready\n", 6) != 6)
+        return -1;
+    return dup2(null, STDOUT_FILENO) < 0 || dup2(null, STDERR_FILENO) < 0 ? -1 : 0;
+}
+
+/* Returns the locked file, or -1. The relay must not be able to change the proxies in it. */
+static int take_lock(const char *path, enum role role)
+{
+    struct flock lock = {.l_type = role == RELAY ? F_RDLCK : F_WRLCK, .l_start = role, .l_len = 1};
+    int file = open(path, (role == RELAY ? O_RDONLY : O_RDWR) | O_CREAT | O_CLOEXEC, 0600);
+    return file < 0 || fcntl(file, F_SETLK, &lock) != 0 ? -1 : file;
+}
+
+static int connector_main(int argc, char **argv, int channel)
+{
+    struct connector connector = {
+        .channel = channel,
+        .proxies = take_lock(argv[LOCK_AT], CONNECTOR),
+        .checks = {-1, -1},
+        .pings = {pings[0], pings[1]},
+    };
+    if (connector.proxies < 0 || ftruncate(connector.proxies, 2 * sizeof(struct proxy)) != 0)
+        return fail("lock");
+    close(epoll_fd);
+    close(atoi(argv[DEVICE_AT]));
+    close(atoi(argv[REFUSALS_AT]));
+    for (int i = SOCKETS_AT; i < argc; i += 2) {
+        close(atoi(argv[i]));
+        connector.checks[(i - SOCKETS_AT) / 2] = atoi(argv[i + 1]);
+    }
+    if (open_routes(argv[RULES_AT]) != 0)
+        return fail("routes");
+    read_port_range((unsigned)atoi(argv[RESERVE_AT]));
+    if (prctl(PR_SET_NAME, "prism-connector", 0, 0, 0) != 0 || finish_start(CONNECTOR, getpid()) != 0)
+        return fail("restrict");
+    run_connector(&connector);
+    return 0;
+}
+
+static int relay_main(int argc, char **argv, pid_t connector_pid)
+{
+    device = atoi(argv[DEVICE_AT]);
+    if (take_lock(argv[LOCK_AT], RELAY) < 0)
+        return fail("lock");
+    if (watch(DEVICE, device, EPOLLIN, NULL) != 0)
+        return fail("device");
+    if (open_table(argv[TABLE_AT]) != 0 || watch(REFUSALS, atoi(argv[REFUSALS_AT]), EPOLLIN, NULL) != 0)
+        return fail("table");
+    for (int i = SOCKETS_AT; i < argc; i += 2)
+        if (watch(LISTENER, atoi(argv[i]), EPOLLIN, NULL) != 0 || close(atoi(argv[i + 1])) != 0)
+            return fail("listen");
+    if (finish_start(RELAY, connector_pid) != 0)
         return fail("restrict");
     for (;;) {
         struct epoll_event found[EVENTS_MAX];
@@ -186,4 +226,30 @@ int main(int argc, char **argv)
             handle_event(found[i].data.u64, found[i].events);
         close_idle_flows();
     }
+}
+
+int main(int argc, char **argv)
+{
+    if ((argc != SOCKETS_AT + 2 && argc != SOCKETS_AT + 4) || fread(&rights, 1, sizeof rights, stdin) == 0)
+        return 2;
+    pid_t child = fork();
+    if (child != 0)
+        return child < 0 ? fail("fork") : 0;
+    int ends[ROLES];
+    epoll_fd = epoll_create1(EPOLL_CLOEXEC);
+    if (epoll_fd < 0 || socketpair(AF_UNIX, SOCK_SEQPACKET, 0, ends) != 0)
+        return fail("start");
+    if (open_pings() != 0)
+        return fail("ICMP");
+    pid_t connector_pid = getpid();
+    child = fork();
+    if (child < 0)
+        return fail("fork");
+    if (child > 0) {
+        close(ends[RELAY]);
+        return connector_main(argc, argv, ends[CONNECTOR]);
+    }
+    close(ends[CONNECTOR]);
+    connector_channel = ends[RELAY];
+    return relay_main(argc, argv, connector_pid);
 }

@@ -2,13 +2,13 @@
 
 #include <arpa/inet.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <linux/rtnetlink.h>
 #include <netinet/in.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/socket.h>
-
-#include "table.h"
+#include <unistd.h>
 
 #ifndef IP_LOCAL_PORT_RANGE
 #define IP_LOCAL_PORT_RANGE 51 /* Linux 6.3; earlier kernels refuse it */
@@ -17,14 +17,20 @@
 enum {
     /* The same as in ../relay_process.py. */
     PORT_RESERVES = 16,
+    /* The same as in ../relay_table.py. */
+    OWN_ADDRESSES_MAX = 32,
 };
 
 static int routes = -1;
+static int rules = -1;
 /* The last port in the upper half, the first one in the lower half; 0: no limit. */
 static uint32_t port_range, reserve_range;
 
-int open_routes(void)
+int open_routes(const char *rules_path)
 {
+    rules = open(rules_path, O_RDONLY | O_CLOEXEC);
+    if (rules < 0)
+        return -1;
     struct timeval timeout = {.tv_sec = 1};
     routes = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC, NETLINK_ROUTE);
     return routes < 0 ? -1 : setsockopt(routes, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
@@ -48,9 +54,9 @@ void read_port_range(unsigned reserve)
     fclose(file);
 }
 
-int open_outer(const struct flow *flow, int kind)
+int open_outer(bool is_ipv6, int kind)
 {
-    int made = socket(flow->is_ipv6 ? AF_INET6 : AF_INET, kind | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
+    int made = socket(is_ipv6 ? AF_INET6 : AF_INET, kind | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     if (made >= 0 && port_range != 0)
         setsockopt(made, IPPROTO_IP, IP_LOCAL_PORT_RANGE, &port_range, sizeof port_range);
     return made;
@@ -96,11 +102,25 @@ static int route_type(const struct address *address, bool is_ipv6)
     return ((struct rtmsg *)NLMSG_DATA(&answer.header))->rtm_type;
 }
 
-enum route find_route(const struct packet *packet)
+static bool may_reach_own(const struct address *address)
 {
-    int type = route_type(&packet->destination, packet->is_ipv6);
+    struct {
+        struct address addresses[OWN_ADDRESSES_MAX];
+        uint64_t count;
+    } own;
+    if (pread(rules, &own, sizeof own, 0) != sizeof own)
+        return false;
+    for (uint64_t i = 0; i < own.count && i < OWN_ADDRESSES_MAX; i++)
+        if (memcmp(&own.addresses[i], address, sizeof *address) == 0)
+            return true;
+    return false;
+}
+
+enum route find_route(const struct address *destination, bool is_ipv6, bool is_tunnel)
+{
+    int type = route_type(destination, is_ipv6);
     if (type == RTN_LOCAL)
-        return may_reach_own(&packet->destination) ? ROUTE_OPEN : ROUTE_TO_NODE;
+        return may_reach_own(destination) ? ROUTE_OPEN : ROUTE_TO_NODE;
     /* A node behind a proxy may have no default route. */
-    return type == RTN_UNICAST || (type == RTN_UNSPEC && packet->is_tunnel) ? ROUTE_OPEN : ROUTE_NONE;
+    return type == RTN_UNICAST || (type == RTN_UNSPEC && is_tunnel) ? ROUTE_OPEN : ROUTE_NONE;
 }

@@ -1,16 +1,17 @@
-/* The node's own network: its routes, addresses and ports. */
+/* The node's own network: its routes, addresses and ports. Only the connector uses them. */
 #ifndef ROUTES_H
 #define ROUTES_H
 
-#include "flows.h"
+#include "packet.h"
 
 enum route { ROUTE_OPEN, ROUTE_NONE, ROUTE_TO_NODE };
 
-/* Returns whether the sandbox may send a packet to its destination, as far as the node's own routes
+/* Returns whether the sandbox may send a packet to a destination, as far as the node's own routes
    decide. */
-enum route find_route(const struct packet *packet);
+enum route find_route(const struct address *destination, bool is_ipv6, bool is_tunnel);
 
-int open_routes(void);
+/* The file at `rules_path` begins with the addresses of the node that the sandbox may reach. */
+int open_routes(const char *rules_path);
 
 /* Reserves a part of the node's ports for the node itself, and a small range for each project.
  * `reserve` is the number of the range of this sandbox's project. */
@@ -20,6 +21,6 @@ void read_port_range(unsigned reserve);
 bool use_port_reserve(int socket);
 
 /* Opens a socket of the node for a flow. */
-int open_outer(const struct flow *flow, int kind);
+int open_outer(bool is_ipv6, int kind);
 
 #endif

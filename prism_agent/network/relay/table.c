@@ -32,15 +32,6 @@ int open_table(const char *path)
     return table == MAP_FAILED ? -1 : madvise(table, sizeof *table, MADV_RANDOM);
 }
 
-bool may_reach_own(const struct address *address)
-{
-    uint64_t count = __atomic_load_n(&table->own_count, __ATOMIC_ACQUIRE);
-    for (uint64_t i = 0; i < count && i < OWN_ADDRESSES_MAX; i++)
-        if (memcmp(&table->own_addresses[i], address, sizeof *address) == 0)
-            return true;
-    return false;
-}
-
 /* Returns the last name that resolved to the packet's destination for the sandbox; "" if there is
  * none. */
 static const char *name_of(const struct packet *packet)

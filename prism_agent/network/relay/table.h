@@ -11,7 +11,6 @@ enum {
     DESTINATIONS_MAX = 500,
     ANSWERS_MAX = 512,
     NAME_BYTES = 255,
-    OWN_ADDRESSES_MAX = 32,
 };
 
 enum verdict { ALLOWED, NO_RULE, OWN_ADDRESS, TOO_MANY };
@@ -43,16 +42,10 @@ struct table {
     struct destination dropped[2];
     struct destination destinations[2 * DESTINATIONS_MAX];
     struct answer answers[ANSWERS_MAX];
-    /* The addresses that the sandbox may reach even if they belong to the node. The agent can append some. */
-    struct address own_addresses[OWN_ADDRESSES_MAX];
-    uint64_t own_count;
 };
 
 /* Maps the file, which the agent has prepared. */
 int open_table(const char *path);
-
-/* Returns whether the sandbox may reach an address of the node itself. */
-bool may_reach_own(const struct address *address);
 
 /* Counts a connection that begins with a packet. Returns the entry in which to count its bytes;
  * never NULL. */

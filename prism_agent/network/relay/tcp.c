@@ -20,7 +20,6 @@
 #include "device.h"
 #include "events.h"
 #include "outbound.h"
-#include "routes.h"
 
 enum {
     /* Port of the relay's listening sockets in the sandbox. */
@@ -83,32 +82,6 @@ static void reset_program(const struct packet *packet)
     send_packet(reset, length);
 }
 
-/* An entry of the file `proxies`: the first is for HTTP, the second for HTTPS. See ../relay_process.py. */
-struct proxy {
-    struct address address;
-    uint16_t port, is_ipv6;
-};
-
-static int proxies = -1;
-
-int open_proxies(int file)
-{
-    return ftruncate(proxies = file, 2 * sizeof(struct proxy));
-}
-
-/* Replaces the destination of a flow by the operator's proxy. Returns false if there is none. */
-static bool lead_to_proxy(struct flow *flow)
-{
-    struct proxy proxy;
-    off_t offset = flow->destination_port == htons(443) ? sizeof proxy : 0;
-    if (pread(proxies, &proxy, sizeof proxy, offset) != sizeof proxy)
-        return false;
-    flow->destination = proxy.address;
-    flow->destination_port = proxy.port;
-    flow->is_ipv6 = proxy.is_ipv6;
-    return proxy.port != 0;
-}
-
 static void start_connection(struct packet *packet)
 {
     if (packet->length > FIRST_PACKET_BYTES_MAX)
@@ -119,10 +92,7 @@ static void start_connection(struct packet *packet)
         return;
     }
     flow->first = malloc(packet->length);
-    struct flow next_hop = *flow;
-    if (!flow->is_tunnel || lead_to_proxy(&next_hop))
-        flow->outer = next_hop.outer = open_outer(&next_hop, SOCK_STREAM);
-    if (flow->first == NULL || flow->outer < 0) {
+    if (flow->first == NULL) {
         fail_flow(flow);
         reset_program(packet);
         return;
@@ -133,8 +103,7 @@ static void start_connection(struct packet *packet)
     setsockopt(flow->outer, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof on);
     setsockopt(flow->outer, IPPROTO_TCP, TCP_KEEPIDLE, &idle_s, sizeof idle_s);
     setsockopt(flow->outer, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
-    if (!connect_outer(&next_hop) ||
-        watch(FLOW, flow->outer, EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET, flow) != 0) {
+    if (watch(FLOW, flow->outer, EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET, flow) != 0) {
         fail_flow(flow);
         reset_program(packet);
     }

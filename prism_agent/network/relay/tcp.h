@@ -8,7 +8,4 @@ void handle_tcp(struct packet *packet);
 void accept_programs(int listener);
 void handle_tcp_event(struct flow *flow, uint32_t events);
 
-/* Prepares the file in which the agent writes the addresses of the operator's proxies. */
-int open_proxies(int file);
-
 #endif

@@ -36,27 +36,32 @@ static int open_pair(int kind)
     return ends[0];
 }
 
-/* ── The node's network: instead of routes.c, and of functions as programs.py replaces them ── */
+/* ── The node's network: instead of the connector, and of functions as programs.py replaces them ── */
 
-int open_routes(void) { return 0; }
+int open_routes(const char *rules_path) { return rules_path == NULL; }
 void read_port_range(unsigned reserve) { (void)reserve; }
-bool use_port_reserve(int socket) { return socket < 0; }
-int open_outer(const struct flow *flow, int kind) { return flow == NULL ? -1 : open_pair(kind); }
+void run_connector(const struct connector *connector) { (void)connector; }
 
-enum route find_route(const struct packet *packet) { return packet->destination.bytes[0] != 99 ? ROUTE_OPEN : ROUTE_TO_NODE; }
+enum route ask_connector(int channel, const struct request *request, const void *echo, size_t echo_bytes, int *outer)
+{
+    (void)channel, (void)echo;
+    if (echo_bytes > PACKET_BYTES_MAX)
+        abort();
+    *outer = -1;
+    if (request->destination.bytes[0] == 99)
+        return ROUTE_TO_NODE;
+    if (is_refused || request->protocol == IP_ICMP6)
+        return ROUTE_NONE;
+    if (request->protocol != IP_ICMP)
+        *outer = open_pair(request->protocol == IP_TCP ? SOCK_STREAM : SOCK_DGRAM);
+    return ROUTE_OPEN;
+}
 
 /* Pings use the first socket; there is none for IPv6. */
 int fuzz_socket(int family, int kind, int protocol)
 {
     (void)kind, (void)protocol;
     return family == AF_INET ? ping : -1;
-}
-
-int fuzz_connect(int socket, const struct sockaddr *address, socklen_t length)
-{
-    (void)socket, (void)address, (void)length;
-    errno = is_refused ? ECONNREFUSED : EINPROGRESS;
-    return is_refused || ((const struct sockaddr_in *)address)->sin_port % 2 ? -1 : 0;
 }
 
 int fuzz_getsockopt(int socket, int level, int name, void *value, socklen_t *length)

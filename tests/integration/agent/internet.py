@@ -214,13 +214,13 @@ class FakeInternet:
 
     # ── state of the fake host ──
 
-    def relays(self) -> list[int]:
-        """Return the process ids of the relays that run on the fake host."""
+    def relays(self, name: str = RELAY.name) -> list[int]:
+        """Return the process ids of the relays, or of their connectors, on the fake host."""
         own = os.fstat(self.host_netns_fd).st_ino
         found = []
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
-                if os.readlink(process / "exe").startswith(str(RELAY)):
+                if (process / "comm").read_bytes().strip() == name.encode():
                     found += [int(process.name)] * ((process / "ns/net").stat().st_ino == own)
         return found
 

@@ -181,7 +181,7 @@ async def test_network_survives_a_restart_of_the_agent_and_ends_with_its_sandbox
     assert set(internet.relays()) < set(relays)
 
     await control_plane.halt("sb-1")
-    assert internet.relays() == []
+    assert internet.relays() == internet.relays("prism-connector") == []
     await control_plane.start_again("sb-1")
     await expect(agent, "sb-1", {"tcp/good.example.org/80": HOST})
     await control_plane.delete("sb-1", grace_s=0)
@@ -226,7 +226,7 @@ async def test_network_of_a_running_sandbox_is_changed_and_repaired(
     await wait_until(lambda: internet.relays() not in ([], relays))
     await expect_soon(agent, "sb-1", {old: "refused", named: HOST})
     # The CPU time and the memory of the new relay count as the sandbox's own.
-    pids = (*internet.relays(), agent.supervised("sb-1")[-1])
+    pids = (*internet.relays(), *internet.relays("prism-connector"), agent.supervised("sb-1")[-1])
     assert len(set(map(_cgroup, pids))) == 1
 
     control_plane.assign("sb-1", spec=egress())

@@ -129,7 +129,7 @@ async def test_agent_saves_the_logs_when_it_ends(logs: ConnectionLogs, tmp_path:
 
 async def test_files_that_a_crash_has_damaged_give_an_empty_log(tmp_path: Path) -> None:
     for size in (0, 20, 600_000):
-        for name in ("connections", relay_table.FILE):
+        for name in ("connections", relay_table.FILE, relay_table.RULES_FILE):
             (tmp_path / name).write_bytes(bytes(size))
         assert await ConnectionLogs(lambda _: tmp_path).read("sb") == pb.ListConnectionsResponse()
 

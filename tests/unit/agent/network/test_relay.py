@@ -1,10 +1,12 @@
 """The relay, with a pair of sockets in place of its device, in a network namespace of its own."""
 
+import os
 import random
 import select
 import socket
 import struct
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from ipaddress import ip_address
 from pathlib import Path
@@ -13,7 +15,7 @@ import pytest
 
 from prism_agent.linux.network_namespace import enter_new_network_namespace, run_in_new_thread
 from prism_agent.network import relay_process, relay_table, tools
-from prism_agent.network.namespace import ADDRESS
+from prism_agent.network.namespace import ADDRESS, open_check
 from prism_agent.network.reasons import Rule
 from tests import needs
 
@@ -50,6 +52,11 @@ def _enter_empty_network() -> None:
     tools.ip("link set lo up\n")
 
 
+def _open_check_without_firewall() -> int:
+    _enter_empty_network()
+    return open_check(socket.AF_INET)
+
+
 class _Relay:
     """A relay, and a server beside it."""
 
@@ -67,7 +74,10 @@ class _Relay:
             each.setblocking(False)
         stack.callback(relay_process.end, directory)
         no_refusals = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
-        descriptors = (other.fileno(), no_refusals.fileno(), listener.fileno())
+        with ThreadPoolExecutor() as thread:
+            check = thread.submit(_open_check_without_firewall).result()
+        stack.callback(os.close, check)
+        descriptors = (other.fileno(), no_refusals.fileno(), listener.fileno(), check)
         relay_table.reset(directory, [Rule("", own_address, False, "", ())])
         relay_process.start(directory, descriptors, reserve)
         ports = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text()
