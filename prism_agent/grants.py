@@ -67,6 +67,11 @@ class Grants:
         grant.used_s = now_s
         return grant
 
+    def may_connect(self, greeting: bytes) -> bool:
+        """Return whether this is the hash of a grant for calls, also while there is no lease."""
+        grant = self._by_greeting.get(greeting)
+        return grant is not None and not grant.caller.only_port
+
     def credentials(self) -> set[str]:
         """Return the credentials that the leader must check: one for a token and its tickets."""
         return {each.credential for each in self._by_caller}

@@ -24,6 +24,7 @@ from google.protobuf.message import Message
 from prism_contract.egress import NAMES_MAX, PORT_RANGES_MAX, RULES_MAX
 from prism_contract.errors import PrismError, StartupError
 from prism_contract.limits import MOUNTS_MAX, SECRETS_PER_SANDBOX_MAX, VOLUMES_PER_SANDBOX_MAX
+from prism_contract.rpc.status import code_of
 from prism_daemon_base import caller, tokens
 
 logger = logging.getLogger(__name__)
@@ -103,6 +104,17 @@ class AuditLog:
             context: The call.
         """
         return AuditRecord(self, path, context, is_wanted=self.with_reads or not is_read(path))
+
+    def refuse_first_call(self, path: str, peer: str, error: PrismError) -> None:
+        """Write a line about a call that was refused together with its connection."""
+        fields: dict[str, object] = {
+            "time": datetime.now(UTC).isoformat(timespec="milliseconds"),
+            "method": path.removeprefix("/")[:_TEXT_LENGTH_MAX],
+            "result": code_of(error).name,
+            "reason": error.reason,
+            "address": _to_address(peer),
+        }
+        self.write_refusal(fields)
 
     def write_refusal(self, fields: dict[str, object]) -> bool:
         """Write a line about a refused call, unless there were too many in this second."""

@@ -6,7 +6,7 @@ they have an effect. Then the client asks a control node, which waits, wakes or 
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
@@ -25,7 +25,7 @@ from prism_agent.reconciler.model import Desired, Phase, Sandbox, WantedSandbox
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.handle import parse_spec
 from prism_contract import direct
-from prism_contract.errors import NodeUnreachableError, UnauthenticatedError
+from prism_contract.errors import NodeUnreachableError, PermissionDeniedError, UnauthenticatedError
 from prism_contract.image_names import is_step_of
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base import caller
@@ -65,6 +65,7 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
     def add_to(self, server: RpcServer, agent: AgentService, files: SnapshotFileService) -> None:
         """Register the services. Clients get the same handlers as control nodes."""
         server.add(agent_pb2_grpc.add_NodeGrantServiceServicer_to_server, self, PeerRole.CONTROL)
+        server.check_first_calls(self._check_first_call)
         handlers = {
             name: getattr(agent, name, None) or getattr(files, name)
             for name in direct.METHODS.values()
@@ -93,18 +94,20 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
         secret = grant.secret if grant else b""
         return agent_pb2.AddGrantResponse(secret=secret, direct_port=self._direct_port)
 
+    def _check_first_call(self, headers: Mapping[str, str]) -> None:
+        if self._grants.may_connect(_greeting(headers.get(direct.GRANT, ""))):
+            return
+        if headers.get(":path", "").startswith("/prism.direct.v1.DirectService/"):
+            raise _no_grant()
+        raise PermissionDeniedError(
+            "this call needs a certificate of this cluster: use the API of a control node"
+        )
+
     async def _identify(self, _method: str, context: ServerCall) -> Caller:
         text = caller.metadata_text(caller.metadata.get(), direct.GRANT)
-        try:
-            grant = self._grants.find(greet(bytes.fromhex(text)))
-        except ValueError:
-            grant = None
+        grant = self._grants.find(_greeting(text))
         if grant is None or grant.caller.only_port:
-            raise UnauthenticatedError(
-                "this call needs a valid grant: use the API of a control node",
-                reason=direct.USE_CONTROL_PLANE,
-                metadata={direct.NO_GRANT: "true"},
-            )
+            raise _no_grant()
         grant.uses[context] = partial(_interrupt, context)
         context.add_done_callback(grant.uses.__delitem__)
         return grant.caller
@@ -158,6 +161,22 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
             return None
         epoch = caller.metadata_text(caller.metadata.get(), direct.EPOCH)
         return sandbox if epoch == str(sandbox.wanted.epoch) else None
+
+
+def _greeting(secret: str) -> bytes:
+    """Return the hash of a secret in hexadecimal; empty if the text is invalid."""
+    try:
+        return greet(bytes.fromhex(secret))
+    except ValueError:
+        return b""
+
+
+def _no_grant() -> UnauthenticatedError:
+    return UnauthenticatedError(
+        "this call needs a valid grant: use the API of a control node",
+        reason=direct.USE_CONTROL_PLANE,
+        metadata={direct.NO_GRANT: "true"},
+    )
 
 
 def _resolve_since(request: _DiffRequest, wanted: WantedSandbox) -> None:

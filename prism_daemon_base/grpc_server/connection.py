@@ -5,15 +5,16 @@ import logging
 import random
 import socket
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import grpc
 
 from prism_contract import limits
+from prism_contract.errors import PrismError
 from prism_contract.rpc import tls
 from prism_contract.rpc.trust import AUTHORITY_REQUEST
-from prism_daemon_base.grpc_server import headers
+from prism_daemon_base.grpc_server import first_call, headers
 from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.deadlines import Deadlines
 from prism_daemon_base.grpc_server.http2.connection import (
@@ -88,6 +89,8 @@ class Clients:
     def __init__(self, handlers: Sequence[grpc.GenericRpcHandler], message_bytes_max: int) -> None:
         self.handlers = handlers
         self.message_bytes_max = message_bytes_max
+        #: See `RpcServer.check_first_calls`. It gets the peer and the headers.
+        self.check_first_call: Callable[[str, Mapping[str, str]], None] | None = None
         #: The open connections, oldest first. The dictionary is used as an ordered set.
         self.connections: dict[ClientConnection, None] = {}
         #: Number of open calls on all connections, including calls that wait for their request, or
@@ -196,6 +199,10 @@ class ClientConnection(PreAuthProtocol):
         super().__init__(peer)
         #: The issuer of the client's certificate, and its names; None without TLS.
         self._certificate: tuple[str, Sequence[bytes]] | None = None
+        #: The check that the first call has yet to pass. Until then, the C code gets no data.
+        self._check: Callable[[str, Mapping[str, str]], None] | None = None
+        #: The data that waits for this check; None after the check has failed.
+        self._unchecked: bytes | None = b""
         #: A future that is resolved when the connection is lost.
         self.lost: asyncio.Future[None] = self._loop.create_future()
         #: A future that is resolved when the connection accepts no more calls.
@@ -227,6 +234,8 @@ class ClientConnection(PreAuthProtocol):
         encryption = transport.get_extra_info("ssl_object")
         if encryption is not None:
             self._certificate = _read_certificate(encryption)
+            if not encryption.getpeercert(binary_form=True):
+                self._check = server.check_first_call
         self._server.connections[self] = None
         # Jitter, so that clients do not all reconnect at the same time after a restart of the
         # server.
@@ -236,6 +245,33 @@ class ClientConnection(PreAuthProtocol):
             self.stop()
         # The server sends nothing before the client does: an HTTP/1 client could not read the
         # server's HTTP/2 settings.
+
+    def data_received(self, data: bytes) -> None:
+        """Process data from the client, after its first call has passed the server's check."""
+        if self._check is None:
+            super().data_received(data)
+            return
+        if self._unchecked is None or self._transport is None or self._is_ending:
+            return
+        data = self._unchecked + data
+        self._unchecked = None
+        try:
+            call = first_call.read(data)
+        except ProtocolError as error:
+            self._refuse(data, error)
+            return
+        self._flush()  # clients wait for the server's settings
+        if call is None:
+            self._unchecked = data
+            return
+        try:
+            self._check(self.peer, call.headers)
+        except PrismError as error:
+            # Closing could lose the response. The client closes, or else `check_alive` does.
+            self._transport.write(first_call.refusal(call, error))
+            return
+        self._check = None
+        super().data_received(data)
 
     def _refuse(self, data: bytes, error: ProtocolError) -> None:
         if self._has_received or b" HTTP/1." not in data or self._transport is None:

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Mapping, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -18,7 +18,7 @@ from grpc_reflection.v1alpha._async import ReflectionServicer
 
 from prism_contract import limits
 from prism_contract.addresses import Address
-from prism_contract.errors import StartupError
+from prism_contract.errors import PrismError, StartupError
 from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.audit import AuditLog
@@ -114,6 +114,23 @@ class RpcServer:
             route or self._route,
         )
         register(servicer, self)
+
+    def check_first_calls(self, check: Callable[[Mapping[str, str]], None]) -> None:
+        """Keep clients that use TLS without a certificate from the C code, until they pass a check.
+
+        `check` gets the headers of a connection's first call. If it raises a `PrismError`, the call
+        fails with it, and the connection serves no other call.
+        """
+
+        def check_and_audit(peer: str, headers: Mapping[str, str]) -> None:
+            try:
+                check(headers)
+            except PrismError as error:
+                if self.audit is not None:
+                    self.audit.refuse_first_call(headers.get(":path", ""), peer, error)
+                raise
+
+        self._clients.check_first_call = check_and_audit
 
     def add_generic_rpc_handlers(self, handlers: Sequence[grpc.GenericRpcHandler]) -> None:
         """Wrap and register the handlers of a service. The generated code calls this method."""

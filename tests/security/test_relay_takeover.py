@@ -72,7 +72,7 @@ def _running_relay(directory: Path) -> Iterator[tuple[int, socket.socket]]:
     relay_table.reset(directory, reasons.rules_of(_POLICY))
     try:
         relay_process.start(directory, descriptors, 0)
-        yield relay_process._find_pid(directory, relay_process._RELAY_BYTE), server
+        yield relay_process._find_pid(directory, relay_process._RELAY_BYTE), server  # noqa: SLF001
     finally:
         relay_process.end(directory)
 

@@ -6,6 +6,7 @@ import socket
 from contextlib import suppress
 from typing import Any
 
+import grpc
 import pytest
 from google.protobuf.empty_pb2 import Empty
 from google.rpc import status_pb2
@@ -54,10 +55,17 @@ def opens_port(arena: Arena, address: str, secret: bytes) -> bool:
     return False
 
 
+def pass_first_call(arena: Arena, channel: grpc.Channel) -> None:
+    """Let a channel make calls at blue's node. That must give its later calls no rights."""
+    grant = arena.blue.call("CreateGrant", sandbox=arena.names.sandbox[1])
+    assert send(channel, DIRECT["GetGrant"], Empty(), metadata_of(grant)).kind == "OK"
+
+
 def _attack_node(
     arena: Arena, who: str, metadata: Any, own: str = MISSING.sandbox[1], **options: Any
 ) -> list[Attempt]:
     with teams.channel(arena.agent.address, arena.guest, "agent") as channel:
+        pass_first_call(arena, channel)
         return attack(f"node ({who})", channel, metadata, arena.names, own, **options)
 
 

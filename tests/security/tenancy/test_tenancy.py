@@ -23,6 +23,7 @@ from tests.security.tenancy.conftest import Arena
 from tests.security.tenancy.requests import is_making, requests
 from tests.security.tenancy.rpcs import attack
 from tests.security.tenancy.teams import MISSING, PORT, Names
+from tests.security.tenancy.test_grants import pass_first_call
 from tests.security.tenancy.web import (
     Request,
     e2b_requests,
@@ -59,6 +60,8 @@ async def test_only_the_right_callers_are_admitted_at_each_endpoint(arena: Arena
         ("port of the agent", arena.agent.address, "agent", own),
     ):
         with teams.channel(address, arena.guest, role) as channel:
+            if role == "agent":
+                pass_first_call(arena, channel)
             found = attack(endpoint, channel, metadata, arena.names, red.sandbox, requests_max=1)
         report(found)
         # People without a token call the login service.
