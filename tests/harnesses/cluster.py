@@ -56,7 +56,7 @@ async def replace_node(lab: Lab) -> None:
     name = lab.nodes[1]
 
     async def is_lost() -> bool:
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(0.5)  # the interval of a poll that lasts a whole lease
         return (await lab.call("GetNode", node=name)).state == node_pb2.NODE_STATE_LOST
 
     await harness.until(is_lost)

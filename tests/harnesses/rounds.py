@@ -62,7 +62,8 @@ async def run_round(
         async def think(_: int) -> None:
             arrive(player)
             await has_begun.wait()
-            await asyncio.sleep(0 if plan.kills == "never" else chance.uniform(0, _THINK_S))
+            think_s = 0 if plan.kills == "never" else chance.uniform(0, _THINK_S)
+            await asyncio.sleep(think_s)  # the time that a model takes
 
         scripts = itertools.islice(itertools.cycle((RIGHT, WRONG, RIGHT, RIGHT)), count)
         try:
