@@ -39,7 +39,9 @@ _SETTLE_S: Final = 3.0
 _TURNS: Final = 10
 #: The bars: CPU time of the last round over that of the first, with room for noise; and what an
 #: episode keeps on the nodes and the control node together.
-_CPU_RATIO_MAX, _KEPT_KB_MAX, _KEPT_INODES_MAX = 1.1, 10, 1
+_CPU_RATIO_MAX = 1.1
+_KEPT_KB_MAX = 10
+_KEPT_INODES_MAX = 1
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,8 @@ class _Cluster:
 
     def measure(self, numbers: range, parallel: int) -> Figures:
         """Run episodes. All figures but the memory and the rate are for one episode."""
-        before, began_s = _usage(self.directory, self.pids), time.monotonic()
+        before = _usage(self.directory, self.pids)
+        began_s = time.monotonic()
         run(_run_episodes(self.target, numbers, parallel))
         row = {"episodes_per_s": len(numbers) / (time.monotonic() - began_s)}
         time.sleep(_SETTLE_S)
@@ -84,7 +87,8 @@ def _cluster(directory: Path, parallel: int) -> Iterator[_Cluster]:
 
 
 async def _run_episodes(target: LocalTarget, numbers: range, parallel: int) -> None:
-    waiting, leader = iter(numbers), target.cluster.leader()
+    waiting = iter(numbers)
+    leader = target.cluster.leader()
 
     async def work() -> None:
         for number in waiting:

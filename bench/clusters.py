@@ -113,13 +113,18 @@ class SimulatedAgents:
         self._directory = tempfile.TemporaryDirectory(dir=tmpfs if tmpfs.is_dir() else None)
         self.process = subprocess.Popen(
             [
-                sys.executable, str(harness.ROOT / "bench" / "simulated_agents.py"),
+                sys.executable,
+                str(harness.ROOT / "bench" / "simulated_agents.py"),
                 f"--control={','.join(node.api for node in cluster.nodes)}",
-                f"--agents={count}", f"--prefix={prefix}", f"--data-dir={self._directory.name}",
-                *(["--thin"] if thin else []), *([f"--store={store}"] if store else []),
+                f"--agents={count}",
+                f"--prefix={prefix}",
+                f"--data-dir={self._directory.name}",
+                *(["--thin"] if thin else []),
+                *([f"--store={store}"] if store else []),
             ],
-            env=harness.environment(), stdin=subprocess.DEVNULL,
-        )  # fmt: skip
+            env=harness.environment(),
+            stdin=subprocess.DEVNULL,
+        )
 
     def wait_connected(self, since_ms: float = 0.0) -> None:
         """Wait until all agents are READY and the leader has heard from them since a time."""
@@ -138,7 +143,8 @@ class SimulatedAgents:
 
     def nodes(self) -> list[node_pb2.Node]:
         """Return the nodes of these agents, as the leader sees them."""
-        token, found = "", []
+        token = ""
+        found = []
         while True:
             page = self._cluster.leader().call("ListNodes", page_size=1000, page_token=token)
             found += [node for node in page.nodes if node.name.startswith(f"{self.prefix}-")]
@@ -203,7 +209,8 @@ def disk(directory: Path) -> Iterator[Path]:
     if os.geteuid() or not shutil.which("mkfs.xfs"):
         yield directory
         return
-    image, target = directory / "xfs", directory / "data"
+    image = directory / "xfs"
+    target = directory / "data"
     target.mkdir()
     with image.open("wb") as file:
         file.truncate(DISK_BYTES)

@@ -82,10 +82,12 @@ def _run_round(code: Path, arguments: Sequence[str], file: Path) -> dict[str, An
     file.unlink(missing_ok=True)
     variables = {key: text for key, text in os.environ.items() if key != "AGAINST"}
     subprocess.run(
-        [sys.executable, "bench/run.py", f"--json={file}", *arguments], cwd=code,
+        [sys.executable, "bench/run.py", f"--json={file}", *arguments],
+        cwd=code,
         env=variables | {"PYTHONPATH": f"{code}{os.pathsep}{code / 'proto'}"},
-        stdout=subprocess.DEVNULL, check=False,
-    )  # fmt: skip
+        stdout=subprocess.DEVNULL,
+        check=False,
+    )
     if not file.exists():  # the run has said why
         raise typer.Exit(1)
     return json.loads(file.read_text())
@@ -104,11 +106,15 @@ def add_round(results: dict[str, Any], latest: Mapping[str, Any]) -> None:
 def _outcomes(results: Mapping[str, Any]) -> dict[str, Outcome]:
     return {
         each["name"]: Outcome(
-            each["name"], each["summary"], (), [Round(**one) for one in each["rounds"]],
-            each["skipped"], each["error"],
+            each["name"],
+            each["summary"],
+            (),
+            [Round(**one) for one in each["rounds"]],
+            each["skipped"],
+            each["error"],
         )
         for each in results["workloads"]
-    }  # fmt: skip
+    }
 
 
 def side_by_side(other: Mapping[str, Any], this: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
@@ -118,7 +124,8 @@ def side_by_side(other: Mapping[str, Any], this: Mapping[str, Any]) -> Iterator[
         before = others.get(name, Outcome(name, ""))
         old, new = ({row.figure: row for row in rows(side)} for side in (before, after))
         for number, (label, row) in enumerate((old | new).items()):
-            above, below = after.values_of(row.name), before.values_of(row.name)
+            above = after.values_of(row.name)
+            below = before.values_of(row.name)
             divisor = statistics.median(below) if above and below else 0
             ratio = f"{statistics.median(above) / divisor:.2f}" if divisor else ""
             values = (side[label].value if label in side else "" for side in (old, new))

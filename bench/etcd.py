@@ -63,13 +63,20 @@ def etcd_cluster(directory: Path) -> Iterator[list[str]]:
     processes = []
     try:
         for number, (client, peer) in enumerate(ports):
-            mine, others = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
+            mine = f"http://127.0.0.1:{client}"
+            others = f"http://127.0.0.1:{peer}"
             argv = (
-                "etcd", f"--name=e{number}", f"--data-dir={directory / f'e{number}'}",
-                f"--listen-client-urls={mine}", f"--advertise-client-urls={mine}",
-                f"--listen-peer-urls={others}", f"--initial-advertise-peer-urls={others}",
-                f"--initial-cluster={members}", "--initial-cluster-state=new", "--log-level=error",
-            )  # fmt: skip
+                "etcd",
+                f"--name=e{number}",
+                f"--data-dir={directory / f'e{number}'}",
+                f"--listen-client-urls={mine}",
+                f"--advertise-client-urls={mine}",
+                f"--listen-peer-urls={others}",
+                f"--initial-advertise-peer-urls={others}",
+                f"--initial-cluster={members}",
+                "--initial-cluster-state=new",
+                "--log-level=error",
+            )
             null = subprocess.DEVNULL
             processes.append(subprocess.Popen(argv, stdout=null, stderr=null))
         yield [f"127.0.0.1:{client}" for client, _ in ports]
@@ -153,7 +160,8 @@ def compare(writers: int, items: int) -> Callable[[Target, Size], Round]:
         leader = await etcd_leader(addresses, etcd, stubs)
         link = await target.client.connection.connect(Deadline(TIMEOUT_S))
         took_s: dict[str, list[float]] = {"prism": [], "etcd": []}
-        cpu_s, started = time.process_time(), time.perf_counter()
+        cpu_s = time.process_time()
+        started = time.perf_counter()
         async with grpc.aio.insecure_channel(leader) as channel:
             writes = {
                 "etcd": etcd_writer(stubs.KVStub(channel), etcd),

@@ -65,7 +65,8 @@ def lose_nodes(end: signal.Signals) -> Callable[[Target, Size], Round]:
             lost.wait_connected()
             options = target.options("fake")
             target.prism.create_many(size.limit(SANDBOXES), on_node_loss="reschedule", **options)
-            started, figures = time.monotonic(), dict[str, float]()
+            started = time.monotonic()
+            figures = dict[str, float]()
             lost.process.send_signal(end)
 
             def is_moved() -> bool:
@@ -97,7 +98,8 @@ def idle(target: Target, size: Size) -> Round:
     assert isinstance(target, LocalTarget)
     process = target.cluster.leader().process
     assert process is not None
-    started, used_s = time.monotonic(), processor_s(process.pid)
+    started = time.monotonic()
+    used_s = processor_s(process.pid)
     time.sleep(min(IDLE_S, size.seconds))
     used_s = processor_s(process.pid) - used_s
     return Round({"leader_cores": used_s / (time.monotonic() - started)})
@@ -111,22 +113,27 @@ def processor_s(pid: int) -> float:
 
 FAULTS = (
     Workload(
-        "leader-killed", f"leader killed during {RATE} creates per second", failover,
+        "leader-killed",
+        f"leader killed during {RATE} creates per second",
+        failover,
         (Bar("gap_s", "at most", 0.3),),
     ),
     Workload(
-        "nodes-killed", f"{AGENTS} nodes killed, with sandboxes that may start elsewhere",
+        "nodes-killed",
+        f"{AGENTS} nodes killed, with sandboxes that may start elsewhere",
         lose_nodes(signal.SIGKILL),
     ),
     Workload(
-        "nodes-silent", f"the same with {AGENTS} nodes that stop answering",
+        "nodes-silent",
+        f"the same with {AGENTS} nodes that stop answering",
         lose_nodes(signal.SIGSTOP),
     ),
-)  # fmt: skip
+)
 MANY_NODES = (
     Workload("idle-nodes", "1,000 simulated nodes without sandboxes", idle),
     Workload(
-        "many-on-1k-nodes", "`create_many()` with 10,000 sandboxes on 1,000 simulated nodes",
+        "many-on-1k-nodes",
+        "`create_many()` with 10,000 sandboxes on 1,000 simulated nodes",
         create_many,
     ),
-)  # fmt: skip
+)

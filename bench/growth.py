@@ -80,7 +80,9 @@ def growing(size: Size) -> Iterator[GrowingTarget]:
 def grow(target: Target, size: Size) -> Round:
     """Run a command in each of many new sandboxes, and kill the leader meanwhile."""
     assert isinstance(target, GrowingTarget)
-    count, most, failed = size.limit(BURST), 0, Counter[str]()
+    count = size.limit(BURST)
+    most = 0
+    failed = Counter[str]()
     room = asyncio.Semaphore(2 * SLOTS * NODES_MAX)
 
     async def use_one() -> None:
@@ -115,7 +117,9 @@ def grow(target: Target, size: Size) -> Round:
 
 GROWTH = (
     Workload(
-        "node-group", f"a command in each of {BURST:,} sandboxes, with a node group", grow,
+        "node-group",
+        f"a command in each of {BURST:,} sandboxes, with a node group",
+        grow,
         why_not=Target.why_no_code,
     ),
-)  # fmt: skip
+)

@@ -82,7 +82,8 @@ class _Cluster:
     @contextlib.contextmanager
     def counting_cpu(self, operations: int, *whose: str) -> Iterator[Figures]:
         """Return figures, to which the end of the block adds the CPU time of each operation."""
-        figures, before_s = Figures(), self._cpu_s()
+        figures = Figures()
+        before_s = self._cpu_s()
         yield figures
         after_s = self._cpu_s()
         for each in ("daemons", *whose):
@@ -145,9 +146,13 @@ def _simulated(control: harness.Cluster, size: Size) -> Steps:
 @contextlib.contextmanager
 def _agent(directory: Path, control: harness.Cluster) -> Iterator[AgentProcess]:
     agent = AgentProcess(
-        directory, _addresses(control), f"--name={directory.name}",
-        f"--label=name={directory.name}", "--runtime=namespaces", "--on-exit=delete",
-    )  # fmt: skip
+        directory,
+        _addresses(control),
+        f"--name={directory.name}",
+        f"--label=name={directory.name}",
+        "--runtime=namespaces",
+        "--on-exit=delete",
+    )
     run(agent.start())
     try:
         yield agent
@@ -158,7 +163,8 @@ def _agent(directory: Path, control: harness.Cluster) -> Iterator[AgentProcess]:
 
 def _lives(cluster: _Cluster, count: int) -> Figures:
     """Create sandboxes one after the other, run a command in each, and delete it."""
-    target, took_s = cluster.target, []
+    target = cluster.target
+    took_s = []
     with cluster.counting_cpu(count, "machine") as figures:
         for _ in range(count):
             began_s = time.perf_counter()
@@ -199,7 +205,8 @@ def _one_node(cluster: _Cluster, size: Size) -> Steps:
 
 
 def _episodes(cluster: _Cluster, size: Size) -> Steps:
-    target, prism = cluster.target, cluster.target.async_prism
+    target = cluster.target
+    prism = cluster.target.async_prism
     if not hasattr(prism, "histories") or not hasattr(prism, "create_grader"):
         yield from [{}, {}]  # both sides need the same number of turns
         return

@@ -41,7 +41,8 @@ from tests.integration.agent.process import VM_ACCELERATOR, AgentProcess
 from tests.integration.agent.steps import cgroup_pids
 
 _IMAGE: Final = "bench/machine:1"
-_SMALL_MIB, _LARGE_MIB = 512, 2048
+_SMALL_MIB = 512
+_LARGE_MIB = 2048
 #: With the kernel, the large machine then uses 1 GiB.
 _FILLED_MIB: Final = 920
 _FILL: Final = (
@@ -51,9 +52,12 @@ _FILL: Final = (
 _READ: Final = "for each in /dev/shm/*; do dd if=$each of=/dev/null bs=64k 2>/dev/null; done"
 #: Two of its lines are some milliseconds apart, unless the machine stands still.
 _TICK: Final = "mkfifo /tmp/never; exec <>/tmp/never; while :; do echo; read -t 0.005 x; done"
-_STARTS, _SAVES, _FORKS = 15, 5, 8
+_STARTS = 15
+_SAVES = 5
+_FORKS = 8
 #: The guest gives free memory back some seconds after it was freed.
-_SETTLE_S, _IDLE_S = 10.0, 20.0
+_SETTLE_S = 10.0
+_IDLE_S = 20.0
 
 
 class _Machines(LocalTarget):
@@ -106,7 +110,8 @@ class _PlainQemu:
 
     def __init__(self, directory: Path, name: str, memory_mib: int, script: str = "") -> None:
         self.memory = directory / f"{name}.ram"
-        self._state, archive = directory / "plain.state", directory / "plain.initramfs"
+        self._state = directory / "plain.state"
+        archive = directory / "plain.initramfs"
         if script:
             files = Initramfs()
             for each in ("bin", "dev", "tmp"):
@@ -117,25 +122,49 @@ class _PlainQemu:
                 "init", f"{text}while echo ready; read x; do sh -c :; done".encode(), 0o755
             )
             archive.write_bytes(files.finish())
-        (ours, its), (console, serial) = socket.socketpair(), socket.socketpair()
-        is_kvm, size = VM_ACCELERATOR == qemu.KVM, f"{memory_mib}M"
+        (ours, its) = socket.socketpair()
+        (console, serial) = socket.socketpair()
+        is_kvm = VM_ACCELERATOR == qemu.KVM
+        size = f"{memory_mib}M"
         memory = f"memory-backend-file,id=ram,mem-path={self.memory},size={size},share=on"
         with ours, its, console, serial:
             self.process = psutil.Popen(
                 [
-                    qemu.QEMU, "-nodefaults", "-display", "none", "-m", size,
-                    "-accel", "kvm" if is_kvm else "tcg", "-cpu", "host" if is_kvm else "max",
-                    "-machine", "q35,memory-backend=ram", "-serial", "chardev:serial",
-                    "-chardev", f"socket,id=serial,fd={serial.fileno()}",
-                    "-object", memory, "-mon", "chardev=qmp,mode=control",
-                    "-kernel", str(find_kernel()), "-initrd", str(archive),
-                    "-append", "console=ttyS0 quiet no_timer_check",
-                    "-chardev", f"socket,id=qmp,fd={its.fileno()}",
+                    qemu.QEMU,
+                    "-nodefaults",
+                    "-display",
+                    "none",
+                    "-m",
+                    size,
+                    "-accel",
+                    "kvm" if is_kvm else "tcg",
+                    "-cpu",
+                    "host" if is_kvm else "max",
+                    "-machine",
+                    "q35,memory-backend=ram",
+                    "-serial",
+                    "chardev:serial",
+                    "-chardev",
+                    f"socket,id=serial,fd={serial.fileno()}",
+                    "-object",
+                    memory,
+                    "-mon",
+                    "chardev=qmp,mode=control",
+                    "-kernel",
+                    str(find_kernel()),
+                    "-initrd",
+                    str(archive),
+                    "-append",
+                    "console=ttyS0 quiet no_timer_check",
+                    "-chardev",
+                    f"socket,id=qmp,fd={its.fileno()}",
                     *([] if script else ["-incoming", "defer"]),
                 ],
-                stdin=subprocess.DEVNULL, pass_fds=[its.fileno(), serial.fileno()],
-            )  # fmt: skip
-            self._stream, self._console = ours.makefile("rw"), console.makefile("rw")
+                stdin=subprocess.DEVNULL,
+                pass_fds=[its.fileno(), serial.fileno()],
+            )
+            self._stream = ours.makefile("rw")
+            self._console = console.makefile("rw")
         self._call("qmp_capabilities")
         wanted = [{"capability": each, "state": True} for each in ("x-ignore-shared", "events")]
         self._call("migrate-set-capabilities", capabilities=wanted)
@@ -195,7 +224,9 @@ def _memory_bytes(processes: Iterable[psutil.Process], *kinds: str) -> int:
 def resume(target: Target, size: Size) -> Round:
     """Create a machine from a snapshot and run a command, by turns with a restore of QEMU."""
     assert isinstance(target, _Machines)
-    took_s, plain_s, with_command_s = [], [], []
+    took_s = []
+    plain_s = []
+    with_command_s = []
     with target.create(_SMALL_MIB) as original:
         original.exec(["true"], check=True)
         snapshot = original.snapshot()
@@ -211,7 +242,8 @@ def resume(target: Target, size: Size) -> Round:
                 plain_s.append(time.perf_counter() - began_s)
                 restored.run_command()
                 with_command_s.append(time.perf_counter() - began_s)
-    took_ms, plain_ms = 1e3 * statistics.median(took_s), 1e3 * statistics.median(plain_s)
+    took_ms = 1e3 * statistics.median(took_s)
+    plain_ms = 1e3 * statistics.median(plain_s)
     figures = {"p50_ms": took_ms, "plain_ms": plain_ms, "added_ms": took_ms - plain_ms}
     return Round({**figures, "plain_with_command_ms": 1e3 * statistics.median(with_command_s)})
 
@@ -222,15 +254,18 @@ def fork(target: Target, size: Size) -> Round:
     with target.create(_LARGE_MIB) as original:
         original.exec(_FILL, check=True, timeout=900)
         used_bytes = _memory_bytes(target.processes(original), "Pss")
-        ticks, times_s = original.start_exec(_TICK), list[float]()
+        ticks = original.start_exec(_TICK)
+        times_s = list[float]()
         reader = threading.Thread(
             target=lambda: [times_s.append(time.perf_counter()) for _ in ticks.lines()]
         )
         reader.start()
-        gaps_s, saves_s = [], []
+        gaps_s = []
+        saves_s = []
         for _ in range(size.limit(_SAVES)):
             first = _next_tick(times_s)
-            began_s, snapshot = time.perf_counter(), original.snapshot()
+            began_s = time.perf_counter()
+            snapshot = original.snapshot()
             saves_s.append(time.perf_counter() - began_s)
             during = times_s[first : _next_tick(times_s) + 1]
             gaps_s.append(max(b - a for a, b in itertools.pairwise(during)))
@@ -278,10 +313,8 @@ def idle(target: Target, size: Size) -> Round:
         groups = {"booted": target.processes(booted), "fork": target.processes(copy)}
         groups["plain"] = [plain.process]
         time.sleep(min(size.seconds, _SETTLE_S))
-        before_s, idle_s = (
-            {name: _cpu_s(each) for name, each in groups.items()},
-            min(size.seconds, _IDLE_S),
-        )
+        before_s = {name: _cpu_s(each) for name, each in groups.items()}
+        idle_s = min(size.seconds, _IDLE_S)
         time.sleep(idle_s)
         figures = {}
         for name, each in groups.items():

@@ -25,7 +25,9 @@ ROOT: Final = Path(__file__).parents[1]
 RESULTS: Final = ROOT / "bench" / "results.json"
 PAGE: Final = ROOT / "docs" / "benchmarks.md"
 _GENERATED: Final = re.compile(r"(<!-- make bench: ([\w ]+) -->\n).*?(<!-- end -->)", re.S)
-_MET, _MISSED, _INVALID = "met", "**missed**", "**invalid**"
+_MET = "met"
+_MISSED = "**missed**"
+_INVALID = "**invalid**"
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -224,7 +226,8 @@ def _measure_bar(key: str, outcomes: Mapping[str, Outcome]) -> tuple[float, str]
 
 def _draw(chart: Chart, outcomes: Mapping[str, Outcome]) -> str:
     bars = {label: _measure_bar(key, outcomes) for key, label in chart.bars.items()}
-    longest, height = max(size for size, _ in bars.values()) or 1, 56 + 30 * len(bars)
+    longest = max(size for size, _ in bars.values()) or 1
+    height = 56 + 30 * len(bars)
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="660" height="{height}" role="img"',
         f' viewBox="0 0 660 {height}" font-family="sans-serif" font-size="14" fill="#1f2328">',
@@ -233,7 +236,8 @@ def _draw(chart: Chart, outcomes: Mapping[str, Outcome]) -> str:
         f'<text x="16" y="28" font-weight="bold">{escape(chart.title)}</text>',
     ]
     for number, (label, (size, text)) in enumerate(bars.items()):
-        top, width = 46 + 30 * number, 300 * size / longest
+        top = 46 + 30 * number
+        width = 300 * size / longest
         color = "#4450c8" if label.startswith("Prism") else "#9aa1ad"
         lines += [
             f'<text x="246" y="{top + 16}" text-anchor="end">{escape(label)}</text>',

@@ -42,7 +42,8 @@ _ROUNDS_MIN: Final = 4
 _STUDENT_T: Final = {
     2: 63.66, 3: 9.92, 4: 5.84, 5: 4.60, 6: 4.03, 7: 3.71, 8: 3.50, 10: 3.25, 14: 3.01, 20: 2.86,
 }  # fmt: skip
-WORSE, BETTER = "WORSE", "better"
+WORSE = "WORSE"
+BETTER = "better"
 _BASELINE: Final = "bench/baseline.txt"
 #: A higher ratio keeps the baseline where it is, even within the noise. Otherwise a gain in one
 #: figure would hide the losses in others from all later comparisons.
@@ -60,7 +61,8 @@ class Ratio(NamedTuple):
     def of(cls, other: Sequence[float], this: Sequence[float]) -> "Ratio":
         """Return the ratio of pairs of positive values, by a paired t-test on their logarithms."""
         logs = [math.log(new / old) for old, new in zip(other, this, strict=True)]
-        mean, noise = statistics.fmean(logs), math.inf
+        mean = statistics.fmean(logs)
+        noise = math.inf
         if len(logs) > 1:
             factor = min(each for rounds, each in _STUDENT_T.items() if rounds <= len(logs))
             noise = factor * statistics.stdev(logs) / math.sqrt(len(logs))
@@ -98,9 +100,12 @@ def run_round(
             process = subprocess.Popen(
                 [sys.executable, "-P", program, directory, *arguments],
                 env={**harness.environment(code), **variables, "XDG_CONFIG_HOME": directory},
-                cwd=code, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+                cwd=code,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
                 start_new_session=True,
-            )  # fmt: skip
+            )
             stack.callback(process.communicate)
             running.append(process)
         # Both sides start their first clusters at the same time.
@@ -189,7 +194,8 @@ def main(
         print("; ".join(f"{key}: {value}" for key, value in describe().items()), flush=True)
         arguments = registry.push(debian_image(), "debian:bench"), str(count or 0)
         settings = write_settings(Path(directory, "registries.toml"), registry.address)
-        sides, began_s = [(code, other), (ROOT, this)], time.monotonic()
+        sides = [(code, other), (ROOT, this)]
+        began_s = time.monotonic()
         for done in itertools.count(1):
             run_round(sides, arguments, {"PRISM_REGISTRIES": str(settings)})
             sides.reverse()  # it may be an advantage to come first

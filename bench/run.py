@@ -44,7 +44,8 @@ def main(
     """Run the workloads on temporary clusters, print the results, and write them as JSON."""
     if record and count is not None:
         raise typer.BadParameter("the page needs the full size; leave out --count or --record")
-    settings, size = Settings(), Size(60.0 if seconds is None else seconds, count)
+    settings = Settings()
+    size = Size(60.0 if seconds is None else seconds, count)
     workloads = [name for each in workloads or () for name in GROUPS.get(each, (each,))]
     commit = page.current_commit() if record else ""
     if workloads != ["list"]:

@@ -66,9 +66,11 @@ STARTS_MAX = 256
 SLOTS = 20_000
 #: Enough for the small sandboxes of the benchmark in every slot.
 CAPACITY = node_pb2.ResourceAmounts(
-    cpu_millicores=SLOTS * 100, memory_bytes=SLOTS * (64 << 20), disk_bytes=SLOTS * (8 << 20),
+    cpu_millicores=SLOTS * 100,
+    memory_bytes=SLOTS * (64 << 20),
+    disk_bytes=SLOTS * (8 << 20),
     slots=SLOTS,
-)  # fmt: skip
+)
 RUNTIME = node_pb2.RuntimeStatus(name="fake", ready=True, message=MESSAGE, version="1")
 #: As on real nodes. Otherwise, all agents of this process would share one.
 OWN_CONNECTION = (*SESSION_CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1))
@@ -93,15 +95,27 @@ class SimulatedAgent:
     def __init__(self, name: str, directory: Path, control: list[str]) -> None:
         self._data = DataDirectory(directory)
         fake = {FakeRuntime.name: FakeRuntime()}
-        metrics, reports = AgentMetrics(CollectorRegistry()), ReportQueue()
+        metrics = AgentMetrics(CollectorRegistry())
+        reports = ReportQueue()
         self._sandboxes = SandboxManager(
-            Journal(self._data.sandboxes), fake, fake,
-            Reconciler(STARTS_MAX, self._data.state.term), reports, metrics,
-        )  # fmt: skip
+            Journal(self._data.sandboxes),
+            fake,
+            fake,
+            Reconciler(STARTS_MAX, self._data.state.term),
+            reports,
+            metrics,
+        )
         self.session = Session(
-            control, self._data, self._sandboxes, reports, self._load, metrics, Credentials(None),
-            Volumes(directory), _NoMoves(),
-        )  # fmt: skip
+            control,
+            self._data,
+            self._sandboxes,
+            reports,
+            self._load,
+            metrics,
+            Credentials(None),
+            Volumes(directory),
+            _NoMoves(),
+        )
         self._identity = agent_pb2.Register(
             name=name,
             address=UNUSED_ADDRESS,
@@ -137,19 +151,27 @@ class ThinAgent:
         self._joining = joining
         self._control = control
         self._register = agent_pb2.Register(
-            node_id=generate_id("nd"), name=name, incarnation="1", address=UNUSED_ADDRESS,
-            capacity=CAPACITY, runtimes=[RUNTIME], labels={"simulated": "true"},
-        )  # fmt: skip
+            node_id=generate_id("nd"),
+            name=name,
+            incarnation="1",
+            address=UNUSED_ADDRESS,
+            capacity=CAPACITY,
+            runtimes=[RUNTIME],
+            labels={"simulated": "true"},
+        )
         self._ready: dict[str, agent_pb2.SandboxReport] = {}
 
     async def run(self) -> None:
         """Keep a session until the task is cancelled. Look for the leader as real agents do."""
-        candidates, delay_s = list(self._control), RECONNECT_MIN_S
+        candidates = list(self._control)
+        delay_s = RECONNECT_MIN_S
         while True:
             if not candidates:
                 await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))
-                candidates, delay_s = list(self._control), min(2 * delay_s, RECONNECT_MAX_S)
-            address, leader = candidates.pop(0), ""
+                candidates = list(self._control)
+                delay_s = min(2 * delay_s, RECONNECT_MAX_S)
+            address = candidates.pop(0)
+            leader = ""
             async with contextlib.AsyncExitStack() as stack:
                 try:
                     async with self._joining:
@@ -170,7 +192,8 @@ class ThinAgent:
                 except (asyncio.InvalidStateError, TimeoutError):
                     pass
             if self.is_connected:
-                candidates, delay_s = list(self._control), RECONNECT_MIN_S
+                candidates = list(self._control)
+                delay_s = RECONNECT_MIN_S
             self.is_connected = False
             if leader and leader != address:
                 candidates = [leader, *(each for each in candidates if each != leader)]
@@ -185,7 +208,9 @@ class ThinAgent:
 
     async def _serve(self, call: Any, renewals: Any, welcome: agent_pb2.Welcome) -> None:
         self.is_connected = True
-        loop, numbers, writing = asyncio.get_running_loop(), itertools.count(1), asyncio.Lock()
+        loop = asyncio.get_running_loop()
+        numbers = itertools.count(1)
+        writing = asyncio.Lock()
 
         async def beat(interval_s: float) -> None:
             with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
@@ -220,9 +245,12 @@ class ThinAgent:
 
     def _report(self, assignment: agent_pb2.Assignment) -> agent_pb2.SandboxReport:
         report = self._ready[assignment.sandbox_id] = agent_pb2.SandboxReport(
-            sandbox_id=assignment.sandbox_id, placed_epoch=assignment.placed_epoch, runtime="fake",
-            epoch=assignment.epoch, state=agent_pb2.OBSERVED_STATE_READY,
-        )  # fmt: skip
+            sandbox_id=assignment.sandbox_id,
+            placed_epoch=assignment.placed_epoch,
+            runtime="fake",
+            epoch=assignment.epoch,
+            state=agent_pb2.OBSERVED_STATE_READY,
+        )
         if assignment.desired == agent_pb2.DESIRED_STATE_DELETED:
             self._ready.pop(assignment.sandbox_id).state = agent_pb2.OBSERVED_STATE_DELETED
         return report

@@ -66,7 +66,8 @@ async def _send_commands(sandboxes: Sequence[AsyncSandbox], turns: int) -> list[
         await sandbox.exec(f"echo {due_s}{' >>log' * writes}", check=True)
         return time.monotonic() - due_s
 
-    tasks, due_s = [], time.monotonic()
+    tasks = []
+    due_s = time.monotonic()
     async with asyncio.TaskGroup() as group:
         for turn in range(turns):
             for number, sandbox in enumerate(sandboxes):
@@ -82,9 +83,11 @@ def _measure_commands(
     # The background work that this turn leaves makes up for the work that the last turn leaves.
     run(_send_commands(sandboxes, 1))
     requests = store.proxy.counts()["requests"] if store else 0
-    began_s, before_s = time.monotonic(), _cpu_s(pids)
+    began_s = time.monotonic()
+    before_s = _cpu_s(pids)
     latencies_s = run(_send_commands(sandboxes, turns))
-    took_s, after_s = time.monotonic() - began_s, _cpu_s(pids)
+    took_s = time.monotonic() - began_s
+    after_s = _cpu_s(pids)
     figures = {
         f"{name}_cpu_ms": 1e3 * (after_s[name] - before_s[name]) / len(latencies_s)
         for name in after_s
@@ -135,7 +138,8 @@ def _measure(
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(run_store(directory / "store")) if has_store else None
         control = stack.enter_context(harness.cluster(directory / "control", 3, harness.CLOSED))
-        api, agents = ",".join(node.api for node in control.nodes), []
+        api = ",".join(node.api for node in control.nodes)
+        agents = []
         flags = ["--runtime=namespaces", "--on-exit=delete"]
         if store:
             flags.append(f"--object-store={store.proxy.url}")
@@ -186,8 +190,9 @@ def _measure_checkout(code: Path) -> dict[str, Figures]:
         process = subprocess.Popen(
             [sys.executable, "-P", __file__, *sys.argv[1:], f"--measure-in={directory}"],
             env={**harness.environment(code), "XDG_CONFIG_HOME": directory},
-            cwd=code, stdout=subprocess.PIPE,
-        )  # fmt: skip
+            cwd=code,
+            stdout=subprocess.PIPE,
+        )
         try:
             output, _ = process.communicate()
         finally:
@@ -237,7 +242,8 @@ def main(
         sys.exit("bench.steps: snapshots need root; run it with sudo")
     if object_store and not shutil.which("weed"):
         sys.exit("--object-store: `weed` is not in PATH; install SeaweedFS")
-    machine, results = describe(), defaultdict(list)
+    machine = describe()
+    results = defaultdict(list)
     print("; ".join(f"{key}: {value}" for key, value in machine.items()), flush=True)
     with contextlib.ExitStack() as stack:
         stack.callback(_print_table, results)  # also if a later round fails

@@ -55,7 +55,8 @@ async def _judge(
     target: LocalTarget, commands: list[str], at_once: int, timeout_s: float, cpu_s: float | None
 ) -> Counter[tuple[str, str]]:
     """Run commands in some sandboxes, and count each command's verdicts."""
-    verdicts, remaining = Counter[tuple[str, str]](), iter(commands)
+    verdicts = Counter[tuple[str, str]]()
+    remaining = iter(commands)
 
     async def work(sandbox: AsyncSandbox) -> None:
         for command in remaining:
@@ -74,7 +75,8 @@ async def _judge(
 async def _check_verdicts(
     target: LocalTarget, label: str, runs: int, at_once: int, timeout_s: float
 ) -> bool:
-    began_s, each = time.monotonic(), runs // len(_PROGRAMS)
+    began_s = time.monotonic()
+    each = runs // len(_PROGRAMS)
     *working, sleeping = (command for command, _ in _PROGRAMS.values())
     worked, slept = await asyncio.gather(
         _judge(target, working * each, at_once, timeout_s, _CPU_TIME_S),
@@ -111,7 +113,8 @@ async def _add_load(target: LocalTarget) -> None:
 def _check_recipe(target: LocalTarget, rounds: int) -> bool:
     """Time the recipe, with its create and delete, and Bubblewrap by turns. Both are sequential."""
     example = runpy.run_path(str(ROOT / "docs/examples/judge.py"))
-    program, tests = example["PROGRAMS"]["right"], example["TESTS"]
+    program = example["PROGRAMS"]["right"]
+    tests = example["TESTS"]
     argv = (*BWRAP, "/usr/bin/python3", "-c", program)
     env = {"PATH": os.environ["PATH"]}
     times = []

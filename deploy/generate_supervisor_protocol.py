@@ -83,13 +83,16 @@ def _evaluate(text: str) -> int | str:
 
 
 def _fields(name: str, body: str) -> list[Field]:
-    fields, offset, largest = [], 0, 1
+    fields = []
+    offset = 0
+    largest = 1
     for c_type, field_name in (each.split() for each in body.split(";") if each.strip()):
         size = struct.calcsize(f"={_FORMATS[c_type]}")
         if offset % size:
             raise ValueError(f"protocol.h: struct {name} has padding before {field_name}")
         fields.append(Field(field_name, c_type, offset))
-        offset, largest = offset + size, max(largest, size)
+        offset = offset + size
+        largest = max(largest, size)
     if offset % largest:
         raise ValueError(f"protocol.h: struct {name} has padding at its end")
     return fields

@@ -13,7 +13,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-SOURCE, TARGET = ROOT / "prism_client/aio", ROOT / "prism_client/sync"
+SOURCE = ROOT / "prism_client/aio"
+TARGET = ROOT / "prism_client/sync"
 #: Modules with public classes. A module may use those before it.
 MODULES = (
     "exec",
@@ -262,8 +263,12 @@ def format_code(code: str, path: Path) -> str:
         ruff = [str(Path(sys.executable).with_name("ruff")), *command]
         code = subprocess.run(
             [*ruff, "--stdin-filename", str(path), "-"],
-            input=code, capture_output=True, text=True, check=True, cwd=ROOT,
-        ).stdout  # fmt: skip
+            input=code,
+            capture_output=True,
+            text=True,
+            check=True,
+            cwd=ROOT,
+        ).stdout
     return code
 
 

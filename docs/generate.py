@@ -133,7 +133,8 @@ def configuration_page() -> str:
         for option in command.params:
             if not isinstance(option, click.Option) or option.hidden or option.name == "version":
                 continue
-            flag, variable = max(option.opts, key=len), f"`{ENV_PREFIX}_{option.name}`".upper()
+            flag = max(option.opts, key=len)
+            variable = f"`{ENV_PREFIX}_{option.name}`".upper()
             if option.name == "config":
                 variable = ""
             text, default = _default(option)
@@ -217,10 +218,8 @@ def runtimes_page() -> str:
     for capability, feature in FEATURES.items():
         rows.append([feature, f"`{capability.value}`"])
         for kind in kinds.values():
-            answer, note = (
-                "yes" if capability in kind.capabilities else "no",
-                kind.notes.get(capability),
-            )
+            answer = "yes" if capability in kind.capabilities else "no"
+            note = kind.notes.get(capability)
             rows[-1].append(f"{answer}: {note}" if note else answer)
     table = "".join(f"| {' | '.join(map(_cell, row))} |\n" for row in rows)
     page = (DOCS / "sandboxes/runtimes.md").read_text(encoding="utf-8")

@@ -20,9 +20,13 @@ COMMANDS: Final = (
     "prismctl rm -f -l try=1",
 )
 #: Seconds for a character, before a command, and before the recording begins again.
-_KEY_S, _THINK_S, _END_S = 0.025, 0.9, 5.0
+_KEY_S = 0.025
+_THINK_S = 0.9
+_END_S = 5.0
 #: Pixels of a character, of a line, and around the text.
-_WIDTH, _HEIGHT, _MARGIN = 8.4, 19, 16
+_WIDTH = 8.4
+_HEIGHT = 19
+_MARGIN = 16
 
 
 class Line(NamedTuple):
@@ -35,7 +39,8 @@ class Line(NamedTuple):
 
 def record() -> list[Line]:
     """Run the commands, and return what the terminal shows."""
-    lines, now_s = [], 0.0
+    lines = []
+    now_s = 0.0
     for command in COMMANDS:
         lines.append(
             Line(f"$ {command}", now_s + _THINK_S, now_s + _THINK_S + _KEY_S * len(command))
@@ -56,9 +61,11 @@ def record() -> list[Line]:
 def draw(lines: list[Line]) -> str:
     """Return an animated SVG. Where animations are off, it shows all lines."""
     all_s = lines[-1].until_s + _END_S
-    styles, texts = [], []
+    styles = []
+    texts = []
     for number, (text, from_s, until_s) in enumerate(lines):
-        begin, end = 100 * from_s / all_s, 100 * until_s / all_s + 0.01
+        begin = 100 * from_s / all_s
+        end = 100 * until_s / all_s + 0.01
         styles.append(
             f"#l{number}{{animation:l{number} {all_s:.2f}s linear infinite}}@keyframes l{number}"
             f"{{0%,{begin:.2f}%{{clip-path:inset(0 100% 0 0)}}{end:.2f}%,to{{clip-path:inset(0)}}}}"
@@ -81,7 +88,8 @@ def draw_screens(screens: list[str]) -> str:
         is_typed = "".join(now).rstrip() != "$" and len(set(now) - set(following)) <= 1
         times_s.append(times_s[-1] + (_THINK_S if is_typed else 2 * _THINK_S))
     all_s = times_s[-1] = times_s[-1] + _END_S
-    styles, groups = [], []
+    styles = []
+    groups = []
     for number, lines in enumerate(rows):
         begin, end = (100 * each / all_s for each in times_s[number : number + 2])
         styles.append(
@@ -101,14 +109,20 @@ def _text(row: int, text: str, attributes: str = "") -> str:
 
 
 def _svg(columns: int, rows: int, styles: list[str], elements: list[str]) -> str:
-    width, height = round(2 * _MARGIN + _WIDTH * columns), 2 * _MARGIN + _HEIGHT * rows
-    return "\n".join((
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
-        f'viewBox="0 0 {width} {height}" font-family="monospace" font-size="14">',
-        "<style>text{white-space:pre}@media(prefers-reduced-motion:no-preference){",
-        *styles, "}</style>",
-        f'<rect width="{width}" height="{height}" rx="8" fill="#14181f"/>', *elements, "</svg>\n",
-    ))  # fmt: skip
+    width = round(2 * _MARGIN + _WIDTH * columns)
+    height = 2 * _MARGIN + _HEIGHT * rows
+    return "\n".join(
+        (
+            f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
+            f'viewBox="0 0 {width} {height}" font-family="monospace" font-size="14">',
+            "<style>text{white-space:pre}@media(prefers-reduced-motion:no-preference){",
+            *styles,
+            "}</style>",
+            f'<rect width="{width}" height="{height}" rx="8" fill="#14181f"/>',
+            *elements,
+            "</svg>\n",
+        )
+    )
 
 
 if __name__ == "__main__":

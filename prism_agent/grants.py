@@ -61,7 +61,8 @@ class Grants:
 
     def find(self, greeting: bytes) -> Grant | None:
         """Return the valid grant whose secret has this hash, or None."""
-        grant, now_s = self._by_greeting.get(greeting), time.monotonic()
+        grant = self._by_greeting.get(greeting)
+        now_s = time.monotonic()
         if grant is None or now_s >= self._lease_until_s:
             return None
         grant.used_s = now_s

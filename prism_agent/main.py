@@ -112,7 +112,8 @@ def _to_store_disk(text: str) -> int | None:
 
 
 def _to_image_settings(flags: dict[str, Any]) -> ImageSettings:
-    registries, credentials = flags["registries"], flags["registry_auth"]
+    registries = flags["registries"]
+    credentials = flags["registry_auth"]
     return ImageSettings(
         read_registries(Path(registries)) if registries else Registries(),
         check_credentials(Path(credentials).absolute()) if credentials else None,
@@ -120,7 +121,10 @@ def _to_image_settings(flags: dict[str, Any]) -> ImageSettings:
 
 
 def _to_capacity(flags: dict[str, Any]) -> CapacityFlags:
-    cpu, memory, disk, slots = flags["cpu"], flags["memory"], flags["disk"], flags["slots"]
+    cpu = flags["cpu"]
+    memory = flags["memory"]
+    disk = flags["disk"]
+    slots = flags["slots"]
     if slots is not None:
         check_range(slots, "--slots", 1, _SLOTS_MAX)
     return CapacityFlags(
@@ -382,12 +386,14 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     """Run the agent until it is stopped, or perform --purge or --probe."""
     # The agent runs tools such as mkfs.ext4. PATH often lacks their directories, also for root.
     os.environ["PATH"] = f"{os.environ.get('PATH') or os.defpath}:/usr/sbin:/sbin"
-    should_purge, should_probe = flags.pop("purge"), flags.pop("probe")
+    should_purge = flags.pop("purge")
+    should_probe = flags.pop("probe")
     if not (should_purge or should_probe):
         settings.check_private_paths()
     settings.hide_join_secrets()
     tls_files = settings.configure_tls(flags, PeerRole.AGENT)
-    audit, traces = settings.open_audit_log(flags), flags.pop("traces")
+    audit = settings.open_audit_log(flags)
+    traces = flags.pop("traces")
     agent_settings = replace(_to_settings(flags), audit=audit, tls_files=tls_files)
     log.configure(log_level, log_format, log_file)
     listening.warn_if_expiring()

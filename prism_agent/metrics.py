@@ -90,7 +90,8 @@ class DataMetrics(Collector):
     """Metrics of image and snapshot data: its sources, its size and its failures."""
 
     def __init__(self, registry: CollectorRegistry, chunks: ChunkStore, fetcher: Fetcher) -> None:
-        self._chunks, self._fetcher = chunks, fetcher
+        self._chunks = chunks
+        self._fetcher = fetcher
         registry.register(self)
 
     def collect(self) -> Iterator[CounterMetricFamily | GaugeMetricFamily]:

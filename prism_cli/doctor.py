@@ -306,9 +306,12 @@ def probe_checks() -> Iterator[Check]:
     ready = any(one.get("ready") and "programs" in one.get("capabilities", ()) for one in runtimes)
     for one in runtimes:
         yield _runtime_check(
-            one.get("name", "?"), bool(one.get("ready")), one.get("version") or "",
-            one.get("message") or "", ready,
-        )  # fmt: skip
+            one.get("name", "?"),
+            bool(one.get("ready")),
+            one.get("version") or "",
+            one.get("message") or "",
+            ready,
+        )
 
 
 def _runtime_check(name: str, ready: bool, version: str, message: str, any_ready: bool) -> Check:
@@ -357,9 +360,14 @@ def _run(
     """Run a program without a shell. If it cannot run, the result has the error in stderr."""
     try:
         return subprocess.run(  # noqa: S603  (argv is ours, no shell)
-            argv, capture_output=True, text=True, timeout=timeout_s, check=False, errors="replace",
+            argv,
+            capture_output=True,
+            text=True,
+            timeout=timeout_s,
+            check=False,
+            errors="replace",
             stdin=subprocess.DEVNULL,
-        )  # fmt: skip
+        )
     except subprocess.TimeoutExpired:
         return subprocess.CompletedProcess(argv, 1, "", f"no answer within {timeout_s:g} s")
     except OSError as error:

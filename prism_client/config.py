@@ -150,7 +150,9 @@ def load_config(
     has_no_token = not chosen and token is None and "PRISM_TOKEN" not in os.environ
     if has_no_token and (found := operator_file.find(addresses, checks_fingerprint=not tls_ca)):
         login, allowed = found
-        chosen, addresses, members = login.token, tuple(allowed), tuple(login.members)
+        chosen = login.token
+        addresses = tuple(allowed)
+        members = tuple(login.members)
     return ClientConfig(
         addresses,
         source,
@@ -172,11 +174,17 @@ def _find_addresses(
 ) -> tuple[tuple[str, ...], AddressSource]:
     source: AddressSource
     if api is not None:
-        text, source, name = api, "argument", "api"
+        text = api
+        source = "argument"
+        name = "api"
     elif os.environ.get("PRISM_API"):
-        text, source, name = os.environ["PRISM_API"], "PRISM_API", "PRISM_API"
+        text = os.environ["PRISM_API"]
+        source = "PRISM_API"
+        name = "PRISM_API"
     elif (from_file := _text_of(context, "api")) is not None:
-        text, source, name = from_file, "context file", str(_context_path())
+        text = from_file
+        source = "context file"
+        name = str(_context_path())
     else:
         return _LOCAL_CLUSTER, "default"
     parts = [part.strip() for part in text.split(",") if part.strip()]

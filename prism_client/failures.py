@@ -70,7 +70,8 @@ class Backoff:
 
     def next_s(self) -> float:
         """Return the next delay in seconds."""
-        wait_s, self._next_s = self._next_s, min(self._next_s * 2, limits.RECONNECT_MAX_S)
+        wait_s = self._next_s
+        self._next_s = min(self._next_s * 2, limits.RECONNECT_MAX_S)
         return wait_s
 
 

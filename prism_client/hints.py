@@ -113,7 +113,8 @@ def hint_for(subject: str, names: Iterable[str]) -> str:
         subject: A key of `HINTS`, or its asyncio variant such as "AsyncSandbox".
         names: The wrong names.
     """
-    wrong, table = set(names), HINTS.get(subject.removeprefix("Async"), {})
+    wrong = set(names)
+    table = HINTS.get(subject.removeprefix("Async"), {})
     text = "".join(f"; {hint}" for keys, hint in table.items() if wrong & set(keys.split()))
     return re.sub("`(?=Sandbox|Prism)", "`Async", text) if subject.startswith("Async") else text
 

@@ -47,7 +47,8 @@ class Members:
 
     def update(self, addresses: Sequence[str]) -> None:
         """Record the addresses from the cluster. A failure to write the file is ignored."""
-        valid, self._confirmed_s = _valid(addresses), time.monotonic()
+        valid = _valid(addresses)
+        self._confirmed_s = time.monotonic()
         if not valid or valid == self.addresses:
             return
         self.addresses = valid

@@ -56,7 +56,8 @@ _IMAGE_MOUNT: Final = re.compile(
     rf"(?P<image>{SNAPSHOT}[^:]+|(?!{SNAPSHOT}).+?):(?P<path>/[^:]*)"
     r"(?::ro|:(?:ro,)?subpath=(?P<subpath>.+))?"
 )
-_READ_ONLY, _WRITABLE = ":ro", ":rw"
+_READ_ONLY = ":ro"
+_WRITABLE = ":rw"
 
 
 def parse_network(allow: Sequence[str], allow_dns: Sequence[str]) -> pb.Network:
@@ -263,10 +264,9 @@ def describe_mount(mount: pb.VolumeMount | pb.Mount) -> str:
     if isinstance(mount, pb.Mount) and mount.image:
         return f"{mount.image}:{mount.path}" + (mount.subpath and f":subpath={mount.subpath}")
     if isinstance(mount, pb.Mount):
-        place, modes = mount.path, {"nocopy": mount.no_copy, "file": mount.file, "seal": mount.seal}
+        place = mount.path
+        modes = {"nocopy": mount.no_copy, "file": mount.file, "seal": mount.seal}
     else:
-        place, modes = (
-            f"{mount.name}:{mount.path}",
-            {"ro": mount.read_only, "nocopy": mount.no_copy},
-        )
+        place = f"{mount.name}:{mount.path}"
+        modes = {"ro": mount.read_only, "nocopy": mount.no_copy}
     return f"{place}:{','.join(name for name, is_set in modes.items() if is_set)}".removesuffix(":")

@@ -54,7 +54,8 @@ def parse_address(text: str, field: str, default_port: int | None = None) -> Add
     Raises:
         InvalidArgumentError: The text is not an address, or the port is not 0 to 65535.
     """
-    host, port_text = text, ""
+    host = text
+    port_text = ""
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not bracket or ":" not in host or (rest and not rest.startswith(":")):

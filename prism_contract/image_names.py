@@ -102,7 +102,8 @@ def parse_image(reference: str, field: str = "image") -> ImageName:
         or registry == "localhost"
         or registry.lower() != registry
     ):
-        registry, path = DOCKER_HUB, name
+        registry = DOCKER_HUB
+        path = name
     elif not _REGISTRY.fullmatch(registry):
         raise _invalid(reference, field, f"{shorten(registry)} is not the address of a registry")
     repository, colon, tag = path.partition(":")

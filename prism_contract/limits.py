@@ -45,11 +45,13 @@ ARGUMENT_BYTES_MAX: Final = 128 * KIB - 1
 MAIN_ARGS_BYTES_MAX: Final = 32 * KIB
 READY_COMMAND_BYTES_MAX: Final = 4 * KIB
 #: How long calls wait for a readiness check.
-READY_TIMEOUT_S_DEFAULT, READY_TIMEOUT_S_MAX = 60, 3600
+READY_TIMEOUT_S_DEFAULT = 60
+READY_TIMEOUT_S_MAX = 3600
 PATH_LENGTH_MAX: Final = 4096
 #: Output that a history keeps of one command. The default has room for any 30,000 characters, which
 #: is what a model sees. With the maximum, the record of a step still fits into 1 MiB.
-HISTORY_OUTPUT_BYTES_DEFAULT, HISTORY_OUTPUT_BYTES_MAX = 128 * KIB, 512 * KIB
+HISTORY_OUTPUT_BYTES_DEFAULT = 128 * KIB
+HISTORY_OUTPUT_BYTES_MAX = 512 * KIB
 #: A history whose last steps are unknown skips this many numbers, so that none gets other files.
 SKIPPED_STEPS: Final = 1_000_000
 #: So many steps in a row that change nothing can be answered without a second copy. A recovery
@@ -61,7 +63,8 @@ NODE_IMAGES_MAX: Final = 256
 NODE_IMAGES_BYTES_MAX: Final = 32 * KIB
 #: Number of objects that a node reports, and the length of each reference. The log entry that
 #: registers the node lists all objects; later entries have only the changes.
-INVENTORY_OBJECTS_MAX, INVENTORY_REFERENCE_LENGTH_MAX = 20_000, 200
+INVENTORY_OBJECTS_MAX = 20_000
+INVENTORY_REFERENCE_LENGTH_MAX = 200
 #: Maximum number of further entries that only give a size for quotas, such as pulled images.
 INVENTORY_SIZES_MAX: Final = 4000
 #: Maximum number of layers of a snapshot. Each layer is four times as large as the next, so ten

@@ -78,7 +78,8 @@ class AuditLog:
         self._file = 1 if path == "-" else _open(path)
         self._is_failing = False
         #: The current second, and how many refused calls there were in it.
-        self._second, self._refusals = 0, 0
+        self._second = 0
+        self._refusals = 0
         #: Number of refused calls that were not logged because of the rate limit.
         self._skipped = 0
 
@@ -120,13 +121,15 @@ class AuditLog:
         """Write a line about a refused call, unless there were too many in this second."""
         second = int(time.monotonic())
         if second != self._second:
-            self._second, self._refusals = second, 0
+            self._second = second
+            self._refusals = 0
         self._refusals += 1
         if self._refusals > _REFUSALS_PER_S:
             self._skipped += 1
             return True
         if self._skipped:
-            fields["skipped_refusals"], self._skipped = self._skipped, 0
+            fields["skipped_refusals"] = self._skipped
+            self._skipped = 0
         return self.write(fields)
 
     def write(self, fields: dict[str, object]) -> bool:

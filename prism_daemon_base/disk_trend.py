@@ -8,7 +8,8 @@ from typing import Final
 from prism_daemon_base.limit_use import LimitUse
 
 #: The shortest and the longest time from which a trend is computed.
-_TREND_MIN_S, _TREND_MAX_S = 180.0, 600.0
+_TREND_MIN_S = 180.0
+_TREND_MAX_S = 600.0
 #: Slower growth is the noise of an idle machine.
 _GROWTH_MIN_BYTES_PER_S: Final = 1024
 

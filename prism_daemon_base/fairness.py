@@ -38,7 +38,8 @@ class SharedSlots:
     """
 
     def __init__(self, limit: int, client_limit: float = math.inf) -> None:
-        self._limit, self._client_limit = limit, client_limit
+        self._limit = limit
+        self._client_limit = client_limit
         #: Number of slots that each client uses.
         self._used: dict[str, int] = {}
         #: The queue of each client that must wait. The client whose turn is next comes first.
@@ -86,7 +87,8 @@ class SharedSlots:
         """Wake only the tasks that get a slot, because a thousand may be waiting."""
         queue = self._waiting[client]
         while queue:
-            own, used = self._used.get(client, 0), sum(self._used.values())
+            own = self._used.get(client, 0)
+            used = sum(self._used.values())
             if own >= self._client_limit or not is_within_share(own, used, self._limit):
                 return
             if not (granted := queue.popleft()).cancelled():
@@ -119,7 +121,8 @@ class QuietOwners:
             Whether this owner had no recent work, but another owner had.
         """
         if owner != self._latest:
-            self._latest, self._other_s = owner, self._latest_s
+            self._latest = owner
+            self._other_s = self._latest_s
         self._latest_s = now_s
         before_s = self._last_s.pop(owner, -math.inf)
         self._last_s[owner] = now_s

@@ -33,7 +33,8 @@ class Notifier:
 
     def notify(self) -> None:
         """Wake all tasks that are waiting now. Tasks in `wait_batched` are woken in batches."""
-        waiters, self._waiters = self._waiters, set()
+        waiters = self._waiters
+        self._waiters = set()
         for waiter in waiters:
             wake(waiter)
         if self._batched:

@@ -27,7 +27,9 @@ _LOCK_WAIT_S: Final = 1.0
 _LOCK_INTERVAL_S: Final = 0.02
 #: The id of the unprivileged user and group `nobody`.
 NOBODY: Final = 65534
-_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 1, 4, 38
+_PR_SET_PDEATHSIG = 1
+_PR_SET_DUMPABLE = 4
+_PR_SET_NO_NEW_PRIVS = 38
 #: The format of the arguments of `capget` and `capset`.
 CAPABILITY_VERSION: Final = 0x2008_0522
 #: The environment variable with the address of systemd's notification socket.

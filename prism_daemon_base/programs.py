@@ -6,12 +6,15 @@ from typing import Final
 #: The last item of a list that may lack programs.
 MORE: Final = "…"
 #: Lists are a part of the replicated state, and of the headers with an error.
-_PROGRAM_BYTES_MAX, _LIST_BYTES_MAX, _PROGRAMS_MAX = 200, 800, 16
+_PROGRAM_BYTES_MAX = 200
+_LIST_BYTES_MAX = 800
+_PROGRAMS_MAX = 16
 
 
 def limit_programs(programs: Iterable[str]) -> tuple[str, ...]:
     """Return an untrusted list as a few short lines of printable text."""
-    kept, size = list[str](), 0
+    kept = list[str]()
+    size = 0
     for program in programs:
         text = "".join(it if it.isprintable() else " " for it in program[: _PROGRAM_BYTES_MAX + 1])
         if len(data := text.encode()) > _PROGRAM_BYTES_MAX:

@@ -14,7 +14,9 @@ import msgspec
 FIELD: Final = "prism.gaps"
 #: Maximum number of gaps of a recording, and the maximum lengths of a gap's text and key. An image
 #: configuration can have 1 MiB.
-GAPS_MAX, _TEXT_MAX, _KEY_MAX = 500, 200, 64
+GAPS_MAX = 500
+_TEXT_MAX = 200
+_KEY_MAX = 64
 #: Number of gaps that are shown to users. These gaps are stored in the replicated state.
 _SHOWN_MAX: Final = 20
 _NOT_PRINTABLE: Final = re.compile(r"[^ -~]")

@@ -159,7 +159,8 @@ def open_audit_log(flags: dict[str, Any]) -> AuditLog | None:
     Raises:
         StartupError: The file cannot be written.
     """
-    path, with_reads = flags.pop("audit_log"), flags.pop("audit_reads")
+    path = flags.pop("audit_log")
+    with_reads = flags.pop("audit_reads")
     if not path:
         return None
     audit = AuditLog(path, with_reads=with_reads)

@@ -120,8 +120,10 @@ class GatewayApp:
         """Serve a request, or a WebSocket."""
         if scope["type"] not in ("http", "websocket"):
             return
-        name, span = "none", None
-        began_s, status = time.monotonic(), 0
+        name = "none"
+        span = None
+        began_s = time.monotonic()
+        status = 0
         request_id = _begin_request(scope)
         first: Message = {}
 
@@ -132,7 +134,8 @@ class GatewayApp:
                 # This refuses a WebSocket before it is accepted.
                 message = {**message, "type": f"websocket.{message['type']}"}
             if not status and not message["type"].endswith("http.response.body"):
-                status, first = message.get("status", 101), message
+                status = message.get("status", 101)
+                first = message
                 self.metrics.first_byte.labels(name).observe(time.monotonic() - began_s)
                 _add_request_id(message, request_id)
             try:
@@ -264,7 +267,8 @@ def _add_request_id(message: Message, request_id: str) -> None:
     """Add the id to the response headers, unless a program in a sandbox has set its own."""
     if not message["type"].endswith("response.start"):
         return
-    name, headers = caller.REQUEST_ID.encode(), list(message.get("headers", ()))
+    name = caller.REQUEST_ID.encode()
+    headers = list(message.get("headers", ()))
     if all(key.lower() != name for key, _ in headers):
         message["headers"] = [*headers, (name, request_id.encode())]
 

@@ -87,7 +87,8 @@ def _find_by_host(host: str, domain: str) -> SandboxPort | None:
 
 
 def _find_by_headers(headers: Headers) -> SandboxPort | None:
-    sandbox, port = headers.get("e2b-sandbox-id"), headers.get("e2b-sandbox-port")
+    sandbox = headers.get("e2b-sandbox-id")
+    port = headers.get("e2b-sandbox-port")
     if not sandbox:
         return None
     if not _SANDBOX.fullmatch(sandbox):

@@ -141,7 +141,8 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         if len(fields) == len(self.headers):  # the method is CONNECT
             self.send_400_response("Invalid HTTP request received.")
             return b""
-        method, version = self.parser.get_method(), self.parser.get_http_version()
+        method = self.parser.get_method()
+        version = self.parser.get_http_version()
         self.parser = httptools.HttpRequestParser(self)
         line = b"%b %b HTTP/%b\r\n" % (method, self.url, version.encode())
         return line + b"".join([b"%b: %b\r\n" % pair for pair in fields]) + b"\r\n"
@@ -161,7 +162,8 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         super().on_message_begin()
         if len(self.pipeline) >= _WAITING_MAX:
             raise ValueError("too many requests wait for an answer")
-        self._is_in_head, self._head_bytes = True, 0
+        self._is_in_head = True
+        self._head_bytes = 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Store a header. Trailers are ignored."""

@@ -8,7 +8,8 @@ from prism_contract.limits import MIB
 
 #: The high and the low watermark for the data of all clients. Above the first, requests are aborted
 #: until the total is below the second. So a few clients cannot lock all others out.
-_HIGH_WATERMARK_BYTES, _LOW_WATERMARK_BYTES = 64 * MIB, 48 * MIB
+_HIGH_WATERMARK_BYTES = 64 * MIB
+_LOW_WATERMARK_BYTES = 48 * MIB
 #: The age at which a request reaches its maximum weight for eviction.
 _AGE_MAX_S: Final = 30.0
 

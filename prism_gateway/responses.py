@@ -150,7 +150,8 @@ async def read_body(receive: Receive, limit: int, *, is_authenticated: bool = Fa
     Raises:
         RefusedError: The body is larger, does not arrive in time, or there is no memory for it.
     """
-    body, timeout = bytearray(), asyncio.timeout(_BODY_TIMEOUT_S)
+    body = bytearray()
+    timeout = asyncio.timeout(_BODY_TIMEOUT_S)
     stored = RequestBufferCounter(lambda: timeout.reschedule(0))
     try:
         with BodyMemory() as memory:

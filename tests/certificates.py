@@ -29,5 +29,7 @@ def flags(directory: Path, name: str) -> list[str]:
     """Return the `--tls-…` flags of a daemon for a certificate."""
     given = files(directory, name)
     return [
-        f"--tls-cert={given.certificate}", f"--tls-key={given.key}", f"--tls-ca={given.authorities}"
-    ]  # fmt: skip
+        f"--tls-cert={given.certificate}",
+        f"--tls-key={given.key}",
+        f"--tls-ca={given.authorities}",
+    ]

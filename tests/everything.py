@@ -25,7 +25,10 @@ from prism_agent.runtime.vm.kernel import find_kernel
 from tests.compose import compare
 
 ROOT: Final = Path(__file__).parents[1]
-PASSED, SKIPPED, FAILED, TIMED_OUT = "passed", "skipped", "FAILED", "TIMED OUT"
+PASSED = "passed"
+SKIPPED = "skipped"
+FAILED = "FAILED"
+TIMED_OUT = "TIMED OUT"
 #: How long a kind that was interrupted may clean up.
 _CLEANUP_S: Final = 60
 
@@ -140,7 +143,8 @@ class Results:
 
     def run(self, kind: Kind) -> None:
         """Run a kind, and record its result."""
-        log, began_s = self.file(kind, "log"), time.monotonic()
+        log = self.file(kind, "log")
+        began_s = time.monotonic()
         print(f"make {kind.target} … (output in {log.relative_to(self.root)})", flush=True)
         self.file(kind, "json").unlink(missing_ok=True)
         with log.open("wb") as output, log.open() as lock:
@@ -151,7 +155,8 @@ class Results:
         remarks = [f"{minutes:.1f} min", *(each for each in lines if each.startswith("skipped: "))]
         result = PASSED if not status else FAILED if minutes < kind.minutes_max else TIMED_OUT
         if result == PASSED and version_of(self.root) != self.version:
-            result, remarks = "outdated", ["it has passed, but files were changed meanwhile"]
+            result = "outdated"
+            remarks = ["it has passed, but files were changed meanwhile"]
         self.file(kind, "json").write_text(json.dumps((result, "; ".join(remarks))))
 
     def print(self, kinds: Sequence[Kind]) -> None:
@@ -177,8 +182,12 @@ def _make(kind: Kind, root: Path, output: IO[bytes]) -> int:
     limit = ("timeout", "--signal=INT", f"--kill-after={_CLEANUP_S}", f"{kind.minutes_max}m")
     process = subprocess.Popen(
         (*limit, "make", "--no-print-directory", kind.target, *kind.variables),
-        cwd=root, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0,
-    )  # fmt: skip
+        cwd=root,
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=output,
+        process_group=0,
+    )
     try:
         return process.wait()
     finally:
@@ -205,7 +214,8 @@ def main(arguments: Sequence[str], kinds: Sequence[Kind] = KINDS, root: Path = R
     Returns:
         0 if each of these kinds has passed or cannot run here, and always with --status.
     """
-    results, only = Results(root), set(arguments)
+    results = Results(root)
+    only = set(arguments)
     if only == {"--status"}:
         results.print(kinds)
         return 0

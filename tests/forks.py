@@ -150,7 +150,8 @@ def start(
         network: The file of a network namespace to enter.
     """
     with open(os.devnull, "rb") as nothing:
-        stdin, stderr = given or nothing, errors or output
+        stdin = given or nothing
+        stderr = errors or output
         if _servers is None:
             enter = ["nsenter", f"--net={network}", "--"] if network else []
             command = [*enter, sys.executable, *arguments]

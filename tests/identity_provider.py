@@ -62,9 +62,15 @@ class IdentityProvider(ThreadingHTTPServer):
         """Return an ID token. A change to None leaves a claim out."""
         now_s = int(time.time())
         claims = {
-            "iss": self.issuer, "aud": CLIENT, "sub": "1", "iat": now_s, "exp": now_s + 60,
-            "nonce": nonce, **self.claims, **changes,
-        }  # fmt: skip
+            "iss": self.issuer,
+            "aud": CLIENT,
+            "sub": "1",
+            "iat": now_s,
+            "exp": now_s + 60,
+            "nonce": nonce,
+            **self.claims,
+            **changes,
+        }
         given = {name: value for name, value in claims.items() if value is not None}
         return jwt.encode(given, self.key, "ES256", {"kid": str(self.key_id)})
 
@@ -84,9 +90,11 @@ class IdentityProvider(ThreadingHTTPServer):
             names = ("authorization", "token", "userinfo", "device_authorization")
             endpoints = {f"{name}_endpoint": f"{self.issuer}/{name}" for name in names}
             return 200, {
-                "issuer": self.issuer, "jwks_uri": f"{self.issuer}/keys", **endpoints,
+                "issuer": self.issuer,
+                "jwks_uri": f"{self.issuer}/keys",
+                **endpoints,
                 "token_endpoint_auth_methods_supported": [self.auth_method],
-            }  # fmt: skip
+            }
         if path == "/realm/keys":
             key = ECAlgorithm.to_jwk(self.key.public_key(), as_dict=True)
             return 200, {"keys": [{**key, "kid": str(self.key_id), "use": "sig", "alg": "ES256"}]}
@@ -97,9 +105,12 @@ class IdentityProvider(ThreadingHTTPServer):
             return 401, {"error": "invalid_client"}
         if path == "/realm/device_authorization":
             return 200, {
-                "device_code": "device", "user_code": "ABCD-EFGH", "interval": 1, "expires_in": 60,
+                "device_code": "device",
+                "user_code": "ABCD-EFGH",
+                "interval": 1,
+                "expires_in": 60,
                 "verification_uri": f"{self.issuer}/device",
-            }  # fmt: skip
+            }
         return self._answer_token(form)
 
     def _answer_token(self, form: dict[str, str]) -> tuple[int, dict[str, Any]]:
@@ -116,9 +127,11 @@ class IdentityProvider(ThreadingHTTPServer):
         elif not self.approved:
             return 400, {"error": "authorization_pending"}
         return 200, {
-            "id_token": self.sign(nonce), "access_token": "access", "refresh_token": "refresh",
+            "id_token": self.sign(nonce),
+            "access_token": "access",
+            "refresh_token": "refresh",
             **self.token_fields,
-        }  # fmt: skip
+        }
 
 
 def write_login_config(provider: IdentityProvider, directory: Path) -> Path:

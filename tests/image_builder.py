@@ -82,7 +82,10 @@ def member(
 ) -> Member:
     """Return a member of any type of `tarfile`, for hostile layers too."""
     info = tarfile.TarInfo(path)
-    info.type, info.mode, info.linkname, info.size = kind, mode, target, len(content)
+    info.type = kind
+    info.mode = mode
+    info.linkname = target
+    info.size = len(content)
     info.uid = info.gid = owner
     info.devmajor, info.devminor = device
     return Member(info, content)
@@ -281,13 +284,22 @@ def install_debian(root: Path, packages: Sequence[str]) -> None:
         sources = Path("/etc/apt/sources.list")
     done = subprocess.run(
         [
-            "mmdebstrap", "--quiet", "--variant=minbase", f"--include={','.join(packages)}",
-            "--dpkgopt=path-exclude=/usr/share/doc/*", "--dpkgopt=path-exclude=/usr/share/man/*",
-            "--dpkgopt=path-exclude=/usr/share/locale/*", release, str(root), str(sources),
+            "mmdebstrap",
+            "--quiet",
+            "--variant=minbase",
+            f"--include={','.join(packages)}",
+            "--dpkgopt=path-exclude=/usr/share/doc/*",
+            "--dpkgopt=path-exclude=/usr/share/man/*",
+            "--dpkgopt=path-exclude=/usr/share/locale/*",
+            release,
+            str(root),
+            str(sources),
         ],
         env={**os.environ, "SOURCE_DATE_EPOCH": "0"},
-        capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     if done.returncode != 0:
         raise AssertionError(f"mmdebstrap failed:\n{done.stderr[-2000:]}")
 

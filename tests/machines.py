@@ -21,7 +21,9 @@ class Machine:
     """One machine. Commands run in its home directory, without any setting of Prism."""
 
     def __init__(self, home: Path, address: str, hosts: Path, stack: ExitStack) -> None:
-        self.name, self.home, self.address = home.name, home, address
+        self.name = home.name
+        self.home = home
+        self.address = address
         self.log = home / "log"
         self._daemons: list[subprocess.Popen[bytes]] = []
         home.mkdir()
@@ -48,18 +50,26 @@ class Machine:
         with self.log.open("ab") as log:
             self._daemons.append(
                 subprocess.Popen(
-                    self._argv("env", *shlex.split(line)), env=self._environment,
-                    stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                    self._argv("env", *shlex.split(line)),
+                    env=self._environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
                 )
-            )  # fmt: skip
+            )
         return self._daemons[-1]
 
     def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
         """Run a command to its end."""
         return subprocess.run(
-            self._argv("sh", "-c", line), env=self._environment, stdin=subprocess.DEVNULL,
-            capture_output=True, text=True, timeout=WAIT_S, check=False,
-        )  # fmt: skip
+            self._argv("sh", "-c", line),
+            env=self._environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S,
+            check=False,
+        )
 
     def run(self, line: str) -> str:
         """Run a command that must succeed, and return its output."""

@@ -65,7 +65,8 @@ def _instrument(node: ast.AST, path: Path, blocks: list[Block], *, counts: bool 
     for field in ("body", "orelse", "finalbody"):
         if not counts or not hasattr(node, field):
             continue
-        body, begins_block = [], True
+        body = []
+        begins_block = True
         for statement in getattr(node, field):
             if not _does_nothing(statement):
                 if begins_block:
@@ -93,7 +94,8 @@ def _compile(path: Path, tree: ast.Module, hits: Path) -> Path:
 
 
 def _report(blocks: list[Block], hits: bytes, listing: Path) -> None:
-    total, run = Counter[str](), Counter[str]()
+    total = Counter[str]()
+    run = Counter[str]()
     missed = []
     for block, hit in zip(blocks, hits, strict=True):
         for name in (block.path.parts[0], "total"):

@@ -37,7 +37,9 @@ async def check_burst(
     )
     agent.chmod(0o755)
     monkeypatch.setenv("AGENT_PROGRAM", str(agent))
-    group.name, group.nodes_max, group.idle.seconds = "jobs", 4, 1
+    group.name = "jobs"
+    group.nodes_max = 4
+    group.idle.seconds = 1
     group.options.update(directory=str(nodes), runtime="fake", slots="5")
     with harness.cluster(directory / "control", 1, harness.OWN_TLS) as cluster:
         (node,) = cluster.nodes

@@ -73,7 +73,8 @@ class ObjectStore:
         self.url = f"http://{address}/{self._name}/prism"
 
     def __call__(self, request: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
-        method, fault = request["REQUEST_METHOD"], self.fault
+        method = request["REQUEST_METHOD"]
+        fault = self.fault
         self.requests += 1
         if fault == "slow":
             time.sleep(1.5)  # the fault

@@ -36,20 +36,34 @@ def _download(package: str, directory: Path) -> None:
     # With an empty list of installed packages, apt downloads all dependencies.
     (directory / "status").touch()
     options = (
-        f"-oDir::State::status={directory}/status", f"-oDir::State::lists={directory}/lists",
-        f"-oDir::Cache={directory}", "-oAPT::Sandbox::User=root", "-oDebug::NoLocking=1",
-    )  # fmt: skip
+        f"-oDir::State::status={directory}/status",
+        f"-oDir::State::lists={directory}/lists",
+        f"-oDir::Cache={directory}",
+        "-oAPT::Sandbox::User=root",
+        "-oDebug::NoLocking=1",
+    )
     archives = directory / "archives"
     for command in (
         ("apt-get", *options, "update"),
-        ("apt-get", *options, "install", "-y", "--no-install-recommends", "--download-only",
-         package),
+        (
+            "apt-get",
+            *options,
+            "install",
+            "-y",
+            "--no-install-recommends",
+            "--download-only",
+            package,
+        ),
         ("dpkg-scanpackages", "--multiversion", "."),
-    ):  # fmt: skip
+    ):
         done = subprocess.run(
-            command, cwd=archives, env={**os.environ, "LC_ALL": "C"},
-            capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            command,
+            cwd=archives,
+            env={**os.environ, "LC_ALL": "C"},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         if done.returncode != 0:
             raise AssertionError(f"{command[0]} failed:\n{done.stderr[-2000:]}")
     (archives / "Packages").write_text(done.stdout)

@@ -17,7 +17,8 @@ def pattern_of(*entries: str) -> re.Pattern[str]:
     return re.compile("|".join(re.escape(each).replace(r"\*", ".*") for each in entries))
 
 
-_FULL, _FEATURES = pattern_of(*FULL), pattern_of(*FEATURES)
+_FULL = pattern_of(*FULL)
+_FEATURES = pattern_of(*FEATURES)
 
 
 def is_quick(test_id: str) -> bool:

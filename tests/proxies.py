@@ -18,7 +18,8 @@ def start_proxy(
 ) -> subprocess.Popen[bytes]:
     """Start `nginx` or `haproxy`, and wait until it accepts connections at the port."""
     needs.programs(name).check()
-    file, log = directory / "configuration", directory / "log"
+    file = directory / "configuration"
+    log = directory / "log"
     command = ["haproxy", "-db", "-f", str(file)]
     if name == "nginx":
         paths = " ".join(f"{each}_temp_path {directory}/{each};" for each in _NGINX_PATHS)

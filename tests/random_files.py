@@ -66,7 +66,8 @@ def operations(choice: random.Random) -> dict[str, Callable[[], object]]:
     near = [each for each in directories if each[:4] == file[:4]] or directories
     new = choice.choice(choice.choice((near, directories))) + b"/" + choice.choice(NAMES)
     data = choice.randbytes(choice.choice((0, 1, 100, 5000, 70_000, 600_000)))
-    number, plain = choice.randrange(2_000_000), choice.choice((*files, *directories))
+    number = choice.randrange(2_000_000)
+    plain = choice.choice((*files, *directories))
 
     def write(path: bytes, flags: int, offset: int = 0) -> None:
         descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW | flags, 0o644)

@@ -46,10 +46,19 @@ class Registry:
         reference = f"{self.address}/{name}"
         login = ["--dest-creds", f"{USER}:{PASSWORD}"] if self.needs_login else []
         subprocess.run(
-            ["skopeo", "copy", "--quiet", "--all", "--dest-tls-verify=false", *login,
-             f"oci:{layout}:latest", f"docker://{reference}"],
-            check=True, timeout=120,
-        )  # fmt: skip
+            [
+                "skopeo",
+                "copy",
+                "--quiet",
+                "--all",
+                "--dest-tls-verify=false",
+                *login,
+                f"oci:{layout}:latest",
+                f"docker://{reference}",
+            ],
+            check=True,
+            timeout=120,
+        )
         return reference
 
 

@@ -9,9 +9,12 @@ from prism_daemon_base.process import NOBODY
 #: Runs a command with what a careless start could leave to a helper: a further group, and
 #: capabilities that survive a change of the user.
 WITH_MORE_RIGHTS = (
-    "setpriv", "--groups=4", "--inh-caps=+dac_override", "--ambient-caps=+dac_override",
+    "setpriv",
+    "--groups=4",
+    "--inh-caps=+dac_override",
+    "--ambient-caps=+dac_override",
     "--securebits=+no_setuid_fixup",
-)  # fmt: skip
+)
 
 
 def assert_has_no_rights(pid: int, user: int | None = None, *, parent: int | None = None) -> None:

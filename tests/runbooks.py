@@ -76,9 +76,13 @@ def run(lines: list[str], directory: Path, **variables: str) -> str:
     """
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", "\n".join(lines)],
-        cwd=directory, env=_environment(variables),
-        capture_output=True, text=True, timeout=WAIT_S, check=False,
-    )  # fmt: skip
+        cwd=directory,
+        env=_environment(variables),
+        capture_output=True,
+        text=True,
+        timeout=WAIT_S,
+        check=False,
+    )
     assert done.returncode == 0, f"{lines}: {done.stderr or done.stdout}"
     return done.stdout
 
@@ -94,9 +98,13 @@ class Terminal:
     def __init__(self, command: list[str], directory: Path, **variables: str) -> None:
         self._screen, device = pty.openpty()
         self._process = subprocess.Popen(
-            ["setsid", "--ctty", *command], cwd=directory, env=_environment(variables),
-            stdin=device, stdout=device, stderr=device,
-        )  # fmt: skip
+            ["setsid", "--ctty", *command],
+            cwd=directory,
+            env=_environment(variables),
+            stdin=device,
+            stdout=device,
+            stderr=device,
+        )
         os.close(device)
         self._ends_s = time.monotonic() + WAIT_S
         #: All that the terminal has shown so far.

@@ -28,7 +28,8 @@ async def open_images(
     """Return the images of a new agent process. No timer runs the collector."""
     needs.agent_rights.check()
     content = ContentStore(directory, getattr(settings, "disk_bytes", None))
-    store, content.collector.is_enabled = ImageStore(content, settings, in_use), True
+    store = ImageStore(content, settings, in_use)
+    content.collector.is_enabled = True
     async with content, store:
         await content.loader.run(content.chunks.measure)
         await content.collector.collect()

@@ -33,8 +33,10 @@ Figures = Iterator[tuple[str, float]]
 _SETTLE_S: Final = 12.0
 _EPISODES: Final = 60
 #: The addresses of two pages, and an element that each has when it is complete.
-_RUN_PAGE, _RUN_SHOWN = "/#/histories?label=run%3D", ".results[aria-busy=false]:has(.chart) td"
-_EPISODE_PAGE, _EPISODE_SHOWN = "/#/histories/", "tr.step"
+_RUN_PAGE = "/#/histories?label=run%3D"
+_RUN_SHOWN = ".results[aria-busy=false]:has(.chart) td"
+_EPISODE_PAGE = "/#/histories/"
+_EPISODE_SHOWN = "tr.step"
 
 
 def _cpu_s(cluster: Running) -> float:

@@ -35,13 +35,16 @@ def running(directory: Path, *flags: str) -> Iterator[Running]:
         began_s = time.monotonic()
         stack.callback(control.start().stop)
         control.wait_ready()
-        pids, start_s = {"control": control.process.pid}, {"control": time.monotonic() - began_s}
+        pids = {"control": control.process.pid}
+        start_s = {"control": time.monotonic() - began_s}
         for name in NODES:
             own = f"--name={name}", "--runtime=namespaces", "--on-exit=delete"
-            agent, began_s = AgentProcess(directory / name, control.api, *own), time.monotonic()
+            agent = AgentProcess(directory / name, control.api, *own)
+            began_s = time.monotonic()
             run(agent.start())
             stack.callback(run, agent.end())
-            pids[name], start_s[name] = agent.pid, time.monotonic() - began_s
+            pids[name] = agent.pid
+            start_s[name] = time.monotonic() - began_s
             harness.wait_for(name, lambda at=agent.address: at in str(control.call("ListNodes")))
         yield Running(control, stack.enter_context(Prism(control.api)), pids, start_s)
 

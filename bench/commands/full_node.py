@@ -44,7 +44,9 @@ async def _send(sandboxes: Sequence[AsyncSandbox], turns: range, interval_s: flo
         steps[number].append(result.step)
         return time.monotonic() - due_s
 
-    tasks, steps, due_s = [], [[] for _ in sandboxes], time.monotonic()
+    tasks = []
+    steps = [[] for _ in sandboxes]
+    due_s = time.monotonic()
     async with asyncio.TaskGroup() as group:
         for turn in turns:
             for number in range(len(sandboxes)):
@@ -59,15 +61,20 @@ def _phases(
     target: LocalTarget, agent: AgentProcess, count: int, turns: int, interval_s: float
 ) -> Iterator[tuple[str, Figures]]:
     def load(first: int, last: int) -> Figures:
-        before, process = cpu_ms(target, agent), psutil.Process(agent.pid)
+        before = cpu_ms(target, agent)
+        process = psutil.Process(agent.pid)
         took_s = run(_send(sandboxes, range(first, last + 1), interval_s))
         used = {key: (it - before[key]) / len(took_s) for key, it in cpu_ms(target, agent).items()}
-        return latencies_ms(took_s) | used | {
-            "agent_memory_mb": process.memory_info().rss / 1e6,
-            "agent_open_files": process.num_fds(),
-            "machine_memory_mb": (available - psutil.virtual_memory().available) / 1e6,
-            "disk_kb": exec_files_kb(agent) / count / last,
-        }  # fmt: skip
+        return (
+            latencies_ms(took_s)
+            | used
+            | {
+                "agent_memory_mb": process.memory_info().rss / 1e6,
+                "agent_open_files": process.num_fds(),
+                "machine_memory_mb": (available - psutil.virtual_memory().available) / 1e6,
+                "disk_kb": exec_files_kb(agent) / count / last,
+            }
+        )
 
     sandboxes, began_s, available = [], time.monotonic(), psutil.virtual_memory().available
     while size := min(_BATCH, count - len(sandboxes)):

@@ -69,7 +69,8 @@ async def _run_commands(sandboxes: Sequence[AsyncSandbox], count: int) -> None:
 
 
 def _idle_ms_per_s(target: LocalTarget, agent: AgentProcess) -> float:
-    began_s, before_ms = time.monotonic(), cpu_ms(target, agent)["control_nodes_cpu_ms"]
+    began_s = time.monotonic()
+    before_ms = cpu_ms(target, agent)["control_nodes_cpu_ms"]
     time.sleep(_IDLE_S)
     used_ms = cpu_ms(target, agent)["control_nodes_cpu_ms"] - before_ms
     return used_ms / (time.monotonic() - began_s)

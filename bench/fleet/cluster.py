@@ -59,14 +59,22 @@ def _count_voters(cluster: harness.Cluster) -> int:
 
 def _copy_archive(source: Path, cluster: harness.Cluster) -> None:
     """Restore a backup that has only the archive, whose logs are now in the object store."""
-    old, first = read_state(source), cluster.nodes[0]
+    old = read_state(source)
+    first = cluster.nodes[0]
     logs = [
         replace(it, holders=(STORE + STORE_NAME,)) for it in old.logs if it.phase is Phase.CLOSED
     ]
     view = SnapshotView(
-        old.index, old.revision, old.now_ms, (), (), (), old.command_version,
-        logs=logs, parts=old.parts,
-    )  # fmt: skip
+        old.index,
+        old.revision,
+        old.now_ms,
+        (),
+        (),
+        (),
+        old.command_version,
+        logs=logs,
+        parts=old.parts,
+    )
     SnapshotStore(first.directory / "backup").write(old.index, encode_snapshot(view))
     (backup,) = first.directory.glob("backup/*.snapshot")
     restore(backup, first.data, first.name, first.raft, first.api)

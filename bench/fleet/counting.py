@@ -28,7 +28,8 @@ def _convert(method: str, convert: Callable[[Any], Any] | None, given: Any) -> A
 
 
 def _serve(guard: CallGuard, wrap: Any, callers: Any, handler: Any, path: str) -> Any:
-    handler, method = wrap(guard, callers, handler, path), path.rpartition("/")[2]
+    handler = wrap(guard, callers, handler, path)
+    method = path.rpartition("/")[2]
     return handler._replace(
         request_deserializer=partial(_convert, method, handler.request_deserializer),
         response_serializer=partial(_convert, method, handler.response_serializer),
@@ -36,9 +37,13 @@ def _serve(guard: CallGuard, wrap: Any, callers: Any, handler: Any, path: str) -
 
 
 def _call(
-    channel: Channel, make: Any, path: str, request_serializer: Any = None,
-    response_deserializer: Any = None, **options: Any,
-) -> Any:  # fmt: skip
+    channel: Channel,
+    make: Any,
+    path: str,
+    request_serializer: Any = None,
+    response_deserializer: Any = None,
+    **options: Any,
+) -> Any:
     method = path.rpartition("/")[2] + " (out)"
     both = (partial(_convert, method, it) for it in (request_serializer, response_deserializer))
     return make(channel, path, *both, **options)

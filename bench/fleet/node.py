@@ -26,11 +26,14 @@ from prism_daemon_base.grpc_server.server import RpcServer
 
 #: The name of the object store that all simulated nodes have.
 STORE_NAME: Final = "simulated-object-store-of-the-benchmark/prism"
-_SLOTS, _UNUSED_PORT = 256, 9
+_SLOTS = 256
+_UNUSED_PORT = 9
 _CAPACITY: Final = ResourceAmounts(
-    cpu_millicores=_SLOTS * 1000, memory_bytes=_SLOTS * 2 * GIB, disk_bytes=_SLOTS * 16 * GIB,
+    cpu_millicores=_SLOTS * 1000,
+    memory_bytes=_SLOTS * 2 * GIB,
+    disk_bytes=_SLOTS * 16 * GIB,
     slots=_SLOTS,
-)  # fmt: skip
+)
 
 
 class _UnsavedDirectory(DataDirectory):
@@ -44,7 +47,9 @@ class EpisodeAgent:
     """One simulated node. The directory `store` stands for the object store."""
 
     def __init__(self, name: str, directory: Path, control: list[str], store: Path) -> None:
-        self._name, self._data, reports = name, _UnsavedDirectory(directory), ReportQueue()
+        self._name = name
+        self._data = _UnsavedDirectory(directory)
+        reports = ReportQueue()
         self._snapshots = Snapshots(
             self._data.state.node_id,
             lambda: self._session.connected_to or control[0],
@@ -52,10 +57,16 @@ class EpisodeAgent:
         )
         self._sandboxes = Sandboxes(reports, self._snapshots)
         self._session = Session(
-            control, self._data, self._sandboxes, reports, self._load,
-            AgentMetrics(CollectorRegistry()), Credentials(None), Volumes(directory),
+            control,
+            self._data,
+            self._sandboxes,
+            reports,
+            self._load,
+            AgentMetrics(CollectorRegistry()),
+            Credentials(None),
+            Volumes(directory),
             SimpleNamespace(update=lambda *_: None),
-        )  # fmt: skip
+        )
         self._server = RpcServer(Address("127.0.0.1", 0), "", CallMetrics(CollectorRegistry()))
         services = Services(self._sandboxes, self._snapshots, store)
         services.add_to(self._server)
@@ -69,18 +80,27 @@ class EpisodeAgent:
     async def run(self) -> None:
         """Serve until the task is cancelled."""
         identity = agent_pb2.Register(
-            name=self._name, address=str(self._server.bind()), capacity=_CAPACITY, total=_CAPACITY,
+            name=self._name,
+            address=str(self._server.bind()),
+            capacity=_CAPACITY,
+            total=_CAPACITY,
             runtimes=[{"name": RUNTIME, "ready": True, "capabilities": [*Capability]}],
-            labels={"simulated": "true"}, architecture="amd64", pulls_images=True,
-            fetches_snapshots=True, object_store=STORE_NAME, log_key=secrets.token_bytes(32),
-        )  # fmt: skip
+            labels={"simulated": "true"},
+            architecture="amd64",
+            pulls_images=True,
+            fetches_snapshots=True,
+            object_store=STORE_NAME,
+            log_key=secrets.token_bytes(32),
+        )
         await self._server.start()
         await self._session.run(identity, self._snapshots.inventory)
 
     def _load(self) -> agent_pb2.Heartbeat:
         count = len(self._sandboxes.by_id)
         used = ResourceAmounts(
-            cpu_millicores=100 * count, memory_bytes=GIB + 256 * MIB * count,
-            disk_bytes=GIB + 20 * MIB * count, slots=count,
-        )  # fmt: skip
+            cpu_millicores=100 * count,
+            memory_bytes=GIB + 256 * MIB * count,
+            disk_bytes=GIB + 20 * MIB * count,
+            slots=count,
+        )
         return agent_pb2.Heartbeat(used=used, load_per_core=0.01 + 0.1 * count / _SLOTS)

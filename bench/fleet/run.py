@@ -22,10 +22,13 @@ from tests.integration import harness
 
 #: The targets: the leader's cores, the growth of its memory in the second half of the run, and the
 #: share of the wanted rate.
-_CORES_MAX, _GROWTH_MAX, _RATE_MIN = 0.7, 1.05, 0.98
+_CORES_MAX = 0.7
+_GROWTH_MAX = 1.05
+_RATE_MIN = 0.98
 #: A shorter run has no targets, because the tables of a new cluster are still filling.
 _JUDGED_S: Final = 1200
-_SAMPLES, _SAMPLE_MIN_S = 30, 10.0
+_SAMPLES = 30
+_SAMPLE_MIN_S = 10.0
 _RECOVERY_TIMEOUT_S: Final = 600.0
 
 
@@ -58,8 +61,11 @@ class _Fleet:
     def __init__(
         self, cluster: harness.Cluster, agents: list[SimulatedAgents], trainer: Trainer
     ) -> None:
-        self._cluster, self._agents, self._trainer = cluster, agents, trainer
-        self._leader, self._followers = cluster.leader(), cluster.followers()
+        self._cluster = cluster
+        self._agents = agents
+        self._trainer = trainer
+        self._leader = cluster.leader()
+        self._followers = cluster.followers()
 
     def _cpu_s(self) -> list[float]:
         leader = psutil.Process(self._leader.process.pid)
@@ -74,7 +80,8 @@ class _Fleet:
     async def measure(self, size: Size) -> list[str]:
         """Print samples for the time of the run, and return the missed targets."""
         count = max(2, min(_SAMPLES, int(size.seconds / _SAMPLE_MIN_S)))
-        began_s, samples = time.monotonic(), list[Sample]()
+        began_s = time.monotonic()
+        samples = list[Sample]()
         term = self._leader.metric("prism_raft_term")
         print(*(f"{it:>9}" for it in Sample._fields), sep="  ")
         for number in range(1, count + 1):
@@ -82,7 +89,8 @@ class _Fleet:
             values = samples[-1]._asdict().items()
             print(*(f"{round(it, 2):{max(9, len(name))}g}" for name, it in values), sep="  ")
         mean = Sample(*map(statistics.fmean, zip(*samples, strict=True)))
-        half_mb, end_mb = samples[count // 2 - 1].leader_mb, samples[-1].leader_mb
+        half_mb = samples[count // 2 - 1].leader_mb
+        end_mb = samples[-1].leader_mb
         print(
             f"{mean.episodes_per_s:.1f} episodes a second; the leader needs {mean.leader:.2f} "
             f"cores, {half_mb:.0f} MB after half of the time, and {end_mb:.0f} MB at the end"
@@ -96,21 +104,28 @@ class _Fleet:
         return [text for text, it in missed.items() if it and size.seconds >= _JUDGED_S]
 
     async def _sample(self, began_s: float, second: float) -> Sample:
-        trainer, last_s, before_s = self._trainer, time.monotonic(), self._cpu_s()
+        trainer = self._trainer
+        last_s = time.monotonic()
+        before_s = self._cpu_s()
         graded = len(trainer.grading_s)
         await asyncio.sleep(began_s + second - last_s)
-        took_s, grading_s = time.monotonic() - last_s, sorted(trainer.grading_s[graded:])
+        took_s = time.monotonic() - last_s
+        grading_s = sorted(trainer.grading_s[graded:])
         return Sample(
-            second, len(trainer.playing), len(grading_s) / took_s,
+            second,
+            len(trainer.playing),
+            len(grading_s) / took_s,
             grading_s[int(0.99 * len(grading_s))] if grading_s else 0,
             psutil.Process(self._leader.process.pid).memory_info().rss / 1e6,
             *((now - then) / took_s for now, then in zip(self._cpu_s(), before_s, strict=True)),
-        )  # fmt: skip
+        )
 
     async def kill(self) -> list[str]:
         """Kill nodes and the leader, and wait until the sandboxes of these nodes go on."""
-        trainer, doomed = self._trainer, self._agents[-1]
-        names, query = {it.name for it in doomed.nodes()}, {"states": ["SANDBOX_STATE_READY"]}
+        trainer = self._trainer
+        doomed = self._agents[-1]
+        names = {it.name for it in doomed.nodes()}
+        query = {"states": ["SANDBOX_STATE_READY"]}
         for name in names:
             ask = partial(self._leader.call, "ListSandboxes", node=name, page_size=1000, **query)
             trainer.started.update(it.id for it in (await asyncio.to_thread(ask)).sandboxes)
@@ -118,7 +133,8 @@ class _Fleet:
         doomed.process.kill()
         term = (leader := self._cluster.leader()).metric("prism_raft_term")
         leader.kill()
-        killed_s, graded = time.monotonic(), len(trainer.grading_s)
+        killed_s = time.monotonic()
+        graded = len(trainer.grading_s)
         print(f"killed the leader, and {doomed.count} nodes with {len(hit)} sandboxes")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_RECOVERY_TIMEOUT_S):
@@ -140,7 +156,8 @@ class _Fleet:
 
     async def check(self, kept_before: int) -> list[str]:
         """Check that each sandbox runs a command, and that each reward is stored."""
-        trainer, problems = self._trainer, Counter[str]()
+        trainer = self._trainer
+        problems = Counter[str]()
 
         async def run_command(sandbox: AsyncSandbox) -> None:
             try:
@@ -153,7 +170,8 @@ class _Fleet:
             f"{len(trainer.playing) - problems.total()} of {len(trainer.playing)} sandboxes go on"
         )
         query = {"label_selector": {"run": "fleet"}, "filter": "scores.reward = 1"}
-        rewards, graded = _count_histories(self._cluster, **query), len(trainer.grading_s)
+        rewards = _count_histories(self._cluster, **query)
+        graded = len(trainer.grading_s)
         print(f"{graded} rewards were acknowledged, and {rewards} are stored")
         problems["lost reward"] = graded - rewards
         problems["lost episode"] = kept_before + graded - _count_histories(self._cluster)
@@ -167,7 +185,8 @@ def _count_histories(cluster: harness.Cluster, **query: object) -> int:
 
 
 async def _run(cluster: harness.Cluster, agents: list[SimulatedAgents], size: Size) -> list[str]:
-    kept, began_s = _count_histories(cluster), time.monotonic()
+    kept = _count_histories(cluster)
+    began_s = time.monotonic()
     async with connect(cluster) as prism:
         trainer = Trainer(prism, size.sandboxes, size.rate, is_simulated=True)
         await trainer.make_tasks(size.tasks)

@@ -29,7 +29,8 @@ RUNTIME: Final = "namespaces"
 _CHANGE_S: Final = 0.01, 0.08
 #: A real node fetches the data of a snapshot this long after its metadata.
 _COMPLETION_S: Final = 4.5
-_RETRY_S, _WAIT_S = 1.0, 30.0
+_RETRY_S = 1.0
+_WAIT_S = 30.0
 
 
 class Snapshots:
@@ -38,15 +39,19 @@ class Snapshots:
     def __init__(
         self, node_id: str, leader: Callable[[], str], on_change: Callable[[], None]
     ) -> None:
-        self._node_id, self._leader, self._on_change = node_id, leader, on_change
-        self._channels, self._fetching = ChannelPool(), asyncio.Lock()
+        self._node_id = node_id
+        self._leader = leader
+        self._on_change = on_change
+        self._channels = ChannelPool()
+        self._fetching = asyncio.Lock()
         #: Both by reference.
         self.stored: dict[str, Snapshot] = {}
         self.is_partial: dict[str, bool] = {}
 
     def put(self, snapshot: Snapshot, is_partial: bool = False) -> Snapshot:
         reference = SNAPSHOT + snapshot.name
-        self.stored[reference], self.is_partial[reference] = snapshot, is_partial
+        self.stored[reference] = snapshot
+        self.is_partial[reference] = is_partial
         self._on_change()
         return snapshot
 
@@ -80,15 +85,18 @@ class Sandboxes:
     """Takes the place of `SandboxManager` and `SandboxAccess` for the real parts of a node."""
 
     def __init__(self, reports: ReportQueue, snapshots: Snapshots) -> None:
-        self._queue, self._snapshots = reports, snapshots
+        self._queue = reports
+        self._snapshots = snapshots
         self.acknowledge = reports.acknowledge
-        self.reconciler, self.started = Reconciler(1, 0), asyncio.Event()
+        self.reconciler = Reconciler(1, 0)
+        self.started = asyncio.Event()
         self.started.set()
         self.ledger = SimpleNamespace(id=secrets.token_hex(8), projects={"": UsageTotals()})
         self.expiry = SimpleNamespace(set_time=lambda _: None)
         self.by_id = self.reconciler.sandboxes
         #: By the id of a log: how many sandboxes write to it, and how many have ever done so.
-        self.writers, self.streams = Counter[str](), Counter[str]()
+        self.writers = Counter[str]()
+        self.streams = Counter[str]()
         #: By the id of a stream that continues another stream: the number of its first step.
         self.first_steps: dict[str, int] = {}
         self._reports: dict[str, agent_pb2.SandboxReport] = {}
@@ -144,9 +152,12 @@ class Sandboxes:
 
     def _report(self, wanted: WantedSandbox, state: agent_pb2.ObservedState.ValueType) -> None:
         report = self._reports[wanted.sandbox_id] = agent_pb2.SandboxReport(
-            sandbox_id=wanted.sandbox_id, placed_epoch=wanted.placed_epoch, state=state,
-            runtime=RUNTIME, epoch=wanted.epoch,
-        )  # fmt: skip
+            sandbox_id=wanted.sandbox_id,
+            placed_epoch=wanted.placed_epoch,
+            state=state,
+            runtime=RUNTIME,
+            epoch=wanted.epoch,
+        )
         self._queue.put(report)
 
     def is_up(self, sandbox_id: str) -> bool:

@@ -21,7 +21,10 @@ from prism_daemon_base.grpc_server.server import RpcServer
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
 #: The commands of an episode (the median of recorded ones), and the file that they change.
-COMMANDS, DIRECTORY, FILE, CONTENT = 42, "/workspace/task", "log", b"solved\n"
+COMMANDS = 42
+DIRECTORY = "/workspace/task"
+FILE = "log"
+CONTENT = b"solved\n"
 _STREAM_BYTES: Final = 20_000
 _ENTRY: Final = Entry(
     FILE.encode(), Kind.FILE, 0o644, size=len(CONTENT), modified_ns=time.time_ns()
@@ -40,7 +43,9 @@ class Services(
     """Serves the calls of episodes and recoveries. All nodes share the directory `store`."""
 
     def __init__(self, sandboxes: Sandboxes, snapshots: Snapshots, store: Path) -> None:
-        self._sandboxes, self._snapshots, self._store = sandboxes, snapshots, store
+        self._sandboxes = sandboxes
+        self._snapshots = snapshots
+        self._store = store
 
     def add_to(self, server: RpcServer) -> None:
         server.add(agent_pb2_grpc.add_AgentServiceServicer_to_server, self)
@@ -86,7 +91,8 @@ class Services(
         wanted = await self._sandboxes.find(request.sandbox)
         snapshot = _new_snapshot(request.name, [])
         snapshot.spec.ParseFromString(wanted.spec)
-        snapshot.sandbox_id, snapshot.sandbox_name = wanted.sandbox_id, wanted.name
+        snapshot.sandbox_id = wanted.sandbox_id
+        snapshot.sandbox_name = wanted.name
         snapshot.disk_bytes = snapshot.spec.limits.disk_bytes
         return self._snapshots.put(snapshot)
 
@@ -119,7 +125,8 @@ class Services(
             status.epoch, status.is_complete = order.epoch, not self._sandboxes.writers[key]
             status.size_bytes = (1 + self._sandboxes.streams[key]) * _STREAM_BYTES
             for target in (status.targets[it.place] for it in order.targets):
-                target.segments, target.has_caught_up = 1, True
+                target.segments = 1
+                target.has_caught_up = True
         return response
 
     async def SummarizeLog(self, request: Any, _: Any) -> steps_pb2.SummarizeLogResponse:
@@ -127,12 +134,20 @@ class Services(
         for stream in request.streams:
             first = self._sandboxes.first_steps.get(stream.id, 0)
             response.streams.add(
-                steps=1 + COMMANDS, first_step=first, last_step=first + COMMANDS,
-                files_step=first + COMMANDS, steps_with_files=1 + COMMANDS, commands=COMMANDS,
-                last_exit_code=0, size_bytes=_STREAM_BYTES, update_ms=time.time_ns() // 10**6,
-                cpu_us=50_000, peak_memory_bytes=1 << 20, has_ended=request.with_paths,
+                steps=1 + COMMANDS,
+                first_step=first,
+                last_step=first + COMMANDS,
+                files_step=first + COMMANDS,
+                steps_with_files=1 + COMMANDS,
+                commands=COMMANDS,
+                last_exit_code=0,
+                size_bytes=_STREAM_BYTES,
+                update_ms=time.time_ns() // 10**6,
+                cpu_us=50_000,
+                peak_memory_bytes=1 << 20,
+                has_ended=request.with_paths,
                 changed_paths=[f"{DIRECTORY}/{FILE}"] * request.with_paths,
-            )  # fmt: skip
+            )
         return response
 
     async def CheckRecovery(self, request: Any, _: Any) -> Empty:
@@ -158,9 +173,14 @@ class Services(
 def _new_snapshot(name: str, below: list[str]) -> snapshot_pb2.Snapshot:
     blobs = [*below, secrets.token_hex(32)]
     snapshot = snapshot_pb2.Snapshot(
-        id=generate_id("snap"), name=name, image="host", data_bytes=4096 * len(blobs),
-        layers=[{"blob": it, "size_bytes": 4096} for it in blobs], added_bytes=4096,
-        content_digest=layers_digest(blobs), added_to=layers_digest(below) if below else "",
-    )  # fmt: skip
+        id=generate_id("snap"),
+        name=name,
+        image="host",
+        data_bytes=4096 * len(blobs),
+        layers=[{"blob": it, "size_bytes": 4096} for it in blobs],
+        added_bytes=4096,
+        content_digest=layers_digest(blobs),
+        added_to=layers_digest(below) if below else "",
+    )
     snapshot.create_time.GetCurrentTime()
     return snapshot

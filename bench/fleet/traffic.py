@@ -17,12 +17,15 @@ from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 from tests.object_store import run_object_store
 
-_NODES, _TASKS = 2, 2
+_NODES = 2
+_TASKS = 2
 #: Episodes at a time and in a second: slow enough for real nodes on two cores.
-_SANDBOXES, _RATE = 16, 2.0
+_SANDBOXES = 16
+_RATE = 2.0
 #: The range for the ratio of the simulated side to the real side. A busy real node puts more
 #: reports into one message.
-_RATIO_MIN, _RATIO_MAX = 0.9, 1.2
+_RATIO_MIN = 0.9
+_RATIO_MAX = 1.2
 #: A session joins the changes of a few milliseconds into one message. With fewer groups than this,
 #: the number of these messages varies too much, so only their bytes are compared.
 _GROUPS_FOR_BATCHES: Final = 4
@@ -43,9 +46,13 @@ async def _start_real_nodes(
     store = stack.enter_context(run_proxy(moto.url))
     for name in (f"real-node-{it:04d}" for it in range(_NODES)):
         agent = AgentProcess(
-            directory / name, ",".join(it.api for it in cluster.nodes), f"--name={name}",
-            "--runtime=namespaces", "--on-exit=delete", f"--object-store={store.url}",
-        )  # fmt: skip
+            directory / name,
+            ",".join(it.api for it in cluster.nodes),
+            f"--name={name}",
+            "--runtime=namespaces",
+            "--on-exit=delete",
+            f"--object-store={store.url}",
+        )
         stack.push_async_callback(agent.clear)
         await agent.start()
         stack.push_async_callback(agent.end)
@@ -65,7 +72,8 @@ async def _run_episodes(cluster: harness.Cluster, groups: int, is_simulated: boo
         await trainer.make_tasks(_TASKS)
         await trainer.run(1)  # meanwhile, the tasks are replicated, and the SDK gets its grants
         await asyncio.sleep(_REPORT_S)
-        before, began_s = _read(cluster), time.monotonic()
+        before = _read(cluster)
+        began_s = time.monotonic()
         await trainer.run(groups)
         assert not trainer.errors, trainer.errors
         await asyncio.sleep(_REPORT_S)
@@ -90,7 +98,8 @@ async def compare(directory: Path, groups: int) -> list[str]:
     """Run the same episodes on both kinds of nodes. Print the counts, and return the problems."""
     real = await _measure(directory / "real", groups, is_simulated=False)
     simulated = await _measure(directory / "simulated", groups, is_simulated=True)
-    kinds, total = sorted({kind for kind, _ in real + simulated}), "sum"
+    kinds = sorted({kind for kind, _ in real + simulated})
+    total = "sum"
     periodic = [it for it in kinds if it.startswith(_PERIODIC)]
     caused = [it for it in kinds if it not in periodic]
     counted = dict.fromkeys(_UNITS, caused)

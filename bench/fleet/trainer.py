@@ -55,19 +55,25 @@ class Trainer:
     """
 
     def __init__(self, prism: AsyncPrism, sandboxes: int, rate: float, is_simulated: bool) -> None:
-        self._prism, self._count, self._rate = prism, sandboxes, rate
-        self._is_simulated, self._length_s = is_simulated, sandboxes / rate
-        self._tasks, self._random = list[str](), random.Random(0)
+        self._prism = prism
+        self._count = sandboxes
+        self._rate = rate
+        self._is_simulated = is_simulated
+        self._length_s = sandboxes / rate
+        self._tasks = list[str]()
+        self._random = random.Random(0)
         self._first: list[tuple[AsyncSandbox, str]] = []
         #: By id: the sandboxes whose models still work.
         self.playing: dict[str, AsyncSandbox] = {}
         #: The names of the nodes that were killed, and the ids of their READY sandboxes.
-        self.dead_nodes, self.started = set[str](), set[str]()
+        self.dead_nodes = set[str]()
+        self.started = set[str]()
         #: By the id of a restored sandbox: the monotonic time of its first successful call.
         self.restored_s: dict[str, float] = {}
         #: For each graded episode: the time from its planned end until its reward was stored.
         self.grading_s: list[float] = []
-        self.errors, self.lost_graders = Counter[str](), 0
+        self.errors = Counter[str]()
+        self.lost_graders = 0
         #: Ends `run`. The sandboxes in `playing` stay.
         self.is_stopping = False
 

@@ -50,7 +50,8 @@ async def first_command(prism: AsyncPrism, node: Node, reference: str) -> AsyncS
 
 async def start(lab: Lab, _: Size) -> Figures:
     """Run a command in an image that nobody has seen, and then on a node that has never had it."""
-    image, figures = content.ordinary(), Figures()
+    image = content.ordinary()
+    figures = Figures()
     reference = lab.publish(image)
     async with lab.cluster(2) as (prism, (first, second)):
         async with first.watching_memory(figures):
@@ -148,7 +149,8 @@ async def suite_download(lab: Lab, size: Size) -> Figures:
 
 async def present(lab: Lab, size: Size) -> Figures:
     """Start sandboxes and read files on a node that has all of an image."""
-    reference, count = lab.publish(content.ordinary()), size.limit(_STARTS)
+    reference = lab.publish(content.ordinary())
+    count = size.limit(_STARTS)
     async with lab.cluster(1) as (prism, (node,)):
         sandbox = await first_command(prism, node, reference)
         await asyncio.to_thread(os.sync)
@@ -171,10 +173,12 @@ async def present(lab: Lab, size: Size) -> Figures:
 
 async def present_podman(lab: Lab, size: Size) -> Figures:
     """Do the same with Podman."""
-    podman, reference = Podman(lab), lab.publish(content.ordinary())
+    podman = Podman(lab)
+    reference = lab.publish(content.ordinary())
     name = (await podman.run(reference, ["sleep", "infinity"], "--detach")).strip()
     await asyncio.to_thread(os.sync)
-    run, count = partial(podman, "exec", name), size.limit(_STARTS // 3)
+    run = partial(podman, "exec", name)
+    count = size.limit(_STARTS // 3)
     try:
         return {
             "podman_start_ms": await median_ms(partial(podman.run, reference, ["true"]), count),

@@ -96,7 +96,8 @@ def _write_ordinary(path: Path) -> None:
 def _write_suite(path: Path) -> None:
     model = ordinary()
     base, _, packages = (gzip.decompress(model.blob(each).read_bytes()) for each in model.layers)
-    sources, size_bytes = [], 0
+    sources = []
+    size_bytes = 0
     for member in _members(packages):
         if member.info.name.endswith(".py") and size_bytes < OWN_BYTES:
             sources.append(member)

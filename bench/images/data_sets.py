@@ -25,28 +25,33 @@ from prism_cli.bench.runner import Size
 from prism_client import AsyncPrism, AsyncSandbox
 
 SIZE_MB: Final = int(os.environ.get("DATA_SET_MB") or 5000)
-SANDBOXES, FILES = 100, 1_000_000
+SANDBOXES = 100
+FILES = 1_000_000
 _FILE_BYTES: Final = 50_000_000
 #: So many sandboxes of a node read each file, at the same time.
 _READERS: Final = 4
 _ROUNDS: Final = 3
-_V1, _V2 = "data/bench:v1", "data/bench:v2"
+_V1 = "data/bench:v1"
+_V2 = "data/bench:v2"
 _READ: Final = "for file in {}; do dd if=$file of=/dev/null bs=1M status=none || exit; done"
 _UNCACHE: Final = "for file in {}; do dd if=$file iflag=nocache count=0 status=none || exit; done"
 
 
 async def _create(prism: AsyncPrism, node: Node, image: str, memory_mb: int = 128) -> AsyncSandbox:
     return await prism.create(
-        mounts=[f"{image}:/data"], node_selector=node.selector, memory=memory_mb * 10**6,
+        mounts=[f"{image}:/data"],
+        node_selector=node.selector,
+        memory=memory_mb * 10**6,
         start_timeout=TIMEOUT_S,
-    )  # fmt: skip
+    )
 
 
 async def _import_twice(
     prism: AsyncPrism, node: Node, directory: Path, change: Callable[[], object]
 ) -> Figures:
     """Import a directory, and then a second version of it."""
-    name, chunks = f"m{node.machine.number}", node.agent.data_dir / "store/chunks/pool"
+    name = f"m{node.machine.number}"
+    chunks = node.agent.data_dir / "store/chunks/pool"
 
     def stored_bytes() -> int:
         return sum(each.stat().st_size for each in chunks.glob("*/*"))
@@ -55,7 +60,8 @@ async def _import_twice(
     async with node.watching_memory(figures):
         figures["import_s"] = await time_s(prism.images.import_dir(directory, _V1, node=name))
     change()
-    received_bytes, before_bytes = node.machine.traffic()[0], stored_bytes()
+    received_bytes = node.machine.traffic()[0]
+    before_bytes = stored_bytes()
     figures["second_version_s"] = await time_s(prism.images.import_dir(directory, _V2))
     figures["second_version_sent_mb"] = (node.machine.traffic()[0] - received_bytes) / 1e6
     figures["second_version_stored_mb"] = (stored_bytes() - before_bytes) / 1e6
@@ -64,7 +70,8 @@ async def _import_twice(
 
 def _requests(node: Node) -> int:
     """Return a count that grows with each request of the kernel to the chunk server of a node."""
-    directory, count = str(node.agent.data_dir / "store/chunks"), 0
+    directory = str(node.agent.data_dir / "store/chunks")
+    count = 0
     for each in psutil.process_iter(["cmdline"]):
         with contextlib.suppress(psutil.Error):
             count += each.io_counters().read_count if directory in each.info["cmdline"] else 0
@@ -78,7 +85,8 @@ async def large_files(lab: Lab, size: Size) -> Figures:
     names = [f"{number:04}" for number in range(max(1, SIZE_MB * 10**6 // _FILE_BYTES))]
     for name in names:
         (directory / name).write_bytes(os.urandom(_FILE_BYTES))
-    size_bytes, count = len(names) * _FILE_BYTES, max(1, size.limit(SANDBOXES) // 3)
+    size_bytes = len(names) * _FILE_BYTES
+    count = max(1, size.limit(SANDBOXES) // 3)
     async with lab.cluster(4, control_flags=["--copies=1"]) as (prism, (first, *nodes)):
         figures = await _import_twice(prism, first, directory, (directory / ".new").touch)
         await asyncio.to_thread(evict, directory)
@@ -142,7 +150,9 @@ async def _compare_reads(
 
 async def small_files(lab: Lab, size: Size) -> Figures:
     """Import many files of up to 1 KB, and list and read them on another node."""
-    directory, count, chance = lab.directory / "data", size.limit(FILES), random.Random(1)
+    directory = lab.directory / "data"
+    count = size.limit(FILES)
+    chance = random.Random(1)
     for number in range(count):
         if not number % 1000:
             (folder := directory / f"{number // 1000:04}").mkdir(parents=True)

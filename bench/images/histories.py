@@ -14,8 +14,11 @@ from prism_client import AsyncSandbox
 
 _FILES: Final = 20_000
 #: Rounds of steps without a pause, the steps in each, and the steps of an episode.
-_ROUNDS, _STEPS, _EPISODE_STEPS = 7, 50, 20
-_THINK_S, _IDLE_S = 1.0, 10.0
+_ROUNDS = 7
+_STEPS = 50
+_EPISODE_STEPS = 20
+_THINK_S = 1.0
+_IDLE_S = 10.0
 
 
 async def steps(lab: Lab, size: Size) -> Figures:
@@ -31,7 +34,8 @@ async def steps(lab: Lab, size: Size) -> Figures:
             await sandbox.exec(fill, check=True, timeout=TIMEOUT_S)
         before_bytes = (await prism.histories.get(recorded.id)).size_bytes
 
-        count, times_ms = size.limit(_STEPS), {name: list[float]() for name in sandboxes}
+        count = size.limit(_STEPS)
+        times_ms = {name: list[float]() for name in sandboxes}
         for _ in range(_ROUNDS):
             for name, sandbox in sandboxes.items():
                 times_ms[name].append(1000 * await time_s(_run(sandbox, count, 0)) / count)
@@ -62,6 +66,7 @@ async def _cpu_percent(processes: list[psutil.Process], duration_s: float) -> fl
     def used_s() -> float:
         return sum(sum(each.cpu_times()[:2]) for each in processes)
 
-    before_s, began_s = used_s(), time.monotonic()
+    before_s = used_s()
+    began_s = time.monotonic()
     await asyncio.sleep(duration_s)
     return 100 * (used_s() - before_s) / (time.monotonic() - began_s)

@@ -144,12 +144,18 @@ class Lab:
             nodes = []
             for machine in (self.machine() for _ in range(count)):
                 agent = AgentProcess(
-                    directory / f"m{machine.number}", control.api, f"--name=m{machine.number}",
-                    f"--label=machine={machine.number}", f"--listen={machine.address}:7117",
-                    "--insecure", "--runtime=namespaces", f"--registries={settings}",
-                    "--on-exit=delete", *flags,
+                    directory / f"m{machine.number}",
+                    control.api,
+                    f"--name=m{machine.number}",
+                    f"--label=machine={machine.number}",
+                    f"--listen={machine.address}:7117",
+                    "--insecure",
+                    "--runtime=namespaces",
+                    f"--registries={settings}",
+                    "--on-exit=delete",
+                    *flags,
                     prefix=machine.prefix,
-                )  # fmt: skip
+                )
                 await agent.spawn()
                 stack.push_async_callback(agent.clear)
                 nodes.append(Node(machine, agent))
@@ -180,7 +186,8 @@ class Lab:
 
     async def download(self, images: Sequence[Image]) -> float:
         """Return the time to download, hash and inflate the layers of images, all at once."""
-        machine, turns = self.machine(), asyncio.Semaphore(3)
+        machine = self.machine()
+        turns = asyncio.Semaphore(3)
         script = (
             'set -o pipefail; curl -sSf --noproxy "*" "$1" '
             "| tee >(openssl dgst -sha256 >/dev/null) | igzip -dc >/dev/null"
@@ -202,10 +209,15 @@ class Podman:
     def __init__(self, lab: Lab) -> None:
         directory = tempfile.mkdtemp(dir=lab.directory)
         self._command = (
-            *lab.machine().prefix, "podman", f"--root={directory}/root",
-            f"--runroot={directory}/run", f"--tmpdir={directory}/tmp", "--storage-driver=overlay",
-            "--cgroup-manager=cgroupfs", "--events-backend=none",
-        )  # fmt: skip
+            *lab.machine().prefix,
+            "podman",
+            f"--root={directory}/root",
+            f"--runroot={directory}/run",
+            f"--tmpdir={directory}/tmp",
+            "--storage-driver=overlay",
+            "--cgroup-manager=cgroupfs",
+            "--events-backend=none",
+        )
         # crun refuses cgroups of both versions. Only this mount namespace loses the second one.
         if os.path.ismount(unified := "/sys/fs/cgroup/unified"):
             network.run("umount", unified)
@@ -218,9 +230,17 @@ class Podman:
     async def run(self, reference: str, command: Sequence[str], *flags: str) -> str:
         """Run a command in a new container. The image is pulled if necessary."""
         return await self(
-            "run", "--rm", "--quiet", "--tls-verify=false", "--network=none", "--cgroups=disabled",
-            "--ulimit=host", *flags, reference, *command,
-        )  # fmt: skip
+            "run",
+            "--rm",
+            "--quiet",
+            "--tls-verify=false",
+            "--network=none",
+            "--cgroups=disabled",
+            "--ulimit=host",
+            *flags,
+            reference,
+            *command,
+        )
 
 
 async def _run(*command: str) -> str:

@@ -32,7 +32,8 @@ from tests.nemesis.network import enter_namespaces
 _Measure = Callable[[Lab, Size], Awaitable[Figures]]
 #: The programs that all workloads need, and those of the two comparisons.
 _NEEDED: Final = ("docker-registry", "ip", "mmdebstrap", "nsenter", "skopeo", "tc", "unshare")
-_PODMAN, _DOWNLOAD = ("podman",), ("curl", "igzip", "openssl")
+_PODMAN = ("podman",)
+_DOWNLOAD = ("curl", "igzip", "openssl")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,12 +55,17 @@ class _Case:
 
 
 _start: Final = partial(
-    _Case, prism=cases.start, podman=cases.start_podman, download=cases.start_download,
+    _Case,
+    prism=cases.start,
+    podman=cases.start_podman,
+    download=cases.start_download,
     ratios={"new_by_download": ("new_s", "download_s"), "podman_by_new": ("podman_s", "new_s")},
-)  # fmt: skip
+)
 _START: Final = "first command in a new image of 1 GB, then on a second node"
 _step: Final = partial(
-    _Case, mbit_per_s=1000, prism=snapshots.large_files,
+    _Case,
+    mbit_per_s=1000,
+    prism=snapshots.large_files,
     ratios={
         "first_by_tar": ("first_snapshot_s", "tar_s"),
         "same_node_by_new": ("same_node_ms", "new_ms"),
@@ -67,12 +73,16 @@ _step: Final = partial(
         "late_by_early_start": ("late_start_ms", "early_start_ms"),
     },
     bars=(
-        Bar("snapshot_ms", "at most", 150), Bar("space_mib", "at most", 1),
-        Bar("same_node_by_new", "at most", 2), Bar("other_node_s", "at most", 1),
-        Bar("first_by_tar", "at most", 1.5), Bar("writes_wait_ms", "at most", 300),
-        Bar("late_by_early_snapshot", "at most", 1.5), Bar("late_by_early_start", "at most", 1.5),
+        Bar("snapshot_ms", "at most", 150),
+        Bar("space_mib", "at most", 1),
+        Bar("same_node_by_new", "at most", 2),
+        Bar("other_node_s", "at most", 1),
+        Bar("first_by_tar", "at most", 1.5),
+        Bar("writes_wait_ms", "at most", 300),
+        Bar("late_by_early_snapshot", "at most", 1.5),
+        Bar("late_by_early_start", "at most", 1.5),
     ),
-)  # fmt: skip
+)
 _STEP: Final = "snapshots of 1.3 GB after steps of one byte, and first commands from them; 1 Gbit/s"
 _CASES: Final = {
     "image-start": _start(
@@ -144,7 +154,8 @@ def main() -> None:
     """Run the workload that the arguments name, and print its figures as JSON."""
     enter_namespaces("bench.images.run")
     name, directory, count_max = sys.argv[1:]
-    case, size = _CASES[name], Size(count_max=int(count_max) or None)
+    case = _CASES[name]
+    size = Size(count_max=int(count_max) or None)
     with open_lab(Path(directory), case.mbit_per_s) as lab:
         sys.stdout.write(json.dumps(asyncio.run(_measure(case, lab, size))))
 
@@ -165,8 +176,10 @@ def _run(name: str, _: Target, size: Size) -> Round:
     with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
         done = subprocess.run(
             [sys.executable, "-m", "bench.images.run", name, directory, str(size.count_max or 0)],
-            env=harness.environment(), stdout=subprocess.PIPE, check=False,
-        )  # fmt: skip
+            env=harness.environment(),
+            stdout=subprocess.PIPE,
+            check=False,
+        )
     assert done.returncode == 0, "the workload has failed, as printed above"
     return Round(json.loads(done.stdout))
 

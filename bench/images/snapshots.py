@@ -14,7 +14,8 @@ from prism_cli.bench.runner import Size
 from prism_client import AsyncPrism, AsyncSandbox
 
 #: Files of 10 MiB: alone, and beside a copy of /usr.
-_LARGE_FILES, _BESIDE_USR = 125, 35
+_LARGE_FILES = 125
+_BESIDE_USR = 35
 _STEPS: Final = 500
 #: The early and the late figures are the medians of this many steps.
 _SAMPLES: Final = 9
@@ -46,7 +47,8 @@ def _fill(count: int) -> str:
 
 
 async def _measure(lab: Lab, size: Size, fill: str) -> Figures:
-    reference, figures = lab.publish(content.ordinary()), Figures()
+    reference = lab.publish(content.ordinary())
+    figures = Figures()
     # Without replicas, the second node has nothing of the snapshot until it needs it.
     async with lab.cluster(2, control_flags=("--copies=1",)) as (prism, (first, second)):
         sandbox = await first_command(prism, first, reference)
@@ -99,7 +101,8 @@ async def _start(prism: AsyncPrism, node: Node, name: str, expected: str) -> Asy
 
 async def _many_steps(prism: AsyncPrism, node: Node, sandbox: AsyncSandbox, count: int) -> Figures:
     """Save a step again and again. Each one adds a file, so that none replaces the one before."""
-    snapshots_ms, starts_ms = list[float](), list[float]()
+    snapshots_ms = list[float]()
+    starts_ms = list[float]()
     for number in range(count):
         done = await sandbox.exec(f"echo >/srv/step-{number}; {_CHECK}", check=True)
         snapshots_ms.append(1000 * await time_s(sandbox.snapshot(name := f"step-{number}")))

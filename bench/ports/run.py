@@ -20,9 +20,11 @@ from urllib.parse import urlsplit
 from prism_client.sync.sandbox import Sandbox
 
 FILES = {"small": 200, "large": 64 * 1024 * 1024}
-SERVER_PORT, PROXY_PORT = 17490, 17491
+SERVER_PORT = 17490
+PROXY_PORT = 17491
 #: Both proxies take turns, because other programs disturb.
-TURNS, SECONDS = 5, 2
+TURNS = 5
+SECONDS = 2
 CONFIG = """
 worker_processes 1; daemon off; pid {directory}/nginx.pid; error_log /dev/null;
 events {{ worker_connections 4096; }}
@@ -141,7 +143,8 @@ def compare(sandbox: Sandbox, gateway: str) -> None:
             ("large files", "large", 4, {}, ""),
         ):
             column = 0 if path == "small" else 1
-            ours, theirs = [], []
+            ours = []
+            theirs = []
             for _ in range(TURNS):
                 url = f"http://{gateway}/{path}"
                 ours.append(load(url, connections, headers | more, lua)[column])

@@ -31,7 +31,9 @@ from prism_daemon_base.direct_ports import GREETING_BYTES, new_secret, prove
 SANDBOX = "sb-0123456789abcdef0123"
 GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 SECRET = new_secret()
-PING, PONG, MASKED = 0x89, 0x8A, 0x80
+PING = 0x89
+PONG = 0x8A
+MASKED = 0x80
 
 
 class Access(access_pb2_grpc.AccessServiceServicer):

@@ -162,7 +162,8 @@ class Churn:
         created = deleted = refused = 0
         while True:
             await asyncio.sleep(SAMPLE_S)
-            now_s, new = time.monotonic(), self.times[created:]
+            now_s = time.monotonic()
+            new = self.times[created:]
             figures = {
                 "time_s": now_s - started_s,
                 "created_per_s": len(new) / (now_s - last_s),
@@ -170,7 +171,10 @@ class Churn:
                 "refused_per_s": (self.refused - refused) / (now_s - last_s),
                 **latencies_ms([at_s - due_s for due_s, at_s in new]),
             }
-            last_s, created, deleted, refused = now_s, len(self.times), self.deleted, self.refused
+            last_s = now_s
+            created = len(self.times)
+            deleted = self.deleted
+            refused = self.refused
             with contextlib.suppress(psutil.NoSuchProcess):  # the leader was killed just now
                 figures |= await asyncio.to_thread(read_cluster, self.target, usage)
             self.samples.append(figures)
@@ -178,7 +182,8 @@ class Churn:
 
     async def count_wrong(self) -> Counter[str]:
         """Compare the sandboxes of the cluster with those that it must have, once it is calm."""
-        wanted, end_s = {each.id for each in self.sandboxes}, time.monotonic() + SETTLE_S
+        wanted = {each.id for each in self.sandboxes}
+        end_s = time.monotonic() + SETTLE_S
         while True:
             states = {
                 each.id: (each.state, each.reason)
@@ -225,7 +230,8 @@ def samples_file(name: str) -> Path:
 
 def read_cluster(target: LocalTarget, usage: ProcessorUsage) -> dict[str, float]:
     """Return figures of the processes, and what the leader reports; none if it has just ended."""
-    leader, cores = target.cluster.leader(), usage.take_cores()
+    leader = target.cluster.leader()
+    cores = usage.take_cores()
     process = leader.process
     if process is None or leader.name not in cores:
         return {}
@@ -271,7 +277,9 @@ def kill_leader(target: LocalTarget) -> float:
 async def overload(churn: Churn, size: Size) -> Round:
     """Find the best rate of single creates, and offer twice as many."""
     term = churn.target.cluster.leader().metric("prism_raft_term")
-    step_s, overload_s, best = min(STEP_S, size.seconds), OVERLOAD_FACTOR * size.seconds, 0.0
+    step_s = min(STEP_S, size.seconds)
+    overload_s = OVERLOAD_FACTOR * size.seconds
+    best = 0.0
     async with churn.running("overload") as calls:
         for step in itertools.count():
             rate = FIRST_RATE * RATE_STEP**step
@@ -282,9 +290,11 @@ async def overload(churn: Churn, size: Size) -> Round:
             best = max(best, served)
             if served < 0.9 * rate:
                 break
-        first, refused = len(churn.samples), churn.refused
+        first = len(churn.samples)
+        refused = churn.refused
         span = await offer(calls, churn.create_one, 2 * best, overload_s)
-        last, refused = len(churn.samples), churn.refused - refused
+        last = len(churn.samples)
+        refused = churn.refused - refused
         await offer(calls, churn.create_one, FIRST_RATE, RECOVERY_S)
     # A second without any success is not normal.
     medians_s = [
@@ -310,7 +320,8 @@ async def overload(churn: Churn, size: Size) -> Round:
 
 async def large_cluster(churn: Churn, size: Size) -> Round:
     """Create and delete in batches at a fixed rate, and kill the leader halfway."""
-    count, room = size.limit(LARGE_RATE), asyncio.Semaphore(LARGE_CALLS_MAX)
+    count = size.limit(LARGE_RATE)
+    room = asyncio.Semaphore(LARGE_CALLS_MAX)
     leader = churn.target.cluster.leader().process
     assert leader is not None
 
@@ -320,10 +331,12 @@ async def large_cluster(churn: Churn, size: Size) -> Round:
                 await churn.create_many(count, due_s)
 
     async with churn.running("large-cluster") as calls:
-        begin_s, used_s = time.monotonic(), processor_s(leader.pid)
+        begin_s = time.monotonic()
+        used_s = processor_s(leader.pid)
         calls.create_task(offer(calls, create, 1, size.seconds))
         await asyncio.sleep(size.seconds / 2)
-        used_s, created = processor_s(leader.pid) - used_s, len(churn.times)
+        used_s = processor_s(leader.pid) - used_s
+        created = len(churn.times)
         reconnect_s = await asyncio.to_thread(kill_leader, churn.target)
     figures = {
         "created_before_kill_per_s": created / (size.seconds / 2),
@@ -343,9 +356,13 @@ async def new_leader(churn: Churn, _: Size) -> Round:
 
 
 def part(
-    name: str, summary: str, measure: Callable[[Churn, Size], Awaitable[Round]],
-    agents: int, sandboxes: int, *bars: Bar,
-) -> Part:  # fmt: skip
+    name: str,
+    summary: str,
+    measure: Callable[[Churn, Size], Awaitable[Round]],
+    agents: int,
+    sandboxes: int,
+    *bars: Bar,
+) -> Part:
     """Return a workload on a cluster of its own that has some agents and sandboxes."""
 
     def work(target: Target, size: Size) -> Round:
@@ -360,21 +377,31 @@ def part(
 
 LIMITS = (
     part(
-        "overload", f"twice the single creates that the leader can take, on {MANY_AGENTS:,} nodes",
-        overload, MANY_AGENTS, SANDBOXES,
-        Bar("share_of_best", "at least", 0.8), Bar("recovery_s", "at most", 10),
-        Bar("elections", "at most", 0), Bar("lost_nodes", "at most", 0),
+        "overload",
+        f"twice the single creates that the leader can take, on {MANY_AGENTS:,} nodes",
+        overload,
+        MANY_AGENTS,
+        SANDBOXES,
+        Bar("share_of_best", "at least", 0.8),
+        Bar("recovery_s", "at most", 10),
+        Bar("elections", "at most", 0),
+        Bar("lost_nodes", "at most", 0),
     ),
     part(
         "large-cluster",
         f"{LARGE_SANDBOXES:,} sandboxes on {LARGE_AGENTS} nodes, {LARGE_RATE:,} creates and "
         "deletes per second in batches, leader killed",
-        large_cluster, LARGE_AGENTS, LARGE_SANDBOXES,
+        large_cluster,
+        LARGE_AGENTS,
+        LARGE_SANDBOXES,
         Bar("created_before_kill_per_s", "at least", 0.95 * LARGE_RATE),
         Bar("lost_nodes", "at most", 0),
     ),
     part(
-        "new-leader", f"leader of {MANY_AGENTS:,} nodes and {SANDBOXES:,} sandboxes killed",
-        new_leader, MANY_AGENTS, SANDBOXES,
+        "new-leader",
+        f"leader of {MANY_AGENTS:,} nodes and {SANDBOXES:,} sandboxes killed",
+        new_leader,
+        MANY_AGENTS,
+        SANDBOXES,
     ),
-)  # fmt: skip
+)

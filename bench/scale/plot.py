@@ -51,7 +51,8 @@ PANELS = {
 
 def draw(results: dict[str, Any]) -> Figure:
     """Return a figure with a panel for each subject."""
-    benchmark, samples = results["benchmark"], results["samples"]
+    benchmark = results["benchmark"]
+    samples = results["samples"]
     key, label = X_AXES[benchmark]
     x = [each[key] for each in samples]
     figure = Figure(figsize=(11, 6), layout="constrained")

@@ -117,11 +117,13 @@ def start(new: list[Region]) -> None:
 def measure_idle(regions: list[Region], seconds: float) -> dict[str, float]:
     """Return what the regions use while nobody calls them."""
     pids = {each.name: each.node.process.pid for each in regions}
-    usage, started = ProcessorUsage(pids), time.monotonic()
+    usage = ProcessorUsage(pids)
+    started = time.monotonic()
     before = psutil.net_io_counters().bytes_sent
     time.sleep(seconds)
     rate = (psutil.net_io_counters().bytes_sent - before) / (time.monotonic() - started)
-    cores, count = sum(usage.take_cores().values()), len(regions)
+    cores = sum(usage.take_cores().values())
+    count = len(regions)
     return {
         "node_mb": statistics.mean(map(memory_mb, pids.values())),
         "node_cores": cores / count,

@@ -40,7 +40,8 @@ class ProcessorUsage:
 
     def take_cores(self) -> dict[str, float]:
         """Return how many cores each running process has used since the last call."""
-        since_s, before_s = self._since_s, self._used_s
+        since_s = self._since_s
+        before_s = self._used_s
         self._since_s, self._used_s = self._read()
         took_s = self._since_s - since_s
         return {name: (self._used_s[name] - before_s[name]) / took_s for name in self._used_s}

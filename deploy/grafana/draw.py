@@ -28,7 +28,9 @@ from matplotlib.ticker import MaxNLocator, MultipleLocator
 from PIL import Image
 
 #: Inches of a cell of Grafana's grid, which has 24 columns.
-CELL_WIDTH, CELL_HEIGHT, COLUMNS = 0.5, 0.34, 24
+CELL_WIDTH = 0.5
+CELL_HEIGHT = 0.34
+COLUMNS = 24
 #: Values of a series.
 STEPS = 250
 #: Unit → its names, each with the smallest value that it is used for.
@@ -72,7 +74,8 @@ class Prometheus:
             DashboardError: The query is invalid or has no data.
         """
         query = target["expr"].replace("$__rate_interval", self._rate_interval)
-        start, end = self._seconds[0], self._seconds[-1]
+        start = self._seconds[0]
+        end = self._seconds[-1]
         parameters = {"query": query, "start": start, "end": end, "step": self._step_s}
         url = f"{self._url}/api/v1/query_range?{urllib.parse.urlencode(parameters)}"
         try:
@@ -152,8 +155,16 @@ def draw_timeseries(
     axes.grid(alpha=0.3)
     longest = max(len(name) for name, _ in series)
     columns = max(1, panel["gridPos"]["w"] * 10 // (longest + 10))
-    axes.legend(loc="upper left", bbox_to_anchor=(-0.08, -0.1), ncols=columns, frameon=False,
-                fontsize=7, handlelength=1, columnspacing=1, labelspacing=0.2)  # fmt: skip
+    axes.legend(
+        loc="upper left",
+        bbox_to_anchor=(-0.08, -0.1),
+        ncols=columns,
+        frameon=False,
+        fontsize=7,
+        handlelength=1,
+        columnspacing=1,
+        labelspacing=0.2,
+    )
 
 
 def draw(dashboard: dict[str, Any], prometheus: Prometheus) -> Figure:
@@ -167,7 +178,8 @@ def draw(dashboard: dict[str, Any], prometheus: Prometheus) -> Figure:
     height = max(at["y"] + at["h"] for at in places) * CELL_HEIGHT
     figure = Figure((width, height))
     for panel, at in zip(dashboard["panels"], places, strict=True):
-        left, top = at["x"] * CELL_WIDTH, height - at["y"] * CELL_HEIGHT
+        left = at["x"] * CELL_WIDTH
+        top = height - at["y"] * CELL_HEIGHT
         if panel["type"] == "row":
             figure.text((left + 0.1) / width, (top - 0.25) / height, panel["title"], weight="bold")
             continue
@@ -177,12 +189,14 @@ def draw(dashboard: dict[str, Any], prometheus: Prometheus) -> Figure:
             raise DashboardError(f"panel {panel['title']!r}: {error}") from None
         # A graph needs room for its axes and its legend.
         margin, legend = (0.1, 0) if panel["type"] == "stat" else (0.6, 0.58)
-        axes = figure.add_axes((
-            (left + margin) / width,
-            (top - at["h"] * CELL_HEIGHT + legend) / height,
-            (at["w"] * CELL_WIDTH - margin - 0.1) / width,
-            (at["h"] * CELL_HEIGHT - legend - 0.3) / height,
-        ))  # fmt: skip
+        axes = figure.add_axes(
+            (
+                (left + margin) / width,
+                (top - at["h"] * CELL_HEIGHT + legend) / height,
+                (at["w"] * CELL_WIDTH - margin - 0.1) / width,
+                (at["h"] * CELL_HEIGHT - legend - 0.3) / height,
+            )
+        )
         axes.set_title(panel["title"], size=9, loc="left")
         axes.tick_params(labelsize=7, length=0)
         axes.spines[:].set_visible(False)

@@ -92,7 +92,8 @@ def _convert_drawing(block: str) -> str:
     opening, *lines, _ = block.splitlines()
     if opening != "```" or not re.search("[─│]", block):
         return block
-    drawing, columns = escape("\n".join(lines)), max(map(len, lines))
+    drawing = escape("\n".join(lines))
+    columns = max(map(len, lines))
     html = f'<div class="drawing" style="--columns: {columns}"><pre>{drawing}</pre></div>'
     return f"```{{raw}} html\n{html}\n```"
 
@@ -108,7 +109,8 @@ def _menus(text: str) -> Iterator[str]:
 def main() -> int:
     from sphinx.cmd.build import build_main
 
-    source, html = BUILD / "source", BUILD / "html"
+    source = BUILD / "source"
+    html = BUILD / "html"
     for folder in (source, html):
         shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(ROOT / "docs" / "images", source / "images")

@@ -41,7 +41,8 @@ html_theme_options = {"top_of_page_buttons": []}
 def convert_docstring(*arguments: Any) -> None:
     """Make reStructuredText of a docstring: an example is code; `*` and `_` are no markup."""
     lines = arguments[-1]
-    converted, is_example = [], False
+    converted = []
+    is_example = False
     for line in lines:
         if line == "Example:":
             converted += [".. code-block:: python", ""]

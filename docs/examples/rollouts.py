@@ -77,7 +77,8 @@ async def main() -> None:
         results = await asyncio.gather(*(score(prism, each) for each in MODELS.values()))
         await task.remove(prism)
     for name, result in zip(MODELS, results, strict=True):
-        usage, ignored = result["usage"], result["ignored"]
+        usage = result["usage"]
+        ignored = result["ignored"]
         kills = f" (OOM kills: {usage.oom_kills})" if usage and usage.oom_kills else ""
         first = f" (ignored: {ignored[0]})" if ignored else ""
         print(f"{result['reward']:g} {name}{kills}{first}")

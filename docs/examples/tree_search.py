@@ -26,7 +26,9 @@ def step(prism: Prism, parent: str, letter: str) -> tuple[int, str, str]:
 with Prism() as prism, ThreadPoolExecutor(4) as threads:
     with prism.create() as prepared:
         prepared.exec("head -c 10M /dev/urandom > data")  # stored once, for all snapshots
-        best, text, saved = prepared.snapshot(), "", []
+        best = prepared.snapshot()
+        text = ""
+        saved = []
     first = best
     while text != GOAL:
         tried = list(threads.map(step, [prism] * len(LETTERS), [best] * len(LETTERS), LETTERS))

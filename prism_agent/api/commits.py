@@ -81,7 +81,8 @@ class Committer:
             InvalidArgumentError: An instruction or the settings are invalid.
             ImageError: The image cannot be stored.
         """
-        store, name = self._store, OwnedName.parse(reference)
+        store = self._store
+        name = OwnedName.parse(reference)
         async with store.begin(name, 0) as transfer, contextlib.AsyncExitStack() as stack:
             self._sandboxes.require(sandbox_id, Capability.COMMIT)
             holding = hold_files(self._sandboxes, self._snapshots, sandbox_id, for_files=True)
@@ -101,7 +102,8 @@ class Committer:
                 config = await store.workers.run(
                     name.owner, configure, store.read_config(base).decode(), changes, settings
                 )
-                transfer.size_bytes_max, transfer.is_cache = size_bytes_max, is_cache
+                transfer.size_bytes_max = size_bytes_max
+                transfer.is_cache = is_cache
                 layers = self._snapshots.layers
                 lease = stack.enter_context(layers.content.lease(owner=name.owner))
                 grow = partial(layers.content.grow_from_thread, asyncio.get_running_loop(), lease)

@@ -37,9 +37,11 @@ _ZSTD_LEVEL: Final = 1
 #: cannot use up the agent's other threads.
 _THREADS_MAX: Final = pool_size(4)
 #: Maximum chunks in one request, and chunks that one thread reads at a time.
-_CHUNKS_MAX, _BATCH_CHUNKS = 4096, 4
+_CHUNKS_MAX = 4096
+_BATCH_CHUNKS = 4
 #: Object store folders whose tables are cached, and chunks in one request to the object store.
-_FOLDERS_MAX, _OBJECT_STORE_BATCH_CHUNKS = 8, 32
+_FOLDERS_MAX = 8
+_OBJECT_STORE_BATCH_CHUNKS = 32
 
 
 class ImageTransferService(
@@ -106,7 +108,8 @@ class ImageTransferService(
             async for each in self._read_stored(request):
                 yield each
             return
-        numbers, loop = request.chunks, asyncio.get_running_loop()
+        numbers = request.chunks
+        loop = asyncio.get_running_loop()
         with contextlib.ExitStack() as pins:
             blob = await self._open(request, pins)
             # The blob id is a digest of the content. A caller that does not know the id must not
@@ -172,7 +175,8 @@ class ImageTransferService(
         source = self._store_source(
             self._require_bucket(request.stored_folder), request.stored_folder
         )
-        run, numbers = self._store.loader.run, request.chunks
+        run = self._store.loader.run
+        numbers = request.chunks
         try:
             if not numbers:
                 index, first_reads = await run(source.read_index, request.blob)
@@ -203,7 +207,8 @@ def _part_of_index(
 
 
 def _read_chunks(blob: Blob, numbers: Sequence[int]) -> list[image_pb2.ReadChunksResponse]:
-    compressor, responses = zstandard.ZstdCompressor(_ZSTD_LEVEL), []
+    compressor = zstandard.ZstdCompressor(_ZSTD_LEVEL)
+    responses = []
     for number in numbers:
         with contextlib.suppress(OSError):  # the other node asks another source
             if (data := blob.read(number)) is not None:

@@ -87,9 +87,13 @@ class DirectService(agent_pb2_grpc.NodeGrantServiceServicer):
             return agent_pb2.AddGrantResponse()
         port = (request.sandbox, request.port) if request.port else None
         client = Caller(
-            request.name, Role.USER, request.project, port,
-            credential=request.credential, expire_s=request.expire_s,
-        )  # fmt: skip
+            request.name,
+            Role.USER,
+            request.project,
+            port,
+            credential=request.credential,
+            expire_s=request.expire_s,
+        )
         grant = self._grants.add(client)
         secret = grant.secret if grant else b""
         return agent_pb2.AddGrantResponse(secret=secret, direct_port=self._direct_port)

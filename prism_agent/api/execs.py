@@ -269,7 +269,8 @@ class AgentService(PortService):
         # For each exec, whether it was running at the time of the last response.
         sent: dict[str, bool] | None = None
         while True:
-            changed, has_ended = execs.changed, execs.ended
+            changed = execs.changed
+            has_ended = execs.ended
             listed = execs.listed(with_helpers=request.with_helpers)
             infos = [
                 each.info(_ARGV_LISTED_MAX)

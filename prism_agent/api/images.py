@@ -38,7 +38,8 @@ _PROGRESS_INTERVAL_S: Final = 0.5
 #: The free disk space is checked each time that this much of an archive has arrived.
 _SPACE_CHECK_INTERVAL_BYTES: Final = 64 * MIB
 #: Limits for the instructions and the excluded paths of a commit, and for all its texts together.
-_CHANGES_MAX, _COMMIT_BYTES_MAX = 1000, 512 * KIB
+_CHANGES_MAX = 1000
+_COMMIT_BYTES_MAX = 512 * KIB
 
 
 class ObjectFetcher(Protocol):
@@ -127,7 +128,8 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         self, request: image_pb2.PullImageRequest, on_progress: OnProgress
     ) -> tuple[Image, str | None]:
         """Return the image for a request, and the `registry_problem`."""
-        image, bytes_max = request.image, request.size_bytes_max
+        image = request.image
+        bytes_max = request.size_bytes_max
         try:
             if is_object(image) and self._objects is not None:
                 return await self._objects.pull(image, on_progress), None

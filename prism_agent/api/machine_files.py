@@ -42,7 +42,8 @@ from prism_daemon_base.objects import files_in_disk
 #: The scheduler does not count these machines, so they are small and few: on the node, and of one
 #: project.
 _MEMORY_BYTES: Final = 384 * MIB
-_MACHINES_MAX, _PROJECT_MACHINES_MAX = 4, 1
+_MACHINES_MAX = 4
+_PROJECT_MACHINES_MAX = 1
 #: The kind of the cache records, which are named after the blob of a machine.
 _KIND: Final = "machine-files"
 #: Nobody waits for the sync of a cache.
@@ -55,10 +56,13 @@ class MachineFiles(Kind):
     def __init__(
         self, layers: SnapshotLayers, journal: Journal, runtimes: Mapping[str, Runtime]
     ) -> None:
-        self._layers, self._journal, self._runtimes = layers, journal, runtimes
+        self._layers = layers
+        self._journal = journal
+        self._runtimes = runtimes
         self._turns = SharedSlots(_MACHINES_MAX, _PROJECT_MACHINES_MAX)
         self._locks = WeakValueDictionary[str, asyncio.Lock]()
-        self._records, self._removed = layers.content.records, deque[str]()
+        self._records = layers.content.records
+        self._removed = deque[str]()
         layers.content.kinds[_KIND] = self
 
     def on_removed(self, blob_id: str) -> None:

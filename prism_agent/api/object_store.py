@@ -59,7 +59,8 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         with self._images.keep(image):
             await self._images.complete(image)
             layers = [(each.blob, each.size_bytes) for each in self._images.record(image).layers]
-            config, run = self._images.read_config(image), self._images.loader.run
+            config = self._images.read_config(image)
+            run = self._images.loader.run
             record = Record(reference=request.reference, config=config, layers=layers)
             blobs = [await run(self._images.fetcher.open, blob_id) for blob_id in dict(layers)]
             needs = await self._write(bucket, request, record, blobs)
@@ -80,9 +81,10 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
                 await layers.loader.run(layers.loader.fetcher.open, each) for each in snapshot.blobs
             ]
             record = Record(
-                reference=request.reference, layers=[*snapshot.layers],
+                reference=request.reference,
+                layers=[*snapshot.layers],
                 snapshot=msgspec.to_builtins(snapshot),
-            )  # fmt: skip
+            )
             return await self._write(bucket, request, record, blobs)
 
     async def _write(
@@ -92,7 +94,8 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         record: Record,
         blobs: list[Blob],
     ) -> list[str]:
-        stop, folder = threading.Event(), request.folder
+        stop = threading.Event()
+        folder = request.folder
 
         def write() -> list[str]:
             try:
@@ -116,10 +119,8 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         self, request: agent_pb2.RemoveFolderRequest, context: _Context
     ) -> agent_pb2.RemoveFolderResponse:
         """Remove a folder that the leader has found to be unused."""
-        bucket, loop = (
-            self._require_bucket(request.store, (request.folder,)),
-            asyncio.get_running_loop(),
-        )
+        bucket = self._require_bucket(request.store, (request.folder,))
+        loop = asyncio.get_running_loop()
         try:
             await loop.run_in_executor(self._threads, remove_folder, bucket, request.folder)
         except ObjectStoreError as error:

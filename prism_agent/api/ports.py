@@ -36,7 +36,8 @@ class PortService(ArchiveService):
     ) -> AsyncIterator[sandbox_pb2.ReverseForwardResponse]:
         """Listen on a port of a sandbox, and announce its connections."""
         _check_port(request.port, "port")
-        loop, own = asyncio.get_running_loop(), list[tuple[str, str]]()
+        loop = asyncio.get_running_loop()
+        own = list[tuple[str, str]]()
         async with contextlib.AsyncExitStack() as stack:
             with _translate_errors():
                 listening = self._sandboxes.listen(request.sandbox, request.port)

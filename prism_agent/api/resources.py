@@ -91,7 +91,9 @@ class Resources:
 
     def measure(self) -> node_pb2.GetResourcesResponse:
         """Measure everything now."""
-        total, used, allocated = measure_total(self._data_dir), self.used(), self.allocated()
+        total = measure_total(self._data_dir)
+        used = self.used()
+        allocated = self.allocated()
         response = node_pb2.GetResourcesResponse(
             node_id=self.node_id,
             node_name=self.name,
@@ -103,9 +105,11 @@ class Resources:
             runtimes=self._runtimes,
             score=score(total, used, self._offered, allocated, psutil.getloadavg()[0] / cores()),
         )
-        data, fetcher = response.data, self._images.fetcher
+        data = response.data
+        fetcher = self._images.fetcher
         data.limit_bytes = self._images.content.accounts.limit_bytes
-        data.stored_bytes, data.failed_reads = self._images.chunks.used_bytes, fetcher.failed_reads
+        data.stored_bytes = self._images.chunks.used_bytes
+        data.failed_reads = fetcher.failed_reads
         data.received_bytes.update(fetcher.received_bytes.copy())
         data.wait_time.FromMicroseconds(round(fetcher.waited_s * 1e6))
         response.measure_time.GetCurrentTime()

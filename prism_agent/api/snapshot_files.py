@@ -31,11 +31,14 @@ from prism_daemon_base import caller
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Target size of one message with changes, and the overhead of each change besides its path.
-_MESSAGE_BYTES, _CHANGE_OVERHEAD_BYTES = 128 * KIB, 32
+_MESSAGE_BYTES = 128 * KIB
+_CHANGE_OVERHEAD_BYTES = 32
 #: How much is listed outside `required_paths`: in one subtree of the compared path, and in all.
-_OPTIONAL_SUBTREE_BYTES, _OPTIONAL_BYTES = 2 * MIB, 16 * MIB
+_OPTIONAL_SUBTREE_BYTES = 2 * MIB
+_OPTIONAL_BYTES = 16 * MIB
 #: The range of a Timestamp: the years 1 to 9999.
-_TIME_NS_MIN, _TIME_NS_MAX = -62_135_596_800 * 10**9, 253_402_300_799 * 10**9
+_TIME_NS_MIN = -62_135_596_800 * 10**9
+_TIME_NS_MAX = 253_402_300_799 * 10**9
 _TYPES: Final = {
     stat.S_IFREG: sandbox_pb2.FILE_TYPE_REGULAR,
     stat.S_IFDIR: sandbox_pb2.FILE_TYPE_DIRECTORY,
@@ -172,7 +175,9 @@ def _list_changes(
     source: Files, path: bytes, required: Sequence[str], with_times: bool
 ) -> Iterator[pb.ListChangesResponse]:
     with source.comparison() as comparison:
-        response, size, top = pb.ListChangesResponse(), 0, path.rstrip(b"/")
+        response = pb.ListChangesResponse()
+        size = 0
+        top = path.rstrip(b"/")
         if required:
             _limit_outside(comparison, top, [it.encode().rstrip(b"/") for it in required])
         for difference in comparison.below(path, with_touched=with_times):
@@ -182,7 +187,8 @@ def _list_changes(
                 response.changes[-1].modify_time.FromNanoseconds(_time_ns(difference.new))
             if (size := size + len(full_path) + _CHANGE_OVERHEAD_BYTES) > _MESSAGE_BYTES:
                 yield response
-                response, size = pb.ListChangesResponse(), 0
+                response = pb.ListChangesResponse()
+                size = 0
         response.is_truncated = comparison.has_omitted
         yield response
 
@@ -196,7 +202,8 @@ def _limit_outside(comparison: Comparison, top: bytes, required: Sequence[bytes]
         return any(is_within(path, each) or is_within(each, path) for each in required)
 
     def omits(relative: bytes) -> bool:
-        path, subtree = top + b"/" + relative, relative.partition(b"/")[0]
+        path = top + b"/" + relative
+        subtree = relative.partition(b"/")[0]
         if is_required(relative):
             return False
         if sizes[subtree] > _OPTIONAL_SUBTREE_BYTES or sizes[b""] > _OPTIONAL_BYTES:
@@ -205,7 +212,8 @@ def _limit_outside(comparison: Comparison, top: bytes, required: Sequence[bytes]
             sizes[each] += len(path) + _CHANGE_OVERHEAD_BYTES
         return len(path) > PATH_BYTES_MAX
 
-    comparison.omits, comparison.is_required = omits, is_required
+    comparison.omits = omits
+    comparison.is_required = is_required
 
 
 @job()
@@ -252,7 +260,9 @@ def _read_archive(
 @job()
 def _list_files(source: Files, path: bytes, shown: str) -> Iterator[sandbox_pb2.ListFilesResponse]:
     with source.view() as view:
-        response, size, top = sandbox_pb2.ListFilesResponse(), 0, path.rstrip(b"/") + b"/"
+        response = sandbox_pb2.ListFilesResponse()
+        size = 0
+        top = path.rstrip(b"/") + b"/"
         for node in view.children(view.resolve(top)):
             response.files.append(info := _info(top + node.path.rpartition(b"/")[2], node))
             size += info.ByteSize()
@@ -289,7 +299,8 @@ def _type(node: Node | None) -> sandbox_pb2.FileType.ValueType:
 
 
 def _change(path: bytes, difference: Difference) -> pb.Change:
-    text, kind = _text(path), pb.CHANGE_TYPE_CHANGED
+    text = _text(path)
+    kind = pb.CHANGE_TYPE_CHANGED
     if difference.old is None or difference.new is None:
         kind = pb.CHANGE_TYPE_ADDED if difference.old is None else pb.CHANGE_TYPE_REMOVED
     elif isinstance(difference, Touched):
@@ -308,7 +319,8 @@ def _change(path: bytes, difference: Difference) -> pb.Change:
 
 
 def _info(path: bytes, node: Node) -> sandbox_pb2.FileInfo:
-    file, target = node.file, b"" if node.is_directory else node.file.target
+    file = node.file
+    target = b"" if node.is_directory else node.file.target
     info = sandbox_pb2.FileInfo(
         path=_text(path),
         type=_type(node),

@@ -57,7 +57,9 @@ class StepOpener:
     def __init__(
         self, histories: Histories, snapshots: SnapshotStore, images: ImagesAndSnapshots
     ) -> None:
-        self._histories, self._snapshots, self._images = histories, snapshots, images
+        self._histories = histories
+        self._snapshots = snapshots
+        self._images = images
         self._layers = snapshots.layers
         self.trees = StepTrees(self._layers.levels)
         #: By the id of a log and a step. The latest is last.

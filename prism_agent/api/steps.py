@@ -58,7 +58,9 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         images: ImagesAndSnapshots,
         term: Callable[[], int],
     ) -> None:
-        self._histories, self._logs, self._term = histories, histories.logs, term
+        self._histories = histories
+        self._logs = histories.logs
+        self._term = term
         self._snapshots = snapshots
         self._images = images
         #: By the kind of replica, so that an object store that hangs delays no local read.
@@ -144,7 +146,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         self, request: steps_pb2.ReadStepsRequest, context: _Context
     ) -> history_pb2.ListStepsResponse:
         """Return a page of the steps of a stream."""
-        page, warning = request.page, await self._histories.wait_until_stored(request.stream.id)
+        page = request.page
+        warning = await self._histories.wait_until_stored(request.stream.id)
 
         def read(log: LogReader) -> history_pb2.ListStepsResponse:
             log.refresh(request.log.version, request.log.size_bytes_min)

@@ -97,13 +97,12 @@ class Views:
         steps: StepOpener,
         machines: MachineFiles,
     ) -> None:
-        self.steps, self.machines = steps, machines
-        self.snapshots, self.sandboxes, self.images, self.store = (
-            snapshots,
-            sandboxes,
-            images,
-            store,
-        )
+        self.steps = steps
+        self.machines = machines
+        self.snapshots = snapshots
+        self.sandboxes = sandboxes
+        self.images = images
+        self.store = store
         self.threads = FairWorkerPool(TURNS_MAX, PROJECT_TURNS_MAX)
         self._calls = SharedSlots(_CALLS_MAX, _PROJECT_CALLS_MAX)
 
@@ -127,15 +126,19 @@ class ViewReader:
     """The views and pins of one call. Its coroutines raise a PrismError or an OSError."""
 
     def __init__(self, views: Views, owner: str, stack: contextlib.AsyncExitStack) -> None:
-        self._views, self._owner, self._stack = views, owner, stack
+        self._views = views
+        self._owner = owner
+        self._stack = stack
         self._layers = views.snapshots.layers
         self._hold = stack.enter_context(self._layers.content.lease()).hold
-        self._seat, self._stop = Seat(owner), threading.Event()
+        self._seat = Seat(owner)
+        self._stop = threading.Event()
 
     async def snapshot(self, reference: str) -> FileState:
         """Return the files of a snapshot. Fetch them if they are on another node."""
         reference, _, step = reference.partition(STEP_SEPARATOR)
-        views, name = self._views, key_of(reference)
+        views = self._views
+        name = key_of(reference)
         try:
             if step:
                 wanted = steps_pb2.StepFiles.FromString(bytes.fromhex(step))
@@ -156,7 +159,8 @@ class ViewReader:
 
     async def _files_of_machine(self, state: FileState, owner: str) -> FileState:
         """Replace the blob of a machine with layers that have its files."""
-        machines, blob_id = self._views.machines, state.blobs[0]
+        machines = self._views.machines
+        blob_id = state.blobs[0]
         blobs = await machines.layers_of(owner, state.image, blob_id, self._hold)
         return replace(state, blobs=blobs)
 
@@ -313,13 +317,16 @@ def _open_views(
         ignored.update(layout.ignored)
         prepared.update(layout.prepared)
         if (step := state.step) is not None:
-            found, lower = trees.files(step), partial(trees.levels.read, step.checkpoint.layers)
-            tree, read_piece = found.tree, piece_reader(step.log, found.places, lower)
+            found = trees.files(step)
+            lower = partial(trees.levels.read, step.checkpoint.layers)
+            tree = found.tree
+            read_piece = piece_reader(step.log, found.places, lower)
         else:
             tree = trees.levels.tree(state.blobs)
             read_piece = partial(trees.levels.read, state.blobs)
         return View(files, state.image, tree, read_piece, layout.layout, check_stop)
 
-    ignored, prepared = set[bytes](), set[bytes]()
+    ignored = set[bytes]()
+    prepared = set[bytes]()
     with contextlib.closing(ImageFiles()) as files:
         yield [*map(open_view, states)], ignored, prepared

@@ -103,5 +103,6 @@ def _to_restore(message: agent_pb2.Assignment) -> WantedRestore:
     """Return the pin and the spec that the leader will send after the restore."""
     spec = sandbox_pb2.SandboxSpec()
     spec.CopyFrom(message.spec)
-    spec.image, spec.without_memory = message.restore.image, True
+    spec.image = message.restore.image
+    spec.without_memory = True
     return WantedRestore(message.restore.pin, spec.SerializeToString(deterministic=True))

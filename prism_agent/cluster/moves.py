@@ -163,7 +163,8 @@ class Moves:
         Raises:
             PrismError: A sandbox is not stopped, or a disk or an image cannot be read.
         """
-        offer, images = agent_pb2.OfferMoveResponse(), dict[str, Image]()
+        offer = agent_pb2.OfferMoveResponse()
+        images = dict[str, Image]()
         records: dict[str, Record] = {}
         ids = (*request.sandbox_ids, *request.volume_ids)
         async with (
@@ -192,18 +193,21 @@ class Moves:
                 images[key] = image
                 if map_of(disks[key]).exists():
                     blob = await move.run(index_disk, map_of(disks[key]), move.stop)
-                    move.offered[blob.id], offer.disks[key].map_blob = blob, blob.id
+                    move.offered[blob.id] = blob
+                    offer.disks[key].map_blob = blob.id
                 # A node with a full disk must still get rid of its sandboxes.
                 with contextlib.suppress(OSError):
                     if (log := await self._connections.gather(key)) is not None:
                         blob = await move.run(index_disk, log, move.stop)
-                        move.offered[blob.id], offer.disks[key].connections_blob = blob, blob.id
+                        move.offered[blob.id] = blob
+                        offer.disks[key].connections_blob = blob.id
             for key, path in disks.items():
                 offer.disks[key].blob = ""
                 if path.exists():
                     below = records.get(key), images.get(key)
                     disk = await move.run(self._index, key, path, *below, move)
-                    move.offered[disk.id], offer.disks[key].blob = disk, disk.id
+                    move.offered[disk.id] = disk
+                    offer.disks[key].blob = disk.id
             await stack.aclose()
             for image in {it.digest: it for it in images.values()}.values():
                 offer.host_directories.extend(image.directories)
@@ -217,7 +221,8 @@ class Moves:
         """Fetch the layers of sandboxes, outside their locks, because sources can be slow."""
         for key in sandbox_ids:
             async with self._sandboxes.access.hold_stopped(key) as (record, _):
-                blobs, project = record.layers, record.wanted.project
+                blobs = record.layers
+                project = record.wanted.project
             await self._layers.loader.complete(blobs, project)
 
     def _index(
@@ -267,12 +272,14 @@ class Moves:
                     destination = staging / key, limit, owners.get(key)
                     await move.run(self._fetch_disk, blob_id, sources, move.stop, *destination)
                 if blob_id := request.offer.disks[key].map_blob:
-                    path, map_limit = _staged_map(staging, key), map_bytes(limit)
+                    path = _staged_map(staging, key)
+                    map_limit = map_bytes(limit)
                     await move.run(
                         self._fetch_raw_file, blob_id, path, sources, move.stop, map_limit
                     )
                 if blob_id := request.offer.disks[key].connections_blob:
-                    log, log_limit = _staged_log(staging, key), connection_log.FILE_BYTES_MAX
+                    log = _staged_log(staging, key)
+                    log_limit = connection_log.FILE_BYTES_MAX
                     await move.run(
                         self._fetch_raw_file, blob_id, log, sources, move.stop, log_limit
                     )
@@ -302,7 +309,8 @@ class Moves:
         stack: contextlib.AsyncExitStack,
     ) -> None:
         """Fetch the whole image of a sandbox, and pin it until `stack` is closed."""
-        reference, offer = parse_spec(record.wanted.spec).image, request.offer
+        reference = parse_spec(record.wanted.spec).image
+        offer = request.offer
         if record.image in ("", HOST_IMAGE):
             host = self._cluster.find(HOST_IMAGE)
             is_same = host is not None and [*host.directories] == offer.host_directories

@@ -40,9 +40,12 @@ class NodeData(NamedTuple):
         """Return the entry of the inventory for a reference."""
         size_bytes, digest = self.sizes.get(reference, (None, ""))
         return agent_pb2.ReportedObject(
-            reference=reference, is_partial=self.objects.get(reference, False), digest=digest,
-            is_only_size=reference not in self.objects, size_bytes=size_bytes,
-        )  # fmt: skip
+            reference=reference,
+            is_partial=self.objects.get(reference, False),
+            digest=digest,
+            is_only_size=reference not in self.objects,
+            size_bytes=size_bytes,
+        )
 
 
 class ReportedImages:
@@ -67,7 +70,9 @@ class ReportedImages:
 
     def _report(self, current: NodeData) -> agent_pb2.NodeImages:
         """Return the differences to the last report."""
-        before, self._reported, self._reported_s = self._reported, current, time.monotonic()
+        before = self._reported
+        self._reported = current
+        self._reported_s = time.monotonic()
         references = {**current.objects, **current.sizes}
         listed = [
             current.entry(each)
@@ -152,7 +157,8 @@ def registration_messages(register: agent_pb2.Register) -> list[agent_pb2.Sessio
     for report in register.sandboxes:
         if size > _PART_BYTES_MAX:
             messages.append(_part(part))
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(report)
         size += report.ByteSize()
     messages.append(_part(part))

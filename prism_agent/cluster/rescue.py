@@ -42,7 +42,8 @@ class Rescue:
 
         Deleting large files is slow, and a file server that hangs must not end the session.
         """
-        loop, volumes = asyncio.get_running_loop(), self._volumes
+        loop = asyncio.get_running_loop()
+        volumes = self._volumes
         # Select the volumes now: a later assignment can create new ones, which must not be removed.
         if removed := volumes.rename_unlisted_for_removal(set(listed.volume_ids)):
             loop.run_in_executor(None, volumes.remove, removed)

@@ -204,7 +204,8 @@ class Session:
         finally:
             await channel.close()
         if was_leader := bool(self.connected_to):
-            self.lost_s, self.connected_to = time.monotonic(), ""
+            self.lost_s = time.monotonic()
+            self.connected_to = ""
         self._metrics.control_session.set(0)
         self._handle_failure(address, failure)
         return was_leader
@@ -310,7 +311,9 @@ class Session:
         self._lease.begin(welcome.lease.ToNanoseconds() / 1e9, sent_s)
         self._remember_members(welcome.control_addresses)
         self._candidates = self._all_addresses(address)
-        self.connected_to, self.last_error, self.is_locked_out = address, "", False
+        self.connected_to = address
+        self.last_error = ""
+        self.is_locked_out = False
         self._logged_errors.clear()
         self._metrics.control_session.set(1)
         logger.info("session", extra={"control": address, "term": welcome.term})
@@ -347,7 +350,8 @@ class Session:
             save_state(self._data, **_RESCUE_STATE)
         # The next renewal of the lease writes these two fields to disk.
         state = self._data.state
-        state.leadership_id, state.index = welcome.leadership_id, welcome.start_index
+        state.leadership_id = welcome.leadership_id
+        state.index = welcome.start_index
 
     async def _read_responses(self, call: "_Call") -> None:
         while True:
@@ -393,7 +397,8 @@ class Session:
             self._first_assignments += assignments
             if not batch.complete:
                 return
-            assignments, self._first_assignments = self._first_assignments, None
+            assignments = self._first_assignments
+            self._first_assignments = None
             if self._data.state.must_rescue:
                 self._rescue.finish({each.sandbox_id for each in assignments})
                 # Report at once. Otherwise a node group could consider this node empty, and stop
@@ -487,7 +492,8 @@ async def _stream_end_error(call: _AnyCall) -> Exception:
     code = await call.code()
     if code is grpc.StatusCode.OK:
         return SessionRefusedError("the control node ended the session")
-    initial, trailing = await call.initial_metadata(), await call.trailing_metadata()
+    initial = await call.initial_metadata()
+    trailing = await call.trailing_metadata()
     return grpc.aio.AioRpcError(code, initial, trailing, details=await call.details())
 
 

@@ -46,7 +46,8 @@ class CgroupCounters:
     """
 
     def __init__(self, files: CounterFiles, other_kills: Callable[[], int] = int) -> None:
-        self._files, self._other_kills = files, other_kills
+        self._files = files
+        self._other_kills = other_kills
         self._lock = threading.Lock()
         self._descriptors: dict[str, int] = {}
         self._is_closed = False

@@ -34,7 +34,8 @@ def read_mounts(mountinfo: str, own_cgroups: str) -> CgroupMounts:
     v2: Path | None = None
     for line in mountinfo.splitlines():
         before, _, after = line.partition(" - ")
-        fields, rest = before.split(), after.split()
+        fields = before.split()
+        rest = after.split()
         if len(fields) < 5 or len(rest) < 3:
             continue
         point = Path(fields[4].replace("\\040", " "))

@@ -214,7 +214,8 @@ def write_text(path: Path | str, text: str) -> None:
 def read_text(path: Path | str) -> str:
     """Return the content of a file; empty if it cannot be read."""
     try:
-        descriptor, data = os.open(path, os.O_RDONLY | os.O_CLOEXEC), b""
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        data = b""
         try:
             while part := os.read(descriptor, 16384):
                 data += part
@@ -323,7 +324,8 @@ class CgroupsBase(ABC):
         """Send SIGKILL to processes of a cgroup, unless they have ended."""
         remaining = sorted(pids)
         while remaining:
-            batch, remaining = remaining[:_KILL_BATCH], remaining[_KILL_BATCH:]
+            batch = remaining[:_KILL_BATCH]
+            remaining = remaining[_KILL_BATCH:]
             pidfds: dict[int, int] = {}
             try:
                 for pid in batch:

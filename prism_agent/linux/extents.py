@@ -11,7 +11,9 @@ _FS_IOC_FIEMAP: Final = 0xC020_660B
 _REQUEST: Final = struct.Struct("=QQIII4x")
 #: struct fiemap_extent: position in the file, position on the device, size, and flags.
 _EXTENT: Final = struct.Struct("=QQQ16xI12x")
-_LAST, _UNWRITTEN, _MERGED = 0x1, 0x800, 0x1000
+_LAST = 0x1
+_UNWRITTEN = 0x800
+_MERGED = 0x1000
 #: Python passes up to 1 KiB to an ioctl without another buffer.
 _EXTENTS_PER_CALL: Final = 16
 
@@ -24,7 +26,8 @@ def extents(file: int, start: int, size: int) -> Iterator[tuple[int, int, int]]:
     Raises:
         OSError: The file system does not keep the data in plain blocks.
     """
-    position, end = start, start + size
+    position = start
+    end = start + size
     while position < end:
         request = _REQUEST.pack(position, end - position, 0, 0, _EXTENTS_PER_CALL) + bytes(
             _EXTENTS_PER_CALL * _EXTENT.size
@@ -35,7 +38,8 @@ def extents(file: int, start: int, size: int) -> Iterator[tuple[int, int, int]]:
         for in_file, on_device, length, flags in _EXTENT.iter_unpack(found):
             if flags & ~(_LAST | _UNWRITTEN | _MERGED):
                 raise OSError(errno.ENOTSUP, "the data of a file is not in plain blocks")
-            begin, position = max(in_file, position), min(in_file + length, end)
+            begin = max(in_file, position)
+            position = min(in_file + length, end)
             if not flags & _UNWRITTEN:
                 yield begin - start, on_device + begin - in_file, position - begin
         if count < _EXTENTS_PER_CALL:

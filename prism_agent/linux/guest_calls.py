@@ -45,7 +45,10 @@ _STEP_CPU_S: Final = 30.0
 _STATUS: Final = struct.Struct("=QQQIII4xQq8xq6q24x")
 #: `struct linux_dirent64` up to the name: its size, and the type of the file.
 _ENTRY: Final = struct.Struct("=16xHB")
-_AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_REMOVEDIR, _AT_SYMLINK_FOLLOW = -100, 0x100, 0x200, 0x400
+_AT_FDCWD = -100
+_AT_SYMLINK_NOFOLLOW = 0x100
+_AT_REMOVEDIR = 0x200
+_AT_SYMLINK_FOLLOW = 0x400
 #: The numbers of the calls on x86-64, and CALL_SCAN.
 _SYSCALL_NUMBERS: Final = {
     "read": 0, "write": 1, "close": 3, "fstat": 5, "poll": 7, "lseek": 8, "ioctl": 16, "pread": 17,
@@ -178,7 +181,10 @@ class GuestSystem(Kernel):
                 "the sandbox has too many files for one call; use a command in the sandbox instead",
                 reason="TOO_MANY_FILES",
             )
-        memory, numbers, pointers, out = bytearray(), [0] * 6, 0, _Out(0)
+        memory = bytearray()
+        numbers = [0] * 6
+        pointers = 0
+        out = _Out(0)
         for index, argument in enumerate(arguments):
             if isinstance(argument, bytes):
                 numbers[index] = len(memory)
@@ -188,7 +194,8 @@ class GuestSystem(Kernel):
             pointers |= (not isinstance(argument, int)) << index
         for index, argument in enumerate(arguments):
             if isinstance(argument, _Out):
-                numbers[index], out = len(memory), argument
+                numbers[index] = len(memory)
+                out = argument
         sizes = (len(memory), len(memory), out.size, out.size_is_result)
         self._send(_CALL.pack(_SYSCALL_NUMBERS[name], pointers, *sizes, *numbers) + memory)
         (result,) = _RESULT.unpack(self._receive(_RESULT.size))
@@ -311,7 +318,8 @@ class GuestSystem(Kernel):
 
     def _entries(self, directory: int) -> "Iterator[_Entry]":
         self.lseek(directory, 0, os.SEEK_SET)
-        out, dots = _Out(_LISTING_BYTES), 0
+        out = _Out(_LISTING_BYTES)
+        dots = 0
         while data := self._exchange("getdents", _fd(directory), out, out.size)[1]:
             offset = 0
             while offset + _ENTRY.size < len(data):
@@ -330,7 +338,8 @@ class GuestSystem(Kernel):
         return _to_status(self._exchange("fstat", _fd(descriptor), _Out(_STATUS.size, False))[1])
 
     def stat(self, path: _Name, *, dir_fd: int | None, follow_symlinks: bool) -> os.stat_result:
-        out, flags = _Out(_STATUS.size, False), _AT_SYMLINK_NOFOLLOW * (not follow_symlinks)
+        out = _Out(_STATUS.size, False)
+        flags = _AT_SYMLINK_NOFOLLOW * (not follow_symlinks)
         return _to_status(self._exchange("fstatat", _fd(dir_fd), _path(path), out, flags)[1])
 
     def access(self, path: _Name, mode: int) -> bool:
@@ -360,7 +369,8 @@ class GuestSystem(Kernel):
             flags = _AT_SYMLINK_NOFOLLOW * (not follow_symlinks)
             self._call("fchownat", _fd(dir_fd), _path(file), uid, gid, flags)
 
-    fchmod, fchown = chmod, chown
+    fchmod = chmod
+    fchown = chown
 
     def utime(
         self,

@@ -66,7 +66,8 @@ current: Final = _Current()
 @contextlib.contextmanager
 def calling(system: object, kernel: Kernel) -> Iterator[None]:
     """Redirect this thread's `system` and `current.kernel` during the block."""
-    before, current.kernel = current.kernel, kernel
+    before = current.kernel
+    current.kernel = kernel
     try:
         with redirected(system):
             yield

@@ -32,5 +32,6 @@ def syscall(action: str, number: int, *arguments: int | bytes) -> int:
 def punch_hole(file: int, offset: int, size_bytes: int) -> bool:
     """Turn a part of an open file into a hole; False if its file system cannot."""
     keep_size_and_punch = 3
-    start, size = ctypes.c_int64(offset), ctypes.c_int64(size_bytes)
+    start = ctypes.c_int64(offset)
+    size = ctypes.c_int64(size_bytes)
     return bool(libc.fallocate64(file, keep_size_and_punch, start, size) == 0)

@@ -7,8 +7,11 @@ import os
 from prism_agent.linux.kernel import current
 from prism_formats.archive.system import system
 
-_RESOLVE_NO_XDEV, _RESOLVE_NO_MAGICLINKS, _RESOLVE_NO_SYMLINKS = 0x01, 0x02, 0x04
-_RESOLVE_BENEATH, _RESOLVE_IN_ROOT = 0x08, 0x10
+_RESOLVE_NO_XDEV = 0x01
+_RESOLVE_NO_MAGICLINKS = 0x02
+_RESOLVE_NO_SYMLINKS = 0x04
+_RESOLVE_BENEATH = 0x08
+_RESOLVE_IN_ROOT = 0x10
 #: openat2 refuses `..` with EAGAIN if anything on the machine was renamed or mounted meanwhile.
 _ATTEMPTS = 1024
 _PATH_BYTES_MAX = 4095
@@ -31,7 +34,8 @@ def open_deep(directory: int, path: bytes, flags: int) -> int:
     with contextlib.ExitStack() as opened:
         while len(path) > _PATH_BYTES_MAX:
             end = path.rindex(b"/", 0, _PATH_BYTES_MAX)
-            directory, path = open_below(directory, path[:end], os.O_PATH), path[end + 1 :]
+            directory = open_below(directory, path[:end], os.O_PATH)
+            path = path[end + 1 :]
             opened.callback(system.close, directory)
         return open_below(directory, path, flags)
 

@@ -75,9 +75,12 @@ _PERSONALITIES: Final = (0x0, 0x0008, 0x20000, 0x20008, 0x40000, 0xFFFFFFFF)
 _NAMESPACE_FLAGS: Final = (
     0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000,
 )  # fmt: skip
-_S_IFMT, _S_IFCHR, _S_IFBLK = 0o170000, 0o020000, 0o060000
+_S_IFMT = 0o170000
+_S_IFCHR = 0o020000
+_S_IFBLK = 0o060000
 #: Values of `which` that select all processes of a user, for setpriority and for ioprio_set.
-_PRIO_USER, _IOPRIO_WHO_USER = 2, 3
+_PRIO_USER = 2
+_IOPRIO_WHO_USER = 3
 #: Calls that change the limits of a process, or how it is scheduled, with the index of the argument
 #: for its pid.
 _SUPERVISOR_CALLS: Final = {

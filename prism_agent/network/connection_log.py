@@ -191,7 +191,8 @@ class ConnectionLogs:
                 table_id, table = await asyncio.to_thread(relay_table.read, directory)
                 if table_id != log.table_id:
                     log.entries.add_all(table)
-                    log.table_id, log.is_changed = table_id, True
+                    log.table_id = table_id
+                    log.is_changed = True
                 await self._save(sandbox_id, log)
             await asyncio.to_thread(relay_table.reset, directory, reasons.rules_of(policy))
 
@@ -203,7 +204,8 @@ class ConnectionLogs:
         Raises:
             OSError: The table cannot be written.
         """
-        directory, rules = self._directory(sandbox_id), reasons.rules_of(policy)
+        directory = self._directory(sandbox_id)
+        rules = reasons.rules_of(policy)
         async with self._lock(sandbox_id):
             return await asyncio.to_thread(relay_table.extend, directory, rules)
 
@@ -233,7 +235,8 @@ class ConnectionLogs:
         if log is None:
             return
         if log.answer_count >= relay_table.ANSWERS_MAX // 2:
-            log.names, log.answer_count = {}, 0
+            log.names = {}
+            log.answer_count = 0
         if new := [each for each in addresses if log.names.get(each) != name]:
             # Without the name, the log has only the address.
             with contextlib.suppress(OSError):
@@ -278,13 +281,15 @@ class ConnectionLogs:
         """Write the agent's file if the log has changed. The lock must be held."""
         if not log.is_changed:
             return
-        data, path = log.encode(), self._directory(sandbox_id) / FILE
+        data = log.encode()
+        path = self._directory(sandbox_id) / FILE
         log.is_changed = False
         log.next_save_s = time.monotonic() + len(data) / _SAVED_BYTES_PER_S
         try:
             await asyncio.to_thread(write_atomically, path, data, durable=False)
         except OSError as error:
-            log.is_changed, log.next_save_s = True, log.next_save_s + 10 * _SAVE_INTERVAL_S
+            log.is_changed = True
+            log.next_save_s = log.next_save_s + 10 * _SAVE_INTERVAL_S
             logger.warning(
                 "cannot save the log of connections",
                 extra={"sandbox": sandbox_id, "error": error.strerror},

@@ -71,7 +71,8 @@ class Endpoint(asyncio.Protocol):
             await asyncio.get_running_loop().create_connection(
                 lambda: other, sock=_detach_socket(server)
             )
-            self._other, other._other = other, self
+            self._other = other
+            other._other = self
             for side, receiver in ((self, other), (other, self)):
                 if side._buffer:
                     receiver.transport.write(bytes(side._buffer))

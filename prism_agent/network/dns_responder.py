@@ -39,7 +39,8 @@ _CACHE_MAX: Final = 512
 _ADDRESSES_MAX: Final = 8
 #: Bounds of an answer's time to live, whatever the DNS server says. The firewall closes an address
 #: later (`policy.py`).
-_TTL_MIN_S, _TTL_MAX_S = 5, 300
+_TTL_MIN_S = 5
+_TTL_MAX_S = 300
 #: The TTL for peers is short, because a sandbox's private address changes when it restarts.
 _PEER_TTL_S: Final = 1
 #: Types of records that sandboxes may ask for. Others, such as TXT, could carry data out.
@@ -112,7 +113,8 @@ class DnsResponder:
         #: Lookups in progress. Further queries with the same question wait for the same result.
         self._lookups: dict[_Question, asyncio.Future[_Result]] = {}
         #: A token bucket: the lookups that may start now, and when they were counted.
-        self._tokens, self._counted_s = _LOOKUP_RATE[1], time.monotonic()
+        self._tokens = _LOOKUP_RATE[1]
+        self._counted_s = time.monotonic()
         #: Addresses by question, and when they expire.
         self._cache: OrderedDict[_Question, tuple[list[Address], float]] = OrderedDict()
 
@@ -155,13 +157,15 @@ class DnsResponder:
 
     def _log_refusal(self, name: str, option: str = "", detail: str = "") -> None:
         refusal = pb.Connection(name=name, allow_option=option, detail=detail)
-        refusal.protocol, refusal.result = pb.CONNECTION_PROTOCOL_DNS, pb.CONNECTION_RESULT_REFUSED
+        refusal.protocol = pb.CONNECTION_PROTOCOL_DNS
+        refusal.result = pb.CONNECTION_RESULT_REFUSED
         self._log.add(refusal)
 
     def _log_failure(self, name: str, detail: str) -> None:
         rule = rule_of_name(self._policy, name)
         failure = pb.Connection(name=name, rule=rule, detail=detail, failed_count=1)
-        failure.protocol, failure.result = pb.CONNECTION_PROTOCOL_DNS, pb.CONNECTION_RESULT_ALLOWED
+        failure.protocol = pb.CONNECTION_PROTOCOL_DNS
+        failure.result = pb.CONNECTION_RESULT_ALLOWED
         self._log.add(failure)
 
     def _resolves_to_proxy(self, name: str) -> bool:

@@ -88,7 +88,8 @@ class _ActiveNetwork:
     def rules(self, *, keeps_open: bool = False) -> str:
         """Return the transaction that loads its firewall rules; see `policy.rules`."""
         peers = str(PEER_ADDRESSES) if self.is_private else ""
-        wanted, rewrites = self.policy or Policy(), tools.can_rewrite_packets()
+        wanted = self.policy or Policy()
+        rewrites = tools.can_rewrite_packets()
         return policy.rules(wanted, peers, keeps_open=keeps_open, rewrites=rewrites)
 
 
@@ -283,7 +284,8 @@ class NetworkManager:
 
     async def _start_dns(self, sandbox_id: str, network: _ActiveNetwork) -> None:
         """Start the DNS server inside a sandbox's network namespace. It also logs refused names."""
-        wanted, generation = network.policy or Policy(), network.generation
+        wanted = network.policy or Policy()
+        generation = network.generation
 
         async def open_firewall(groups: list[int], addresses: list[Address]) -> None:
             text = policy.open_rules(groups, addresses)
@@ -326,7 +328,8 @@ class NetworkManager:
         """
         sandbox_id = record.sandbox_id
         self.proxied_hosts.resize(sandbox_id, spec)
-        active, wanted = self._active.get(sandbox_id), _network_from_spec(spec)
+        active = self._active.get(sandbox_id)
+        wanted = _network_from_spec(spec)
         if wanted is None or wanted.policy is None:
             return
         if (active is None or active.policy is None) and not self.status.ready:
@@ -346,7 +349,8 @@ class NetworkManager:
             if active.policy is None:
                 await self._prepare_first_relay(record, process)
             only_adds = await self._extend(sandbox_id, active, wanted.policy)
-            active.policy, active.is_applied = wanted.policy, False
+            active.policy = wanted.policy
+            active.is_applied = False
             self.proxied_hosts.change(sandbox_id, wanted.policy, ends_connections=not only_adds)
             if only_adds:
                 rules = active.rules(keeps_open=True)
@@ -370,7 +374,8 @@ class NetworkManager:
         if network.policy is None:
             return False
         if network.relayed is None:
-            earlier, rules = reasons.rules_of(network.policy), reasons.rules_of(wanted)
+            earlier = reasons.rules_of(network.policy)
+            rules = reasons.rules_of(wanted)
             return network.is_applied and reasons.added_rules(earlier, rules) is not None
         # The table has the rules of the relay's connections, also after a restart of the agent.
         is_running = relay_process.is_running(self._journal.directory(sandbox_id))
@@ -403,7 +408,8 @@ class NetworkManager:
             active = _network_from_spec(spec)
             if active is None:
                 return
-            active.cgroup, active.project = cgroup, record.wanted.project
+            active.cgroup = cgroup
+            active.project = record.wanted.project
             active.port_reserve = record.port_reserve
             self._reserves[record.sandbox_id] = active.project, active.port_reserve
             self._active[record.sandbox_id] = active

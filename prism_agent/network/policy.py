@@ -332,7 +332,8 @@ def _accept(destination: str, traffic: Traffic) -> Iterator[str]:
 
 def _proxy_ports(downloads: Mode) -> Iterator[str]:
     """Yield rules that let the proxy serve ports 80 and 443 without binding them."""
-    chain, divert = "inet prism proxy", "inet prism divert"
+    chain = "inet prism proxy"
+    divert = "inet prism divert"
     yield f"add chain {chain} {{ type filter hook output priority -300; }}"
     # The relay sees no marks, so it gets a sign in the first packet (`relay/packet.c`).
     yield f"add rule {chain} tcp flags syn tcp urgptr != 0 drop"
@@ -351,7 +352,8 @@ def _proxy_ports(downloads: Mode) -> Iterator[str]:
 
 def _transparent_ports(downloads: Mode) -> Iterator[str]:
     """Like `_proxy_ports`, but hand unchanged packets to the sockets of the proxy."""
-    chain, divert = "inet prism proxy", "inet prism divert"
+    chain = "inet prism proxy"
+    divert = "inet prism divert"
     yield f"add chain {chain} {{ type filter hook prerouting priority mangle; }}"
     yield f"add chain {divert} {{ type route hook output priority 10; }}"
     for port, own in PROXY_PORTS.items():

@@ -152,7 +152,8 @@ class ProxiedHosts:
         Raises:
             OSError: A port is in use, or the disk is full.
         """
-        hosts, mode = hosts_of(spec), policy.downloads
+        hosts = hosts_of(spec)
+        mode = policy.downloads
         if not hosts and mode is Mode.DIRECT:
             return
         # Imported here, because most agents never need it.
@@ -317,7 +318,8 @@ def _memory_bytes(spec: sandbox_pb2.SandboxSpec) -> int:
 
 def _check_is_external(connection: socket.socket) -> None:
     """Refuse a connection to the sandbox or its private network: they could imitate the host."""
-    own, other = connection.getsockname()[0], connection.getpeername()[0]
+    own = connection.getsockname()[0]
+    other = connection.getpeername()[0]
     if own == other or ip_address(own) not in (ADDRESS, ADDRESS6):
         raise OSError(0, "its address belongs to a sandbox")
 

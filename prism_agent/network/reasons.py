@@ -167,14 +167,16 @@ class Reasons:
             connection.detail = "no sandbox in the same private network has this address"
             return
         if verdict is Verdict.OWN_ADDRESS:
-            name, connection.detail = "", "this is an address of the node"
+            name = ""
+            connection.detail = "this is an address of the node"
         elif any(rule.is_proxied for rule in for_name):
             # Suggest no option: with a rule for the address, code could send its own key to the
             # host.
             connection.detail = "only the node's proxy may connect to this name"
             return
         elif allowing:
-            name, connection.detail = "", "the program must look up the name again"
+            name = ""
+            connection.detail = "the program must look up the name again"
         if connection.port == 0 and connection.protocol in _TRANSPORTS:
             return
         ports = ((connection.port, connection.port),) if connection.port else ()

@@ -9,12 +9,17 @@ from typing import Final
 from prism_agent.network.policy import LOG_GROUP
 
 _NETLINK_NETFILTER: Final = 12
-_SOL_NETLINK, _NETLINK_NO_ENOBUFS = 270, 5
+_SOL_NETLINK = 270
+_NETLINK_NO_ENOBUFS = 5
 #: Length, type, flags, sequence number and sender of a netlink message.
 _HEADER: Final = struct.Struct("=IHHII")
-_CONFIGURE, _NLM_F_REQUEST_ACK = 0x0401, 0x0005
-_COMMAND, _MODE, _QUEUE_LENGTH = 1, 2, 5
-_BIND, _COPY_PACKET = 1, 2
+_CONFIGURE = 0x0401
+_NLM_F_REQUEST_ACK = 0x0005
+_COMMAND = 1
+_MODE = 2
+_QUEUE_LENGTH = 5
+_BIND = 1
+_COPY_PACKET = 2
 #: Enough for the longest IPv4 header and a TCP header.
 _COPIED_BYTES: Final = 80
 

@@ -124,7 +124,8 @@ class Agent:
     async def _serve(
         self, server: RpcServer, metrics_server: MetricsServer, built: BuiltParts
     ) -> None:
-        sandboxes, networks = built.sandboxes, built.machine.networks
+        sandboxes = built.sandboxes
+        networks = built.machine.networks
         await server.start()
         metrics_server.start()
         loop = asyncio.get_running_loop()

@@ -96,7 +96,8 @@ class AgentCertificate:
 
     def _matches_token(self, token: str) -> bool:
         """Return whether the current certificate is for this node and for the token's cluster."""
-        certificate, name = tls.current_certificate(), self._settings.name
+        certificate = tls.current_certificate()
+        name = self._settings.name
         return (
             certificate is not None
             and certificate.fingerprint == split_token(token)[1]

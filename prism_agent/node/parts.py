@@ -152,17 +152,21 @@ class AgentParts:
         self._cluster_images: ClusterImages | None = None
         self._downloads: DownloadManager | None = None
         self.content = content = ContentStore(data.store, settings.store_disk_bytes)
-        content.fetcher.wait_for_sources, content.on_change = wait_for_session, self._report_images
+        content.fetcher.wait_for_sources = wait_for_session
+        content.on_change = self._report_images
         self.store = ImageStore(content, settings.images, self._images_in_use)
         self._snapshots = SnapshotStore(SnapshotLayers(content, data.path / "image", data.frozen))
 
     async def build(self, registry: CollectorRegistry, server: RpcServer) -> BuiltParts:
         """Create all parts, and add the services of the node's API to a server."""
-        settings, data, node_id = self._settings, self._data, self._node_id
+        settings = self._settings
+        data = self._data
+        node_id = self._node_id
         self.store.retention.uses = self._image_uses
         cgroup_status = self._open_cgroups()
         local = await self._build_local_parts(registry)
-        machine, sandboxes = local.machine, local.sandboxes
+        machine = local.machine
+        sandboxes = local.sandboxes
 
         # The parts that the leader and its clients talk to.
         node = self._describe_node(machine)
@@ -170,22 +174,42 @@ class AgentParts:
         _offer_devices(node.capacity, machine.devices.counts())
         statuses = machine.runtimes.statuses
         resources = Resources(
-            node_id, settings.name, settings.data_dir, node.capacity, statuses, sandboxes.access,
-            machine.journal.disk, machine.cgroups, self.store,
-        )  # fmt: skip
+            node_id,
+            settings.name,
+            settings.data_dir,
+            node.capacity,
+            statuses,
+            sandboxes.access,
+            machine.journal.disk,
+            machine.cgroups,
+            self.store,
+        )
         volumes = Volumes(data.path, NetworkVolumes.of(data))
         moves = await self._open_moves(local, volumes)
         vitals = self._create_vitals(registry, local, server)
         if settings.control:
             self.session = Session(
-                settings.control, data, sandboxes, local.reports,
-                lambda: resources.load(vitals.latest), local.metrics, self.store.credentials,
-                volumes, moves,
-            )  # fmt: skip
+                settings.control,
+                data,
+                sandboxes,
+                local.reports,
+                lambda: resources.load(vitals.latest),
+                local.metrics,
+                self.store.credentials,
+                volumes,
+                moves,
+            )
         health = Health(
-            node_id, settings.data_dir, statuses, cgroup_status, machine.cgroups, machine.journal,
-            machine.networks.status, machine.networks.private_networks.problem, self.session,
-        )  # fmt: skip
+            node_id,
+            settings.data_dir,
+            statuses,
+            cgroup_status,
+            machine.cgroups,
+            machine.journal,
+            machine.networks.status,
+            machine.networks.private_networks.problem,
+            self.session,
+        )
         grants = self.session.grants if self.session else Grants()
         listen = Address(server.address.host, settings.direct_port)
         direct = DirectPorts(listen, grants, sandboxes.access.open_forward)
@@ -217,7 +241,8 @@ class AgentParts:
         return self._cgroups.description, problem
 
     async def _build_local_parts(self, registry: CollectorRegistry) -> _LocalParts:
-        store, snapshots = self.store, self._snapshots
+        store = self.store
+        snapshots = self._snapshots
         machine = await prepare_machine(self._settings, self._data, self._cgroups)
         metrics = machine.create_metrics(registry)
         DataMetrics(registry, store.chunks, store.fetcher)
@@ -290,7 +315,9 @@ class AgentParts:
 
     def _describe_node(self, machine: Machine) -> agent_pb2.Register:
         """Return the description of this node for its registration."""
-        settings, data, networks = self._settings, self._data, machine.networks
+        settings = self._settings
+        data = self._data
+        networks = machine.networks
         return agent_pb2.Register(
             name=settings.name,
             address=settings.advertise,
@@ -335,9 +362,14 @@ class AgentParts:
 
     async def _open_moves(self, local: _LocalParts, volumes: Volumes) -> Moves:
         moves = Moves(
-            self._data, local.sandboxes, volumes, self.store, local.snapshots.layers,
-            cast("ClusterImages", self._cluster_images), local.machine.networks.connections,
-        )  # fmt: skip
+            self._data,
+            local.sandboxes,
+            volumes,
+            self.store,
+            local.snapshots.layers,
+            cast("ClusterImages", self._cluster_images),
+            local.machine.networks.connections,
+        )
         await asyncio.to_thread(moves.recover)
         return moves
 
@@ -350,8 +382,11 @@ class AgentParts:
         volumes: Volumes,
         moves: Moves,
     ) -> None:
-        store, snapshots, images = self.store, local.snapshots, local.images
-        sandboxes, id_and_name = local.sandboxes.access, (self._node_id, self._settings.name)
+        store = self.store
+        snapshots = local.snapshots
+        images = local.images
+        sandboxes = local.sandboxes.access
+        id_and_name = (self._node_id, self._settings.name)
         transfers = ImageTransferService(store, snapshots, self._bucket, self._settings.name)
         transfers.find_moving = moves.find_disk
         committer = Committer(store, snapshots, sandboxes)

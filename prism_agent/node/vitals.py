@@ -23,7 +23,8 @@ from prism_daemon_base.metrics_server import LimitGauges, open_files
 logger = logging.getLogger(__name__)
 
 #: The time between two samples, and the number of samples that span a minute.
-_INTERVAL_S, _SAMPLES = 5.0, 13
+_INTERVAL_S = 5.0
+_SAMPLES = 13
 #: The counters of work. Each is a field of `RecentWork`, and a metric.
 _COUNTERS: Final = {
     "command_seconds": "Run time of the commands that have ended, except detached ones.",
@@ -55,7 +56,9 @@ class Vitals:
         totals: Callable[[], Mapping[str, float]],
         limit_uses: Callable[[], Iterable[LimitUse]],
     ) -> None:
-        self._data_dir, self._totals, self._limit_uses = data_dir, totals, limit_uses
+        self._data_dir = data_dir
+        self._totals = totals
+        self._limit_uses = limit_uses
         self._trend = DiskTrend()
         self._samples = deque[tuple[IdleTime, Mapping[str, float]]](maxlen=_SAMPLES)
         self._uses: list[LimitUse] = []
@@ -76,7 +79,8 @@ class Vitals:
 
     def _sample(self) -> agent_pb2.Vitals:
         disk, *others = self._uses = [*measure_disk(self._data_dir), *self._limit_uses()]
-        idle, totals = read_idle_time(), self._totals()
+        idle = read_idle_time()
+        totals = self._totals()
         self._samples.append((idle, totals))
         first_idle, first = self._samples[0]
         cpu_s = (idle.time_s - first_idle.time_s) * cores()

@@ -156,7 +156,8 @@ class Reconciler(Transitions):
         phase = Phase.DELETED if new.desired is Desired.DELETED else Phase.FAILED
         sandbox = self.sandboxes[new.sandbox_id] = Sandbox(new, phase, new.epoch)
         if phase is Phase.FAILED:
-            sandbox.reason, sandbox.message = "FILES_LOST", "its files are not on this node"
+            sandbox.reason = "FILES_LOST"
+            sandbox.message = "its files are not on this node"
         return [Report(new.sandbox_id)]
 
     def _supersede(self, sandbox: Sandbox, new: WantedSandbox) -> list[Action]:
@@ -207,7 +208,8 @@ class Reconciler(Transitions):
         if sandbox.phase in UP and not sandbox.reason:
             # The journal stores this reason before the limits are set. If this agent process ends
             # too early, the next one sets them.
-            sandbox.reason, sandbox.message = LIMITS_NOT_HELD, "its limits are being changed"
+            sandbox.reason = LIMITS_NOT_HELD
+            sandbox.message = "its limits are being changed"
         return Resize(sandbox.sandbox_id)
 
     def _converge_paused(self, sandbox: Sandbox) -> list[Action]:
@@ -255,7 +257,8 @@ class Reconciler(Transitions):
             epoch = sandbox.wanted.epoch
             if not sandbox.awaits_restore or sandbox.preparing_epoch == epoch:
                 return []
-            sandbox.preparing_epoch, sandbox.restore_failure = epoch, ""
+            sandbox.preparing_epoch = epoch
+            sandbox.restore_failure = ""
             return [PrepareRestore(sandbox.sandbox_id, epoch, restore)]
         if sandbox.wanted.epoch <= sandbox.epoch:
             paused = sandbox.phase is Phase.PAUSED and sandbox.wanted.desired is Desired.RUNNING
@@ -275,8 +278,10 @@ class Reconciler(Transitions):
         """Handle a successful `Start`: the sandbox accepts execs."""
         sandbox = self.sandboxes[sandbox_id]
         self._end_start(sandbox_id)
-        sandbox.phase, sandbox.runtime = Phase.READY, runtime
-        sandbox.memory_format, sandbox.has_memory = memory_format, False
+        sandbox.phase = Phase.READY
+        sandbox.runtime = runtime
+        sandbox.memory_format = memory_format
+        sandbox.has_memory = False
         actions = self._start_next()
         if sandbox.must_be_deleted:
             return actions + self._delete(sandbox)
@@ -303,7 +308,8 @@ class Reconciler(Transitions):
         self._end_start(sandbox_id)
         actions = self._fail(sandbox, reason, message)
         if not sandbox.is_first_start:
-            sandbox.phase, sandbox.has_memory = Phase.STOPPED, has_memory
+            sandbox.phase = Phase.STOPPED
+            sandbox.has_memory = has_memory
         if sandbox.must_be_deleted:
             actions = self._delete(sandbox)
         elif sandbox.has_memory:
@@ -330,7 +336,8 @@ class Reconciler(Transitions):
         if sandbox.wanted.desired in _NOT_RUNNING:
             sandbox.phase = Phase.FAILED if sandbox.reason else Phase.STOPPED
             return [*actions, self._report_stopped(sandbox)]
-        sandbox.reason, sandbox.message = PULLING_IMAGE, ""
+        sandbox.reason = PULLING_IMAGE
+        sandbox.message = ""
         return [*actions, Report(sandbox_id), PullImage(sandbox_id)]
 
     def pull_progressed(self, sandbox_id: str, message: str) -> list[Action]:
@@ -372,11 +379,14 @@ class Reconciler(Transitions):
             return []
         if sandbox.phase not in (Phase.READY, Phase.PAUSED, Phase.STOPPED):
             failure = failure or f"it is {sandbox.phase.value}"
-        sandbox.epoch, sandbox.restore_failure = epoch, failure or ""
+        sandbox.epoch = epoch
+        sandbox.restore_failure = failure or ""
         if failure is not None:
             return [Report(sandbox_id)]
-        sandbox.wanted, sandbox.restored_epoch = sandbox.wanted.restored(), epoch
-        sandbox.phase, sandbox.has_memory = Phase.RESTORING, False
+        sandbox.wanted = sandbox.wanted.restored()
+        sandbox.restored_epoch = epoch
+        sandbox.phase = Phase.RESTORING
+        sandbox.has_memory = False
         sandbox.reason = sandbox.message = ""
         return [Discard(sandbox_id)]
 
@@ -411,7 +421,8 @@ class Reconciler(Transitions):
     def saved(self, sandbox_id: str) -> list[Action]:
         """Handle a successful `Save`: no process of the sandbox runs."""
         sandbox = self.sandboxes[sandbox_id]
-        sandbox.phase, sandbox.has_memory = Phase.STOPPED, True
+        sandbox.phase = Phase.STOPPED
+        sandbox.has_memory = True
         if sandbox.must_be_deleted:
             return self._delete(sandbox)
         if sandbox.wanted.desired is Desired.STOPPED:
@@ -443,7 +454,8 @@ class Reconciler(Transitions):
             sandbox.is_paused_by_node = False
         if wanted is Desired.STOPPED or (wanted is Desired.SAVED and before is not Phase.SAVING):
             return [self._end(sandbox)]
-        sandbox.reason, sandbox.message = reason, message
+        sandbox.reason = reason
+        sandbox.message = message
         actions: list[Action] = [Report(sandbox_id), *self._freeze_if_fenced(sandbox)]
         if reason:
             return actions
@@ -462,7 +474,8 @@ class Reconciler(Transitions):
             message,
         ):
             return []
-        sandbox.reason, sandbox.message = reason, message
+        sandbox.reason = reason
+        sandbox.message = message
         return [Report(sandbox_id)]
 
     def stopped(self, sandbox_id: str) -> list[Action]:
@@ -508,7 +521,8 @@ class Reconciler(Transitions):
         sandbox = self.sandboxes.get(sandbox_id)
         if sandbox is None or sandbox.phase in (Phase.DELETING, Phase.DELETED):
             return []
-        sandbox.reason, sandbox.message = reason, message
+        sandbox.reason = reason
+        sandbox.message = message
         return self._delete(sandbox)
 
     def acknowledged(self, sandbox_id: str) -> list[Action]:

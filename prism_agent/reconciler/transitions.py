@@ -149,7 +149,8 @@ class Transitions:
             return self._resume(sandbox)
         if sandbox.wanted.departure is not None:
             return Depart(sandbox.sandbox_id)
-        is_paused, sandbox.phase = sandbox.phase is Phase.PAUSED, Phase.SAVING
+        is_paused = sandbox.phase is Phase.PAUSED
+        sandbox.phase = Phase.SAVING
         sandbox.reason = sandbox.message = ""
         return Save(sandbox.sandbox_id, is_paused)
 
@@ -173,7 +174,9 @@ class Transitions:
         return Resume(sandbox.sandbox_id)
 
     def _fail(self, sandbox: Sandbox, reason: str, message: str) -> list[Action]:
-        sandbox.phase, sandbox.reason, sandbox.message = Phase.FAILED, reason, message
+        sandbox.phase = Phase.FAILED
+        sandbox.reason = reason
+        sandbox.message = message
         return [Report(sandbox.sandbox_id)]
 
     def _delete(self, sandbox: Sandbox, grace_s: float | None = None) -> list[Action]:

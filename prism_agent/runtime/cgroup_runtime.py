@@ -227,10 +227,8 @@ class CgroupRuntime(Runtime):
 
     def _location(self, record: Record) -> SandboxLocation:
         """Return the user id, disk and cgroup of a running sandbox."""
-        runtime_state, disk = (
-            RuntimeState(record),
-            self._journal.directory(record.sandbox_id) / DISK,
-        )
+        runtime_state = RuntimeState(record)
+        disk = self._journal.directory(record.sandbox_id) / DISK
         cgroups = self._cgroups if runtime_state.cgroup else None
         return SandboxLocation(
             runtime_state.uid,

@@ -140,7 +140,8 @@ class FramedForward(PortForward):
         """
         view = memoryview(data)
         while view:
-            piece, view = view[: protocol.FRAME_BYTES_MAX], view[protocol.FRAME_BYTES_MAX :]
+            piece = view[: protocol.FRAME_BYTES_MAX]
+            view = view[protocol.FRAME_BYTES_MAX :]
             await super().send(_LENGTH.pack(len(piece)) + piece)
 
     def send_eof(self) -> None:

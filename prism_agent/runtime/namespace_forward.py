@@ -67,7 +67,8 @@ class NamespaceForward(PortForward):
     async def accept(self, listening: PortForward, port: int) -> None:
         """Wait for the next connection of a program."""
         assert isinstance(listening, NamespaceForward)  # noqa: S101  (it has the same guest)
-        loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        is_readable = asyncio.Event()
         with listening.server.dup() as server:  # the original may be closed during the wait
             loop.add_reader(server.fileno(), is_readable.set)
             try:

@@ -82,7 +82,8 @@ class ProcessGuest:
     @property
     def footprint(self) -> Footprint | None:
         """Measures the sandbox through its cgroup; None if it has no cgroup."""
-        cgroups, name = self._location.cgroups, self._location.cgroup
+        cgroups = self._location.cgroups
+        name = self._location.cgroup
         if cgroups is None or self._counters is None:
             return None
         return _CgroupFootprint(cgroups, name, self._counters, self.files_bytes, self.output_bytes)

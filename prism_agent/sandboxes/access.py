@@ -88,7 +88,8 @@ class SandboxAccess:
         self.histories = histories
         self.watched = DirectoryCounts()
         self._state = state
-        self.is_up, self.wait_until = reporter.is_up, reporter.wait_until
+        self.is_up = reporter.is_up
+        self.wait_until = reporter.wait_until
         self._failed_reads = failed_reads
         self._stopped = stopped
         self._readiness = Readiness(state, failed_reads, self.execs, self._new_forward)
@@ -153,7 +154,8 @@ class SandboxAccess:
                 len(each.connections.file_calls), self._stopped.calls(each.record.sandbox_id)
             ),
         )
-        calls, in_use = handle.connections.file_calls, handle.execs.activity.in_use()
+        calls = handle.connections.file_calls
+        in_use = handle.execs.activity.in_use()
         if self.reconciler.sandboxes[sandbox_id].phase is not Phase.STOPPED:
             call = track(_open_files(handle.running, user), calls, in_use)
             try:
@@ -225,7 +227,8 @@ class SandboxAccess:
         self, share: OpenLimit, sandbox_id: str, count: Callable[[SandboxHandle], int]
     ) -> None:
         """Raise QueueFullError if a sandbox may not open another file call, watch or connection."""
-        handles, sandboxes = self._state.handles, self.reconciler.sandboxes
+        handles = self._state.handles
+        sandboxes = self.reconciler.sandboxes
         uses = (
             OpenCount(each, sandboxes[each].wanted.project, number)
             for each, handle in handles.items()
@@ -271,8 +274,10 @@ class SandboxAccess:
 
     async def accept(self, listener: Listener) -> PortForward:
         """Return the next connection of a listener, as soon as the limits allow another one."""
-        handle, forward = listener.handle, await listener.accept()
-        sandbox_id, forwards = handle.record.sandbox_id, handle.connections.forwards
+        handle = listener.handle
+        forward = await listener.accept()
+        sandbox_id = handle.record.sandbox_id
+        forwards = handle.connections.forwards
         try:
             while self._find(sandbox_id, None) is handle:
                 limit = CONNECTIONS if len(forwards) < FEW_CONNECTIONS else ACCEPTED
@@ -315,7 +320,8 @@ class SandboxAccess:
             path = self._state.journal.directory(sandbox_id) / DISK
             if not path.exists():
                 raise NotServedError("a copy of the disk of a sandbox without one")
-            running, is_guest_disk = handle.running, await self._mark_disk(handle)
+            running = handle.running
+            is_guest_disk = await self._mark_disk(handle)
             async with contextlib.AsyncExitStack() as stack:
                 stop = stack.enter_context(handle.disk.copying())
                 if for_files and is_guest_disk and running is None:
@@ -323,9 +329,11 @@ class SandboxAccess:
                 elif for_files and is_guest_disk:
                     self._find_for_files(sandbox_id, _WITH_DISK)
                 guest = None if running is None else running.guest
-                record, owner = handle.record, split_owner(handle.spec.image)[0]
+                record = handle.record
+                owner = split_owner(handle.spec.image)[0]
                 # The disk of a machine has all its changes. Its layer is a blob of blocks.
-                layers, key = () if for_files and is_guest_disk else record.layers, record.disk_key
+                layers = () if for_files and is_guest_disk else record.layers
+                key = record.disk_key
                 image = self.histories.images.load(record.image, owner) if layers else None
                 try:
                     yield record, SourceDisk(path, guest, stop, is_guest_disk, layers, key, image)

@@ -59,7 +59,8 @@ class AdoptHandler:
     def _config_of(self, handle: SandboxHandle) -> ImageConfig:
         """Return the config of a sandbox's image, or the default if it is damaged or gone."""
         try:
-            images, digest = self._dependencies.images, handle.record.image
+            images = self._dependencies.images
+            digest = handle.record.image
             owner = split_owner(handle.spec.image)[0]
             image = images.load(digest, owner) if digest else images.find(handle.spec.image)
         except PrismError as error:
@@ -71,7 +72,8 @@ class AdoptHandler:
         if record.has_memory or record.phase is Phase.SAVING:
             note_memory(record, self._state.journal.directory(record.sandbox_id) / DISK)
         if record.has_memory and record.phase is Phase.SAVING:  # the save was complete
-            record.phase, record.phase_time_s = Phase.STOPPED, time.time()
+            record.phase = Phase.STOPPED
+            record.phase_time_s = time.time()
         self._check_boot(record)
         handle = self._state.add_handle(record)
         runtime = self._state.runtimes.get(record.runtime)
@@ -164,9 +166,11 @@ class AdoptHandler:
             and not restores_from_history
             and record.phase is not Phase.SAVING
         ):
-            record.phase, record.phase_time_s = Phase.QUEUED, time.time()
+            record.phase = Phase.QUEUED
+            record.phase_time_s = time.time()
         elif was_running:
-            record.phase, record.phase_time_s = Phase.STOPPED, time.time()
+            record.phase = Phase.STOPPED
+            record.phase_time_s = time.time()
             record.reason = "NODE_REBOOTED"
             record.message = "its node was rebooted; its files are kept: start it again"
 
@@ -181,6 +185,7 @@ def note_memory(record: Record, disk: Path) -> None:
 def _mark_stopped_if_up(record: Record) -> None:
     """Mark a sandbox without processes as stopped: it can start again with its files."""
     if record.phase in UP:
-        record.phase, record.phase_time_s = Phase.STOPPED, time.time()
+        record.phase = Phase.STOPPED
+        record.phase_time_s = time.time()
         record.reason = "PROCESS_LOST"
         record.message = "its processes ended while prism-agent was down; you can start it again"

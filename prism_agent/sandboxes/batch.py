@@ -85,13 +85,15 @@ class JournalBatch:
         """Write the batch, then start the operations and callbacks that wait for the write."""
         self._scheduled_flush = None
         self._write()
-        operations, self._operations = self._operations, []
+        operations = self._operations
+        self._operations = []
         for operation in operations:
             try:
                 group.create_task(operation)
             except RuntimeError:  # the group is ending; the next process continues from the journal
                 operation.close()
-        calls, self._after_write = self._after_write, {}
+        calls = self._after_write
+        self._after_write = {}
         for sandbox_id, call in calls.items():
             call(sandbox_id)
 
@@ -114,7 +116,8 @@ class JournalBatch:
         """Sync the journal until no callback waits. Waiting callbacks share one fsync."""
         try:
             while self._after_sync or self._journal.needs_sync:
-                calls, self._after_sync = self._after_sync, {}
+                calls = self._after_sync
+                self._after_sync = {}
                 try:
                     await asyncio.to_thread(self._journal.sync)
                 except (OSError, RuntimeError) as error:

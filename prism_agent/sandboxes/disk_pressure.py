@@ -160,7 +160,8 @@ class DiskHistory:
         """Divide the growth of a volume among its sandboxes, by how much they write."""
         weights = {}
         for each in writers:
-            key, written = each.sandbox_id, each.written_bytes
+            key = each.sandbox_id
+            written = each.written_bytes
             earlier = min((old[key] for old in self._written if old.get(key)), default=written)
             copied = abs(grown_bytes) if each.has_api_writes else 0
             weights[key] = 1 + max(0, written - earlier) + copied

@@ -19,9 +19,11 @@ from prism_contract.names import SECRETS_DIRECTORY
 _DEFAULT_MODES: Final = {os.fsencode(name): mode for name, mode in OF_RUNTIMES.items()}
 #: Paths that Prism writes or mounts in each sandbox. Symbolic links in them are not resolved,
 #: because a sandbox could hide other changes behind a link.
-_PRISM_PATHS: Final = SANDBOX_SPECIFIC_PATHS | MOUNT_POINTS | {
-    os.fsencode(each.strip("/")) for each in (TRUST_DIRECTORY, SECRETS_DIRECTORY)
-}  # fmt: skip
+_PRISM_PATHS: Final = (
+    SANDBOX_SPECIFIC_PATHS
+    | MOUNT_POINTS
+    | {os.fsencode(each.strip("/")) for each in (TRUST_DIRECTORY, SECRETS_DIRECTORY)}
+)
 
 
 class FileLayout(NamedTuple):

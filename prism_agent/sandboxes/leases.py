@@ -59,7 +59,8 @@ class Leases:
         Paused sandboxes are skipped: a frozen supervisor cannot read messages. But a pause can
         wait for a large step for longer than a lease.
         """
-        left_s, execs = self.left_s(handle.record), handle.execs_or_none
+        left_s = self.left_s(handle.record)
+        execs = handle.execs_or_none
         if left_s is None or execs is None:
             return
         if handle.record.phase is not Phase.PAUSED:

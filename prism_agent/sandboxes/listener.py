@@ -23,13 +23,15 @@ class Listener:
     def __init__(self, handle: SandboxHandle, port: int) -> None:
         if handle.connections.listeners.setdefault(port, self) is not self:
             raise port_in_use_error(port, "caller")
-        self.handle, self._port = handle, port
+        self.handle = handle
+        self._port = port
         self.is_closed = False
         #: Has the listening socket in the current guest.
         self._listening: PortForward | None = None
         #: The forward of the latest `accept`. The end of the guest interrupts it.
         self._latest: PortForward | None = None
-        self._changed, self._opening = asyncio.Event(), asyncio.Lock()
+        self._changed = asyncio.Event()
+        self._opening = asyncio.Lock()
 
     async def open(self) -> None:
         """Listen in the current guest, if there is one. Raises PrismError and OSError."""

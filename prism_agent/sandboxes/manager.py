@@ -148,7 +148,8 @@ class SandboxManager:
         )
         self._has_logs = logs is not None
         if self._has_logs:
-            state.on_add, state.on_forget = self.histories.add, self.histories.remove
+            state.on_add = self.histories.add
+            state.on_forget = self.histories.remove
         self._leases = state.leases
         self._reporter = Reporter(state, reports)
         self.failed_reads = FailedReads(self._reporter.report)
@@ -196,7 +197,8 @@ class SandboxManager:
         )
         execs.since_outage_s = self._state.fence.since_outage_s
         if (history := self.histories.find(handle.record.sandbox_id)) is not None:
-            execs.on_begin, execs.on_end = history.exec_begins, history.exec_ends
+            execs.on_begin = history.exec_begins
+            execs.on_end = history.exec_ends
             execs.on_drop = history.exec_dropped
             history.adopt(execs.listed(with_helpers=False))
         return execs
@@ -230,7 +232,8 @@ class SandboxManager:
             usage.save_ledger(self._state)
 
     def _continue_adopted(self, handle: SandboxHandle) -> None:
-        alive, record = handle.running is not None, handle.record
+        alive = handle.running is not None
+        record = handle.record
         sandbox = Sandbox(record.wanted, record.phase, runtime=record.runtime)
         sandbox.update(record)
         self._monitor.watch(handle)

@@ -146,7 +146,8 @@ class _StallMeter:
 
     def __init__(self) -> None:
         self._share = 0.0
-        self._begin_s, self._stalled_s = time.monotonic(), _stalled_s()
+        self._begin_s = time.monotonic()
+        self._stalled_s = _stalled_s()
 
     def share(self) -> float:
         """Return the stalled fraction of the last second, or 0 during the first second."""
@@ -155,7 +156,8 @@ class _StallMeter:
         if elapsed_s >= _STALL_PERIOD_S:
             stalled_s = _stalled_s()
             self._share = (stalled_s - self._stalled_s) / elapsed_s
-            self._begin_s, self._stalled_s = now_s, stalled_s
+            self._begin_s = now_s
+            self._stalled_s = stalled_s
         return self._share
 
 

@@ -34,7 +34,8 @@ class SandboxMonitor:
 
     def watch(self, handle: SandboxHandle) -> None:
         """Start to monitor a sandbox, if it has processes."""
-        running, group = handle.running, self._state.batch.group
+        running = handle.running
+        group = self._state.batch.group
         if (
             group is not None
             and running is not None
@@ -50,7 +51,8 @@ class SandboxMonitor:
         if end_reason is None and self._leases.may_have_ended(record):
             # The supervisor was first, because this agent is stopping or was frozen. The sandbox
             # must recover, and its programs must not get the blame.
-            end_reason, out_of_memory = (LEASE_EXPIRED, "the lease of its node has expired"), False
+            end_reason = (LEASE_EXPIRED, "the lease of its node has expired")
+            out_of_memory = False
             handle.end_reason = end_reason
         async with handle.disk, handle.guest_lock:
             await self._on_crash(record.sandbox_id)
@@ -60,9 +62,11 @@ class SandboxMonitor:
             await kill(self._state.runtimes[record.runtime], handle)
             running.guest.close()
             handle.running = handle.end_reason = None
-            reason, message = "SUPERVISOR_DIED", "the sandbox's first process ended"
+            reason = "SUPERVISOR_DIED"
+            message = "the sandbox's first process ended"
             if out_of_memory:
-                reason, message = "OUT_OF_MEMORY", "the sandbox used up its memory"
+                reason = "OUT_OF_MEMORY"
+                message = "the sandbox used up its memory"
             reason, message = end_reason or (reason, message)
             state = self._state
             if reason != IMAGE_FORGED:

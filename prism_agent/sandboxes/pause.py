@@ -37,7 +37,8 @@ class PauseHandler:
             self._state.batch.run_after_write(self._resume(handle, paused_s))
 
     async def _pause(self, handle: SandboxHandle) -> None:
-        state, record = self._state, handle.record
+        state = self._state
+        record = handle.record
         # Without a lease there is no time to wait. But the end of a copy would thaw a machine.
         is_urgent = state.reconciler.is_fenced(record.wanted)
         needs_disk = Capability.OWN_KERNEL in state.runtimes[record.runtime].capabilities
@@ -60,7 +61,8 @@ class PauseHandler:
                 state.perform(state.reconciler.paused(record.sandbox_id))
 
     async def _resume(self, handle: SandboxHandle, paused_s: float) -> None:
-        state, record = self._state, handle.record
+        state = self._state
+        record = handle.record
         async with handle.guest_lock:
             if not self._has_phase(handle, Phase.RESUMING) or handle.running is None:
                 return

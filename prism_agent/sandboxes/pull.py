@@ -47,7 +47,8 @@ async def despite_outages(
     pull: Callable[[], Awaitable[_Result]], on_outage: Callable[[PrismError], None] = lambda _: None
 ) -> _Result:
     """Repeat a pull for a minute while no leader or no replica answers. Raises its last error."""
-    clock, end_s = asyncio.get_running_loop().time, math.inf
+    clock = asyncio.get_running_loop().time
+    end_s = math.inf
     while True:
         try:
             return await pull()
@@ -65,7 +66,8 @@ class PullHandler:
 
     def __init__(self, state: AgentState, dependencies: StartDependencies) -> None:
         self._state = state
-        self._images, self._mounted = dependencies.images, dependencies.mounted
+        self._images = dependencies.images
+        self._mounted = dependencies.mounted
         #: Pulls in progress by sandbox ID. Sandboxes with the same image share the transfer.
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
@@ -73,7 +75,8 @@ class PullHandler:
         """Begin to fetch the image of a sandbox."""
         if self._state.batch.group is not None:
             handle = self._state.handles[sandbox_id]
-            image, pin = handle.spec.image, handle.record.wanted.pin
+            image = handle.spec.image
+            pin = handle.record.wanted.pin
             task = self._state.batch.group.create_task(self._pull(sandbox_id, image, pin))
             self._tasks[sandbox_id] = task
 
@@ -102,7 +105,9 @@ class PullHandler:
                 await asyncio.sleep(_REPORT_INTERVAL_S)
                 state.perform(state.reconciler.pull_progressed(sandbox_id, latest))
 
-        reason, message, fills_disk = None, "", False
+        reason = None
+        message = ""
+        fills_disk = False
         is_away = False
         handle = state.handles[sandbox_id]
         is_recovering = handle.record.wanted.is_recovering
@@ -114,17 +119,20 @@ class PullHandler:
                         pull = partial(self._images.pull, pin or image, record)
                         pulled = await despite_outages(pull, on_outage)
                         if pulled.make_guest_disk and await state.is_machine(handle):
-                            pulled, fills_disk = pulled.for_machine(), True
+                            pulled = pulled.for_machine()
+                            fills_disk = True
                             await self._images.complete(pulled, record)
                     if pulled.make_disk:
                         await self._copy_disk(sandbox_id, pulled)
                 mounts = partial(self._mounted.pull, state.handles[sandbox_id], record)
                 await despite_outages(mounts, on_outage)
             except PrismError as error:
-                reason, message = error.reason, error.message
+                reason = error.reason
+                message = error.message
                 is_away = _is_outage(error) or reason == ObjectStoreError.reason
             except StartError as error:
-                reason, message = error.reason, str(error)
+                reason = error.reason
+                message = str(error)
             except OSError as error:
                 reason, message = (
                     "IMAGE_FAILED",
@@ -154,7 +162,8 @@ class PullHandler:
         another image.
         """
         handle = self._state.handles[sandbox_id]
-        image, disk = handle.spec.image, self._state.journal.directory(sandbox_id) / DISK
+        image = handle.spec.image
+        disk = self._state.journal.directory(sandbox_id) / DISK
         if not handle.record.wanted.mounted or (image.startswith(SNAPSHOT) and not disk.exists()):
             return False
         return bool(handle.record.image) or image in ("", HOST_IMAGE)

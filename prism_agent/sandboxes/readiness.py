@@ -36,7 +36,8 @@ from prism_contract.names import generate_id
 from prism_daemon_base.hedging import check_hedged
 
 #: The pause between two checks is a tenth of the time so far, within these limits.
-_PAUSE_MIN_S, _PAUSE_MAX_S = 0.01, 0.25
+_PAUSE_MIN_S = 0.01
+_PAUSE_MAX_S = 0.25
 #: A check gets this time even if the timeout is nearly over.
 _CHECK_MIN_S: Final = 1.0
 #: The end of an output in an error, which must fit into the headers of a response.
@@ -60,8 +61,10 @@ class Readiness:
         require_running: Callable[[str], object],
         open_forward: Callable[[str], PortForward],
     ) -> None:
-        self._state, self._failed_reads = state, failed_reads
-        self._require_running, self._open_forward = require_running, open_forward
+        self._state = state
+        self._failed_reads = failed_reads
+        self._require_running = require_running
+        self._open_forward = open_forward
 
     async def wait(self, sandbox_id: str, request_id: str | None = None) -> None:
         """Wait until the start command of a sandbox is ready, or has failed.
@@ -93,7 +96,8 @@ class Readiness:
         self, handle: SandboxHandle, wait: ReadyWait, request_id: str | None
     ) -> None:
         """Check once, and then pause or decide. A new start makes the result void."""
-        record, began_s = handle.record, time.monotonic()
+        record = handle.record
+        began_s = time.monotonic()
         if not record.awaits_ready:
             return
         self._require_running(record.sandbox_id)
@@ -117,7 +121,8 @@ class Readiness:
             return
         wait.failure = self._explain(handle, wait, crash, problem) if problem else None
         if not problem or request_id is not None:
-            record.awaits_ready, wait.request_id = False, request_id or ""
+            record.awaits_ready = False
+            wait.request_id = request_id or ""
             record.start_sessions += sessions
             self._state.batch.put(record)
 
@@ -145,7 +150,8 @@ class Readiness:
         return None
 
     async def _run(self, handle: SandboxHandle, command: str) -> str | None:
-        argv, execs = ["/bin/sh", "-c", command], handle.execs
+        argv = ["/bin/sh", "-c", command]
+        execs = handle.execs
         start = sandbox_pb2.ExecStart(argv=argv, detach=True, helper=True)
         try:
             check = await execs.start(start, exec_id := generate_id("ex"))
@@ -183,7 +189,9 @@ class Readiness:
 @contextlib.contextmanager
 def _measuring(handle: SandboxHandle, wait: ReadyWait) -> Iterator[None]:
     """Add the duration of the block to a wait, and the time in which the sandbox lacked a CPU."""
-    footprint, began_s, loop = handle.footprint, time.monotonic(), asyncio.get_running_loop()
+    footprint = handle.footprint
+    began_s = time.monotonic()
+    loop = asyncio.get_running_loop()
     cpu_ns = footprint.cpu_ns() if footprint else None
     cpu = CpuWait(read_idle_time(), cpu_ns or 0, wait.was_runnable)
     timer: asyncio.TimerHandle
@@ -203,7 +211,8 @@ def _measuring(handle: SandboxHandle, wait: ReadyWait) -> Iterator[None]:
         sample()
         timer.cancel()
         wait.spent_s += time.monotonic() - began_s
-        wait.cpu_wait_s, wait.was_runnable = wait.cpu_wait_s + cpu.total_s, cpu.was_runnable
+        wait.cpu_wait_s = wait.cpu_wait_s + cpu.total_s
+        wait.was_runnable = cpu.was_runnable
 
 
 async def _describe_crash(handle: SandboxHandle) -> str | None:

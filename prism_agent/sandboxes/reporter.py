@@ -41,8 +41,10 @@ def build_report(sandbox: Sandbox, phase: Phase | None = None) -> agent_pb2.Sand
         phase: The phase to report; None means the sandbox's own.
     """
     # Setting fields is faster than passing them to the constructor.
-    report, wanted = agent_pb2.SandboxReport(), sandbox.wanted
-    report.sandbox_id, report.placed_epoch = wanted.sandbox_id, wanted.placed_epoch
+    report = agent_pb2.SandboxReport()
+    wanted = sandbox.wanted
+    report.sandbox_id = wanted.sandbox_id
+    report.placed_epoch = wanted.placed_epoch
     report.state = _OBSERVED_STATES[phase or sandbox.phase]
     if sandbox.is_frozen and report.state == agent_pb2.OBSERVED_STATE_PAUSED:
         report.state = agent_pb2.OBSERVED_STATE_READY
@@ -56,7 +58,8 @@ def build_report(sandbox: Sandbox, phase: Phase | None = None) -> agent_pb2.Sand
     if wanted.restore is not None:
         report.restore_failure = sandbox.restore_failure
     if sandbox.reason:
-        report.reason, report.message = sandbox.reason, sandbox.message
+        report.reason = sandbox.reason
+        report.message = sandbox.message
     return report
 
 
@@ -96,7 +99,8 @@ class Reporter:
         if handle and handle.record.image.startswith("sha256:") and phase is not Phase.RESTORING:
             report.image_digest = handle.record.image
         if handle and handle.failed_read and phase is Phase.READY and not report.reason:
-            report.reason, report.message = DATA_UNAVAILABLE, handle.failed_read
+            report.reason = DATA_UNAVAILABLE
+            report.message = handle.failed_read
         return report
 
     def _can_report_phase(self, sandbox: Sandbox) -> bool:

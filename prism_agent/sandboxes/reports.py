@@ -65,7 +65,8 @@ class ReportQueue:
         #: Loop times of the last batch, and of the last batch with an urgent report.
         self._last_batch_s = self._last_urgent_batch_s = -math.inf
         #: Loop time at which the last urgent report was added, and the mean interval between two.
-        self._last_urgent_put_s, self._mean_interval_s = -math.inf, _INTERVAL_MAX_S
+        self._last_urgent_put_s = -math.inf
+        self._mean_interval_s = _INTERVAL_MAX_S
         self._projects = QuietOwners()
 
     def put(self, report: agent_pb2.SandboxReport, delay_s: float = 0.0, project: str = "") -> None:

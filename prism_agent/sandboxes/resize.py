@@ -35,7 +35,8 @@ class ResizeHandler:
         Give up if the runtime cannot change limits, if newer limits have arrived, or if the sandbox
         has ended.
         """
-        state, record = self._state, handle.record
+        state = self._state
+        record = handle.record
         while self._is_wanted(handle, spec):
             try:
                 await self._histories.before_opening(record.sandbox_id)
@@ -48,7 +49,8 @@ class ResizeHandler:
                     # Either a newer resize follows, or the next start uses the spec.
                     handle.is_resizing &= record.wanted.spec != spec
                     return
-                failure, retry = None, False
+                failure = None
+                retry = False
                 try:
                     await state.runtimes[record.runtime].resize(record, handle.spec)
                 except OSError as error:

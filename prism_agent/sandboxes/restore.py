@@ -73,7 +73,9 @@ class RestoreHandler:
             task.cancel()
 
     async def _prepare(self, action: PrepareRestore) -> None:
-        state, sandbox_id, pin = self._state, action.sandbox_id, action.restore.pin
+        state = self._state
+        sandbox_id = action.sandbox_id
+        pin = action.restore.pin
         failure = None
         try:
             name = parse_spec(action.restore.spec).image
@@ -134,7 +136,8 @@ class RestoreHandler:
 
     async def _discard(self, handle: SandboxHandle) -> None:
         """Remove the old disk, and retry until it is gone. A restarted agent repeats this."""
-        state, record = self._state, handle.record
+        state = self._state
+        record = handle.record
         runtime = state.runtimes.get(record.runtime)
         with tracing.sandbox_span("discard files", record.sandbox_id):
             await self._disconnect(handle)
@@ -198,7 +201,8 @@ def close_later(descriptor: int) -> None:
 
 def _forget_files(record: Record) -> None:
     """Clear the record's fields about the old files, so that the next start uses the pin."""
-    record.image, record.layers = "", ()
+    record.image = ""
+    record.layers = ()
     record.resuming_epoch = 0
 
 

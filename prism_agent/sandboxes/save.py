@@ -42,9 +42,11 @@ class SaveHandler:
             self._state.batch.run_after_write(self._save(handle, action.is_paused))
 
     async def _save(self, handle: SandboxHandle, is_paused: bool) -> None:
-        state, sandbox_id = self._state, handle.record.sandbox_id
+        state = self._state
+        sandbox_id = handle.record.sandbox_id
         await self._histories.wait_for_files(sandbox_id)  # a saved machine cannot answer
-        began_s, failure = time.monotonic(), None
+        began_s = time.monotonic()
+        failure = None
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(self._track_save(sandbox_id, handle.spec.limits.memory_bytes))
             try:

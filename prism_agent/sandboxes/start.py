@@ -87,13 +87,16 @@ class StartHandler:
         """Write the journal record of a sandbox, then start the sandbox."""
         handle = self._state.update_record(sandbox_id)
         if handle is not None:
-            handle.record.boot_id, handle.record.mounted_s = boot_id(), 0.0
+            handle.record.boot_id = boot_id()
+            handle.record.mounted_s = 0.0
             self._state.batch.run_after_write(self._start(handle, time.perf_counter()))
 
     async def _start(self, handle: SandboxHandle, began_s: float) -> None:
-        state, record = self._state, handle.record
+        state = self._state
+        record = handle.record
         with tracing.sandbox_span("start sandbox", record.sandbox_id), ExitStack() as at_end:
-            is_running, failure = False, None
+            is_running = False
+            failure = None
             try:
                 is_running = await self._run(handle, at_end)
             except* (StartError, PrismError, OSError) as group:
@@ -102,7 +105,8 @@ class StartHandler:
                 await self._fail(handle, failure)
             elif is_running:
                 # A restarted agent finds the running processes only by this record.
-                record.phase, record.phase_time_s = Phase.READY, time.time()
+                record.phase = Phase.READY
+                record.phase_time_s = time.time()
                 record.resuming_epoch = 0
                 state.batch.put(record)
                 state.batch.run_after_write(self._finish(handle, began_s))
@@ -111,7 +115,8 @@ class StartHandler:
 
     async def _run(self, handle: SandboxHandle, at_end: ExitStack) -> bool:
         """Start the processes of a sandbox. Return False if it must wait for its image first."""
-        state, record = self._state, handle.record
+        state = self._state
+        record = handle.record
         await self._histories.wait_for_files(record.sandbox_id)  # of steps before a failure
         record.has_lost_writes = False
         if (write_failure := state.journal.failure(record.sandbox_id)) is not None:
@@ -172,7 +177,9 @@ class StartHandler:
 
     def _choose_image(self, handle: SandboxHandle, is_copy: bool, is_machine: bool) -> Image | None:
         """Return the image of a sandbox and record it, or return None if it must be pulled."""
-        record, reference, images = handle.record, handle.spec.image, self._dependencies.images
+        record = handle.record
+        reference = handle.spec.image
+        images = self._dependencies.images
         if record.image and not is_copy:  # it has run before, and needs the same image again
             image = images.load(record.image, split_owner(reference)[0])
             if image is None:
@@ -230,7 +237,9 @@ class StartHandler:
         mounted: Mapping[str, Image],
     ) -> RunningSandbox:
         """Let the runtime start a sandbox with its secrets and devices."""
-        record, spec, secrets = handle.record, handle.spec, self._dependencies.secrets
+        record = handle.record
+        spec = handle.spec
+        secrets = self._dependencies.secrets
         if has_secrets := bool(spec.secrets):
             await secrets.wait(spec)
         files = secrets.files(spec) if has_secrets else ()
@@ -257,7 +266,8 @@ class StartHandler:
         self, handle: SandboxHandle, runtime: Runtime
     ) -> AsyncIterator[None]:
         """Free the start slot if filling volumes is slow, and abort the launch on a delete."""
-        state, sandbox_id = self._state, handle.record.sandbox_id
+        state = self._state
+        sandbox_id = handle.record.sandbox_id
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
@@ -303,7 +313,8 @@ class StartHandler:
 
     async def _finish(self, handle: SandboxHandle, began_s: float) -> None:
         """Tell the reconciler that the sandbox runs, or undo the start if the write failed."""
-        state, record = self._state, handle.record
+        state = self._state
+        record = handle.record
         write_failure = state.journal.failure(record.sandbox_id)
         if write_failure is not None:
             await self._fail(handle, write_failure)
@@ -320,7 +331,8 @@ class StartHandler:
         logger.warning("start failed", extra={"sandbox": sandbox_id, "error": str(error)})
         state = self._state
         runtime = state.runtimes.get(handle.record.runtime)
-        message, began_s = str(error), handle.record.phase_time_s
+        message = str(error)
+        began_s = handle.record.phase_time_s
         if runtime is not None:
             await kill(runtime, handle)
             if isinstance(error, SandboxGoneError):
@@ -332,10 +344,12 @@ class StartHandler:
             await handle.connections.close()
         reason = error.reason if isinstance(error, StartError) else StartError.reason
         if failed_read := self._failed_reads.since(handle, began_s):
-            reason, message = DATA_UNAVAILABLE, failed_read
+            reason = DATA_UNAVAILABLE
+            message = failed_read
         if state.reconciler.sandboxes[sandbox_id].is_first_start:
             await state.record_failure(handle, reason, message)
-        disk, has_memory = state.journal.directory(sandbox_id) / DISK, handle.record.has_memory
+        disk = state.journal.directory(sandbox_id) / DISK
+        has_memory = handle.record.has_memory
         # If the disk cannot be read, the next start checks it again.
         with suppress(OSError):
             has_memory = has_memory and find_saved(disk) is not None
@@ -349,7 +363,8 @@ async def _check_memory(handle: SandboxHandle, disk: Path) -> bool:
 
     A sandbox resumes its own memory only if the leader says so.
     """
-    record, is_copy = handle.record, handle.spec.image.startswith(SNAPSHOT)
+    record = handle.record
+    is_copy = handle.spec.image.startswith(SNAPSHOT)
     if record.wanted.resumes:
         # After the loss of its node, the saved memory is in a snapshot.
         if find_saved(disk) is None and not ticket_of(disk).exists():

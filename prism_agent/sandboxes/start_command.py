@@ -56,8 +56,10 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
     await _link_libraries(handle)
     if not handle.spec.HasField("start_command"):
         return
-    record, spec = handle.record, handle.spec
-    is_copy, record.start_sessions = spec.image.startswith(SNAPSHOT), ()
+    record = handle.record
+    spec = handle.spec
+    is_copy = spec.image.startswith(SNAPSHOT)
+    record.start_sessions = ()
     is_new = record.is_first_start and not is_copy
     record.awaits_demand = spec.start_command.on_demand and record.is_first_start
     record.start_problem = None
@@ -79,13 +81,15 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
 
 async def run(handle: SandboxHandle) -> None:
     """Run the start command. Raises the same errors as `start`."""
-    record, main = handle.record, None
+    record = handle.record
+    main = None
     if record.awaits_demand:  # a cancelled call or an earlier agent process may have started it
         with contextlib.suppress(NotFoundError):
             main = handle.execs.get(MAIN_ID)
     try:
         main = main or await handle.execs.start_main()
-        header, record.start_sessions = main.header, (main.pid,)
+        header = main.header
+        record.start_sessions = (main.pid,)
         if header is not None and header.error:
             # Wait for the process to exit. If the sandbox ended first, the exit status would be
             # lost.

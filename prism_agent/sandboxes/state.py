@@ -112,7 +112,8 @@ class AgentState:
 
     def runs_programs(self, sandbox_id: str) -> bool:
         """Return whether a sandbox is up, or in the grace period of a stop, which can be long."""
-        sandbox, handle = self.reconciler.sandboxes.get(sandbox_id), self.handles.get(sandbox_id)
+        sandbox = self.reconciler.sandboxes.get(sandbox_id)
+        handle = self.handles.get(sandbox_id)
         if sandbox is None or handle is None or handle.running is None:
             return False
         return sandbox.phase in UP or sandbox.phase in (Phase.STOPPING, Phase.DELETING)
@@ -143,8 +144,10 @@ class AgentState:
         No process of the sandbox may be running.
         """
         record = handle.record
-        record.phase, record.phase_time_s = Phase.FAILED, time.time()
-        record.reason, record.message = reason, message
+        record.phase = Phase.FAILED
+        record.phase_time_s = time.time()
+        record.reason = reason
+        record.message = message
         try:
             self.journal.write(record)
         except OSError as error:

@@ -143,7 +143,8 @@ class StoppedFiles:
             await kill(runtime, handle)
 
     async def _start(self, handle: SandboxHandle, runtime: Runtime) -> RunningSandbox:
-        record, images = handle.record, self._dependencies.images
+        record = handle.record
+        images = self._dependencies.images
         owner = split_owner(handle.spec.image)[0]
         source = record.wanted.pin or handle.spec.image
         image = images.load(record.image, owner) if record.image else images.find(source)

@@ -96,7 +96,8 @@ def count_start(state: AgentState, handle: SandboxHandle) -> None:
 
 def count_now(state: AgentState, handle: SandboxHandle) -> Reading | None:
     """Record the current usage of a sandbox, and return it; None if the sandbox does not run."""
-    sandbox_id, running = handle.record.sandbox_id, handle.running
+    sandbox_id = handle.record.sandbox_id
+    running = handle.running
     reading = None if running is None else _reading(running.guest.usage(), handle.spec.limits)
     state.ledger.count(sandbox_id, state.project_of(sandbox_id), reading)
     return reading

@@ -17,7 +17,8 @@ VERSION = 1
 _NODE_BYTES: Final = 512
 #: Saved data and copies leave a reserve of the disk free: the smaller of a size and a fraction.
 #: With less free space, the node would stop sandboxes (sandboxes/disk_pressure.py).
-_RESERVE_BYTES, RESERVE_FRACTION = 2 << 30, 0.05
+_RESERVE_BYTES = 2 << 30
+RESERVE_FRACTION = 0.05
 
 
 class NodeState(msgspec.Struct, kw_only=True):

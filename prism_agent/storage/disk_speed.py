@@ -64,7 +64,8 @@ class DiskSpeed:
             is_starting: Whether a sandbox is starting. Its start may wait for the disk, long before
                 the journal has anything to sync.
         """
-        delay_s, now_s = self.delay_s(), time.monotonic()
+        delay_s = self.delay_s()
+        now_s = time.monotonic()
         is_slow = delay_s >= _SLOW_S
         is_due = not self._running_s and now_s - self._ended_s > _INTERVAL_S
         if is_due and (is_slow or is_starting):

@@ -63,7 +63,9 @@ class FileRemover:
 
     def flush(self) -> None:
         """Remove all waiting files now."""
-        names, self._names, self._bytes = self._names, [], 0
+        names = self._names
+        self._names = []
+        self._bytes = 0
         with contextlib.suppress(FileNotFoundError):
             if names:
                 _remove(_open(self._directory), names)
@@ -79,9 +81,12 @@ class FileRemover:
             # same path before the thread runs.
             directory = _open(self._directory)
         except FileNotFoundError:
-            self._names, self._bytes = [], 0
+            self._names = []
+            self._bytes = 0
             return
-        names, self._names, self._bytes = self._names, [], 0
+        names = self._names
+        self._names = []
+        self._bytes = 0
         self._thread_busy = True
         loop.run_in_executor(None, _remove, directory, names).add_done_callback(self._finish)
 

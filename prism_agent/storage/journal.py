@@ -46,7 +46,8 @@ _DELETE: Final = "DELETE FROM records WHERE sandbox_id = ?"
 _TRANSACTIONS_MAX: Final = 4096
 #: Checkpoints in a row that writes may overtake. If `journal-wal` then has more than this many
 #: pages (64 MiB), writes wait for one more.
-_CHECKPOINTS_MAX, _PAGES_MAX = 4, 16_384
+_CHECKPOINTS_MAX = 4
+_PAGES_MAX = 16_384
 _SAFE_ID: Final = re.compile("[-_]*[A-Za-z0-9][A-Za-z0-9_-]*")
 
 _encoder: Final = msgspec.msgpack.Encoder()

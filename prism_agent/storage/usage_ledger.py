@@ -103,7 +103,8 @@ class UsageLedger:
             logger.error("the usage ledger is damaged", extra={"error": str(error)})
             return
         if content.boot_id != boot_id:
-            content.boot_id, content.sandboxes = boot_id, {}
+            content.boot_id = boot_id
+            content.sandboxes = {}
         self._content = content
 
     @property
@@ -136,7 +137,8 @@ class UsageLedger:
         counted = self._content.sandboxes.get(sandbox_id)
         if counted is None:
             counted = self._content.sandboxes[sandbox_id] = CountedUsage(project, now_s)
-        sums, elapsed_s = self._sums(counted.project), max(0.0, now_s - counted.at_s)
+        sums = self._sums(counted.project)
+        elapsed_s = max(0.0, now_s - counted.at_s)
         counted.at_s = now_s
         if reading is not None:
             # The counter begins again with each start.
@@ -147,7 +149,8 @@ class UsageLedger:
             sums.run_s += elapsed_s
             sums.cpu_limit_s += reading.cpu_cores * elapsed_s
             sums.memory_limit_mib_s += reading.memory_limit_mib * elapsed_s
-            counted.cpu_s, counted.memory_mib = reading.cpu_s, reading.memory_mib
+            counted.cpu_s = reading.cpu_s
+            counted.memory_mib = reading.memory_mib
             if reading.disk_mib is not None:
                 counted.disk_mib = reading.disk_mib
         sums.disk_mib_s += counted.disk_mib * elapsed_s
@@ -162,7 +165,9 @@ class UsageLedger:
         """Record that a sandbox has no processes any more."""
         known = self._content.sandboxes.get(sandbox_id)
         if known is not None:
-            known.runs, known.cpu_s, known.memory_mib = False, 0.0, -1.0
+            known.runs = False
+            known.cpu_s = 0.0
+            known.memory_mib = -1.0
 
     def forget_all_but(self, sandbox_ids: set[str]) -> None:
         """Forget the sandboxes that do not exist any more. Their usage stays in the totals."""

@@ -66,9 +66,12 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
     except (ValueError, TypeError) as error:
         raise InvalidArgumentError(f"{directory}: the authority cannot be read: {error}") from None
     issued = certificates.issue(
-        authority, role.value, alternative_names, Validity(timedelta(days=days), CLOCK_SKEW),
+        authority,
+        role.value,
+        alternative_names,
+        Validity(timedelta(days=days), CLOCK_SKEW),
         [certificates.SERVER, certificates.CLIENT],
-    )  # fmt: skip
+    )
     # Names of nodes cannot contain "_", so it separates two names without ambiguity.
     file = "-".join([role.value, *(["_".join(nodes)] if nodes else [])])
     path = directory / f"{file}.pem"

@@ -72,11 +72,13 @@ def log_in_with_browser(
     Raises:
         CliError: The person has not logged in.
     """
-    verifier, state = secrets.token_urlsafe(48), secrets.token_urlsafe(24)
+    verifier = secrets.token_urlsafe(48)
+    state = secrets.token_urlsafe(24)
     digest = hashlib.sha256(verifier.encode()).digest()
     challenge = base64.urlsafe_b64encode(digest).rstrip(b"=").decode()
     loopback = urlsplit(provider.loopback_uri)
-    host, path = loopback.hostname or "127.0.0.1", loopback.path or "/"
+    host = loopback.hostname or "127.0.0.1"
+    path = loopback.path or "/"
     try:
         server = _Server(("127.0.0.1", loopback.port or 0), path, state)
     except OSError as error:

@@ -97,9 +97,13 @@ def client_config(settings: Settings) -> "ClientConfig":
 
 
 def measure(
-    settings: Settings, parts: "Sequence[Part]", names: Sequence[str], rounds: int, size: "Size",
+    settings: Settings,
+    parts: "Sequence[Part]",
+    names: Sequence[str],
+    rounds: int,
+    size: "Size",
     json_file: Path | None,
-) -> None:  # fmt: skip
+) -> None:
     """Run workloads and print the results, even if the run is interrupted.
 
     Args:

@@ -38,13 +38,15 @@ class DaemonMeter:
 
     def take_usage(self) -> dict[str, Usage]:
         """Return the usage since the last call, without the daemons that are not found."""
-        usage, pids = {}, _listening_pids()
+        usage = {}
+        pids = _listening_pids()
         for name, address in sorted(self._addresses.items()):
             host, _, port = address.rpartition(":")
             if pid := pids.get((host.strip("[]"), port)):
                 with suppress(psutil.Error):
                     process = psutil.Process(pid)
-                    times, before_s = process.cpu_times(), self._cpu_s.get(process, 0.0)
+                    times = process.cpu_times()
+                    before_s = self._cpu_s.get(process, 0.0)
                     self._cpu_s[process] = cpu_s = times.user + times.system
                     usage[name] = Usage(cpu_s - before_s, process.memory_info().rss / 1e6)
         return usage

@@ -87,7 +87,9 @@ def make_script(
         step_scale: A factor for the files and bytes of large steps; 0: there are none.
     """
     source = random.Random(f"{seed}/{number}")  # noqa: S311
-    reward, commands, lines = source.randrange(2), [], [_FIRST_LINE]
+    reward = source.randrange(2)
+    commands = []
+    lines = [_FIRST_LINE]
     for index in range(length or max(1, round(_draw(source, _COMMANDS)))):
         text = f"printf %{math.ceil(_draw(source, _OUTPUT_CHARACTERS))}s ."
         if index % 3 == 0:
@@ -181,20 +183,24 @@ class Episodes:
     def __init__(
         self, prism: AsyncPrism, task: str, options: SandboxOptions, hang_s: float | None = None
     ) -> None:
-        self._prism, self._task, self._hang_s = prism, task, hang_s
+        self._prism = prism
+        self._task = task
+        self._hang_s = hang_s
         self._options: SandboxOptions = {**options, "snapshot": task}
         self._tally = Tally()
 
     def take_tally(self) -> Tally:
         """Return the results since the last call."""
-        tally, self._tally = self._tally, Tally()
+        tally = self._tally
+        self._tally = Tally()
         return tally
 
     async def run(
         self, scripts: Iterable[Script], concurrency: int, seconds: float = math.inf
     ) -> None:
         """Start groups until the scripts or the time end, and wait for all started episodes."""
-        remaining, slots = iter(scripts), asyncio.Semaphore(concurrency)
+        remaining = iter(scripts)
+        slots = asyncio.Semaphore(concurrency)
         deadline_s = time.monotonic() + seconds
 
         async def start(group: list[Script]) -> None:
@@ -326,7 +332,8 @@ class Episodes:
         def report() -> None:
             self._tally.wrong.append(f"{subject}: a {operation} hangs for {self._hang_s:g} s")
 
-        due_s, loop = time.monotonic() + due_in_s, asyncio.get_running_loop()
+        due_s = time.monotonic() + due_in_s
+        loop = asyncio.get_running_loop()
         timer = loop.call_later(due_in_s + self._hang_s, report) if self._hang_s else None
         try:
             yield

@@ -123,7 +123,9 @@ def first_command(target: Target, size: Size) -> Round:
 
 def _first_command(target: Target, runtime: str, count: int) -> dict[str, float]:
     """Measure the SDK, the raw API and, on a local cluster, the bare runtime, alternately."""
-    sdk, api, bare = list[float](), list[float](), list[float]()
+    sdk = list[float]()
+    api = list[float]()
+    bare = list[float]()
     bare_argv = _bare_command(target, runtime) if target.is_local else ()
     for _ in range(count):
         if bare_argv:
@@ -168,7 +170,8 @@ def at_once(
     """Return a workload that creates sandboxes at once, and uses each of them."""
 
     def work(target: Target, size: Size) -> Round:
-        count, options = size.limit(default_count), target.options(_runtime(target))
+        count = size.limit(default_count)
+        options = target.options(_runtime(target))
 
         async def start(_: int) -> AsyncSandbox:
             sandbox = await target.async_prism.create(**options)
@@ -201,8 +204,9 @@ def commands(target: Target, size: Size) -> Round:
                 lambda _: async_sandbox.exec(["true"], check=True),
             )
 
-        return Round({"commands_per_s": count / _time(lambda: run(run_many())),
-                      **latencies_ms(took_s)})  # fmt: skip
+        return Round(
+            {"commands_per_s": count / _time(lambda: run(run_many())), **latencies_ms(took_s)}
+        )
 
 
 def fork(target: Target, size: Size) -> Round:

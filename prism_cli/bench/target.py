@@ -41,8 +41,10 @@ class Target:
         """Open new connections. The calls go to the first address that answers."""
         self.config = config
         self.client = Client(config)
-        api, timeout_s = ",".join(config.addresses), config.timeout_s
-        token, project = config.token or None, config.project or None
+        api = ",".join(config.addresses)
+        timeout_s = config.timeout_s
+        token = config.token or None
+        project = config.project or None
         options: Any = {"token": token, "project": project, "region": config.region or None}
         self.prism = Prism(api, request_timeout=timeout_s, **options)
         self.async_prism = AsyncPrism(api, request_timeout=timeout_s, **options)

@@ -22,7 +22,8 @@ class Windows:
     """
 
     def __init__(self, episodes: Episodes, daemons: dict[str, str]) -> None:
-        self._episodes, self._meter = episodes, DaemonMeter(daemons)
+        self._episodes = episodes
+        self._meter = DaemonMeter(daemons)
         self.total = Tally()
         self.unmeasured = sorted(daemons.keys() - self._meter.take_usage().keys())
         self._usage: dict[str, Usage] = {}
@@ -36,7 +37,8 @@ class Windows:
     ) -> None:
         """Run `work`, and call `show` with the text of each window, also of an interrupted one."""
         async with asyncio.TaskGroup() as group:
-            task, is_last = group.create_task(work), False
+            task = group.create_task(work)
+            is_last = False
             while not is_last:
                 try:
                     await asyncio.wait([task], timeout=window_s)

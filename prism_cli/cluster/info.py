@@ -39,7 +39,8 @@ def backup(
     volumes, but none of their files. Environment variables are included and may contain secrets,
     so only you can read the file. An existing file is replaced only if the backup succeeds.
     """
-    size, contents = 0, cluster_pb2.BackupContents()
+    size = 0
+    contents = cluster_pb2.BackupContents()
     with (
         Client(settings.client_config()) as client,
         errors_of(file, "FILE"),

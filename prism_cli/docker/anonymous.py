@@ -30,7 +30,8 @@ class AnonymousVolume:
     """
 
     def __init__(self, name: str) -> None:
-        self.name, self.create_ns = name, time.time_ns()
+        self.name = name
+        self.create_ns = time.time_ns()
         self.users: set[str] = set()
         #: The sandbox and the path of each container that has received the files. The last entry
         #: has the current files.

@@ -53,9 +53,11 @@ class Bind:
         target: str,
         others: Iterable[str],
     ) -> None:
-        self._connection, self._sandbox = connection, sandbox.id
+        self._connection = connection
+        self._sandbox = sandbox.id
         self._bytes_max = sandbox.spec.limits.disk_bytes
-        self._local, self._target = LocalTree(source), target
+        self._local = LocalTree(source)
+        self._target = target
         #: Whether the mount is a file or a directory. As with a real mount, this never changes.
         self._kind = DIRECTORY if os.path.isdir(source) else FILE
         inside = f"{target.rstrip('/')}/"
@@ -66,7 +68,8 @@ class Bind:
 
     def forget(self) -> None:
         """Reset the sync state for a new disk, whose missing files must not count as deleted."""
-        self._local_state, self._remote_state = {}, {}
+        self._local_state = {}
+        self._remote_state = {}
 
     def _is_hidden(self, path: str) -> bool:
         # The file system of macOS is case-insensitive: .git and .GIT are the same file.
@@ -300,7 +303,9 @@ async def put_directory(
     """Give a directory of a sandbox a mode and an owner. It is created if it is missing."""
     parent, name = posixpath.split(path)
     entry = tarfile.TarInfo(name)
-    entry.type, entry.mode, (entry.uid, entry.gid) = tarfile.DIRTYPE, mode, owner
+    entry.type = tarfile.DIRTYPE
+    entry.mode = mode
+    (entry.uid, entry.gid) = owner
     entry.mtime = int(time.time())
 
     def archive() -> Generator[Part, None, None]:

@@ -52,8 +52,10 @@ class Box:
     def __init__(
         self, connection: Connection, sandbox: pb.Sandbox, settings: ContainerSettings
     ) -> None:
-        mounts, self._groups = settings.mounts, settings.groups
-        self.connection, self.sandbox = connection.to(sandbox), sandbox
+        mounts = settings.mounts
+        self._groups = settings.groups
+        self.connection = connection.to(sandbox)
+        self.sandbox = sandbox
         self.handle = AsyncSandbox(connection, sandbox)
         self.targets = targets = [each.target for each in mounts]
         self._binds = [

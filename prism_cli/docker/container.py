@@ -37,7 +37,9 @@ _Result = TypeVar("_Result")
 EXIT_LOST: Final = 255
 _EXIT_NOT_STARTED: Final = 128
 #: Minimum and maximum backoff before a restart, and the run time after which the backoff is reset.
-_RESTART_MIN_S, _RESTART_MAX_S, _RESTART_RESET_S = 0.1, 60.0, 10.0
+_RESTART_MIN_S = 0.1
+_RESTART_MAX_S = 60.0
+_RESTART_RESET_S = 10.0
 #: Maximum number of execs per container that can still be inspected.
 _EXECS_MAX: Final = 1000
 #: Maximum total size of the archives that are buffered in memory until a container has a sandbox.
@@ -100,8 +102,11 @@ class Container:
         self._reference, self.image_id, self.image_bytes = image
         self.status = "created"
         self.exit_code = self.runs = self.restarts = 0
-        self.error, self.is_out_of_memory = "", False
-        self.create_ns, self.start_ns, self.end_ns = time.time_ns(), 0, 0
+        self.error = ""
+        self.is_out_of_memory = False
+        self.create_ns = time.time_ns()
+        self.start_ns = 0
+        self.end_ns = 0
         self.networks: dict[Network, list[str]] = {}
         self.volumes: dict[str, AnonymousVolume] = {}
         self.box: Box | None = None
@@ -109,7 +114,8 @@ class Container:
         self.ports: list[PublishedPort] = []
         self.health: Health | None = None
         self.execs: deque[str] = deque(maxlen=_EXECS_MAX)
-        self.output, self.changed = Output(), Signal()
+        self.output = Output()
+        self.changed = Signal()
         #: Held while the sandbox is created, started, stopped or deleted.
         self._lock = asyncio.Lock()
         #: Whether a client has stopped the container. The restart policy then does not apply.
@@ -295,7 +301,8 @@ class Container:
                 raise DockerError(status, self.error) from None
 
     async def _start(self) -> None:
-        config, listeners = self.settings.config, []
+        config = self.settings.config
+        listeners = []
         # Parse the check first: if an image has an invalid one, the command must not start.
         health = Health.of(config)
         try:
@@ -322,7 +329,9 @@ class Container:
             raise
         bound = zip(self.settings.ports, listeners, strict=True)
         self.ports = [replace(each, host_port=it[0].getsockname()[1]) for each, it in bound]
-        self.start_ns, self.exit_code, self.error = time.time_ns(), 0, ""
+        self.start_ns = time.time_ns()
+        self.exit_code = 0
+        self.error = ""
         self.is_out_of_memory = False
         self.health = health
         self._emit_network_events("connect")
@@ -380,13 +389,15 @@ class Container:
 
     async def _record_lost(self, why: str) -> None:
         """Record that the cluster ended the command, so that clients do not blame the program."""
-        self.exit_code, self.error = EXIT_LOST, f"Prism has ended the container: {why}"
+        self.exit_code = EXIT_LOST
+        self.error = f"Prism has ended the container: {why}"
         self._context.warn(f"{self.name}: {self.error}")
         await self.output.add(STDERR, f"{self.error}\n".encode())
 
     async def _record_lost_files(self, problem: str) -> None:
         """Record that output files are missing, so that the run does not look successful."""
-        self.exit_code, self.error = self.exit_code or EXIT_LOST, self.error or f"Prism: {problem}"
+        self.exit_code = self.exit_code or EXIT_LOST
+        self.error = self.error or f"Prism: {problem}"
         self._context.warn(problem)
         await self.output.add(STDERR, f"Prism: {problem}\n".encode())
 
@@ -396,7 +407,9 @@ class Container:
         has_retries = self.exit_code != 0 and not 0 < retries <= self.restarts
         is_wanted = has_retries if policy == "on-failure" else policy != "no"
         will_restart = is_wanted and not self._is_stopped
-        self.stream, self.ports, self.end_ns = None, [], time.time_ns()
+        self.stream = None
+        self.ports = []
+        self.end_ns = time.time_ns()
         self.runs += 1
         if self.is_out_of_memory:
             self.emit_event("oom")

@@ -117,13 +117,18 @@ class Engine:
         lease_s: float = LEASE_S,
     ) -> None:
         self.id = new_id()[:12]
-        self.connection, self.template, self._print_line = connection, template, print_line
-        self.build_options, self._lease_s = build_options, lease_s
+        self.connection = connection
+        self.template = template
+        self._print_line = print_line
+        self.build_options = build_options
+        self._lease_s = lease_s
         template.spec.labels[ENGINE_LABEL] = self.id
         template.spec.ttl.FromNanoseconds(round(lease_s * 1e9))
         # Docker has no quotas, so its clients do not try again.
         template.wait_for_quota = True
-        self.events, self.images, self.networks = Events(), Images(connection), Networks()
+        self.events = Events()
+        self.images = Images(connection)
+        self.networks = Networks()
         self.containers: dict[str, Container] = {}
         self.names: dict[str, Container] = {}
         self.execs: dict[str, Exec] = {}

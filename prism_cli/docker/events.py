@@ -62,6 +62,7 @@ class Events:
         while True:
             if seen == self.count:
                 await self._changed.wait()
-            new_events, seen = self.after(seen), self.count
+            new_events = self.after(seen)
+            seen = self.count
             for event in new_events:
                 yield event

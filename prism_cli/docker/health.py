@@ -16,8 +16,12 @@ from prism_contract.causes import ALL_RECOVERIES, TIMEOUT_REASONS
 from prism_contract.errors import PrismError
 
 #: Docker's defaults and limits.
-_INTERVAL_NS, _TIMEOUT_NS, _START_INTERVAL_NS = 30 * 10**9, 30 * 10**9, 5 * 10**9
-_RETRIES, _RESULTS_MAX, _OUTPUT_BYTES_MAX = 3, 5, 4096
+_INTERVAL_NS = 30 * 10**9
+_TIMEOUT_NS = 30 * 10**9
+_START_INTERVAL_NS = 5 * 10**9
+_RETRIES = 3
+_RESULTS_MAX = 5
+_OUTPUT_BYTES_MAX = 4096
 #: The minimum interval, so that an image cannot overload the engine with health checks.
 _INTERVAL_NS_MIN: Final = 10**8
 _SHELL: Final = ("/bin/sh", "-c")
@@ -67,7 +71,8 @@ class Health:
         while True:
             wait_ns = self._start_interval_ns if is_starting() else self._interval_ns
             await asyncio.sleep(max(min(wait_ns, self._interval_ns), _INTERVAL_NS_MIN) / 1e9)
-            is_in_start_period, status = is_starting(), self.status
+            is_in_start_period = is_starting()
+            status = self.status
             try:
                 with send_known_recoveries(ALL_RECOVERIES):
                     is_healthy = await self._check(box)
@@ -75,7 +80,8 @@ class Health:
             except PrismError:
                 continue
             if is_healthy:
-                self._failures, status = 0, "healthy"
+                self._failures = 0
+                status = "healthy"
             elif not is_in_start_period:
                 self._failures += 1
                 status = "unhealthy" if self._failures >= self._retries else status
@@ -84,7 +90,8 @@ class Health:
                 on_change(status)
 
     async def _check(self, box: Box) -> bool:
-        begin_ns, output = time.time_ns(), b""
+        begin_ns = time.time_ns()
+        output = b""
         stream = await box.start_exec(self._start)
         try:
             while isinstance(received := await stream.receive(), pb.ExecOutput):

@@ -34,7 +34,8 @@ _HEADERS: Final = (
 #: Maximum size of a JSON body, and of the head of a request, which can contain build arguments.
 _JSON_BYTES_MAX: Final = 4 * MIB
 #: How long a raw stream waits for the client to read the response headers, and the poll interval.
-_HEAD_READ_S, _HEAD_POLL_S = 0.1, 0.001
+_HEAD_READ_S = 0.1
+_HEAD_POLL_S = 0.001
 _STATUS_OF: Final = (
     (errors.InvalidArgumentError, 400),
     (errors.NotFoundError, 404),
@@ -82,7 +83,9 @@ class Call:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> None:
-        self._parser, self._reader, self._writer = parser, reader, writer
+        self._parser = parser
+        self._reader = reader
+        self._writer = writer
         path, _, query = head.target.decode().partition("?")
         version_match = _VERSION.match(path)
         self.version = tuple(
@@ -233,7 +236,8 @@ class Call:
         """
         await self.skip_body()
         loop = asyncio.get_running_loop()
-        work_task, read_task = loop.create_task(work), loop.create_task(self._reader.read(1))
+        work_task = loop.create_task(work)
+        read_task = loop.create_task(self._reader.read(1))
         try:
             await asyncio.wait((work_task, read_task), return_when=asyncio.FIRST_COMPLETED)
             if read_task.done() and not read_task.exception() and read_task.result():
@@ -252,7 +256,8 @@ class Call:
     async def answer(self, handler: Callable[["Call"], Awaitable[Any]]) -> bool:
         """Run a handler. Return whether the connection can serve another request."""
         try:
-            value, status = await handler(self), 200
+            value = await handler(self)
+            status = 200
         except errors.PrismError as error:
             if self.has_begun:
                 # Closing the connection tells the client that the response is incomplete.
@@ -264,7 +269,8 @@ class Call:
             logger.exception("%s %s failed", self.method, self.path)
             if self.has_begun:
                 return False
-            value, status = {"message": f"prismctl has a bug: {error!r}"}, 500
+            value = {"message": f"prismctl has a bug: {error!r}"}
+            status = 500
         if self.is_hijacked:
             return False
         await self.skip_body()

@@ -20,7 +20,9 @@ from prism_formats.archive import links
 from prism_formats.archive.local import pack
 from prism_formats.archive.parts import Part
 
-DIRECTORY, FILE, LINK = pb.FILE_TYPE_DIRECTORY, pb.FILE_TYPE_REGULAR, pb.FILE_TYPE_SYMLINK
+DIRECTORY = pb.FILE_TYPE_DIRECTORY
+FILE = pb.FILE_TYPE_REGULAR
+LINK = pb.FILE_TYPE_SYMLINK
 #: Maximum number of files in one mount. The engine keeps two lists of them in memory.
 FILES_MAX: Final = 500_000
 _KINDS: Final = {stat.S_IFDIR: DIRECTORY, stat.S_IFREG: FILE, stat.S_IFLNK: LINK}
@@ -60,7 +62,8 @@ class LocalTree:
         directory = os.open("/", _TRAVERSE_FLAGS)
         try:
             for each in parents:
-                parent, directory = directory, os.open(each, _TRAVERSE_FLAGS, dir_fd=directory)
+                parent = directory
+                directory = os.open(each, _TRAVERSE_FLAGS, dir_fd=directory)
                 os.close(parent)
             yield directory, name
         finally:
@@ -174,7 +177,8 @@ class LocalTree:
 def _read_entry(directory: int, name: str) -> Entry | None:
     try:
         status = os.lstat(name, dir_fd=directory)
-        kind, mode = _KINDS.get(stat.S_IFMT(status.st_mode)), status.st_mode & 0o777
+        kind = _KINDS.get(stat.S_IFMT(status.st_mode))
+        mode = status.st_mode & 0o777
         target = os.readlink(name, dir_fd=directory) if kind == LINK else ""
     except FileNotFoundError:
         return None

@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 
 from prism_contract.limits import MIB
 
-STDOUT, STDERR = 1, 2
+STDOUT = 1
+STDERR = 2
 #: Maximum size of a container's log. A node keeps the same amount of output for an exec.
 _LOG_BYTES_MAX: Final = 16 * MIB
 #: The memory overhead of a piece, in addition to its data.
@@ -74,8 +75,10 @@ class Reader:
 
     def __init__(self) -> None:
         self._queue: deque[Piece] = deque()
-        self._has_ended, self._has_back_pressure = False, True
-        self._not_empty, self._not_full = asyncio.Event(), asyncio.Event()
+        self._has_ended = False
+        self._has_back_pressure = True
+        self._not_empty = asyncio.Event()
+        self._not_full = asyncio.Event()
 
     async def put(self, piece: Piece) -> None:
         """Add a piece, and wait while the client is too far behind."""
@@ -140,7 +143,8 @@ class Output:
 
     def end(self) -> None:
         """Tell all readers that the run has ended."""
-        readers, self._readers = self._readers, set()
+        readers = self._readers
+        self._readers = set()
         for reader in readers:
             reader.end()
 

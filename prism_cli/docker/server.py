@@ -51,7 +51,9 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: build does not delay the others.
 _THREADS_MAX: Final = 4096
 _BACKLOG: Final = 1024
-_EXIT_NOT_FOUND, _EXIT_NOT_EXECUTABLE, _EXIT_SIGNAL = 127, 126, 128
+_EXIT_NOT_FOUND = 127
+_EXIT_NOT_EXECUTABLE = 126
+_EXIT_SIGNAL = 128
 
 
 async def run_engine(

@@ -94,7 +94,8 @@ def volume_name(name: str) -> str:
 
 def read_limits(host: Fields) -> pb.Limits:
     """Return the limits of a HostConfig; 0 for those that it does not set."""
-    quota_us, period_us = max(host.get("CpuQuota", 0), 0), host.get("CpuPeriod", 0)
+    quota_us = max(host.get("CpuQuota", 0), 0)
+    period_us = host.get("CpuPeriod", 0)
     memory = host.get("Memory", 0)
     return pb.Limits(
         cpu_millicores=host.get("NanoCpus", 0) // 10**6
@@ -204,7 +205,8 @@ class ContainerSettings:
                 self.warnings.append(f"Prism gives the container {count} GPU of its own choice")
         for each in self.mounts:
             if each.kind == "volume" and not each.is_anonymous:
-                name, is_read_only = volume_name(each.source), each.is_read_only
+                name = volume_name(each.source)
+                is_read_only = each.is_read_only
                 spec.volumes.add(
                     name=name, path=each.target, read_only=is_read_only, no_copy=each.is_empty
                 )
@@ -219,7 +221,8 @@ class ContainerSettings:
 
     def _read_privileges(self, host: Fields) -> bool:
         """Return whether the container needs full kernel privileges, and so its own kernel."""
-        devices, added = host.parts("Devices"), host.texts("CapAdd")
+        devices = host.parts("Devices")
+        added = host.texts("CapAdd")
         for each in devices:
             if not has_device(path := each.get("PathOnHost", ""), each.get("PathInContainer", "")):
                 raise refuse(
@@ -233,7 +236,8 @@ class ContainerSettings:
         return is_privileged
 
     def _read_log_config(self, given: Fields) -> dict[str, Any]:
-        driver, options = given.get("Type", "") or "json-file", given.part("Config").raw
+        driver = given.get("Type", "") or "json-file"
+        options = given.part("Config").raw
         if driver not in ("json-file", "local", "none"):
             raise DockerError(400, f"logger: no log driver named '{driver}' is registered")
         if options:
@@ -261,7 +265,8 @@ class ContainerSettings:
         return sorted(mounts, key=lambda each: each.target)
 
     def _read_ports(self, host: Fields) -> list[PublishedPort]:
-        published, ports = host.part("PortBindings"), []
+        published = host.part("PortBindings")
+        ports = []
         for text in published.raw:
             match = _PORT.fullmatch(text)
             if match is None or not 0 < int(match[1]) <= _PORT_MAX:
@@ -269,7 +274,8 @@ class ContainerSettings:
             if match[2] not in (None, "tcp"):
                 raise refuse(f"publishing {text}", "only TCP ports are forwarded")
             for each in published.parts(text) or [Fields({})]:
-                address, number = each.get("HostIp", ""), each.get("HostPort", "") or "0"
+                address = each.get("HostIp", "")
+                number = each.get("HostPort", "") or "0"
                 if not number.isdecimal() or int(number) > _PORT_MAX:
                     raise DockerError(400, f"invalid port specification: {number!r}")
                 # Unlike Docker, the engine opens no port to other machines by default.
@@ -373,7 +379,8 @@ def _parse_bind(text: str) -> Mount:
 
 
 def _parse_mount(mount: Fields) -> Mount:
-    kind, source = mount.get("Type", ""), mount.get("Source", "")
+    kind = mount.get("Type", "")
+    source = mount.get("Source", "")
     if kind not in ("bind", "volume", "image", "tmpfs"):
         raise refuse(f"mounts of the type {kind!r}", "use bind, volume, image or tmpfs")
     subpath = mount.part("ImageOptions").get("Subpath", "")

@@ -23,7 +23,8 @@ def is_report(start: pb.ExecStart, output: bytes) -> bool:
 
 def explain_exit(start: pb.ExecStart, reason: str, report: bytes) -> str:
     """Return why a command has ended with one of `REASONS`; `report` is its output."""
-    match, program = _REPORT.fullmatch(report), start.argv[0]
+    match = _REPORT.fullmatch(report)
+    program = start.argv[0]
     why = match[3].decode().lower() if match else REASONS[reason]
     if match and match[1]:
         return f'chdir to cwd ("{start.cwd}") set in config.json failed: {why}'

@@ -198,7 +198,8 @@ def ls(
     Without --limit, a table has the first 100 histories, and the other formats have all. If the
     search is incomplete, the command says why, and exits with status 1.
     """
-    search, is_table = Search(label, condition, changed, order_by), settings.format is Format.TABLE
+    search = Search(label, condition, changed, order_by)
+    is_table = settings.format is Format.TABLE
     with Client(settings.client_config()) as client:
         limit = limit or (_TABLE_ROWS if is_table else None)
         pages = iterate(search.pages(client.connection, limit))

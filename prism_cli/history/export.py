@@ -89,7 +89,8 @@ def export(
     with the labels, scores and metadata of its history. If something cannot be read, the command
     writes the rest, says what is missing, and exits with status 1.
     """
-    names, search = [*(words or ())], Search(label, condition, changed, order_by)
+    names = [*(words or ())]
+    search = Search(label, condition, changed, order_by)
     if file_format and not names:
         raise typer.BadParameter("needs a directory, such as run-7/", param_hint="'--format'")
     directory = Path(names.pop()) if file_format else None
@@ -123,8 +124,12 @@ class _Reader:
     def __init__(
         self, connection: Connection, names: Sequence[str], search: Search, limit: int | None
     ) -> None:
-        self._connection, self._names, self._search, self._limit = connection, names, search, limit
-        self._incomplete_count, self._example = 0, ""
+        self._connection = connection
+        self._names = names
+        self._search = search
+        self._limit = limit
+        self._incomplete_count = 0
+        self._example = ""
 
     @property
     def total(self) -> int:

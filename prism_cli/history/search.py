@@ -46,9 +46,11 @@ class Search:
         self, label: list[str] | None, condition: str, changed: str, order_by: str
     ) -> None:
         self._request = pb.ListHistoriesRequest(
-            label_selector=parse_selector(label), filter=condition, changed=changed,
+            label_selector=parse_selector(label),
+            filter=condition,
+            changed=changed,
             order_by=order_by,
-        )  # fmt: skip
+        )
         #: Whether the search has any condition.
         self.selects = bool(label or condition or changed)
         self.total_size = 0

@@ -45,7 +45,9 @@ def _duration_s(step: pb.Step) -> float:
     return (step.end_time.ToNanoseconds() - step.start_time.ToNanoseconds()) / 1e9
 
 
-_TEXT, _INTEGER, _FLOAT = Column("VARCHAR"), Column("BIGINT"), Column("DOUBLE")
+_TEXT = Column("VARCHAR")
+_INTEGER = Column("BIGINT")
+_FLOAT = Column("DOUBLE")
 EPISODES: Final = {
     "sandbox_id": _TEXT,
     "sandbox_name": _TEXT,
@@ -141,7 +143,8 @@ class ParquetTable(JsonTable):
 
     def __init__(self, path: Path) -> None:
         path.mkdir()
-        self._directory, self._parts = path.absolute(), 0
+        self._directory = path.absolute()
+        self._parts = 0
         self._buffer = tempfile.TemporaryDirectory(prefix="prism-export-")
         super().__init__(Path(self._buffer.name, "rows"))
 
@@ -169,7 +172,8 @@ class ParquetTable(JsonTable):
             raise CliError(f"cannot write {part}: {error}") from None
         self._file.seek(0)
         self._file.truncate()
-        self._bytes, self._parts = 0, self._parts + 1
+        self._bytes = 0
+        self._parts = self._parts + 1
 
     def close(self) -> None:
         """Release the files."""

@@ -18,7 +18,9 @@ from prism_contract.errors import SandboxRestoredError
 from prism_contract.limits import UNCOPIED_STEPS_MAX
 
 #: Maximum lengths of a command, a file name and a task in a list.
-_COMMAND_LENGTH, _FILE_LENGTH, _TASK_LENGTH = 100, 20, 40
+_COMMAND_LENGTH = 100
+_FILE_LENGTH = 20
+_TASK_LENGTH = 40
 #: ANSI color sequences. They are removed, because in escaped form they make the text hard to read.
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 #: Explains the jump in the numbers of a list of steps.
@@ -81,7 +83,8 @@ HISTORY_COLUMNS: Final = (
 
 def history_facts(history: pb.History) -> list[tuple[str, str]]:
     """Return the lines of `history info` as titles and texts."""
-    expires, parent = history.HasField("expire_time"), history.parent
+    expires = history.HasField("expire_time")
+    parent = history.parent
     return [
         *([("Warning", f"the numbers may be too low: {history.warning}")] * bool(history.warning)),
         ("Sandbox", f"{history.sandbox_name} ({history.sandbox_id})"),
@@ -207,7 +210,8 @@ def legend(steps: Iterable[pb.Step]) -> list[str]:
 
 def step_facts(step: pb.Step) -> list[tuple[str, str]]:
     """Return the lines about one step, without its output, as titles and texts."""
-    usage, more = step.exit.usage, step.changed_count - len(step.changed_paths)
+    usage = step.exit.usage
+    more = step.changed_count - len(step.changed_paths)
     cpu_s = usage.cpu_time.ToNanoseconds() / 1e9
     has_ended_them = step.kind in (pb.STEP_KIND_START, pb.STEP_KIND_END)
     lines = [

@@ -135,7 +135,8 @@ def _read_argument(text: str) -> tuple[str, str]:
 def _read_secret(text: str) -> tuple[str, bytes]:
     pairs = dict(part.partition("=")[::2] for part in text.split(","))
     name = pairs.get("id", "")
-    file, variable = pairs.get("src") or pairs.get("source") or "", pairs.get("env") or name
+    file = pairs.get("src") or pairs.get("source") or ""
+    variable = pairs.get("env") or name
     try:
         if name and file:
             links.resolve(file)

@@ -267,10 +267,15 @@ def import_(
     ):
         response = run(
             import_image(
-                client.connection, archive, image or name, node, advance,
-                shared=shared, rootfs=rootfs,
+                client.connection,
+                archive,
+                image or name,
+                node,
+                advance,
+                shared=shared,
+                rootfs=rootfs,
             )
-        )  # fmt: skip
+        )
     write_each(settings.format, response.images, map(name_of, response.images))
     fail_if_any(settings, [as_error(failure) for failure in response.failures])
 
@@ -294,7 +299,8 @@ def _import_data_set(
                 client.connection, source, image, node, show, shared=shared, links=links
             )
         )
-    sent, unchanged = format_bytes(result.sent_bytes), format_bytes(result.unchanged_bytes)
+    sent = format_bytes(result.sent_bytes)
+    unchanged = format_bytes(result.unchanged_bytes)
     print_message(f"bytes sent: {sent}, unchanged: {unchanged}")
     write_each(settings.format, [result.image], [name_of(result.image)])
 

@@ -53,7 +53,8 @@ def _is_for(key: str, registry: str) -> bool:
 
 def _to_login(key: str, entry: dict[str, Any]) -> image_pb2.LoginRequest:
     """Convert an entry of `auths`. The password is empty if the file does not have it."""
-    username, password = entry.get("username", ""), entry.get("password", "")
+    username = entry.get("username", "")
+    password = entry.get("password", "")
     if entry.get("auth"):
         username, _, password = b64decode(entry["auth"]).decode().partition(":")
     return image_pb2.LoginRequest(

@@ -39,10 +39,15 @@ def _show_bars(
     )
 
     with Progress(
-        SpinnerColumn(), TextColumn("{task.description}", markup=False), BarColumn(),
-        DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn(),
-        console=console(stderr=True), transient=True,
-    ) as bars:  # fmt: skip
+        SpinnerColumn(),
+        TextColumn("{task.description}", markup=False),
+        BarColumn(),
+        DownloadColumn(),
+        TransferSpeedColumn(),
+        TimeRemainingColumn(),
+        console=console(stderr=True),
+        transient=True,
+    ) as bars:
         # A placeholder bar is shown until a node responds. Then each node has its own bar.
         waiting = bars.add_task(printable(f"pulling {image}"), total=None)
         tasks = {}
@@ -73,7 +78,8 @@ def _write_lines(
     #: When the last line of each node was written.
     written_s: dict[str, float] = {}
     for response in responses:
-        node, now_s = response.node_name, time.monotonic()
+        node = response.node_name
+        now_s = time.monotonic()
         if not _is_last(response) and now_s - written_s.get(node, begin_s) >= _LINE_INTERVAL_S:
             written_s[node] = now_s
             of = f" of {format_bytes(response.total_bytes)}" if response.total_bytes else ""

@@ -82,7 +82,8 @@ def login(
         response = call(settings, lambda stubs: stubs.registries.Login, request)
         write_change(settings.format, response, response.registry)
         return
-    requests, stored = read_logins(file, registry), []
+    requests = read_logins(file, registry)
+    stored = []
     with Client(settings.client_config()) as client:
         try:
             for request in requests:

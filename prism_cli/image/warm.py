@@ -93,10 +93,14 @@ def warm(
     ):
         results = run(
             warm_images(
-                client.connection, references, disk_bytes=disk or 0, jobs=jobs,
-                node_selector=selector, on_result=lambda _: advance(1),
+                client.connection,
+                references,
+                disk_bytes=disk or 0,
+                jobs=jobs,
+                node_selector=selector,
+                on_result=lambda _: advance(1),
             )
-        )  # fmt: skip
+        )
     if settings.format is Format.NAME:
         write_lines(each.reference for each in results if not each.reason)
     else:

@@ -379,8 +379,14 @@ def stop_node_group() -> None:
     if names:
         print("  stopping the nodes of a node group")
         request = {"group": "local", "options": {}, "names": names}
-        done = run(PYTHON, "-m", "prism_control.scaling.providers.local", "stop",
-                   timeout_s=START_TIMEOUT_S, text=json.dumps(request))  # fmt: skip
+        done = run(
+            PYTHON,
+            "-m",
+            "prism_control.scaling.providers.local",
+            "stop",
+            timeout_s=START_TIMEOUT_S,
+            text=json.dumps(request),
+        )
         if done.returncode:
             raise ClusterError(f"node group: {done.stderr.strip()}")
 

@@ -307,8 +307,16 @@ def read_runtimes(ports: Ports) -> dict[str, Any]:
     Raises:
         ClusterError: The cluster does not answer.
     """
-    done = run("prismctl", f"--api={api_addresses(ports)}", "node", "info", "agent1", "-o", "json",
-               timeout_s=COMMAND_TIMEOUT_S)  # fmt: skip
+    done = run(
+        "prismctl",
+        f"--api={api_addresses(ports)}",
+        "node",
+        "info",
+        "agent1",
+        "-o",
+        "json",
+        timeout_s=COMMAND_TIMEOUT_S,
+    )
     if done.returncode:
         raise ClusterError(f"cannot ask for the runtimes: {done.stderr.strip()}")
     return {each["name"]: each for each in json.loads(done.stdout)["runtimes"]}
@@ -401,7 +409,8 @@ def run_demo(ports: Ports) -> None:
 
 def prismctl_command() -> str:
     """Return what to type to run this installation's `prismctl`."""
-    own, in_path = BIN / "prismctl", shutil.which("prismctl")
+    own = BIN / "prismctl"
+    in_path = shutil.which("prismctl")
     # The Makefile adds .venv to PATH, which the user's shell may lack.
     if "MAKELEVEL" not in os.environ and in_path and os.path.samefile(in_path, own):
         return "prismctl"

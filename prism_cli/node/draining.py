@@ -28,9 +28,11 @@ _STATES_NOT_DELETED: Final = (
 )  # fmt: skip
 #: A sandbox is rescheduled only in these states, because an ended one has nothing left to run.
 _RESCHEDULABLE: Final = (
-    pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING, pb.SANDBOX_STATE_READY,
+    pb.SANDBOX_STATE_SCHEDULED,
+    pb.SANDBOX_STATE_STARTING,
+    pb.SANDBOX_STATE_READY,
     pb.SANDBOX_STATE_PAUSED,
-)  # fmt: skip
+)
 #: The states of a moved sandbox before it runs again. A virtual machine is briefly QUEUED after a
 #: move. PENDING is not included, because it means that no node was found.
 _ARRIVING: Final = (pb.SANDBOX_STATE_QUEUED, pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING)

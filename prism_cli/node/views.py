@@ -110,7 +110,8 @@ def info_rows(node: pb.Node) -> list[tuple[str, str]]:
         ("Memory", _resource(node, "memory_bytes")),
         ("Disk", _resource(node, "disk_bytes")),
     ]
-    allocated, devices = node.allocated.devices, node.capacity.devices
+    allocated = node.allocated.devices
+    devices = node.capacity.devices
     for position, kind in enumerate(sorted({*allocated, *devices})):
         words = f"{allocated.get(kind, 0)}/{devices.get(kind, 0)} {kind} allocated"
         lines.append(("" if position else "Devices", words))
@@ -168,7 +169,8 @@ async def ask_all(
 
 def _used(kind: str, show: Callable[[int], str]) -> Callable[[dict[str, Any]], str]:
     def value(measured: dict[str, Any]) -> str:
-        used, total = measured.get("used"), measured.get("total")
+        used = measured.get("used")
+        total = measured.get("total")
         if not used or not total or not total[kind]:
             return "-"
         share = 100 * used[kind] / total[kind]

@@ -13,7 +13,8 @@ def _used(field: str, format_amount: Callable[[int], str] = str) -> Callable[[pb
     """Return a function for a text such as `12 of 100`, or `12` if there is no limit."""
 
     def text(project: pb.Project) -> str:
-        used, limit = getattr(project.usage, field), getattr(project.quota, field)
+        used = getattr(project.usage, field)
+        limit = getattr(project.quota, field)
         used += getattr(project.usage_elsewhere, field)
         return format_amount(used) + (f" of {format_amount(limit)}" if limit else "")
 

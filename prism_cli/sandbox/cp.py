@@ -108,10 +108,8 @@ def cp(
     A file appears when it is complete. If some files cannot be copied, the errors are listed, the
     others are copied, and the exit status is 1.
     """
-    source_locations, target = (
-        [parse_location(each) for each in sources],
-        parse_location(destination),
-    )
+    source_locations = [parse_location(each) for each in sources]
+    target = parse_location(destination)
     _check_locations(source_locations, target)
     is_stdout_used = target == _STDIO
     if is_stdout_used and sys.stdout.isatty():

@@ -170,7 +170,8 @@ def exec_(
         timeout=timeout,
         cpu_time=cpu_time,
     )
-    start.sandbox, start.detach = name, detach
+    start.sandbox = name
+    start.detach = detach
     if session:
         start.session, start.command = session, argv[0] if len(argv) == 1 else shlex.join(argv)
         del start.argv[:]

@@ -81,9 +81,11 @@ def change_each(
             with collect_failure(name):
                 changed[name] = client.call(method, request)
         if wanted is not None:
-            connection, limit_s = client.connection, client.connection.timeout_s + extra_time_s
+            connection = client.connection
+            limit_s = client.connection.timeout_s + extra_time_s
             for name in list(changed):
-                sandbox, on_change = changed.pop(name), show_progress(show)
+                sandbox = changed.pop(name)
+                on_change = show_progress(show)
                 waiting = wait_until(connection, sandbox, wanted, starting_from, on_change, limit_s)
                 with collect_failure(name):
                     changed[name] = run(waiting)
@@ -228,7 +230,8 @@ def rm(
         raise typer.BadParameter(f"{problem}; give either NAME, --label or --all")
     if names and all_regions:
         raise typer.BadParameter("write names as REGION/NAME", param_hint="'--all-regions'")
-    chosen, is_complete = [(name, name) for name in dict.fromkeys(names or ())], True
+    chosen = [(name, name) for name in dict.fromkeys(names or ())]
+    is_complete = True
     if not names:
         chosen, is_complete = _find(settings, quantities.parse_selector(selector), all_regions)
         if remove_all and chosen and not yes:
@@ -247,7 +250,8 @@ def _find(
         if all_regions:
             sandboxes, unreachable_regions = run(list_everywhere(client.connection, request))
         else:
-            sandboxes, unreachable_regions = run(list_sandboxes(client.connection, request))[0], []
+            sandboxes = run(list_sandboxes(client.connection, request))[0]
+            unreachable_regions = []
     for region in unreachable_regions:
         print_message(describe_unreachable(region))
     if not sandboxes:

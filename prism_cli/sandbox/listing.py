@@ -162,7 +162,8 @@ class Listing:
 
     def _events(self) -> Iterator[tuple[Region, list[pb.Sandbox] | pb.Sandbox | None]]:
         """Yield lists and changes with their region, as `RegionWatch` does."""
-        connection, request = self._client.connection, self._request()
+        connection = self._client.connection
+        request = self._request()
         if self._all_regions:
             return iterate(
                 RegionWatch(

@@ -66,7 +66,8 @@ def write_results_at_end(
 
 
 def _print_counts(batch: Batch[Any], participle: str) -> None:
-    succeeded, unanswered = len(batch.succeeded), batch.unanswered
+    succeeded = len(batch.succeeded)
+    unanswered = batch.unanswered
     if succeeded or unanswered:
         more = f"; up to {unanswered} more may be: see prismctl ls" if unanswered else ""
         print_message(f"{succeeded} of {len(batch.requests)} sandboxes are {participle}{more}")

@@ -131,7 +131,8 @@ def _run_in_new(
                     is_enough=starts_now,
                 )
             )
-        start.sandbox, start.wait_ready = sandbox.id, True
+        start.sandbox = sandbox.id
+        start.wait_ready = True
         attached = AttachedExec(
             client, sandbox.id, start, stdin=start.stdin, terminal=terminal, detach_keys=False
         )

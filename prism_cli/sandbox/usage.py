@@ -165,7 +165,8 @@ class Meter:
             answers, unreachable_regions = await ask_regions(self._connection, once)
         else:
             measurements = await once(self._connection, self._connection.timeout_s)
-            answers, unreachable_regions = [(Region(), measurements)], []
+            answers = [(Region(), measurements)]
+            unreachable_regions = []
         for region, answer in [*answers, *((each, None) for each in unreachable_regions)]:
             self._record(region, answer)
         return self._sorted()
@@ -187,7 +188,8 @@ class Meter:
 
     async def check_names(self) -> None:
         """Raise CliError if a name matches no sandbox in any state."""
-        request, unreachable_regions = pb.ListSandboxesRequest(), list[Region]()
+        request = pb.ListSandboxesRequest()
+        unreachable_regions = list[Region]()
         if self._all_regions:
             sandboxes, unreachable_regions = await list_everywhere(self._connection, request)
         else:

@@ -321,6 +321,7 @@ def _bar(message: str) -> str:
     match = _PULLED.fullmatch(message)
     if match is None:
         return ""
-    done, total = int(match[1]), int(match[2])
+    done = int(match[1])
+    total = int(match[2])
     width = min(_BAR_WIDTH * done // max(total, 1), _BAR_WIDTH)
     return f"{'━' * width}{'─' * (_BAR_WIDTH - width)} "

@@ -111,10 +111,8 @@ def restore(
         if snapshot_name.isdecimal():
             _, sandbox = run(find_sandbox(client.connection, name))
             if sandbox.spec.history.ToNanoseconds():
-                number, snapshot_name = (
-                    snapshot_name,
-                    step_name(sandbox.id, int(snapshot_name[:20])),
-                )
+                number = snapshot_name
+                snapshot_name = step_name(sandbox.id, int(snapshot_name[:20]))
                 with suppress(NotFoundError):
                     run(get_snapshot(client.connection, number))
                     raise typer.BadParameter(

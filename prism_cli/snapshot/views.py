@@ -43,7 +43,8 @@ def info_rows(snapshot: pb.Snapshot) -> list[tuple[str, str]]:
     ]
     if snapshot.HasField("expire_time"):
         lines.append(("Removed at", format_time(snapshot.expire_time)))
-    env, labels = snapshot.spec.env, snapshot.spec.labels
+    env = snapshot.spec.env
+    labels = snapshot.spec.labels
     for title, texts in (
         ("Environment", [f"{key}={env[key]}" for key in sorted(env)]),
         ("Labels", [f"{key}={value}" for key, value in sorted(snapshot.labels.items())]),

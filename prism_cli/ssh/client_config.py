@@ -41,7 +41,8 @@ def write_config(options: list[str]) -> Path:
         CliError: A file cannot be written.
     """
     directory = ssh_directory()
-    config, known_hosts = directory / "config", directory / "known_hosts"
+    config = directory / "config"
+    known_hosts = directory / "known_hosts"
     public = load_host_key().export_public_key().decode().strip()
     _write(known_hosts, f"{_KEY_ALIAS} {public}\n")
     # ssh gives the command to a shell, and checks host names only since its version 9.6. So the
@@ -80,7 +81,8 @@ def include(config: Path) -> bool:
         CliError: The file cannot be read or written.
     """
     path = user_config()
-    text, line = _read(path), f"Include {_quote(config)}"
+    text = _read(path)
+    line = f"Include {_quote(config)}"
     if line in text.splitlines():
         return False
     with errors_of(path.parent):
@@ -97,7 +99,8 @@ def exclude(config: Path) -> bool:
         Whether there was such a line.
     """
     path = user_config()
-    text, line = _read(path), f"Include {_quote(config)}"
+    text = _read(path)
+    line = f"Include {_quote(config)}"
     remaining = text.replace(f"{_COMMENT}\n{line}\n\n", "").replace(f"{_COMMENT}\n{line}\n", "")
     remaining = "".join(
         each for each in remaining.splitlines(keepends=True) if each.strip() != line

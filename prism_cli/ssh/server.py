@@ -70,7 +70,8 @@ class SandboxServer(asyncssh.SSHServer):
     ) -> asyncssh.SSHListener | bool:
         """Listen on a port of the sandbox, for `ssh -R`: on 127.0.0.1, whatever the host is."""
         target = partial(forward_to_client, self._client, listen_host, listen_port)
-        stack, listener = contextlib.AsyncExitStack(), ReverseListener()
+        stack = contextlib.AsyncExitStack()
+        listener = ReverseListener()
         try:
             await stack.enter_async_context(
                 ReverseForwarder(

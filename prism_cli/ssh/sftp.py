@@ -180,7 +180,8 @@ class SandboxFiles(asyncssh.SFTPServer):
         if attrs.size is not None:
             await file_obj.truncate(attrs.size)
         if attrs.uid is not None and attrs.gid is not None:
-            file_obj.owner, file_obj.has_new_owner = (attrs.uid, attrs.gid), True
+            file_obj.owner = (attrs.uid, attrs.gid)
+            file_obj.has_new_owner = True
         if attrs.permissions is not None:
             file_obj.mode = attrs.permissions & 0o777
         if attrs.mtime is not None:

@@ -25,7 +25,8 @@ _DETACH: Final = re.compile(
 #: Output that sets or resets modes, or that turns on one of the two keyboard protocols.
 _MODES: Final = re.compile(rb"\x1b\[(?:\?([\d;]{1,40})([hl])|>\d{1,3}(u)|>4;[12](m))")
 _MODES_BYTES_MAX: Final = 44
-_ALTERNATE_SCREEN, _CURSOR = b"1049", b"25"
+_ALTERNATE_SCREEN = b"1049"
+_CURSOR = b"25"
 #: Modes that must be off in a shell: mouse, focus and colour reporting, and bracketed paste.
 _REPORTS: Final = (b"1000", b"1002", b"1003", b"1004", b"1006", b"2004", b"2031")
 #: Rows and columns of a terminal that does not know its size.
@@ -104,7 +105,8 @@ class DetachKeys:
         """
         if not data:
             return data, False
-        data, self._held = self._held + data, b""
+        data = self._held + data
+        self._held = b""
         match = _DETACH.search(data)
         if match is None:
             return data, False
@@ -134,7 +136,8 @@ class ScreenModes:
 
     def undo(self) -> bytes:
         """Return the escape sequences that reset the modes."""
-        undo, self._undo = self._undo, {}
+        undo = self._undo
+        self._undo = {}
         leave = undo.pop(_ALTERNATE_SCREEN, b"")
         # Each of the two screens has its own keyboard protocol.
         return b"".join(undo.values()) + (leave and leave + undo.get(b"u", b""))

@@ -110,7 +110,8 @@ def format_duration(seconds: float) -> str:
     """Return a duration in its two largest units, such as `1h30m` or `12s`."""
     if seconds < 1:
         return f"{seconds * 1000:.0f}ms" if seconds > 0 else "0s"
-    remaining, parts = int(seconds), []
+    remaining = int(seconds)
+    parts = []
     for unit, length in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
         count, remaining = divmod(remaining, length)
         if count:

@@ -115,7 +115,8 @@ class Batch(Generic[Request]):
 
     async def _send_chunk(self, chunk: Sequence[int], on_result: Callable[[], None]) -> None:
         """Send a chunk, and send again the requests for which a retry can help."""
-        backoff, deadline = Backoff(), Deadline(self._timeout_s)
+        backoff = Backoff()
+        deadline = Deadline(self._timeout_s)
         remaining = chunk
         self._unanswered.update(chunk)
 
@@ -143,7 +144,8 @@ class Batch(Generic[Request]):
                 retry_after_s = error.retry_after_s or 0.0
                 errors = dict.fromkeys(remaining, error)
             if len(errors) < len(remaining):
-                backoff, deadline = Backoff(), Deadline(self._timeout_s)
+                backoff = Backoff()
+                deadline = Deadline(self._timeout_s)
             delay_s = max(backoff.next_s(), retry_after_s)
             can_wait = delay_s <= deadline.left_s
             remaining = [each for each in errors if can_wait and _can_retry(errors[each])]
@@ -266,7 +268,8 @@ def split_into_chunks(sizes: Sequence[int], chunk_items: int) -> Iterator[list[i
     for position, size in enumerate(sizes):
         if chunk and (len(chunk) == chunk_items or chunk_bytes + size > _CHUNK_BYTES):
             yield chunk
-            chunk, chunk_bytes = [], 0
+            chunk = []
+            chunk_bytes = 0
         chunk.append(position)
         chunk_bytes += size
     if chunk:

@@ -92,7 +92,8 @@ async def first_reachable(
         timeout_s: Timeout for each address.
         problems: Gets the reason for each address that has failed.
     """
-    loop, waiting = asyncio.get_running_loop(), list(addresses)
+    loop = asyncio.get_running_loop()
+    waiting = list(addresses)
     attempts: dict[asyncio.Task[str | None], str] = {}
     try:
         while waiting or attempts:
@@ -119,7 +120,8 @@ async def first_reachable(
 
 async def is_connected(channel: grpc.aio.Channel, timeout_s: float) -> bool:
     """Let a new channel connect, and return whether its first attempt has succeeded."""
-    states, end_s = grpc.ChannelConnectivity, time.monotonic() + timeout_s
+    states = grpc.ChannelConnectivity
+    end_s = time.monotonic() + timeout_s
     state = channel.get_state(try_to_connect=True)
     with suppress(asyncio.TimeoutError):
         for waiting in (states.IDLE, states.CONNECTING):
@@ -166,7 +168,8 @@ def open_channel(
 def open_node_channel(address: str, name: str, authorities: Authorities | None) -> grpc.aio.Channel:
     """Return a channel to the node whose certificate has a name. It never sends a token."""
     # The node has chosen its address, which must not select another resolver, such as `unix:`.
-    target, options = f"dns:///{address}", list(_NODE_OPTIONS.items())
+    target = f"dns:///{address}"
+    options = list(_NODE_OPTIONS.items())
     if authorities is None:
         return ChannelWithMetadata(grpc.aio.insecure_channel(target, options), ())
     options.append(("grpc.ssl_target_name_override", name))

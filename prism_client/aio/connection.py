@@ -162,7 +162,8 @@ class Connection:
                 "gateway",
             )
             connection = Connection(replace(own, **{it: getattr(config, it) for it in kept}))
-            connection._key, _pickled[key] = key, connection
+            connection._key = key
+            _pickled[key] = connection
         return connection
 
     @classmethod
@@ -341,7 +342,8 @@ class Connection:
         """
         attempts = attempts or Attempts()
         for first in (request, None):
-            link, has_answered = await self.route(first), False
+            link = await self.route(first)
+            has_answered = False
             call = attempts.start(link, method(link.stubs), request, timeout=timeout_s)
             try:
                 while (response := await wait_for(call.read(), idle_timeout_s)) is not grpc.aio.EOF:
@@ -377,7 +379,8 @@ class Connection:
         if sandbox := direct_sandbox(first):
             use_grpc()
             self._enter_loop()
-            method, connect = METHODS[first.DESCRIPTOR], partial(self.connect, deadline)
+            method = METHODS[first.DESCRIPTOR]
+            connect = partial(self.connect, deadline)
             wait_s = min(deadline.left_s if deadline else self.timeout_s, self.timeout_s) / 2
             if link := await self._direct.find(sandbox, method, connect, wait_s):
                 return link
@@ -490,7 +493,8 @@ class Connection:
 
     def _schedule_member_refresh(self, delay_s: float) -> None:
         """Schedule a refresh of the list of control nodes. The timer holds no strong reference."""
-        loop, weak_self = asyncio.get_running_loop(), ref(self)
+        loop = asyncio.get_running_loop()
+        weak_self = ref(self)
 
         def ask() -> None:
             if (alive := weak_self()) is not None and alive._link is not None:
@@ -544,7 +548,8 @@ class Connection:
                 direct = self._new_link(address, authority)
                 with suppress(grpc.RpcError):
                     await direct.stubs.regions.ListRegions(request, timeout=_DIRECT_TIMEOUT_S)
-                    self._former_link, self._link = self._link, direct
+                    self._former_link = self._link
+                    self._link = direct
                     return
                 await direct.channel.close()
 
@@ -559,7 +564,9 @@ class Connection:
                 "create another one here",
                 reason="OTHER_EVENT_LOOP",
             )
-        self._loop, self._link, self._connecting = loop, None, None
+        self._loop = loop
+        self._link = None
+        self._connecting = None
         self._search = self._former_link = self._timer = self._member_refresh = None
         self._direct.reset()
         self._relays = {}
@@ -644,7 +651,9 @@ class Connection:
             self._timer.cancel()
         await self._direct.close()
         links = self._link, self._former_link, *self._relays.values()
-        self._link, self._former_link, self._relays = None, None, {}
+        self._link = None
+        self._former_link = None
+        self._relays = {}
         for link in links:
             if isinstance(link, Link):
                 await link.channel.close()

@@ -65,7 +65,8 @@ class LocalDestination:
     def __init__(self, path: str, name: str) -> None:
         path = with_slashes(path)
         real = resolve_local(path)
-        self.directory, self.name = path, name
+        self.directory = path
+        self.name = name
         self._path = path
         self._is_directory = os.path.isdir(path)
         if self._is_directory:

@@ -387,7 +387,8 @@ class Copier:
             except BaseException:
                 self._on_progress(-reported, total)
                 raise
-            result.files, result.bytes = response.files, response.size_bytes
+            result.files = response.files
+            result.bytes = response.size_bytes
             destination = f"{first.sandbox}:{os.fsdecode(first.path)}"
             result.add_problems(destination, to_problems(response.problems), response.failures)
             return result
@@ -458,7 +459,8 @@ class Copier:
         except BaseException:
             self._on_progress(-written, total)
             raise
-        result.files, result.bytes = unpacker.files, unpacker.data_bytes
+        result.files = unpacker.files
+        result.bytes = unpacker.data_bytes
         result.add_problems(target.directory, unpacker.problems, unpacker.failures)
         return result
 

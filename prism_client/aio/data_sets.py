@@ -61,7 +61,9 @@ async def import_data_set(
         archive = await asyncio.to_thread(Archive, listed)
     finally:
         is_cancelled.set()
-    reconnection, retries_left, furthest_bytes = Reconnection(connection), _RETRIES_MAX, 0
+    reconnection = Reconnection(connection)
+    retries_left = _RETRIES_MAX
+    furthest_bytes = 0
     sent_bytes = 0
 
     def report(done_bytes: int, more_sent_bytes: int) -> None:
@@ -126,7 +128,8 @@ def _read_ahead(source: Source, pieces: Iterable[_Piece | Read]) -> Generator[_P
         yield from (source.read(*each) if isinstance(each, Read) else each for each in pieces)
         return
     waiting: deque[_Piece | Future[bytes]] = deque()
-    threads, reads = ThreadPoolExecutor(source.readers, "prism-import"), 0
+    threads = ThreadPoolExecutor(source.readers, "prism-import")
+    reads = 0
     try:
         for piece in itertools.chain(pieces, [None]):
             if isinstance(piece, Read):
@@ -164,7 +167,8 @@ async def _send(
     report: Callable[[int, int], None],
 ) -> pb.ImportImageResponse:
     link = await connection.connect(Deadline(connection.timeout_s))
-    call, done_bytes = RequestStream(connection, link, link.stubs.images.ImportImage()), 0
+    call = RequestStream(connection, link, link.stubs.images.ImportImage())
+    done_bytes = 0
     try:
         request: pb.ImportImageRequest | None = first
         while request is not None and await call.write(request):

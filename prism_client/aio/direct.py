@@ -171,7 +171,8 @@ class DirectPath:
         This waits up to `timeout_s` for a grant. A control node that is too busy to give one would
         not be faster with the call, and the calls of all sandboxes would keep it that busy.
         """
-        route, now_s = self._routes.get(sandbox, _UNKNOWN), time.monotonic()
+        route = self._routes.get(sandbox, _UNKNOWN)
+        now_s = time.monotonic()
         if self._link(sandbox, method) is not None:
             if now_s > route.until_s - _RENEWAL_S:
                 self._ask(sandbox, sandbox, connect)
@@ -192,7 +193,8 @@ class DirectPath:
         return self._link(sandbox, method)
 
     def _link(self, sandbox: str, method: str) -> Link | None:
-        route, now_s = self._routes.get(sandbox, _UNKNOWN), time.monotonic()
+        route = self._routes.get(sandbox, _UNKNOWN)
+        now_s = time.monotonic()
         node = self._nodes.get(route.node_id)
         if node is None or now_s >= min(route.until_s, node.until_s) or not node.secret:
             return None
@@ -205,7 +207,8 @@ class DirectPath:
 
     def _set(self, sandbox: str, route: _Route) -> None:
         if len(self._routes) >= self._routes_max:
-            newer, now_s = list(self._routes.items())[-_ROUTES_MAX // 2 :], time.monotonic()
+            newer = list(self._routes.items())[-_ROUTES_MAX // 2 :]
+            now_s = time.monotonic()
             self._routes = {key: it for key, it in newer if it.node_id or it.until_s > now_s}
             self._routes.update(newer[-_RECENT_ROUTES:])
             self._routes_max = 2 * len(self._routes)
@@ -223,7 +226,8 @@ class DirectPath:
     async def _get_grant(
         self, sandbox: str, connect: Callable[[], Awaitable[Link]], answered: asyncio.Future[None]
     ) -> None:
-        before, request = self._routes.get(sandbox), direct_pb2.CreateGrantRequest(sandbox=sandbox)
+        before = self._routes.get(sandbox)
+        request = direct_pb2.CreateGrantRequest(sandbox=sandbox)
         began_s = time.monotonic()
         try:
             control = await connect()
@@ -251,14 +255,16 @@ class DirectPath:
 
     async def _connect(self, grant: direct_pb2.Grant, control: Link, until_s: float) -> bool:
         """Open the link to a node, unless there is one. Return whether the node has answered."""
-        secret, node = grant.secret.hex(), self._nodes.get(grant.node_id)
+        secret = grant.secret.hex()
+        node = self._nodes.get(grant.node_id)
         if not secret or bool(grant.certified_name) != bool(control.authorities):
             return False
         # The loopback address of a node means something else on this machine.
         if is_local(grant.address) and not is_local(control.address):
             return False
         if node is not None and node.is_connected and node.link.address == grant.address:
-            node.secret, node.until_s = secret, until_s
+            node.secret = secret
+            node.until_s = until_s
             return True
         self._drop_unused()
         if len(_all_nodes) >= _descriptors_max() // 4:
@@ -285,11 +291,13 @@ class DirectPath:
 
     def reset(self) -> None:
         """Drop all that belongs to an event loop, because that loop has ended."""
-        self._nodes, self._asking = {}, {}
+        self._nodes = {}
+        self._asking = {}
 
     async def close(self) -> None:
         """Close the links, and cancel their calls."""
-        nodes, asking = list(self._nodes.values()), [it.task for it in self._asking.values()]
+        nodes = list(self._nodes.values())
+        asking = [it.task for it in self._asking.values()]
         self.reset()
         for task in asking:
             task.cancel()

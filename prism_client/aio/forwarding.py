@@ -32,7 +32,8 @@ _READ_AHEAD_BYTES: Final = 128 * 1024
 #: A value of SO_LINGER: closing the socket resets the connection.
 _LINGER_RESET: Final = struct.pack("ii", 1, 0)
 #: Minimum and maximum backoff between two checks whether a program listens on the port.
-_PROBE_MIN_S, _PROBE_MAX_S = 0.02, 0.5
+_PROBE_MIN_S = 0.02
+_PROBE_MAX_S = 0.5
 #: Time to wait for the program to close its side during a graceful close.
 _GRACEFUL_CLOSE_S: Final = 0.5
 
@@ -254,7 +255,8 @@ class PortForwarder:
 
     async def wait_for_program(self, port: int, timeout_s: float) -> bool:
         """Wait until a program in the sandbox listens on a port. Return False on a timeout."""
-        deadline, delay_s = Deadline(timeout_s), _PROBE_MIN_S
+        deadline = Deadline(timeout_s)
+        delay_s = _PROBE_MIN_S
         while deadline.left_s:
             if await self.is_open(port):
                 return True

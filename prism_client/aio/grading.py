@@ -116,7 +116,8 @@ async def take_submission(
     """Implement `AsyncSandbox.submission`. The sandbox has started from `origin`."""
     if not check_text("since", since):
         raise InvalidArgumentError("since: name the snapshot of the task", field="since")
-    allowed, patterns = _checked_paths(paths), _checked_patterns(exclude)
+    allowed = _checked_paths(paths)
+    patterns = _checked_patterns(exclude)
     snapshot = origin if origin and origin.name == since else await get_snapshot(connection, since)
     try:
         # Compare from the root, because the node would follow symbolic links in any other path.
@@ -213,7 +214,8 @@ def _choose(
     protected: set[str] = set()
     excluded: dict[str, bool] = {}
     for change in reversed(changes):
-        path, is_removed = change.path, change.type == pb.CHANGE_TYPE_REMOVED
+        path = change.path
+        is_removed = change.type == pb.CHANGE_TYPE_REMOVED
         is_allowed = _is_in(path, allowed) and not _is_excluded(path, patterns, excluded)
         if not is_allowed or change.raw_path or path in protected:
             # Python's cache goes with its package: Python would import the remaining directory.
@@ -270,19 +272,20 @@ class _FileReader:
 
     def __init__(self, wanted: Collection[str], limit: int) -> None:
         self.files: dict[str, SubmittedFile] = {}
-        self._wanted, self._limit, self._size = wanted, limit, 0
+        self._wanted = wanted
+        self._limit = limit
+        self._size = 0
         #: For the current archive: the directory to which its names are relative, and its files,
         #: for hard links.
         self._directory = ""
         self._files_by_name: dict[bytes, SubmittedFile] = {}
-        self._entry, self._data = Entry(b"", Kind.OTHER), bytearray()
+        self._entry = Entry(b"", Kind.OTHER)
+        self._data = bytearray()
 
     async def read(self, connection: Connection, listed: pb.ListChangesRequest, top: str) -> None:
         """Read the changes in one allowed path."""
-        self._directory, self._files_by_name = (
-            posixpath.dirname(top) if top in self._wanted else top,
-            {},
-        )
+        self._directory = posixpath.dirname(top) if top in self._wanted else top
+        self._files_by_name = {}
         request = pb.ReadChangesRequest(
             sandbox=listed.sandbox,
             since=listed.since,
@@ -290,12 +293,17 @@ class _FileReader:
             path=top,
             format=pb.CHANGES_FORMAT_TAR,
         )
-        reader, files, size = ArchiveReader(self), dict(self.files), self._size
+        reader = ArchiveReader(self)
+        files = dict(self.files)
+        size = self._size
 
         def reset() -> None:
             nonlocal reader
-            reader, self.files, self._size = ArchiveReader(self), dict(files), size
-            self._files_by_name, self._data = {}, bytearray()
+            reader = ArchiveReader(self)
+            self.files = dict(files)
+            self._size = size
+            self._files_by_name = {}
+            self._data = bytearray()
 
         try:
             async with aclosing(read_changes(connection, request, reset)) as responses:
@@ -314,7 +322,8 @@ class _FileReader:
             raise SubmissionError(f"the files in {top} cannot be read: {error.message}") from None
 
     def begin(self, entry: Entry) -> None:
-        self._entry, self._data = entry, bytearray()
+        self._entry = entry
+        self._data = bytearray()
         if entry.kind is Kind.FILE:
             self._count(entry.size)
         elif (
@@ -328,9 +337,11 @@ class _FileReader:
         self._data += data
 
     def end(self) -> None:
-        entry, data = self._entry, self._data
+        entry = self._entry
+        data = self._data
         if entry.extents is not None:
-            data, at = bytearray(entry.size), 0
+            data = bytearray(entry.size)
+            at = 0
             for offset, size in zip(entry.extents[::2], entry.extents[1::2], strict=True):
                 data[offset : offset + size] = self._data[at : at + size]
                 at += size
@@ -375,8 +386,10 @@ async def start_grader(
     if request.spec.HasField("start_command"):
         request.spec.start_command.on_demand = True  # a server must load the submitted files
     if (parent := submission.parent) is not None:
-        request.spec.parent.sandbox_id, request.spec.parent.step = parent.sandbox_id, parent.step
-    request.snapshot_id, request.wait_until = submission.snapshot_id, sandbox_pb2.WAIT_UNTIL_STARTED
+        request.spec.parent.sandbox_id = parent.sandbox_id
+        request.spec.parent.step = parent.step
+    request.snapshot_id = submission.snapshot_id
+    request.wait_until = sandbox_pb2.WAIT_UNTIL_STARTED
     try:
         connection, sandbox = await start_sandbox(connection, request, start_timeout_s(options))
     except PrismError as error:
@@ -424,24 +437,31 @@ async def _write(
 ) -> None:
     """Write the files and directories. The node follows no symbolic link in their paths."""
     # For `make`, the files are newer than those of the task, and keep their order.
-    pieces, start_ns = list[bytes](), sandbox.create_time.ToNanoseconds()
-    times, directories = submission.times, {*submission.directories}
+    pieces = list[bytes]()
+    start_ns = sandbox.create_time.ToNanoseconds()
+    times = submission.times
+    directories = {*submission.directories}
     ranks = {time_ns: rank for rank, time_ns in enumerate(sorted({*times.values()}))}
     for path in sorted({*directories, *submission.files, *times}, key=lambda it: it.split("/")):
         if _is_in(path, hidden):
             continue
         time_ns = start_ns + 1000 * (ranks[times[path]] if path in times else len(ranks))
-        entry, data = Entry(path[1:].encode(), Kind.DIRECTORY, 0o755, modified_ns=time_ns), b""
+        entry = Entry(path[1:].encode(), Kind.DIRECTORY, 0o755, modified_ns=time_ns)
+        data = b""
         entry.uid = submission.owners.get(path, 0)
         if (file := submission.files.get(path)) is not None:
-            data, entry.kind, entry.size = file.data, Kind.FILE, len(file.data)
+            data = file.data
+            entry.kind = Kind.FILE
+            entry.size = len(file.data)
             entry.mode = 0o755 if file.is_executable else 0o644
         elif path not in directories:  # set only the time
-            entry.kind, entry.target = Kind.HARD_LINK, entry.path
+            entry.kind = Kind.HARD_LINK
+            entry.target = entry.path
         pieces += encode(entry), data, padding(len(data))
     if not pieces:
         return
-    archive, reconnection = b"".join((*pieces, END)), Reconnection(connection, on_sandbox=True)
+    archive = b"".join((*pieces, END))
+    reconnection = Reconnection(connection, on_sandbox=True)
     first = sandbox_pb2.WriteArchiveRequest(sandbox=sandbox.id, path=b"/", as_edits=True)
     while True:
         offsets = range(0, len(archive), CHUNK_BYTES_MAX)

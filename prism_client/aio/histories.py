@@ -45,7 +45,8 @@ async def list_histories(
     connection: Connection, request: pb.ListHistoriesRequest, limit: int | None
 ) -> AsyncIterator[pb.ListHistoriesResponse]:
     """Yield the pages of a search, with at most `limit` histories in all."""
-    request, count = copy.copy(request), 0
+    request = copy.copy(request)
+    count = 0
     # For a changed path, the nodes may have to read many histories.
     timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S) if request.changed else None
     while limit is None or count < limit:
@@ -56,7 +57,8 @@ async def list_histories(
         yield page
         if not page.next_page_token:
             return
-        request.page_token, count = page.next_page_token, count + len(page.histories)
+        request.page_token = page.next_page_token
+        count = count + len(page.histories)
 
 
 async def list_steps(

@@ -84,7 +84,8 @@ class HistoryInfo:
     @classmethod
     def from_proto(cls, history: history_pb2.History) -> "HistoryInfo":
         """Return the description of a history."""
-        expires, lags = history.HasField("expire_time"), history.HasField("protection_lag")
+        expires = history.HasField("expire_time")
+        lags = history.HasField("protection_lag")
         parent = history.parent
         return cls(
             sandbox_id=history.sandbox_id,

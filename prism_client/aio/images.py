@@ -105,7 +105,8 @@ async def import_image(
     """
     first = pb.ImportImageRequest(image=image, node=node, shared=shared, rootfs=rootfs)
     start = archive.tell() if archive.seekable() else None
-    reconnection, furthest_bytes = Reconnection(connection), 0
+    reconnection = Reconnection(connection)
+    furthest_bytes = 0
 
     def report(sent_bytes: int) -> None:
         nonlocal furthest_bytes
@@ -131,7 +132,8 @@ async def _send_archive(
 ) -> pb.ImportImageResponse:
     """Make one attempt of an import. `report` gets the total bytes that this attempt has sent."""
     link = await connection.connect(Deadline(connection.timeout_s))
-    call, sent_bytes = RequestStream(connection, link, link.stubs.images.ImportImage()), 0
+    call = RequestStream(connection, link, link.stubs.images.ImportImage())
+    sent_bytes = 0
     try:
         await call.write(first)
         while data := await asyncio.to_thread(archive.read, CHUNK_BYTES_MAX):
@@ -322,7 +324,8 @@ async def new_request(
         InvalidArgumentError: An option has an invalid value.
         NotFoundError: There is no such snapshot.
     """
-    request, snapshot = make_request(image, options), None
+    request = make_request(image, options)
+    snapshot = None
     if name := options.get("snapshot", ""):
         if image != "host":
             raise InvalidArgumentError("snapshot: it has an image already", field="snapshot")

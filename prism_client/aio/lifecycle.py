@@ -88,7 +88,8 @@ async def _delete_cancelled(
     """Delete a sandbox whose creation was cancelled, perhaps before its id was known."""
     if not sandbox_id:
         # The request id makes the server return the sandbox that it has created, if any.
-        request.wait_for_quota, request.wait_until = False, pb.WAIT_UNTIL_COMMITTED
+        request.wait_for_quota = False
+        request.wait_until = pb.WAIT_UNTIL_COMMITTED
         try:
             created = await connection.call(
                 lambda stubs: stubs.sandboxes.CreateSandbox, request, _CLEANUP_TIMEOUT_S

@@ -367,7 +367,8 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
         hint = hint_for("SandboxOptions", unknown)
         raise TypeError(f"a sandbox has no option {', '.join(sorted(unknown))}{hint}")
     _check_types(options)
-    allow, allow_dns = options.get("allow", ()), options.get("allow_dns", ())
+    allow = options.get("allow", ())
+    allow_dns = options.get("allow_dns", ())
     spec = pb.SandboxSpec(
         image="" if image == "host" else check_text("image", image),
         limits=pb.Limits(
@@ -424,7 +425,8 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
 
 
 def _start_command(options: SandboxOptions) -> pb.StartCommand | None:
-    args, check = options.get("start_command", False), options.get("ready_check")
+    args = options.get("start_command", False)
+    check = options.get("ready_check")
     timeout = positive_duration("ready_timeout", options.get("ready_timeout"))
     if args is False:
         if check is None and timeout is None:
@@ -467,7 +469,8 @@ def apply_environment(spec: pb.SandboxSpec) -> None:
 def history_option(retention: float | str | None = None) -> Duration | None:
     """Return `SandboxSpec.history` for an option, or else for PRISM_HISTORY, if that is set."""
     if retention is None:
-        name, retention = "PRISM_HISTORY", os.environ.get("PRISM_HISTORY") or None
+        name = "PRISM_HISTORY"
+        retention = os.environ.get("PRISM_HISTORY") or None
     else:
         name = "history"
     return None if retention is None else to_duration(to_seconds(name, retention))

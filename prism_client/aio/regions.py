@@ -178,7 +178,8 @@ class RegionWatch(Generic[Item]):
 
     async def _check(self, regions: list[Region]) -> None:
         while True:
-            before, self._regions = self._regions, {each.name: each for each in regions}
+            before = self._regions
+            self._regions = {each.name: each for each in regions}
             for name in before.keys() - self._regions.keys():
                 self._stop(name)
                 self._unreachable.discard(name)

@@ -189,7 +189,8 @@ def check_time_limits(result: Result, timeout_s: float | None) -> None:
     if result.reason in TIMEOUT_REASONS:
         error = ExecTimeoutError(f"the command took longer than {timeout_s:g} s", result)
         if result.reason == NODE_OVERLOADED:
-            error.reason, error.metadata = NODE_OVERLOADED, {"retry": RECREATE}
+            error.reason = NODE_OVERLOADED
+            error.metadata = {"retry": RECREATE}
             error.message += " on an overloaded node; try again, or reserve CPU for the sandbox"
         raise error
 

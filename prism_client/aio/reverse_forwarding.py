@@ -60,7 +60,9 @@ class ReverseForwarder:
         target: Address | Callable[[PortStream], Awaitable[None]],
         on_error: Callable[[str], None] = logger.warning,
     ) -> None:
-        self._connection, self._sandbox, self._target = connection, sandbox, target
+        self._connection = connection
+        self._sandbox = sandbox
+        self._target = target
         self._request = pb.ReverseForwardRequest(sandbox=sandbox.id, port=check_port(port))
         self._on_error = on_error
         #: The recoveries of the sandbox in which the node listens; -1 while no node listens.
@@ -92,7 +94,8 @@ class ReverseForwarder:
 
     async def _catch_up(self) -> None:
         """Wait until the port is open again, so that the next command does not find it closed."""
-        deadline, known = Deadline(self._connection.timeout_s), self._connection.recoveries
+        deadline = Deadline(self._connection.timeout_s)
+        known = self._connection.recoveries
         while self._recoveries < known.get(self._sandbox.id, 0) and not self.ended.done():
             if not deadline.left_s:
                 if self._error is not None and self._error.reason in _REFUSED:
@@ -109,7 +112,8 @@ class ReverseForwarder:
         return error
 
     async def _keep_listening(self, group: TaskGroup) -> PrismError:
-        backoff, start = Backoff(), Deadline(self._connection.timeout_s)
+        backoff = Backoff()
+        start = Deadline(self._connection.timeout_s)
         in_use = Deadline(_IN_USE_S)
         while True:
             try:
@@ -135,7 +139,8 @@ class ReverseForwarder:
         async with contextlib.aclosing(responses):
             async for response in responses:
                 if not response.connection:
-                    self._recoveries, self._error = response.recoveries, None
+                    self._recoveries = response.recoveries
+                    self._error = None
                     self._has_listened.set()
                     continue
                 await self._wait_for_room()

@@ -313,7 +313,8 @@ class AsyncSandbox(HintsMixin):
                 option = "session" if session else "bash=True"
                 raise TypeError(f"{option} needs a text as command: no shell interprets a sequence")
             if check_text("session", session):  # a model can write half of a surrogate pair
-                script, command = command.encode(errors="replace").decode(), ()
+                script = command.encode(errors="replace").decode()
+                command = ()
             else:
                 listed_argv = listed_argv or to_argv(command)
                 command = bash_or_sh("-c", command)
@@ -746,7 +747,8 @@ class AsyncSandbox(HintsMixin):
                 not fit. The sandbox has kept its files and its programs.
             NoCapacityError: The sandbox is stopped, and its node cannot start it now.
         """
-        name, self._origin = self._snapshot_name(snapshot), None
+        name = self._snapshot_name(snapshot)
+        self._origin = None
         with send_known_recoveries(self._known_recoveries()):
             self._sandbox = await restore_sandbox(self._connection, self.id, name)
         return [*self._sandbox.lost_programs]
@@ -781,7 +783,8 @@ class AsyncSandbox(HintsMixin):
         Raises:
             PrismError: One of them cannot be created. No new sandbox remains.
         """
-        connection, request = self._connection, make_request("host", options)
+        connection = self._connection
+        request = make_request("host", options)
         if options.get("snapshot"):
             raise InvalidArgumentError("snapshot: a fork has its disk already", field="snapshot")
         batch = fork_sandbox(connection, self.id, request, count, memory=with_memory)

@@ -49,7 +49,8 @@ async def _stream(
     connection: Connection, method: Callable[[Stubs], Any], request: Any, reset: Reset = None
 ) -> AsyncGenerator[Any, None]:
     """Yield the responses of a call. Without `reset`, it is retried only before the first one."""
-    reconnection, has_begun = Reconnection(connection, on_sandbox=True), False
+    reconnection = Reconnection(connection, on_sandbox=True)
+    has_begun = False
     while True:
         # The node may first have to scan a sandbox, or to fetch a snapshot.
         responses: Any = connection.stream(
@@ -81,11 +82,13 @@ async def list_changes(
     Raises:
         ClientError: The list is larger than `limit` bytes; the reason is DIFF_TOO_LARGE.
     """
-    merged, size = pb.ListChangesResponse(), 0
+    merged = pb.ListChangesResponse()
+    size = 0
 
     def reset() -> None:
         nonlocal merged, size
-        merged, size = pb.ListChangesResponse(), 0
+        merged = pb.ListChangesResponse()
+        size = 0
 
     stream = _stream(connection, lambda stubs: stubs.snapshot_files.ListChanges, request, reset)
     async with aclosing(stream):
@@ -351,7 +354,8 @@ class AsyncSnapshotFiles:
         limit: int | None = DOWNLOAD_LIMIT_BYTES,
     ) -> CopyResult:
         """Copy a file or a directory to this machine, as `Files.download` does for a sandbox."""
-        name, target = self._name, os.fspath(destination)
+        name = self._name
+        target = os.fspath(destination)
         # This call waits until a node has fetched the snapshot. The copy would not wait.
         await self.stat("/")
         result = await run_copy(

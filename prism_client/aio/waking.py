@@ -18,7 +18,8 @@ _Opened = TypeVar("_Opened")
 #: Time for a sandbox to run again, and for its program to listen after that.
 _WAKE_TIMEOUT_S: Final = 30.0
 #: Minimum and maximum backoff between two attempts to connect.
-_PROBE_MIN_S, _PROBE_MAX_S = 0.02, 0.5
+_PROBE_MIN_S = 0.02
+_PROBE_MAX_S = 0.5
 _ENDED: Final = (
     pb.SANDBOX_STATE_FAILED,
     pb.SANDBOX_STATE_LOST,

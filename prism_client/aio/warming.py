@@ -19,7 +19,8 @@ from prism_contract.errors import PrismError
 from prism_contract.image_names import parse_image
 
 #: Default and maximum number of concurrent pulls. Registries limit the pulls of one client.
-JOBS, JOBS_MAX = 8, 256
+JOBS = 8
+JOBS_MAX = 256
 #: The default budget, as a fraction of a node's image cache. The size of an image
 #: is known only after its pull, and a node that runs out of space evicts the images of earlier
 #: pulls.
@@ -167,9 +168,11 @@ class _Warming:
         if len(failures) == len(self._nodes):
             return WarmedImage(reference, reason=_NODE_IS_GONE, message=failures[0].message)
         return WarmedImage(
-            reference, size_bytes=sum(layers.values()), reason=NO_ROOM,
+            reference,
+            size_bytes=sum(layers.values()),
+            reason=NO_ROOM,
             message="no node has room for it within the budget",
-        )  # fmt: skip
+        )
 
     async def _choose(
         self, reference: str, layers: Mapping[str, int], tried: set[str]
@@ -220,11 +223,13 @@ class _Warming:
             each
             if each.reason or each.node in unreachable or (each.digest, each.node) in present
             else WarmedImage(
-                each.reference, size_bytes=each.size_bytes, reason=NO_ROOM,
+                each.reference,
+                size_bytes=each.size_bytes,
+                reason=NO_ROOM,
                 message=f"node {each.node} has removed it again, to make room for other images",
             )
             for each in results
-        ]  # fmt: skip
+        ]
 
 
 def _full_name(reference: str) -> str:

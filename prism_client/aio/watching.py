@@ -121,7 +121,8 @@ async def wait_until(
             reason NO_SUITABLE_NODE; or the time is up, with the reason WAIT_TIMEOUT. The metadata
             has the sandbox's name.
     """
-    connection, region = connection.to(sandbox), sandbox.region
+    connection = connection.to(sandbox)
+    region = sandbox.region
     limit_s = wait_limit_s(connection, sandbox) if timeout_s is None else timeout_s
     deadline = Deadline(limit_s)
     revision = sandbox.revision
@@ -151,7 +152,8 @@ async def wait_until(
                 if not has_more_time:
                     latest = await get_latest(connection, sandbox)
                     raise wait_timeout(limit_s, latest, wanted) from None
-                deadline, has_more_time = Deadline(limit_s), False
+                deadline = Deadline(limit_s)
+                has_more_time = False
             elif error.status_code is not grpc.StatusCode.OUT_OF_RANGE:
                 raise
         # Continue from the current revision. The server may no longer have the changes since the
@@ -201,7 +203,8 @@ async def _wait_in_region(
     deadline = Deadline(limit_s)
     # Start with a watch from the last response. It gives the same information as a list, but
     # sooner.
-    records, revision = list(sandboxes), min((each.revision for each in sandboxes), default=0)
+    records = list(sandboxes)
+    revision = min((each.revision for each in sandboxes), default=0)
     while waiting:
         if not revision:
             records, revision = await _list_newest(connection, waiting.keys())
@@ -216,7 +219,8 @@ async def _wait_in_region(
                 on_change(seen)
             waiting[sandbox.id] = seen
             if is_late and not (is_final or will_start(seen) or will_start(sandbox)):
-                is_final, error = True, wait_timeout(limit_s, seen, wanted)
+                is_final = True
+                error = wait_timeout(limit_s, seen, wanted)
             if is_final:
                 del waiting[sandbox.id]
                 deadline = Deadline(limit_s)

@@ -18,10 +18,14 @@ _DEPTH_MAX: Final = 30
 #: Tag of a value without quotes, whose type depends on its text.
 _PLAIN: Final = "?"
 _STANDARD: Final = "tag:yaml.org,2002:"
-_TAGS: Final = frozenset({
-    _PLAIN, "!reset", "!override",
-    *(_STANDARD + each for each in ("str", "int", "float", "bool", "null", "seq", "map")),
-})  # fmt: skip
+_TAGS: Final = frozenset(
+    {
+        _PLAIN,
+        "!reset",
+        "!override",
+        *(_STANDARD + each for each in ("str", "int", "float", "bool", "null", "seq", "map")),
+    }
+)
 _WORDS: Final = {
     **dict.fromkeys(("", "~", "null", "Null", "NULL")),
     **dict.fromkeys(("true", "True", "TRUE"), True),

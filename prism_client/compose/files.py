@@ -212,7 +212,8 @@ class Loader:
             return values
         where += ".extends"
         settings = extends if isinstance(extends, dict) else {"service": extends}
-        other, directory = document, scope.directory
+        other = document
+        directory = scope.directory
         if settings.get("file"):
             path = scope.locate(settings["file"]).inside(where)
             other = self._parser.parse(read_limited(path), scope.variables)[0]
@@ -285,7 +286,9 @@ def _to_volume(entry: Any, scope: Scope, where: str) -> dict[str, Any]:
     if isinstance(entry, dict):
         volume = dict(entry)
     elif match := _VOLUME.fullmatch(to_text(entry)):
-        source, target, modes = match[1] or "", match[2], (match[3] or "").split(",")
+        source = match[1] or ""
+        target = match[2]
+        modes = (match[3] or "").split(",")
         volume = {
             "type": "bind" if source.startswith((".", "/", "~")) or ":" in source else "volume",
             "source": source,
@@ -329,10 +332,8 @@ def _complete(service: dict[str, Any], scope: Scope, where: str) -> None:
         }
     explicit = with_values(service.get("environment") or {})
     known = {key: value for key, value in explicit.items() if value is not None}
-    reader, from_files = (
-        Expander({**known, **variables.values}, variables.warnings),
-        dict[str, str](),
-    )
+    reader = Expander({**known, **variables.values}, variables.warnings)
+    from_files = dict[str, str]()
     for entry in service.pop("env_file", None) or []:
         check_keys(entry, {"path", "required"}, f"{where}env_file.")
         path = entry["path"].inside(f"{where}env_file")

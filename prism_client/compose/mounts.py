@@ -49,7 +49,9 @@ class Mounts:
                 "consistency",
             }
             check_keys(entry, known, f"{where}.")
-            kind, source, target = entry.get("type"), entry.get("source"), entry["target"]
+            kind = entry.get("type")
+            source = entry.get("source")
+            target = entry["target"]
             is_read_only = to_flag(entry.get("read_only"))
             settings = expect_mapping(entry.get("volume") or {}, f"{where}.volume")
             check_keys(settings, {"nocopy"}, f"{where}.volume.")
@@ -126,7 +128,8 @@ class Mounts:
         """
         for entry in entries:
             check_keys(entry, {"source", "target", "uid", "gid", "mode"}, f"{where}.")
-            name, target = entry["source"], entry["target"]
+            name = entry["source"]
+            target = entry["target"]
             if entry.keys() & {"uid", "gid", "mode"}:
                 self.warnings.append(
                     f"{where}: all users can read {name}: uid, gid and mode are ignored"

@@ -115,7 +115,8 @@ class ServiceReader:
         Raises:
             ComposeError: A key is invalid or not supported.
         """
-        where, values = f"services.{name}.", chosen[name]
+        where = f"services.{name}."
+        values = chosen[name]
         self._ignore(values, _IGNORED, where)
         check_keys(values, {*_KEYS, *_IGNORED}, where)
         image = to_text(values.get("image"))
@@ -181,7 +182,8 @@ class ServiceReader:
             raise ComposeError(f"{where}network_mode: not supported: {hint}")
         if mode:
             return ("bridge",) if mode == "bridge" else (), []
-        names, aliases = set(), []
+        names = set()
+        aliases = []
         for key, value in (values.get("networks") or {"default": None}).items():
             place = f"{where}networks.{key}"
             if key not in self._networks:
@@ -298,7 +300,8 @@ class ServiceReader:
     def _read_gpus(self, values: Mapping[str, Any], where: str) -> int:
         """Return the number of reserved GPUs. `_read_limits` has validated the parent keys."""
         resources = (values.get("deploy") or {}).get("resources") or {}
-        where, total = f"{where}deploy.resources.reservations.devices", 0
+        where = f"{where}deploy.resources.reservations.devices"
+        total = 0
         devices = expect_list((resources.get("reservations") or {}).get("devices"), where)
         short = [{}] if values.get("gpus") == "all" else expect_list(values.get("gpus"), where)
         for each in devices + [

@@ -102,7 +102,8 @@ def to_command(value: Any, where: str, warnings: list[str]) -> list[str] | None:
     if not isinstance(value, str):
         return to_list(value, where)
     words: list[str] = []
-    end, is_in_word = 0, False
+    end = 0
+    is_in_word = False
     while end < len(value):
         if (match := _PIECE.match(value, end)) is None:
             raise ComposeError(f"{where}: a quote is not closed, or \\ is the last character")
@@ -118,7 +119,8 @@ def to_command(value: Any, where: str, warnings: list[str]) -> list[str] | None:
             words[-1] += single or re.sub(
                 r"(?s)\\(.)", lambda each: _ESCAPES.get(each[1], each[1]), double or plain or ""
             )
-        end, is_in_word = match.end(), not space
+        end = match.end()
+        is_in_word = not space
     return words
 
 

@@ -42,7 +42,8 @@ class Expander:
         """
         if depth > _DEPTH_MAX:
             raise ComposeError(f"{where}: too deeply nested variables")
-        result, end = "", 0
+        result = ""
+        end = 0
         while match := _START.search(text, end):
             result += text[end : match.start()]
             end = match.end()
@@ -52,7 +53,8 @@ class Expander:
                 close = _closing_brace(text, end)
                 if not braced or close < 0 or (not operator and close != end):
                     raise ComposeError(f"{where}: {text!r} has an invalid variable")
-                operand, end = text[end:close], close + 1
+                operand = text[end:close]
+                end = close + 1
             result += dollar or self._replace(
                 plain or braced, operator or "", operand, where, depth
             )
@@ -85,7 +87,8 @@ class Expander:
         Raises:
             ComposeError: A line is invalid.
         """
-        text, end = read_limited(path).replace("\r\n", "\n"), 0
+        text = read_limited(path).replace("\r\n", "\n")
+        end = 0
         variables: dict[str, str] = {}
         inner = Expander(ChainMap({}, self.values, variables, earlier), self.warnings)  # type: ignore[arg-type]
         while (skipped := _SKIPPED.match(text, end)) and skipped.end() < len(text):
@@ -94,7 +97,8 @@ class Expander:
                 line = text.count("\n", 0, skipped.end()) + 1
                 raise ComposeError(f"{path}: line {line}: use NAME=VALUE, and close each quote")
             name, single, double, plain = match.groups()
-            end, where = match.end(), f"{path}: {name}"
+            end = match.end()
+            where = f"{path}: {name}"
             if single is not None:
                 variables[name] = single.replace("\\'", "'")
             elif double is not None:
@@ -109,12 +113,14 @@ class Expander:
 
 def _closing_brace(text: str, start: int) -> int:
     """Return the position of the brace that ends a variable; −1 if there is none."""
-    depth, last = 1, -1
+    depth = 1
+    last = -1
     for position in range(start, len(text)):
         if text[position] == "{":
             depth += 1
         elif text[position] == "}":
-            depth, last = depth - 1, position
+            depth = depth - 1
+            last = position
             if not depth:
                 break
     return last

@@ -28,7 +28,8 @@ from prism_formats.archive.entry import BLOCK, END, TIME_MARKER, Entry, Kind, en
 #: would share few chunks with the original. Sandboxes see the time of `_time_marker` instead.
 _HEADER_NS: Final = 946_684_800 * 10**9
 #: The minimum target size of a part, and the number of parts above which that size doubles.
-_PART_BYTES, _PARTS = 4 * 1024 * 1024, 8192
+_PART_BYTES = 4 * 1024 * 1024
+_PARTS = 8192
 #: A row of the table: the key and the size of a part.
 _ROW: Final = struct.Struct("<16sQ")
 #: Whiteouts: in the layer of an image, a name with this prefix removes a file.
@@ -42,7 +43,8 @@ _CUT: Final = encode(Entry(b".wh..wh.prism-cut", Kind.FILE, size=OWN_CHUNKS_BYTE
 )
 #: A node's index takes 40 bytes for each chunk and 24 for each file. Its limit is 128 MiB, which
 #: includes the chunks of the metadata and of the filler entries.
-_CHUNK_BYTES, _INDEX_BYTES_MAX = 256 * 1024, 124 * 1024 * 1024
+_CHUNK_BYTES = 256 * 1024
+_INDEX_BYTES_MAX = 124 * 1024 * 1024
 #: A header takes one block if the path and the link target are shorter than this.
 _SHORT_BYTES: Final = 100
 
@@ -95,7 +97,8 @@ class Archive:
 
     def __init__(self, files: Iterable[File]) -> None:
         ordered = _checked(files)
-        part_bytes, total_bytes = _PART_BYTES, sum(each.size + BLOCK for each in ordered)
+        part_bytes = _PART_BYTES
+        total_bytes = sum(each.size + BLOCK for each in ordered)
         if total_bytes > DATA_SET_BYTES_MAX:
             raise _too_large(f"{DATA_SET_BYTES_MAX >> 30} GiB")
         # A file with chunks of its own needs one for its header, and one for its end.
@@ -132,7 +135,8 @@ def find_parts(head: bytes, size_bytes: int) -> dict[tuple[bytes, int], int]:
     is_table = table_bytes >= 0 and head.startswith(_table_header(table_bytes))
     if not is_table or len(table) != table_bytes or table_bytes % _ROW.size:
         return {}
-    positions, position = {}, BLOCK + table_bytes + len(padding(table_bytes)) + len(_CUT)
+    positions = {}
+    position = BLOCK + table_bytes + len(padding(table_bytes)) + len(_CUT)
     position += len(_time_marker(b"", 0))
     for key, part_bytes in _ROW.iter_unpack(table):
         if position + part_bytes <= size_bytes:

@@ -80,7 +80,8 @@ class _Directory:
             with _reading(self._root + parent), os.scandir(self._root + parent) as entries:
                 for entry in entries:
                     # On Windows, the result of `entry.stat` lacks the inode number.
-                    path, status = parent + entry.name, os.lstat(self._locate(entry.path))
+                    path = parent + entry.name
+                    status = os.lstat(self._locate(entry.path))
                     if stat.S_ISDIR(status.st_mode):
                         waiting.append(path + b"/")
                         yield File(path, Kind.DIRECTORY)
@@ -89,7 +90,8 @@ class _Directory:
                     elif stat.S_ISREG(status.st_mode):
                         is_executable = bool(status.st_mode & stat.S_IXUSR)
                         changed_ns = status.st_mtime_ns if os.name == "nt" else status.st_ctime_ns
-                        size, version = status.st_size, _version(status)
+                        size = status.st_size
+                        version = _version(status)
                         yield File(path, Kind.FILE, size, version, is_executable, changed_ns)
                     else:
                         raise ClientError(
@@ -180,14 +182,17 @@ class _Bucket:
                         yield File(path[:-1], Kind.DIRECTORY)
 
     def read(self, file: File, offset: int, size: int) -> bytes:
-        path, errors = file.path.decode(), self._errors
+        path = file.path.decode()
+        errors = self._errors
         attempts_left = _S3_ATTEMPTS
         with self._translate_errors(path):
             while True:
                 answer = self._client.get_object(
-                    Bucket=self._bucket, Key=self._prefix + path, IfMatch=file.version.decode(),
+                    Bucket=self._bucket,
+                    Key=self._prefix + path,
+                    IfMatch=file.version.decode(),
                     Range=f"bytes={offset}-{offset + size - 1}",
-                )  # fmt: skip
+                )
                 try:
                     data: bytes = answer["Body"].read()
                     break

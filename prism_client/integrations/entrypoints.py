@@ -27,7 +27,8 @@ def start_entrypoint(sandbox: Sandbox, command: Sequence[str], cwd: str) -> None
     """
     if not (entrypoint := read_entrypoint(sandbox)):
         return
-    argv, inner = [*entrypoint, *command], sandbox._async
+    argv = [*entrypoint, *command]
+    inner = sandbox._async
     process = sandbox.start_exec(argv, cwd=cwd)
     process.disconnect()
     event_loop.run(wait_until_quiet(inner._connection, inner, argv))

@@ -50,7 +50,8 @@ class Leases:
     def clear(self) -> list[str]:
         """Stop renewing all leases, and return the ids of the sandboxes."""
         with self._lock:
-            sandboxes, self._sandboxes = sorted(self._sandboxes), set()
+            sandboxes = sorted(self._sandboxes)
+            self._sandboxes = set()
         return sandboxes
 
     def _run(self) -> None:

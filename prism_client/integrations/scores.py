@@ -13,7 +13,9 @@ from prism_client.aio.connection import Connection
 logger = logging.getLogger(__name__)
 
 #: The limits of AnnotateHistory. One value beyond them would make it refuse all values.
-_SCORES_MAX, _KEY_LENGTH_MAX, _TEXT_LENGTH_MAX = 64, 63, 500
+_SCORES_MAX = 64
+_KEY_LENGTH_MAX = 63
+_TEXT_LENGTH_MAX = 500
 #: Its limit for the size of a score.
 _SCORE_MAX: Final = 1e100
 _NOT_IN_KEYS: Final = re.compile(r"[^-\w./@]")

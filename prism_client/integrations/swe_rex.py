@@ -195,7 +195,8 @@ class PrismDeployment(AbstractDeployment):
 
     async def stop(self) -> None:
         """Close the sessions, and delete the sandbox."""
-        runtime, self._runtime = self._runtime, None
+        runtime = self._runtime
+        self._runtime = None
         if runtime is not None:
             with suppress(Exception):  # the sandbox may be gone
                 await runtime.close()

@@ -38,7 +38,8 @@ class CallEnd:
         return self._error.result() if done else _error_of(grpc.StatusCode.INTERNAL, BROKEN_WRITE)
 
     def _on_status(self, call: Any) -> None:
-        code, details = _result(call.code()), _result(call.details())
+        code = _result(call.code())
+        details = _result(call.details())
         if self._error.done() or details == BROKEN_WRITE:
             return
         error = _error_of(code, details, _result(call.trailing_metadata()))

@@ -165,7 +165,8 @@ class ChannelPool:
         certificate = tls.current_certificate()
         if certificate is not self._certificate:
             self._old_channels.update(self._channels.values())
-            self._certificate, self._channels = certificate, {}
+            self._certificate = certificate
+            self._channels = {}
         channel = self._channels.get((address, node))
         if channel is None:
             channel = open_channel(address, self._role, self._options, node)
@@ -175,6 +176,7 @@ class ChannelPool:
     async def close(self) -> None:
         """Close all channels. Calls in progress are cancelled."""
         channels = [*self._old_channels, *self._channels.values()]
-        self._old_channels, self._channels = WeakSet(), {}
+        self._old_channels = WeakSet()
+        self._channels = {}
         for channel in channels:
             await channel.close()

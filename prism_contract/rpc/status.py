@@ -156,9 +156,11 @@ def from_rpc_error(error: grpc.RpcError) -> RemoteError:
             with contextlib.suppress(DecodeError):  # the server is not part of Prism
                 status.ParseFromString(value)
                 return RemoteError(status)
-    code, message = call.code(), call.details() or ""
+    code = call.code()
+    message = call.details() or ""
     if code is grpc.StatusCode.INTERNAL and message == BROKEN_WRITE:
-        code, message = grpc.StatusCode.UNAVAILABLE, "the connection broke while sending"
+        code = grpc.StatusCode.UNAVAILABLE
+        message = "the connection broke while sending"
     return RemoteError(status_pb2.Status(code=code.value[0], message=message))
 
 

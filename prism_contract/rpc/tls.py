@@ -269,10 +269,8 @@ def _load(role: PeerRole, files: CertificateFiles, regions: bytes) -> Certificat
             ("--tls-ca", files.authorities),
         )
     )
-    server, client = (
-        _context(ssl.PROTOCOL_TLS_SERVER, files),
-        _context(ssl.PROTOCOL_TLS_CLIENT, files),
-    )
+    server = _context(ssl.PROTOCOL_TLS_SERVER, files)
+    client = _context(ssl.PROTOCOL_TLS_CLIENT, files)
     server.verify_mode = ssl.CERT_OPTIONAL
     own = _check(role, files, server, client)
     trusted = certificates_in(authorities)
@@ -281,9 +279,17 @@ def _load(role: PeerRole, files: CertificateFiles, regions: bytes) -> Certificat
     if regions:
         server.load_verify_locations(cadata=regions.decode())
     return Certificate(
-        certificate, key, authorities, authority, regions, server, client,
-        float(ssl.cert_time_to_seconds(str(own["notAfter"]))), names_in(own), frozenset(issuers),
-    )  # fmt: skip
+        certificate,
+        key,
+        authorities,
+        authority,
+        regions,
+        server,
+        client,
+        float(ssl.cert_time_to_seconds(str(own["notAfter"]))),
+        names_in(own),
+        frozenset(issuers),
+    )
 
 
 def _read(flag: str, path: str) -> bytes:
@@ -372,7 +378,8 @@ def names_in(certificate: Mapping[str, Any]) -> frozenset[str]:
 
 def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, name: str) -> Mapping[str, Any]:
     """Do a complete handshake in memory, and return the server's certificate."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     client_end = client.wrap_bio(to_client, to_server, server_hostname=name)
     ends = [client_end, server.wrap_bio(to_server, to_client, server_side=True)]
     while ends:

@@ -104,7 +104,8 @@ async def fetch_certificates(address: str) -> ServerCertificates:
         UntrustedError: The server does not use TLS, or is not a Prism daemon.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     server = parse_address(address, "address")
     try:
         reader, writer = await asyncio.open_connection(server.host, server.port, ssl=context)

@@ -117,7 +117,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
 
         All watches share one status, so the leader is asked once a second, however many there are.
         """
-        watched, sent_changes = self._watched, 0
+        watched = self._watched
+        sent_changes = 0
         while True:
             async with watched.lock:
                 if time.monotonic() >= watched.due_s:

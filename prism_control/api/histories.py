@@ -50,7 +50,8 @@ from prism_control.state.specs import pairs
 _SEARCH_LENGTH_MAX: Final = 1000
 _KEY: Final = re.compile(r"[-\w./@]{1,63}")
 #: Larger scores could overflow in sums. The state checks the exact size of annotations.
-_SCORE_MAX, _ANNOTATE_BYTES_MAX = 1e100, 32_768
+_SCORE_MAX = 1e100
+_ANNOTATE_BYTES_MAX = 32_768
 #: Histories that are described between two turns of the event loop.
 _SLICE: Final = 100
 _SAME_FIELDS: Final = {*pb.History.DESCRIPTOR.fields_by_name} & {*Facts.__struct_fields__}
@@ -115,10 +116,12 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         page = pb.ListStepsRequest(
             page_size=validation.parse_page_size(request.page_size),
             first_step=max(request.first_step, _parse_number(request.page_token)),
-            search=request.search, brief=request.brief,
+            search=request.search,
+            brief=request.brief,
             all_paths=request.all_paths,
-        )  # fmt: skip
-        row, machine = await self._find(request.sandbox, context), self._api.machine()
+        )
+        row = await self._find(request.sandbox, context)
+        machine = self._api.machine()
         response = pb.ListStepsResponse()
         failure: PrismError | None = None
         for stream in (it for it in row.streams if it.may_have(page.first_step)):
@@ -228,7 +231,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
 
     async def _resolve(self, owner: str, reference: str) -> Found:
         """Return the history with an id, or the latest one with a name."""
-        sandbox, found = self._api.machine().sandbox(reference, current_project()), None
+        sandbox = self._api.machine().sandbox(reference, current_project())
+        found = None
         if sandbox is None or sandbox.spec.history_ms:
             found = await find_history(self._api, owner, sandbox.id if sandbox else reference)
         if found is None:
@@ -262,7 +266,8 @@ def _parse_number(token: str) -> int:
 
 
 def _describe(machine: Machine, episode: Episode) -> pb.History:
-    row, facts = episode.row, facts_of(episode)
+    row = episode.row
+    facts = facts_of(episode)
     summaries = map(steps_pb2.StreamSummary.FromString, episode.summaries)
     try:
         lag = protection.lag_of_history(
@@ -281,7 +286,8 @@ def _describe(machine: Machine, episode: Episode) -> pb.History:
         protection_lag=lag,
     )
     if facts.parent_id:
-        history.parent.sandbox_id, history.parent.step = facts.parent_id, facts.parent_step or 0
+        history.parent.sandbox_id = facts.parent_id
+        history.parent.step = facts.parent_step or 0
     return history
 
 

@@ -79,7 +79,8 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
                     "this cluster has an authority of your own: start the new control node with "
                     "--tls-cert, --tls-key and --tls-ca, and it needs no join token"
                 )
-            secret, expire_ms = tokens.create_token(), time.time_ns() // 1_000_000 + ttl_ms
+            secret = tokens.create_token()
+            expire_ms = time.time_ns() // 1_000_000 + ttl_ms
             token = JoinToken(
                 tokens.digest(secret),
                 request.for_control_nodes,
@@ -119,7 +120,8 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
             )
 
         async def join(request: pb.JoinAgentRequest, left_s: float) -> pb.JoinAgentResponse:
-            signer, admission = self._signer(), admission_of(request.request)
+            signer = self._signer()
+            admission = admission_of(request.request)
             row = Admission(request.name, admission, digest, tls.fingerprint())
             await commit(self._api, AdmitAgent(row), _COMMAND_BYTES)
             return pb.JoinAgentResponse(
@@ -133,7 +135,8 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
         """Return the digest of a valid join token for agents."""
         if tokens.is_token(token):
             await self._confirm()
-            digest, joining = tokens.digest(token), self._api.machine().joining
+            digest = tokens.digest(token)
+            joining = self._api.machine().joining
             if joining.find(digest, tls.fingerprint(), time.time() * 1000, is_for_control=False):
                 return digest
         raise UnauthenticatedError(

@@ -172,7 +172,9 @@ def _note(note: GroupNote) -> pb.NodeGroupNote:
 
 
 def _proto(machine: Machine, row: NodeGroupRow, copies: OnlyCopies) -> pb.NodeGroup:
-    instances, moving, logs = [], count_moving(machine), LogPlanner(machine)
+    instances = []
+    moving = count_moving(machine)
+    logs = LogPlanner(machine)
     for each in machine.instances():
         if each.group == row.name:
             node = machine.node(each.name)

@@ -165,8 +165,10 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
             if events:
                 is_compared = False
             elif not is_compared and loop.time() >= compare_at:
-                before, allocated = allocated, _allocated(machine)
-                is_compared, compare_at = True, loop.time() + _COMPARE_INTERVAL_S
+                before = allocated
+                allocated = _allocated(machine)
+                is_compared = True
+                compare_at = loop.time() + _COMPARE_INTERVAL_S
                 for row in machine.nodes():
                     if before.get(row.id) != allocated[row.id]:
                         yield node_pb2.WatchNodesResponse(node=self._proto(machine, row))

@@ -84,7 +84,8 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
 
 
 def _describe(machine: Machine, name: str, versions: list[SavedRow]) -> pb.Recording:
-    usable, problem = usable_heads(machine, versions), ""
+    usable = usable_heads(machine, versions)
+    problem = ""
     if lost := [row for row in heads(versions) if row not in usable]:
         part = "a part of it" if usable else "it"
         problem = f"{part} cannot be read: {records.why_unreachable(machine, lost[-1])}"

@@ -91,7 +91,8 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
                     "a new secret",
                     reason="SECRETS_KEY_MISSING",
                 )
-            size, replaces = request.ByteSize(), request.replace
+            size = request.ByteSize()
+            replaces = request.replace
             result = await self._api.submit(PutSecret(self._encrypt(row), replaces), size)
             if isinstance(result, Refused):
                 # An earlier attempt of the same call may be committed now, with the same value.
@@ -185,7 +186,8 @@ def normalize_secret(secret: SecretRow) -> SecretRow:
                 f"hosts: {shorten(host)} is not the full name of a host, such as api.example.org",
                 field="hosts",
             )
-    size, value = len(secret.value), secret.value
+    size = len(secret.value)
+    value = secret.value
     if (
         not limits.HEADER_SECRET_BYTES_MIN <= size <= limits.HEADER_SECRET_BYTES_MAX
         or not (value.isascii() and value.isprintable())
@@ -223,7 +225,8 @@ def add_hosts(spec: Spec, find: Callable[[str], SecretRow | None]) -> Spec:
     Raises:
         InvalidArgumentError: Two secrets set the same header for one host.
     """
-    uses, owners = [], dict[tuple[str, str], str]()
+    uses = []
+    owners = dict[tuple[str, str], str]()
     for use in spec.secrets:
         secret = find(use.name)
         hosts = () if secret is None else secret.hosts

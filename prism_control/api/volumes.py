@@ -52,7 +52,8 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
                 f"{format_size(VOLUME_BYTES_MAX)}, not {format_size(size_bytes)}",
                 field="size_bytes",
             )
-        name, volume_id = full_name(request.name), generate_id("vol")
+        name = full_name(request.name)
+        volume_id = generate_id("vol")
 
         async def create(request: pb.CreateVolumeRequest, left_s: float) -> pb.Volume:
             directory = _network_directory(self._api.machine()) if request.network_storage else ""
@@ -162,7 +163,8 @@ def _find(machine: Machine, name: str) -> pb.Volume:
 
 def _proto(machine: Machine, row: VolumeRow) -> pb.Volume:
     users = machine.sandboxes_with(row.name)
-    node, redundancy = machine.node(row.node_id), None
+    node = machine.node(row.node_id)
+    redundancy = None
     if row.node_id and not row.directory:
         is_ready = node is not None and node.state is NodeState.READY
         redundancy = image_pb2.Redundancy(wanted=1, reachable=int(is_ready))

@@ -100,10 +100,12 @@ class Database:
         self.parts = {it.number: it for it in map(Indexed._make, self.run("FROM parts"))}
         self._numbers = itertools.count(max(self.parts, default=0) + 1)
         #: The content of the tables `masks`, by number, and `recent`, by position.
-        self._masks, self._recent = dict[int, bytes](), dict[int, bytes]()
+        self._masks = dict[int, bytes]()
+        self._recent = dict[int, bytes]()
         self._positions = itertools.count()
         #: By owner.
-        self._manifests, self._views = dict[str, Sequence[PartRow]](), dict[str, View]()
+        self._manifests = dict[str, Sequence[PartRow]]()
+        self._views = dict[str, View]()
         self._episodes = functools.lru_cache(4)(self._read_part)
         #: The number of the part of the last lookup. Clients often go through a run in order.
         self.last_found = 0
@@ -214,5 +216,6 @@ def number_list(numbers: Iterable[int]) -> str:
 def _facts(part: int, episodes: Iterable[tuple[int, bytes]]) -> Iterator[Facts]:
     for position, data in episodes:
         facts = facts_of(decode_episode(data))
-        facts.part, facts.position = part, position
+        facts.part = part
+        facts.position = position
         yield facts

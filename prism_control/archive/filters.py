@@ -16,7 +16,9 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
 
 #: Limits that keep a query cheap to plan.
-_LENGTH_MAX, _COMPARISONS_MAX, _DEPTH_MAX = 20_000, 50, 16
+_LENGTH_MAX = 20_000
+_COMPARISONS_MAX = 50
+_DEPTH_MAX = 16
 _TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'|<=|>=|!=|==|:\*|[-+\w./@]+|\S""")
 _OPERATORS: Final = {it: it for it in ("=", "<", "<=", ">", ">=", "!=")} | {"==": "="}
 #: A decimal number, for Python and for DuckDB. Their own parsers also accept "1_0" and "nan".
@@ -106,7 +108,8 @@ def parse_pattern(pattern: str, parameters: Parameters) -> tuple[str, str]:
     first, *others = pattern.rstrip("/").split("*")
     literals = ("".join(f"\\x{{{ord(it):x}}}" for it in each) for each in (first, *others))
     # RE2 takes linear time, and LIKE does not.
-    expression, prefix = parameters.add(f"(?s)^{'.*'.join(literals)}(/|$)"), parameters.add(first)
+    expression = parameters.add(f"(?s)^{'.*'.join(literals)}(/|$)")
+    prefix = parameters.add(first)
     matches = f"CASE WHEN starts_with(p, {prefix}) THEN regexp_matches(p, {expression}) END"
     hides = f"starts_with({prefix}, p)" + f" OR starts_with(p, {prefix})" * bool(others)
     return _any_path(matches), "(lacks_paths OR " + _any_path(f"suffix(p, '/') AND ({hides})") + ")"
@@ -128,13 +131,15 @@ class _Parser:
 
     def __init__(self, text: str, parameters: Parameters) -> None:
         self._tokens = (it.group() for it in _TOKEN.finditer(text))
-        self._parameters, self._comparisons = parameters, 0
+        self._parameters = parameters
+        self._comparisons = 0
 
     def _next(self) -> str:
         return next(self._tokens, "")
 
     def expression(self, depth: int, end: str) -> str:
-        terms, words = [self._term(depth)], set[str]()
+        terms = [self._term(depth)]
+        words = set[str]()
         while (token := self._next()).upper() in ("AND", "OR"):
             words.add(token.upper())
             terms.append(self._term(depth))
@@ -155,7 +160,8 @@ class _Parser:
         if not token:
             raise _expected("a field", token)
         self._comparisons += 1
-        field, operator = parse_field(token, self._parameters, "filter"), self._next()
+        field = parse_field(token, self._parameters, "filter")
+        operator = self._next()
         if operator == ":*":
             is_text = field.kind == "text"
             return f"({field.sql} != '')" if is_text else f"({field.sql} IS NOT NULL)"

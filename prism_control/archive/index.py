@@ -22,7 +22,8 @@ from prism_daemon_base.notifier import Notifier
 logger = logging.getLogger(__name__)
 
 #: The worker ends after this time without a request, and is killed if one takes the second time.
-_IDLE_S, _REQUEST_TIMEOUT_S = 60.0, 120.0
+_IDLE_S = 60.0
+_REQUEST_TIMEOUT_S = 120.0
 #: How long a query waits for parts that are not indexed yet.
 _CATCH_UP_S: Final = 5.0
 #: Environment variables that the worker gets. Others could contain secrets of the cluster.
@@ -42,7 +43,8 @@ class Index:
     def __init__(self, directory: Path) -> None:
         self.directory = directory.absolute()
         #: The ids of the parts that the worker has last reported, and of those that cannot be read.
-        self.parts, self.unreadable = frozenset[str](), set[str]()
+        self.parts = frozenset[str]()
+        self.unreadable = set[str]()
         self.changed = Notifier()
         #: Each owner has at most one request in the queue.
         self._queue = asyncio.Queue[_Job]()
@@ -105,12 +107,18 @@ class Index:
         return Reply(error="the index of histories has failed: see the log of prismd")
 
     async def _start(self) -> asyncio.subprocess.Process:
-        pipe, self._manifests = asyncio.subprocess.PIPE, {}
+        pipe = asyncio.subprocess.PIPE
+        self._manifests = {}
         self._worker = await asyncio.create_subprocess_exec(
-            sys.executable, "-Pm", "prism_control.archive.main", str(self.directory),
-            stdin=pipe, stdout=pipe, start_new_session=True,
+            sys.executable,
+            "-Pm",
+            "prism_control.archive.main",
+            str(self.directory),
+            stdin=pipe,
+            stdout=pipe,
+            start_new_session=True,
             env={name: os.environ[name] for name in _VARIABLES if name in os.environ},
-        )  # fmt: skip
+        )
         await self._exchange(self._worker, Update())
         return self._worker
 
@@ -118,7 +126,8 @@ class Index:
         if worker.stdin is None or worker.stdout is None:
             raise EOFError
         if isinstance(request, Query):
-            last, self._manifests[request.owner] = self._manifests.get(request.owner), request.parts
+            last = self._manifests.get(request.owner)
+            self._manifests[request.owner] = request.parts
             if last is request.parts:
                 request = msgspec.structs.replace(request, parts=None)
         worker.stdin.write(protocol.encode(request))

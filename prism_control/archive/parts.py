@@ -99,12 +99,21 @@ def facts_of(episode: Episode) -> Facts:
     row = episode.row
     parent_id, parent_step = _parent_in(row.spec.for_agent)
     facts = Facts(
-        sandbox_id=row.id, sandbox_name=row.name, owner=row.owner, image=episode.image,
-        create_ms=row.create_ms, update_ms=row.create_ms, expire_ms=row.expire_ms or None,
-        labels=dict(row.spec.labels), scores=dict(row.scores), metadata=dict(row.metadata),
-        parent_id=parent_id, parent_step=parent_step, cluster_fault=row.cluster_fault,
+        sandbox_id=row.id,
+        sandbox_name=row.name,
+        owner=row.owner,
+        image=episode.image,
+        create_ms=row.create_ms,
+        update_ms=row.create_ms,
+        expire_ms=row.expire_ms or None,
+        labels=dict(row.spec.labels),
+        scores=dict(row.scores),
+        metadata=dict(row.metadata),
+        parent_id=parent_id,
+        parent_step=parent_step,
+        cluster_fault=row.cluster_fault,
         recoveries=row.recoveries,
-    )  # fmt: skip
+    )
     # The time on one node can have several streams and notices.
     noticed_epochs: set[int] = set()
     for position, stream in enumerate(map(StreamSummary.FromString, episode.summaries)):

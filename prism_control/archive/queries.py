@@ -19,9 +19,12 @@ from prism_control.archive.database import LABEL_COUNTS, Database, number_list
 from prism_control.archive.protocol import QUERY_TIMEOUT_S, Query, Reply
 
 #: Maximum size of the episodes of a page, and of the undecided ones; and the number of the latter.
-_PAGE_BYTES, _UNDECIDED_BYTES, _UNDECIDED_MAX = 2 * MIB, 32 * MIB, 2000
+_PAGE_BYTES = 2 * MIB
+_UNDECIDED_BYTES = 32 * MIB
+_UNDECIDED_MAX = 2000
 #: The paths are counted in about this many episodes, and the keys are collected from this many.
-_PATH_SAMPLE, _KEY_SAMPLE = 20_000, 4096
+_PATH_SAMPLE = 20_000
+_KEY_SAMPLE = 4096
 _GROUPS_MAX: Final = 100
 #: Lengths of the intervals of a chart, in seconds. It has at most 100 of them.
 _BUCKETS_S: Final = 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200, 86_400
@@ -45,7 +48,9 @@ class Search:
     """One query. It has a method for each `protocol.Method`, which raises InvalidArgumentError."""
 
     def __init__(self, database: Database, query: Query) -> None:
-        self._database, self._query, self._values = database, query, filters.Parameters()
+        self._database = database
+        self._query = query
+        self._values = filters.Parameters()
         self._end_s = time.monotonic() + QUERY_TIMEOUT_S
         self.view = database.view(query.owner, query.parts)
         if query.method != "find":
@@ -87,7 +92,8 @@ class Search:
 
     def _episodes(self, rows: Sequence[Any], left_bytes: int) -> list[tuple[str, int, bytes]]:
         """Return the episodes of the first rows, which begin with a part and a position."""
-        by_place, found = {}, []
+        by_place = {}
+        found = []
         for place in sorted(it[:2] for it in rows):
             if time.monotonic() > self._end_s:
                 raise duckdb.InterruptException
@@ -114,7 +120,8 @@ class Search:
 
     def find(self) -> Reply:
         """Return the archived episode with an id, or else the latest one with a name."""
-        text, last = self._query.request.decode(), self._database.last_found
+        text = self._query.request.decode()
+        last = self._database.last_found
         near = f"part BETWEEN {last - 2} AND {last + 2}"
         for column, parts in (("id", near), ("id", "true"), ("name", "true")):
             table = self._archived(f"{column}_hash = {_hash(text)} AND {parts}")
@@ -130,7 +137,8 @@ class Search:
         """Return a page of ListHistories. Its token has the sort key of the last episode."""
         request = pb.ListHistoriesRequest.FromString(self._query.request)
         name, direction = filters.parse_order(request.order_by or "create_time desc", "order_by")
-        field, after = filters.parse_field(name, self._values, "order_by"), "true"
+        field = filters.parse_field(name, self._values, "order_by")
+        after = "true"
         key = self._sort_key(field, field.sql)
         if request.page_token:
             value, id_hash = _parse_token(request.page_token, field)
@@ -174,7 +182,8 @@ class Search:
             text = f"group_order_by: use name, {', '.join(_STATISTICS)}"
             raise InvalidArgumentError(text, field="group_order_by")
         table = self._selected(request)
-        response, group = self._choose_keys(request, table), "NULL"
+        response = self._choose_keys(request, table)
+        group = "NULL"
         if response.group_by:
             group = filters.parse_field(response.group_by, self._values, "group_by").sql
         score = f"scores[{self._values.add(response.score)}]"
@@ -194,7 +203,8 @@ class Search:
         self, request: pb.SummarizeHistoriesRequest, table: str
     ) -> pb.SummarizeHistoriesResponse:
         """Find the keys in some episodes. Those without scores may lack their metadata too."""
-        maps, keys = ("scores", "metadata", "labels"), list[str]()
+        maps = ("scores", "metadata", "labels")
+        keys = list[str]()
         names = " || ".join(f"['{it}.' || key FOR key IN map_keys({it})]" for it in maps)
         for condition in ("cardinality(scores) > 0", "true"):
             sample = f"SELECT {names} AS keys FROM {table} WHERE {condition} LIMIT {_KEY_SAMPLE}"
@@ -248,7 +258,8 @@ class Search:
     def count(self) -> Reply:
         """Return the response of CountHistories. An unchanged part has its counts already."""
         labels = pb.CountHistoriesRequest.FromString(self._query.request).label_selector
-        parts, now_ms = {} if labels else self.view.parts, self._query.now_ms
+        parts = {} if labels else self.view.parts
+        now_ms = self._query.now_ms
         whole = {
             at: it for at, it in parts.items() if not it.removed and it.next_expire_ms > now_ms
         }

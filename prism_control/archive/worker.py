@@ -17,8 +17,11 @@ from prism_control.archive.protocol import SIZE, Query, Reply, Update
 from prism_control.archive.queries import Search
 
 _DAMAGE: Final = (
-    FileNotFoundError, duckdb.IOException, duckdb.SerializationException, duckdb.FatalException,
-)  # fmt: skip
+    FileNotFoundError,
+    duckdb.IOException,
+    duckdb.SerializationException,
+    duckdb.FatalException,
+)
 _INTERRUPT_INTERVAL_S: Final = 0.05
 
 
@@ -54,7 +57,8 @@ def _search(database: Database, query: Query) -> Reply:
 
 
 def _serve(directory: Path) -> None:
-    database, decoder = Database(directory), msgspec.msgpack.Decoder(Update | Query)
+    database = Database(directory)
+    decoder = msgspec.msgpack.Decoder(Update | Query)
     with database.connection, contextlib.suppress(BrokenPipeError, msgspec.DecodeError):
         while len(size := sys.stdin.buffer.read(SIZE.size)) == SIZE.size:
             request = decoder.decode(sys.stdin.buffer.read(*SIZE.unpack(size)))

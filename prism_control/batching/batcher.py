@@ -96,7 +96,8 @@ _INTERNAL_WEIGHT: Final = 1000
 #: averaged over `_RATE_WINDOW_S`.
 _BUSY_RATE: Final = 400.0
 #: Above this lower rate, all other requests wait for the next create's commit, up to this time.
-_STEADY_RATE, _LINGER_STEADY_S = 120.0, 0.02
+_STEADY_RATE = 120.0
+_LINGER_STEADY_S = 0.02
 _RATE_WINDOW_S: Final = 0.1
 #: Commands that concern one node and must stay in order.
 _NODE_COMMANDS: Final = (ReportSandboxes, RegisterNode, LoseNode, SuspectNode, ReviveNode)
@@ -311,7 +312,8 @@ class Batcher:
             is_internal = kind in commands.INTERNAL
             project = _INTERNAL if is_internal else getattr(requests[0].command, "project", "")
             if queue is not self._others and self._projects.record(project, now):
-                self._is_prompt, self._last_interactive_s = True, now
+                self._is_prompt = True
+                self._last_interactive_s = now
             elif queue is self._others and not is_internal:
                 self._last_interactive_s = now
             for rejected in queue.put(requests, now, node_id or client, project):
@@ -459,7 +461,8 @@ class Batcher:
 
     def _take_items(self, queue: RequestQueue, count_max: int) -> list[PendingRequest]:
         items: list[PendingRequest] = []
-        size, size_max = 0, _OTHER_BYTES_MAX if queue is self._others else _BATCH_BYTES_MAX
+        size = 0
+        size_max = _OTHER_BYTES_MAX if queue is self._others else _BATCH_BYTES_MAX
         while len(items) < count_max and size < size_max:
             popped = queue.pop(count_max - len(items), self._filter_for(queue))
             if not popped:

@@ -138,7 +138,8 @@ class WatchRates:
         """
         if project is None or not (project or self._is_shared()):
             return
-        now_s, burst_s = self._now_s(), _BURST_S / _CPU_SHARE
+        now_s = self._now_s()
+        burst_s = _BURST_S / _CPU_SHARE
         used_s = (_CHECK_S + messages * _MESSAGE_S) / _CPU_SHARE
         free_s = self._free_s[project] = max(self._free_s.get(project, 0), now_s - burst_s) + used_s
         if free_s > now_s:

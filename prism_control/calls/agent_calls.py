@@ -120,7 +120,8 @@ async def call_leader(
     The arguments are those of `open_call`.
     """
     start = getattr(leader, method_kind(method))(method, request_serializer=encode)
-    metadata, timeout_s = forwarded_metadata(caller.metadata.get()), context.time_remaining()
+    metadata = forwarded_metadata(caller.metadata.get())
+    timeout_s = context.time_remaining()
     call = _start(leader, requests, functools.partial(start, timeout=timeout_s, metadata=metadata))
     try:
         async with contextlib.aclosing(pass_on(call, "")) as responses:

@@ -105,7 +105,8 @@ async def latest_machine(api: ApiContext, context: Context) -> Machine:
         UnauthenticatedError: The token of the call was revoked meanwhile.
     """
     await wait_for_writes(api.read_barrier, time_left_s(context))
-    machine, token_id = api.machine(), caller.identity.get().token_id
+    machine = api.machine()
+    token_id = caller.identity.get().token_id
     # The token was checked against an older state. By now, the name of its project can belong to a
     # new project.
     if token_id and machine.tokens.find(token_id) is None:

@@ -238,7 +238,8 @@ class Forwarder:
     ) -> Any:
         channel = self._pool.get(address)
         send: Any = channel.unary_unary(_method_of(request.DESCRIPTOR))
-        data, call_metadata = request.SerializeToString(), forwarded_metadata(metadata)
+        data = request.SerializeToString()
+        call_metadata = forwarded_metadata(metadata)
         call = start_call(
             channel, request, lambda: send(data, timeout=timeout_s, metadata=call_metadata)
         )

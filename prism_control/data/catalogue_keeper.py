@@ -56,11 +56,13 @@ class CatalogueKeeper:
         async with asyncio.TaskGroup() as group:
             is_replicating = replicator.is_replicating
             duties = (
-                replicator, Collector(api, is_replicating), SavedCopies(api),
+                replicator,
+                Collector(api, is_replicating),
+                SavedCopies(api),
                 LogKeeper(api, self._short_nodes, self._metrics),
                 Recoveries(api, self._copies.pulling),
                 Archiver(api, self._short_nodes, self._delays),
-            )  # fmt: skip
+            )
             tasks = [group.create_task(each.run()) for each in duties]
             while api.forwarder.leads:  # noqa: ASYNC110 - no event signals the loss of leadership
                 await asyncio.sleep(_INTERVAL_S)

@@ -48,13 +48,16 @@ _AGAIN_S: Final = 2.0
 #: Interval between two listings of a node whose inventory is incomplete.
 _FULL_LISTING_INTERVAL_S: Final = 30.0
 #: Interval between two searches for expired names, and the maximum items in one command.
-_NAMES_S, _ITEMS_MAX = 5.0, 1000
+_NAMES_S = 5.0
+_ITEMS_MAX = 1000
 #: Maximum time that a node needs to report an object that it has stored.
 _REPORT_TIMEOUT_MS: Final = 10_000
 #: Interval between two sweeps of the object store. It doubles while no folder can be removed.
-_STORE_MIN_S, _STORE_MAX_S = 1.0, 300.0
+_STORE_MIN_S = 1.0
+_STORE_MAX_S = 300.0
 #: Maximum folders that are removed at the same time, and the timeout for one removal.
-_FOLDERS_MAX, _REMOVE_TIMEOUT_S = 16, 600.0
+_FOLDERS_MAX = 16
+_REMOVE_TIMEOUT_S = 600.0
 
 
 class Collector:
@@ -102,13 +105,15 @@ class Collector:
 
     async def _end_leases(self) -> None:
         """End the leases of calls that have failed, were cancelled, or ran on a former leader."""
-        leases, holders = self._api.machine().catalogue.leases.values(), self._api.memory.holders
+        leases = self._api.machine().catalogue.leases.values()
+        holders = self._api.memory.holders
         await self._propose(EndLeases, [it.id for it in leases if it.holder not in holders])
 
     async def _remove_expired_names(self) -> None:
         while True:
             await asyncio.sleep(_NAMES_S)
-            machine, now_ms = self._api.machine(), time.time_ns() // 1_000_000
+            machine = self._api.machine()
+            now_ms = time.time_ns() // 1_000_000
             rows = machine.catalogue.rows.values()
             ended = [row for row in rows if row.is_named and self._has_ended(row, now_ms)]
             ended += replaced_versions(machine, by_recording(rows).values())
@@ -136,7 +141,8 @@ class Collector:
 
     def _garbage_on_nodes(self) -> dict[str, list[str]]:
         """Return the references to delete now, by the ids of the nodes."""
-        catalogue, now_s = self._api.machine().catalogue, asyncio.get_running_loop().time()
+        catalogue = self._api.machine().catalogue
+        now_s = asyncio.get_running_loop().time()
         self._retry_at_s = {key: at_s for key, at_s in self._retry_at_s.items() if at_s > now_s}
         by_node: dict[str, list[str]] = {}
         for reference in catalogue.reported_as(Status.TOMBSTONE):

@@ -63,7 +63,8 @@ class Mover:
             await asyncio.sleep(_INTERVAL_S)
 
     async def _lead(self) -> None:
-        api, new_id = self._api, partial(generate_id, "move")
+        api = self._api
+        new_id = partial(generate_id, "move")
         running: dict[MoveRow, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while api.forwarder.leads:
@@ -90,7 +91,8 @@ class Mover:
                 task.cancel()
 
     async def _move(self, move: MoveRow) -> None:
-        api, problem = self._api, None
+        api = self._api
+        problem = None
         try:
             await commit(api, BeginMove(move), 64 * (1 + len(move.sandbox_ids + move.volumes)))
             await self._copy(move)
@@ -111,7 +113,8 @@ class Mover:
         machine = self._api.machine()
         if machine.move(move.id) is None:
             raise WrongStateError("the move was cancelled")
-        source, target = machine.find_node(move.source_id), machine.find_node(move.target_id)
+        source = machine.find_node(move.source_id)
+        target = machine.find_node(move.target_id)
         rows = [row for row in map(machine.sandbox_by_id, move.sandbox_ids) if row is not None]
         volumes = [row for row in map(machine.volume, move.volumes) if row is not None]
         size_bytes = sum(it.spec.disk_bytes for it in rows) + sum(it.size_bytes for it in volumes)

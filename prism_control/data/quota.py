@@ -108,7 +108,8 @@ class StoredQuota:
         if not _limits_snapshots(_quota_of(self._api.machine(), project)):
             return 0
         await self._check_soon(lambda: self._check_snapshot_bytes(project, more_bytes=1))
-        quota, stored = _quota_of(self._api.machine(), project), stored_amounts(self._api, project)
+        quota = _quota_of(self._api.machine(), project)
+        stored = stored_amounts(self._api, project)
         if 0 < quota.snapshots <= stored.snapshots:
             raise _quota_error(project, stored.snapshots, quota.snapshots, "snapshots")
         return quota.snapshot_bytes - stored.snapshot_bytes if quota.snapshot_bytes else 0
@@ -161,7 +162,8 @@ class StoredQuota:
         if not _limits_images(_quota_of(self._api.machine(), project)):
             yield room
             return
-        before_bytes, expecting = stored_amounts(self._api, project).image_bytes, ExitStack()
+        before_bytes = stored_amounts(self._api, project).image_bytes
+        expecting = ExitStack()
         expecting.enter_context(self._expected.pulling(project, name))
         try:
             yield room
@@ -181,7 +183,8 @@ class StoredQuota:
         Args:
             items: Commands with their sizes, and the errors of invalid requests.
         """
-        machine, results = self._api.machine(), list(items)
+        machine = self._api.machine()
+        results = list(items)
         expected: dict[str, set[str]] = {}
         for position, item in enumerate(items):
             if isinstance(item, tuple) and isinstance(create := item[0], CreateSandbox):
@@ -197,7 +200,8 @@ class StoredQuota:
         self, machine: Machine, create: CreateSandbox, expected: dict[str, set[str]]
     ) -> None:
         """Check one create. `expected` caches the expected images of projects for a batch."""
-        project, image = create.project, create.spec.image
+        project = create.project
+        image = create.spec.image
         if create.spec.history_ms:
             note = ", so a history could keep no files"
             self._check_snapshot_bytes(project, more_bytes=1, note=note)
@@ -232,7 +236,8 @@ class StoredQuota:
 
     def _check_new_images(self, project: str, new: Sequence[SavedRow]) -> None:
         machine = self._api.machine()
-        quota, stored = _quota_of(machine, project), stored_amounts(self._api, project, new)
+        quota = _quota_of(machine, project)
+        stored = stored_amounts(self._api, project, new)
         expected = self._expected.of_project(machine, project) - {row.name for row in new}
         count = stored.images + len(expected)
         # A project whose limit was lowered may still replace its images.
@@ -276,8 +281,10 @@ class StoredQuota:
         """
         if not pulled:
             return
-        api, machine = self._api, self._api.machine()
-        limit, owner = _quota_of(machine, project).image_bytes, image_owner(machine, project)
+        api = self._api
+        machine = self._api.machine()
+        limit = _quota_of(machine, project).image_bytes
+        owner = image_owner(machine, project)
 
         def are_counted(machine: Machine) -> list[bool]:
             return [machine.catalogue.amounts.has_image(owner, each) for each in pulled]

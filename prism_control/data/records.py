@@ -83,16 +83,27 @@ def image_row(
         WrongAnswerError: Its digests are invalid.
     """
     check_ids(node.name, image.digest, image.content_digest)
-    kind, copies, gaps = Kind.IMAGE, api.copies_wanted, []
+    kind = Kind.IMAGE
+    copies = api.copies_wanted
+    gaps = []
     if is_build_cache(name):
-        kind, copies = Kind.BUILD_CACHE, 1
+        kind = Kind.BUILD_CACHE
+        copies = 1
     elif parse_version(name)[0]:
-        kind, gaps = Kind.RECORDING, describe_gaps(read_gaps(image.config_json))
+        kind = Kind.RECORDING
+        gaps = describe_gaps(read_gaps(image.config_json))
     return SavedRow(
-        object_reference(split_owner(name)[0], lease, part), short_name(name), kind, image.digest,
-        image.content_digest, image.size_bytes, time.time_ns() // 1_000_000, node.id, copies,
+        object_reference(split_owner(name)[0], lease, part),
+        short_name(name),
+        kind,
+        image.digest,
+        image.content_digest,
+        image.size_bytes,
+        time.time_ns() // 1_000_000,
+        node.id,
+        copies,
         details=recording_pb2.Recording(not_recorded=gaps).SerializeToString(),
-    )  # fmt: skip
+    )
 
 
 def snapshot_save(
@@ -104,29 +115,47 @@ def snapshot_save(
     """
     digests = snapshot.image_digest, snapshot.image_content_digest
     check_ids(node.name, snapshot.id, snapshot.content_digest, *digests)
-    owner, now_ms = split_owner(name)[0], time.time_ns() // 1_000_000
+    owner = split_owner(name)[0]
+    now_ms = time.time_ns() // 1_000_000
     # Another region must not add a step.
     kind = Kind(snapshot.kind) if 0 <= snapshot.kind <= Kind.TEMPLATE else Kind.SNAPSHOT
     snapshot.programs[:] = programs = limit_programs(snapshot.programs)
     details = snapshot_pb2.Snapshot()
     details.CopyFrom(snapshot)
-    details.name, details.spec.image = name.removeprefix(SNAPSHOT), name
+    details.name = name.removeprefix(SNAPSHOT)
+    details.spec.image = name
     # A node or a region can name any image, but not choose the owner.
     details.image = add_owner(owner, without_owner(snapshot.image).removeprefix(SNAPSHOT)[:512])
     for field in ("copies", "content_digest", "redundancy"):
         details.ClearField(field)
     row = SavedRow(
-        object_reference(owner, lease, is_snapshot=True), name, kind,
-        snapshot.id, snapshot.content_digest, snapshot.data_bytes, now_ms, node.id,
-        origin=snapshot.origin, expire_ms=snapshot.expire_time.ToMilliseconds(),
-        details=details.SerializeToString(), save_ms=snapshot.create_time.ToMilliseconds(),
+        object_reference(owner, lease, is_snapshot=True),
+        name,
+        kind,
+        snapshot.id,
+        snapshot.content_digest,
+        snapshot.data_bytes,
+        now_ms,
+        node.id,
+        origin=snapshot.origin,
+        expire_ms=snapshot.expire_time.ToMilliseconds(),
+        details=details.SerializeToString(),
+        save_ms=snapshot.create_time.ToMilliseconds(),
         layers=tuple((it.blob, it.size_bytes) for it in snapshot.layers),
-        added_to=snapshot.added_to, added_bytes=snapshot.added_bytes, programs=programs,
-    )  # fmt: skip
+        added_to=snapshot.added_to,
+        added_bytes=snapshot.added_bytes,
+        programs=programs,
+    )
     base = SavedRow(
-        object_reference(owner, lease, 1), details.image, Kind.BASE, *digests,
-        snapshot.image_bytes, now_ms, node.id, is_named=False,
-    )  # fmt: skip
+        object_reference(owner, lease, 1),
+        details.image,
+        Kind.BASE,
+        *digests,
+        snapshot.image_bytes,
+        now_ms,
+        node.id,
+        is_named=False,
+    )
     row = replace(row, copies=api.copies_wanted if row.is_durable else 1)
     return FinishSave(lease, (row,), base if snapshot.image_digest else None)
 

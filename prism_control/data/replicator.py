@@ -39,7 +39,8 @@ logger = logging.getLogger(__name__)
 #: Time between two passes, unless a task ends earlier.
 _INTERVAL_S: Final = 0.25
 #: Timeouts for a copy to a node and for an upload, each plus one second for each MiB.
-_COPY_TIMEOUT_S, _UPLOAD_TIMEOUT_S = 600.0, 3600.0
+_COPY_TIMEOUT_S = 600.0
+_UPLOAD_TIMEOUT_S = 3600.0
 #: Maximum layers in the fingerprints of one copy. Related images share their lowest layers, so the
 #: first ones are enough.
 _LAYER_FINGERPRINTS_MAX: Final = 32
@@ -77,7 +78,8 @@ class Replicator:
 
     async def run(self) -> None:
         """Work until cancelled."""
-        api, planner = self._api, ReplicaPlanner()
+        api = self._api
+        planner = ReplicaPlanner()
         api.memory.replicas = planner
         async with asyncio.TaskGroup() as group:
             while True:
@@ -124,7 +126,8 @@ class Replicator:
     async def _pull(self, row: SavedRow, node: NodeRow) -> None:
         parent = self._api.machine().catalogue.rows.get(row.parent)
         timeout_s = _COPY_TIMEOUT_S + (row.size_bytes + (parent.size_bytes if parent else 0)) / MIB
-        request, image = image_pb2.PullImageRequest(image=row.reference), image_pb2.Image()
+        request = image_pb2.PullImageRequest(image=row.reference)
+        image = image_pb2.Image()
         with self._copies.pulling(node.id, row.reference):
             call = agent_of(self._api, node).PullImage(request, **call_options(timeout_s))
             async for response in pass_on(call, node.name):
@@ -133,7 +136,9 @@ class Replicator:
             raise WrongAnswerError("it has stored another image")
 
     async def _upload(self, task: ReplicaTask, node: NodeRow) -> None:
-        api, row, fingerprints = self._api, task.row, await self._fingerprints(task.row, node)
+        api = self._api
+        row = task.row
+        fingerprints = await self._fingerprints(task.row, node)
         folder = Folder(uuid.uuid4().hex, task.store, row.reference)
         request = agent_pb2.WriteFolderRequest(
             store=folder.store,

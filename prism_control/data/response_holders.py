@@ -50,7 +50,8 @@ class ResponseHolders:
             holder = random.choice(holders)  # noqa: S311 - spreads the load
             source = machine.find_node(holder.node_id)
             response.ticket = holder.ticket
-            response.source.name, response.source.address = source.name, source.address
+            response.source.name = source.name
+            response.source.address = source.address
             response.source.is_certified = source.is_certified
         new_holder = _Holder(node.id, request.ticket[:_KEY_LENGTH_MAX])
         self._holders[key] = [*holders[1 - _HOLDERS_MAX :], new_holder]

@@ -27,7 +27,8 @@ _INTERVAL_S: Final = 1.0
 #: Maximum concurrent copies, at most one on each node. They share the disks with sandboxes.
 _COPIES_MAX: Final = 8
 #: Timeout for a copy, plus one second for each MiB; and the delay before a retry.
-_COPY_TIMEOUT_S, _RETRY_S = 600.0, 30.0
+_COPY_TIMEOUT_S = 600.0
+_RETRY_S = 30.0
 
 
 class SavedCopies:
@@ -65,7 +66,8 @@ class SavedCopies:
 
     async def _copy(self, row: SandboxRow) -> None:
         """Take a snapshot of a saved sandbox. Only the pin of the sandbox keeps the snapshot."""
-        api, node = self._api, self._api.machine().find_node(row.node_id)
+        api = self._api
+        node = self._api.machine().find_node(row.node_id)
         request = snapshot_pb2.CreateSnapshotRequest(
             name=paused_copy_name(row.name), kind=snapshot_pb2.SNAPSHOT_KIND_PAUSED
         )

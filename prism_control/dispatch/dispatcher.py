@@ -106,7 +106,8 @@ class Dispatcher:
     def step_down(self, error: PrismError) -> None:
         """End all sessions with an error: this member does not lead any more."""
         self._context = None
-        sessions, self._sessions = self._sessions, {}
+        sessions = self._sessions
+        self._sessions = {}
         for session in sessions.values():
             session.end(error)
 
@@ -304,8 +305,10 @@ class Dispatcher:
         self._dispatch.open(session.agent)
         logger.info(
             "node %s (%s) registered with %d sandboxes",
-            register.name, node_id, len(register.sandboxes),
-        )  # fmt: skip
+            register.name,
+            node_id,
+            len(register.sandboxes),
+        )
         return session
 
     def _close_session(self, session: Session) -> None:

@@ -52,7 +52,8 @@ class InventoryTracker:
 
     def take_changes(self) -> tuple[Inventory, tuple[str, ...]]:
         """Return the objects added and removed since the last call, for `SetNodeImages`."""
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         listed = tuple(filter(None, map(self._objects.get, changed)))
         gone = tuple(each for each in changed if each not in self._objects)
         return Inventory(listed, self._unlisted + self._refused), gone

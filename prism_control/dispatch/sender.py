@@ -107,7 +107,8 @@ class Sender:
         """
         machine = context.machine
         while session.new_logins:
-            projects, session.new_logins = session.new_logins, set()
+            projects = session.new_logins
+            session.new_logins = set()
             # Read once: there can be thousands, and they can change during a write.
             logins = machine.logins_by_project()
             cluster_logins = logins.pop("", [])
@@ -145,9 +146,11 @@ class Sender:
         while session.needs_volumes:
             session.needs_volumes = False
             node_id = session.agent.node_id
-            removed, session.removed_network_volumes = session.removed_network_volumes, []
+            removed = session.removed_network_volumes
+            session.removed_network_volumes = []
             volumes = context.machine.volumes()
-            cancelled, session.cancelled_moves = session.cancelled_moves, []
+            cancelled = session.cancelled_moves
+            session.cancelled_moves = []
             moves = [
                 it for it in context.machine.moves() if node_id in (it.source_id, it.target_id)
             ]

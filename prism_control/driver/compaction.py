@@ -120,7 +120,8 @@ class Compactor:
         Args:
             tasks: Runs the background work.
         """
-        written, self._written = self._written, []
+        written = self._written
+        self._written = []
         for meta in written:
             if meta.index > self._core.snapshot.index:
                 await self._compact(meta, tasks)

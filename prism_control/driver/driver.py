@@ -355,24 +355,29 @@ class Driver:
             )
 
     def _step_inbox(self) -> None:
-        inbox, self._inbox = self._inbox, []
+        inbox = self._inbox
+        self._inbox = []
         for message in inbox:
             self._core.step(message)
 
     def _forward_reports(self) -> None:
-        unreachable, self._unreachable = self._unreachable, set()
+        unreachable = self._unreachable
+        self._unreachable = set()
         for member in sorted(unreachable):
             self._core.report_unreachable(member)
-        disconnected, self._disconnected = self._disconnected, set()
+        disconnected = self._disconnected
+        self._disconnected = set()
         for member in sorted(disconnected):
             self._core.report_disconnected(member)
-        reports, self._snapshot_reports = self._snapshot_reports, []
+        reports = self._snapshot_reports
+        self._snapshot_reports = []
         for member, ok in reports:
             self._core.report_snapshot(member, ok)
 
     def _fail_core_calls(self) -> None:
         waiting = [future for _, future in self._core_calls] + list(self._transfers)
-        self._core_calls, self._transfers = [], []
+        self._core_calls = []
+        self._transfers = []
         for future in waiting:
             if not future.done():
                 future.set_exception(
@@ -380,7 +385,8 @@ class Driver:
                 )
 
     def _run_core_calls(self) -> None:
-        calls, self._core_calls = self._core_calls, []
+        calls = self._core_calls
+        self._core_calls = []
         for function, future in calls:
             if future.done():
                 continue
@@ -419,7 +425,8 @@ class Driver:
             await self._apply(ready.committed)
         self._reads.release(ready, self._core.applied_index)
         if ready.transfer is not None:
-            transfers, self._transfers = self._transfers, []
+            transfers = self._transfers
+            self._transfers = []
             for transfer in transfers:
                 if not transfer.done():
                     transfer.set_result(ready.transfer.succeeded)
@@ -477,7 +484,8 @@ class Driver:
             await asyncio.sleep(0)
 
     def _update_soft_state(self, state: SoftState) -> None:
-        before, self._soft_state = self._soft_state, state
+        before = self._soft_state
+        self._soft_state = state
         if state.leader != before.leader and state.leader != NO_MEMBER:
             self.leader_changes += 1
             self.leader_change_s = time.monotonic()
@@ -496,7 +504,8 @@ class Driver:
     def _publish_configuration(self) -> None:
         """Notify the listeners if the configuration has changed."""
         now = (self._core.configuration, self._core.is_configuration_final)
-        before, self._published_configuration = self._published_configuration, now
+        before = self._published_configuration
+        self._published_configuration = now
         if now[0] is not before[0]:
             self.on_configuration(now[0])
         if now != before:

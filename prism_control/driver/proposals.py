@@ -66,7 +66,8 @@ class PendingProposals:
 
     def fail_all(self, error: Exception) -> None:
         """Fail all pending proposals with `error`. They may still be committed."""
-        by_index, self._by_index = self._by_index, {}
+        by_index = self._by_index
+        self._by_index = {}
         for pending in by_index.values():
             self._metrics.proposals.labels("unknown").inc()
             pending.batch.fail(error)

@@ -44,7 +44,8 @@ class ReadBarriers:
         self._new = [read for read in self._new if not read.done()]
         if self._new and core.leader:
             context = secrets.randbits(63)
-            self._requested[context], self._new = self._new, []
+            self._requested[context] = self._new
+            self._new = []
             core.read_index(context)
 
     def release(self, ready: Ready, applied_index: int) -> None:

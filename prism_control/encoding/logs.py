@@ -16,11 +16,14 @@ def set_stream(assignment: agent_pb2.Assignment, machine: Machine, row: SandboxR
     history = machine.histories.rows.get(row.id)
     if history is None or not history.is_open:
         return
-    stream, sent = history.streams[-1], assignment.stream
+    stream = history.streams[-1]
+    sent = assignment.stream
     # The sandbox may have left this node since the assignment was queued.
     writer = machine.histories.logs.rows[stream.log_id].writer
     if (stream.placed_epoch, writer) == (row.placed_epoch, row.node_id):
-        assignment.next_step, sent.id, sent.log = row.next_step, stream.id, stream.log_id
+        assignment.next_step = row.next_step
+        sent.id = stream.id
+        sent.log = stream.log_id
         sent.log_epoch = machine.histories.logs.rows[stream.log_id].epoch
         sent.is_leaving = row.state in RESTARTING_STATES
         if (project := machine.project(row.project)) is not None:

@@ -118,15 +118,23 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
     spec: Spec | None = None
     spec_text = ""
     for row in rows:
-        key, name, revision = row.id, row.name, row.revision
+        key = row.id
+        name = row.name
+        revision = row.revision
         id_and_name = key + name
         if (
             # Rows that have failed or wait for a node have individual texts. Such rows are rare.
-            row.last_seen_ms or row.reason or row.message or row.placement or row.preemption
-            or row.saved is not None or row.recovery is not None
+            row.last_seen_ms
+            or row.reason
+            or row.message
+            or row.placement
+            or row.preemption
+            or row.saved is not None
+            or row.recovery is not None
             # Never true for ids and names of the current release.
-            or len(id_and_name) > _LENGTH_MAX or not id_and_name.isascii()
-        ):  # fmt: skip
+            or len(id_and_name) > _LENGTH_MAX
+            or not id_and_name.isascii()
+        ):
             text = _encoded(sandbox_proto(row))
         else:
             if row.spec is not spec:
@@ -225,7 +233,8 @@ class WatchEventCache:
             size += len(event)
             if parts and size > _BATCHED_BYTES_MAX:
                 yield b"".join(parts)
-                parts, size = [], len(event)
+                parts = []
+                size = len(event)
             parts.append(event)
         if parts:
             yield b"".join(parts)

@@ -203,7 +203,8 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
         create_time=timestamp(row.create_ms),
     )
     if row.node_id:
-        proto.node_id, proto.node_name = row.node_id, row.node_name
+        proto.node_id = row.node_id
+        proto.node_name = row.node_name
     if row.runtime:
         proto.runtime = row.runtime
     if row.spec.lost_programs:
@@ -211,7 +212,8 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
     if row.image_digest:
         proto.image_digest = row.image_digest
     if row.recovery is not None and row.recovery.count:
-        proto.restored_step, proto.recoveries = row.recovery.step, row.recovery.count
+        proto.restored_step = row.recovery.step
+        proto.recoveries = row.recovery.count
     if row.project:
         proto.project = row.project
     if row.reason:
@@ -219,7 +221,8 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
     if row.wait_reason == NO_SUITABLE_NODE:
         proto.reason = NO_SUITABLE_NODE
     if row.message:
-        proto.message, proto.wait_reason = row.message, row.wait_reason
+        proto.message = row.message
+        proto.wait_reason = row.wait_reason
     if row.preemption:
         proto.preemption = row.preemption
     if row.memory_format:
@@ -233,7 +236,8 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
     ):
         if ms:
             time = getattr(proto, name)
-            time.seconds, time.nanos = ms // 1000, ms % 1000 * 1_000_000
+            time.seconds = ms // 1000
+            time.nanos = ms % 1000 * 1_000_000
     for refusal in row.placement:
         proto.placement.add(
             node_id=refusal.node_id, node_name=refusal.node_name, reason=refusal.reason
@@ -247,9 +251,13 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
     With `with_spec`, the spec is included even if the sandbox should not run.
     """
     # Setting fields is faster than passing them to the constructor, and most are empty.
-    proto, spec = agent_pb2.Assignment(), row.spec
-    proto.sandbox_id, proto.name, proto.project = row.id, row.name, row.project
-    proto.placed_epoch, proto.epoch = row.placed_epoch, row.epoch
+    proto = agent_pb2.Assignment()
+    spec = row.spec
+    proto.sandbox_id = row.id
+    proto.name = row.name
+    proto.project = row.project
+    proto.placed_epoch = row.placed_epoch
+    proto.epoch = row.epoch
     proto.desired = agent_pb2.DesiredState.ValueType(row.desired)
     if row.expire_ms:
         proto.expire_time.FromMilliseconds(row.expire_ms)
@@ -269,11 +277,14 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
         if row.restored_epoch:  # a restore takes only the files of its snapshot
             proto.spec.without_memory = True
         if (recovery := row.recovery) is not None:
-            proto.recovery.step, proto.recovery.cause = recovery.step, recovery.cause
-            proto.recovery.message, proto.recovery.count = recovery.message, recovery.count
+            proto.recovery.step = recovery.step
+            proto.recovery.cause = recovery.cause
+            proto.recovery.message = recovery.message
+            proto.recovery.count = recovery.count
             proto.recovery.calls = recovery.calls
         if row.restore is not None:
-            proto.restore.pin, proto.restore.image = row.restore.pin, row.restore.image
+            proto.restore.pin = row.restore.pin
+            proto.restore.image = row.restore.image
     return proto
 
 
@@ -283,7 +294,8 @@ def _assigned_spec(spec: Spec) -> bytes:
     mounted = (each.pin or each.image for each in spec.image_mounts)
     proto = agent_pb2.Assignment(spec=spec_proto(spec), mounted=mounted)
     # Clients see names without the project, but agents must tell the projects apart.
-    proto.spec.image, proto.spec.downloads = spec.image, spec.downloads
+    proto.spec.image = spec.image
+    proto.spec.downloads = spec.downloads
     if spec.private is not None:
         proto.spec.network.private.name = spec.private.name
     for number, use in enumerate(spec.secrets):
@@ -331,7 +343,8 @@ def node_labels(register: agent_pb2.Register) -> Pairs:
     The internal labels hold the images of the node, and whether it can pull others, use snapshots,
     and support egress rules and private networks.
     """
-    egress, store = register.egress, sanitize_agent_text(register.object_store, _STORE_LENGTH_MAX)
+    egress = register.egress
+    store = sanitize_agent_text(register.object_store, _STORE_LENGTH_MAX)
     status = sanitize_agent_text(egress.message, _EGRESS_MESSAGE_LENGTH_MAX)
     return pairs(
         dict(register.labels)

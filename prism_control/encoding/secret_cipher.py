@@ -128,7 +128,8 @@ class SecretCipher:
             )
         try:
             data = base64.b64decode(value[_ID_LENGTH + 1 :])
-            nonce, encrypted = data[:_NONCE_BYTES], data[_NONCE_BYTES:]
+            nonce = data[:_NONCE_BYTES]
+            encrypted = data[_NONCE_BYTES:]
             return cipher.decrypt(nonce, encrypted, name.encode()).decode()
         except (InvalidTag, ValueError):
             raise _error("its stored ciphertext is corrupt") from None

@@ -132,7 +132,8 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
             return None
         except trust.UntrustedError as error:
             return f"{error.message}: use --insecure on all control nodes, or on none"
-        theirs, mine = trust.fingerprint_of(authority), tls.fingerprint()
+        theirs = trust.fingerprint_of(authority)
+        mine = tls.fingerprint()
         if theirs == mine:
             return None
         if split_token(self._settings.join_token)[1] not in ("", theirs):
@@ -191,8 +192,10 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
         self, request: pb.GetAuthorityRequest, context: Context
     ) -> pb.GetAuthorityResponse:
         """Return the authority to a control node that proves that it is authorized."""
-        mine, theirs = tls.fingerprint(), request.fingerprint
-        answer, was_founder = pb.GetAuthorityResponse(), self._is_founder
+        mine = tls.fingerprint()
+        theirs = request.fingerprint
+        answer = pb.GetAuthorityResponse()
+        was_founder = self._is_founder
         if not was_founder and not self._has_cluster():
             # This node is waiting to join, so it has no cluster authority to send.
             return answer
@@ -220,7 +223,8 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
     async def _check_token(self, token: str) -> None:
         if self._has_cluster() and tokens.is_token(token):
             await self._confirm()
-            joining, now_ms = self._machine().joining, time.time() * 1000
+            joining = self._machine().joining
+            now_ms = time.time() * 1000
             if joining.find(tokens.digest(token), tls.fingerprint(), now_ms, is_for_control=True):
                 return
         raise UnauthenticatedError(
@@ -254,7 +258,8 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
         """Return the Raft addresses of the control nodes that need no other proof."""
         if not self._has_cluster():
             return [] if self._settings.join_secret else list(self._settings.join)
-        now_ms, rows = time.time() * 1000, self._machine().joining.tokens.values()
+        now_ms = time.time() * 1000
+        rows = self._machine().joining.tokens.values()
         return [each.address for each in rows if each.address and not each.is_expired(now_ms)]
 
 

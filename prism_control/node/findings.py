@@ -18,8 +18,10 @@ _MISSING_S_MAX: Final = 60
 _GAPS_RATIO_MAX: Final = 0.1
 _WRITE_S_MAX: Final = 1.0
 #: A wait is a problem if it exceeds this part of the commands' time, and this time in a minute.
-_WAIT_RATIO_MAX, _WAIT_S_MAX = 1 / 3, 60.0
-_DISK_RATIO_MAX, _LIMIT_RATIO_MAX = 0.85, 0.8
+_WAIT_RATIO_MAX = 1 / 3
+_WAIT_S_MAX = 60.0
+_DISK_RATIO_MAX = 0.85
+_LIMIT_RATIO_MAX = 0.8
 _DISK_FULL_RATIO: Final = 0.95
 #: The trend is that of a few minutes, so it is trusted for a shorter time than that of the alert.
 _FULL_IN_S_MIN: Final = 3600
@@ -61,7 +63,8 @@ def protection(
 
     `missing` is None while the leader is too new to know of missing replicas and silent nodes.
     """
-    topic, histories = "Protection", machine.histories
+    topic = "Protection"
+    histories = machine.histories
     logs = [histories.logs.rows[it] for it in histories.logs.lagging]
     if lagging := _names(machine, {it.writer for it in logs if it.lag_since_ms}):
         text = f"steps on {_some(lagging)} are not protected"
@@ -96,7 +99,8 @@ def protection(
 
 def speed(nodes: Mapping[str, Vitals], pending: int) -> Iterator[Finding]:
     """Say what the work of the last minute has waited for."""
-    topic, work = "Speed", {name: it.work for name, it in nodes.items()}
+    topic = "Speed"
+    work = {name: it.work for name, it in nodes.items()}
     if pending:
         yield _finding(topic, f"sandboxes that wait for a node: {pending}")
     if not nodes:
@@ -106,8 +110,10 @@ def speed(nodes: Mapping[str, Vitals], pending: int) -> Iterator[Finding]:
     yield _finding(topic, f"the commands that ended in the last minute ran for {run_s:.1f} s")
     if limited_s := sum(it.cpu_limited_seconds for it in work.values()):
         yield _finding(topic, f"{limited_s:.1f} s of that at their sandbox's own CPU limit (--cpu)")
-    parts = (f"{sum(getattr(it, key) for it in work.values()):.1f} s for {what}"
-             for key, what in _WAITS.items())  # fmt: skip
+    parts = (
+        f"{sum(getattr(it, key) for it in work.values()):.1f} s for {what}"
+        for key, what in _WAITS.items()
+    )
     yield _finding(topic, f"waits: {', '.join(parts)}")
     for key, what in _WAITS.items():
         slow = [

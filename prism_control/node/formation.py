@@ -274,7 +274,8 @@ class ClusterFormation:
     def _start(self, cluster_id: str, configuration: Configuration) -> None:
         hard_state, entry = bootstrap(configuration)
         self._store.bootstrap(cluster_id, hard_state, entry)
-        self._cluster_id, self._configuration = cluster_id, lambda: configuration
+        self._cluster_id = cluster_id
+        self._configuration = lambda: configuration
         logger.info(
             "formed cluster %s with %s",
             cluster_id,

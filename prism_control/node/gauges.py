@@ -41,7 +41,8 @@ class Gauges:
         yield from _node_groups(machine)
 
     def _raft(self) -> Iterator[Metric]:
-        driver, core = self._driver, self._driver.core
+        driver = self._driver
+        core = self._driver.core
         for name, text, value in (
             ("term", "Current Raft term.", core.term),
             ("is_leader", "1 if this node is the leader, else 0.", core.role is Role.LEADER),
@@ -129,7 +130,8 @@ def _projects(machine: Machine) -> Iterator[Metric]:
 
 
 def _node_groups(machine: Machine) -> Iterator[Metric]:
-    groups, counts = machine.node_groups(), machine.instance_counts()
+    groups = machine.node_groups()
+    counts = machine.instance_counts()
     nodes = GaugeMetricFamily(
         "prism_node_group_nodes",
         "Nodes of a node group: READY, STARTING or LEAVING, and the MAX that it may have.",

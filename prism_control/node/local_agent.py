@@ -27,7 +27,8 @@ logger = logging.getLogger(__name__)
 _PROGRAM: Final = (sys.executable, "-P", "-m", "prism_agent.main")
 _POLL_S: Final = 0.5
 #: Backoff between restarts, for an agent that cannot work on this machine.
-_PAUSE_MIN_S, _PAUSE_MAX_S = 1.0, 300.0
+_PAUSE_MIN_S = 1.0
+_PAUSE_MAX_S = 300.0
 #: With --on-exit=delete, an agent needs up to 30 s.
 _STOP_TIMEOUT_S: Final = 40.0
 
@@ -122,7 +123,8 @@ class LocalAgent:
 
 def _flags(settings: NodeSettings, me: Member) -> list[str]:
     """Return the flags with which an agent is reachable wherever its control node is."""
-    api, listen = parse_address(me.api_address, "--api"), settings.api
+    api = parse_address(me.api_address, "--api")
+    listen = settings.api
     # Several control nodes on one machine use non-default ports, so their agents pick free ports.
     port, metrics_port = (7117, 9421) if api.port == API_PORT else (0, 0)
     control = Address("127.0.0.1", api.port) if listen.host == "0.0.0.0" else api  # noqa: S104

@@ -65,7 +65,8 @@ class MachineTokens:
 
     async def run(self) -> None:
         """Do the work until cancelled."""
-        token, reported = "", ""
+        token = ""
+        reported = ""
         while True:
             try:
                 if not self.are_stored.is_set():
@@ -83,9 +84,12 @@ class MachineTokens:
 
     async def _create(self) -> str:
         """Store both tokens, and return the operator's token; empty with --insecure."""
-        settings, operator, agent = self._settings, "", ""
+        settings = self._settings
+        operator = ""
+        agent = ""
         if not settings.insecure:
-            table, known = await self._read_tokens(), operator_file.read(self._file)
+            table = await self._read_tokens()
+            known = operator_file.read(self._file)
             if known is not None and split_token(known.token)[1] != tls.fingerprint():
                 # Whoever had the previous CA key may also have this token.
                 known = None
@@ -132,7 +136,8 @@ class MachineTokens:
             os.close(directory)
 
     def _write(self, token: str) -> None:
-        own, api = [self._me.api_address], self._settings.api
+        own = [self._me.api_address]
+        api = self._settings.api
         if api.is_wildcard or api.host == "localhost":
             own.append(f"127.0.0.1:{self._port}")
         login = OperatorLogin(with_fingerprint(token, tls.fingerprint()), own, self._members())

@@ -120,8 +120,11 @@ class Membership:
                     "the cluster knows this control node as --raft %s and --api %s, but it now "
                     "uses %s and %s: the other control nodes cannot reach it; start it with the "
                     "old addresses",
-                    known.raft_address, known.api_address, me.raft_address, me.api_address,
-                )  # fmt: skip
+                    known.raft_address,
+                    known.api_address,
+                    me.raft_address,
+                    me.api_address,
+                )
                 return
             if not self._driver.is_ready_leader:
                 await self._driver.changed.wait()
@@ -136,8 +139,10 @@ class Membership:
             else:
                 logger.info(
                     "saved the new addresses of %s: --raft %s, --api %s",
-                    me.name, me.raft_address, me.api_address,
-                )  # fmt: skip
+                    me.name,
+                    me.raft_address,
+                    me.api_address,
+                )
 
     def _own_entry(self) -> Member | None:
         """Return this member's entry in the configuration, or None if it has none."""

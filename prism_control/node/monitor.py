@@ -54,13 +54,19 @@ class Monitor:
         vitals: Callable[[str], agent_pb2.Vitals | None],
         metrics: ControlMetrics,
     ) -> None:
-        self._api, self._data_dir, self._calls, self._vitals = api, data_dir, calls, vitals
-        self._metrics, self._trend = metrics.leader, DiskTrend()
+        self._api = api
+        self._data_dir = data_dir
+        self._calls = calls
+        self._vitals = vitals
+        self._metrics = metrics.leader
+        self._trend = DiskTrend()
         #: The last sample.
         self._uses: list[LimitUse] = []
-        self._own, self._missing = agent_pb2.Vitals(), findings.MissingReplicas()
+        self._own = agent_pb2.Vitals()
+        self._missing = findings.MissingReplicas()
         #: The last term in which this member has led, and the time of its first sample in it.
-        self._term, self._term_since_s = -1, 0.0
+        self._term = -1
+        self._term_since_s = 0.0
         self._findings: tuple[cluster_pb2.Finding, ...] = ()
         self._findings_until_s = 0.0
         metrics.registry.register(LimitGauges(lambda: self._uses))
@@ -75,9 +81,11 @@ class Monitor:
             await asyncio.sleep(_INTERVAL_S)
 
     def _sample(self) -> None:
-        machine, leads = self._api.machine(), self._api.forwarder.leads
+        machine = self._api.machine()
+        leads = self._api.forwarder.leads
         if leads and self._term != self._api.leader_term():
-            self._term, self._term_since_s = self._api.leader_term(), time.monotonic()
+            self._term = self._api.leader_term()
+            self._term_since_s = time.monotonic()
         self._missing = self._find_missing() if leads else findings.MissingReplicas()
         self._metrics.copies_missing_age.set(self._missing.age_s)
         disk, inodes = measure_disk(self._data_dir)
@@ -96,7 +104,8 @@ class Monitor:
         self._uses = [disk, *limits]
 
     def _find_missing(self) -> findings.MissingReplicas:
-        memory, now_s = self._api.memory, asyncio.get_running_loop().time()
+        memory = self._api.memory
+        now_s = asyncio.get_running_loop().time()
         logs = self._api.machine().histories.logs.rows
         memory.single_logs = {key: it for key, it in memory.single_logs.items() if key in logs}
         objects_s = memory.replicas.wanting_since_ms(int(1000 * now_s)) / 1000
@@ -115,12 +124,15 @@ class Monitor:
     def findings(self) -> Iterable[cluster_pb2.Finding]:
         """Answer the questions of the person on call. Works only on the leader."""
         if (now_s := time.monotonic()) >= self._findings_until_s:
-            self._findings, self._findings_until_s = self._find(now_s), now_s + _FINDINGS_KEPT_S
+            self._findings = self._find(now_s)
+            self._findings_until_s = now_s + _FINDINGS_KEPT_S
         return self._findings
 
     def _find(self, now_s: float) -> tuple[cluster_pb2.Finding, ...]:
         is_new = self._term != self._api.leader_term() or now_s < self._term_since_s + _NEW_LEADER_S
-        machine, nodes, silent = self._api.machine(), dict[str, agent_pb2.Vitals](), list[str]()
+        machine = self._api.machine()
+        nodes = dict[str, agent_pb2.Vitals]()
+        silent = list[str]()
         for row in machine.nodes():
             if row.state is not NodeState.READY or row.id in self._api.memory.silent_writers:
                 silent.append(f"node {row.name}")
@@ -143,7 +155,8 @@ def _room(machine: Machine) -> Iterator[LimitUse]:
             LimitUse("room_machines", sum(counts[it.name]), it.nodes_max) for it in groups
         )
         return
-    reserved, offered = Counter[str](), Counter[str]()
+    reserved = Counter[str]()
+    offered = Counter[str]()
     for node in machine.nodes():
         if node.state is NodeState.READY and not node.cordoned:
             for sums, amounts in ((reserved, machine.allocated(node.id)), (offered, node.capacity)):

@@ -133,10 +133,14 @@ class ControlNode:
     async def _serve(self, directory: DataDirectory, store: LogStore) -> int:
         settings = self._settings
         batcher = Batcher(
-            settings.batching, self._metrics.batcher, self._wake_driver, directory.has_free_space,
-            self._create_rates.check, lambda: self._replica.machine,
+            settings.batching,
+            self._metrics.batcher,
+            self._wake_driver,
+            directory.has_free_space,
+            self._create_rates.check,
+            lambda: self._replica.machine,
             self._admission.has_waiting_creates,
-        )  # fmt: skip
+        )
         dispatcher = Dispatcher(self._metrics.leader, self._cipher, self._admission)
         authority = self._create_authority(directory)
         identity = load_identity(settings, store)
@@ -145,9 +149,12 @@ class ControlNode:
         )
         api_server = self._create_api_server(authority)
         raft_server = RpcServer(
-            settings.raft, "--raft", self._metrics.calls, RAFT_MESSAGE_BYTES_MAX,
+            settings.raft,
+            "--raft",
+            self._metrics.calls,
+            RAFT_MESSAGE_BYTES_MAX,
             identify=security.identify_peer,
-        )  # fmt: skip
+        )
         metrics_server = MetricsServer(
             settings.metrics, "--metrics", self._metrics.registry, self._readiness
         )
@@ -166,8 +173,11 @@ class ControlNode:
             metrics_server.start()
             logger.info(
                 "%s: Raft on %s, API on %s, metrics on %s",
-                self._me.name, raft_server.address, api_server.address, metrics_server.address,
-            )  # fmt: skip
+                self._me.name,
+                raft_server.address,
+                api_server.address,
+                metrics_server.address,
+            )
             notify_ready()
             entering = security.during(self._enter_cluster(store, formation), self._me)
             if not await self._run_unless_stopped(entering):
@@ -206,9 +216,13 @@ class ControlNode:
             lambda: self._replica.machine, self._read_barrier, self._region, self._region_calls
         )
         return RpcServer(
-            self._settings.api, "--api", self._metrics.calls, identify=authority.identify,
-            audit=self._settings.audit, route=router.route,
-        )  # fmt: skip
+            self._settings.api,
+            "--api",
+            self._metrics.calls,
+            identify=authority.identify,
+            audit=self._settings.audit,
+            route=router.route,
+        )
 
     async def _create_member(
         self,
@@ -421,7 +435,8 @@ class ControlNode:
             self._peers,
         )
         await server.start()
-        short, metrics = dispatcher.short_nodes, self._metrics.leader
+        short = dispatcher.short_nodes
+        metrics = self._metrics.leader
         keeper = CatalogueKeeper(context, copies, short, metrics, self._settings.archive_delays)
         return keeper, Mover(context, short, metrics), Indexer(context), monitor
 

@@ -104,7 +104,8 @@ def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSetti
     """
     if flags["name"]:
         validate_name(flags["name"], "--name")
-    join, expect = _addresses(flags["join"], "--join", RAFT_PORT), flags["bootstrap_expect"]
+    join = _addresses(flags["join"], "--join", RAFT_PORT)
+    expect = flags["bootstrap_expect"]
     _check_bootstrap(flags["bootstrap"], expect, join)
     _check_security(flags)
     entries = flags["snapshot_entries"]

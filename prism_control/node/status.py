@@ -219,7 +219,8 @@ class NodeStatus:
 
     def cluster(self) -> cluster_pb2.Cluster:
         """Return the state of the cluster as this member sees it."""
-        core, machine = self._driver.core, self._replica.machine
+        core = self._driver.core
+        machine = self._replica.machine
         leader = self._driver.leader
         return cluster_pb2.Cluster(
             id=self._cluster_id,

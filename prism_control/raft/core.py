@@ -269,7 +269,8 @@ class Core:
             voters = [id_ for id_ in others if state.configuration.is_voter(id_)]
             state.election.shorten_timeout(sum(id_ < state.config.id for id_ in voters))
             # Another member may have noticed the crash earlier.
-            request, state.ignored_request = state.ignored_request, None
+            request = state.ignored_request
+            state.ignored_request = None
             if request is not None and request.term > state.term:
                 follower.handle_vote_request(state, request)
             if state.election.is_timed_out and state.role is Role.FOLLOWER:

@@ -72,7 +72,8 @@ def reply_to_old_term(state: MemberState, message: Message) -> None:
     disconnected would ignore the leader of the lower term forever, and pre-vote and leader
     lease would keep it from being elected.
     """
-    me, sender = state.config.id, message.sender
+    me = state.config.id
+    sender = message.sender
     if isinstance(message, VoteRequest):
         reply: Message = VoteReply(me, sender, state.term, message.pre_vote, granted=False)
     elif isinstance(message, _FROM_LEADER):
@@ -134,7 +135,8 @@ def handle_append_request(state: MemberState, message: AppendRequest) -> None:
     """Append the leader's entries, if they follow the log (§5.3)."""
     state.accept_leader(message.sender)
     log = state.log
-    previous_index, entries = message.previous_index, message.entries
+    previous_index = message.previous_index
+    entries = message.entries
     if previous_index < state.commit:
         # Committed entries are equal on all members, and may already be compacted here.
         entries = entries[state.commit - previous_index :]

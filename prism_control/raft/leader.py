@@ -110,7 +110,8 @@ def append(
     state: MemberState, replication: Replication, kind: EntryKind, datas: Sequence[bytes]
 ) -> range:
     """Append entries in the leader's term; return their indexes."""
-    first, term = state.log.last_index + 1, state.term
+    first = state.log.last_index + 1
+    term = state.term
     entries = [Entry(index, term, kind, data) for index, data in enumerate(datas, first)]
     state.log.append(entries)
     replication.uncommitted_bytes += sum(map(len, datas))

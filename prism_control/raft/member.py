@@ -117,7 +117,8 @@ class MemberState:
         Raises:
             InvariantError: An invariant is violated.
         """
-        log, leads = self.log, self.role is Role.LEADER
+        log = self.log
+        leads = self.role is Role.LEADER
         broken = [
             name
             for name, holds in (
@@ -221,7 +222,8 @@ class MemberState:
         if self.role is not role:
             return
         term = self.term + 1 if pre_vote else self.term
-        last_index, last_term = self.log.last_index, self.log.last_term
+        last_index = self.log.last_index
+        last_term = self.log.last_term
         for member in self.configuration.ids():
             if member != self.config.id and self.configuration.is_voter(member):
                 self.outbox.send_after_persist(

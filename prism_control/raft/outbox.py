@@ -57,13 +57,15 @@ class Outbox:
         If the current term is not yet on disk, all messages wait for the write. Otherwise this
         member could crash, campaign in the same term again, and lead it twice.
         """
-        now, after = tuple(self._now), tuple(self._after_persist)
+        now = tuple(self._now)
+        after = tuple(self._after_persist)
         self.discard_messages()
         return (now, after) if term_is_durable else ((), now + after)
 
     def take_reads(self) -> tuple[tuple[ReadState, ...], tuple[int, ...]]:
         """Return the reads that may be served, and the contexts of the dropped reads."""
-        reads, dropped = tuple(self._reads), tuple(self._reads_dropped)
+        reads = tuple(self._reads)
+        dropped = tuple(self._reads_dropped)
         self._reads.clear()
         self._reads_dropped.clear()
         return reads, dropped

@@ -116,7 +116,8 @@ class Progress:
         Called when the follower answers a heartbeat. It returns True at most once per periodic
         heartbeat, no matter how many additional heartbeats the reads cause.
         """
-        due, self.retry_due = self.retry_due, False
+        due = self.retry_due
+        self.retry_due = False
         if due:
             self.probe_sent = False
         return due and self.state is ProgressState.REPLICATE

@@ -71,7 +71,8 @@ class Replication:
         self._quorum_followers = ()
         # `next_index` is the configuration entry itself, so a new member receives it immediately
         # and not only with the next entry.
-        known, next_index = self.progress, self._log.last_index
+        known = self.progress
+        next_index = self._log.last_index
         self.progress = {
             member: known.get(member) or Progress(next_index)
             for member in sorted({*configuration.ids(), self._id})
@@ -235,7 +236,8 @@ class Replication:
     def _send_entries(
         self, member: MemberId, progress: Progress, commit: int, snapshot: SnapshotMeta
     ) -> None:
-        log, limits = self._log, self._limits
+        log = self._log
+        limits = self._limits
         while progress.next <= progress.send_up_to and progress.may_send(
             limits.inflight_messages_max, limits.inflight_bytes_max
         ):

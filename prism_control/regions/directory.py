@@ -106,15 +106,18 @@ class OwnRegion:
                 if row.name and not row.region
             )
             table = machine.tokens
-            rows, revoked = tuple(table.rows.values()), tuple(table.revoked)
+            rows = tuple(table.rows.values())
+            revoked = tuple(table.revoked)
             directory = Directory(self._cluster_id(), rows, projects, table.required, revoked)
             self._directory = stamp, _part(directory)
         return self._directory[1]
 
     def summary(self) -> tuple[Summary, VersionedPart]:
         """Return the summary and its encoding."""
-        machine, now_s = self._machine(), time.monotonic()
-        cached, state = self._summary, (machine, machine.applied_index)
+        machine = self._machine()
+        now_s = time.monotonic()
+        cached = self._summary
+        state = (machine, machine.applied_index)
         if cached is None or (cached[1] != state and now_s - cached[0] > _SUMMARY_AGE_MAX_S):
             used = {
                 # Sandboxes that wait can ask for more than any cluster has.

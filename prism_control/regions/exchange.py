@@ -135,7 +135,8 @@ class RegionExchange:
                 for key in pollers.keys() - others:
                     pollers.pop(key).cancel()
                     del self.contacts[key]
-                api, authority = tuple(self.addresses()), own_authority()
+                api = tuple(self.addresses())
+                authority = own_authority()
                 if own is not None and (own.api, own.authority) != (api, authority):
                     now_ms = max(self._now_ms(), own.change_ms + 1)
                     new = replace(own, api=api, authority=authority, change_ms=now_ms)
@@ -143,7 +144,8 @@ class RegionExchange:
                 await asyncio.sleep(_MEMBERSHIP_POLL_S)
 
     async def _poll_region(self, cluster_id: str) -> None:
-        contact, turn = self.contacts[cluster_id], 0
+        contact = self.contacts[cluster_id]
+        turn = 0
         while True:
             interval_s = max(_INTERVAL_S, len(self.contacts) / _CALLS_PER_S_MAX)
             row = self._machine().region_of(cluster_id)
@@ -159,9 +161,11 @@ class RegionExchange:
                 turn += 1  # another control node may answer
                 if not contact.problem:
                     logger.warning(
-                        "region %s does not answer: %s", row.name, error,
+                        "region %s does not answer: %s",
+                        row.name,
+                        error,
                         exc_info=not isinstance(error, PrismError),
-                    )  # fmt: skip
+                    )
                 contact.problem = str(error) or type(error).__name__
                 await self._end_lease(cluster_id)
                 pause_s = interval_s / 2 if turn % len(row.api) == 0 else _PAUSE_MIN_S
@@ -224,9 +228,13 @@ class RegionExchange:
             PrismError: It was not committed.
         """
         access = RegionAccess(
-            directory.cluster_id, directory.tokens, directory.projects, self._now_ms(),
-            needs_tokens=directory.needs_tokens, revoked=directory.revoked,
-        )  # fmt: skip
+            directory.cluster_id,
+            directory.tokens,
+            directory.projects,
+            self._now_ms(),
+            needs_tokens=directory.needs_tokens,
+            revoked=directory.revoked,
+        )
         await self._submit(access, size_bytes)
         if contact := self.contacts.get(directory.cluster_id):
             # Request the directory again, because the replaced copy may have been newer.
@@ -241,10 +249,8 @@ class RegionExchange:
         # Without a new summary, decode the old one again. This restores the room that was
         # subtracted for sandboxes which never arrived.
         contact.summary = read_summary(answer.summary or contact.encoded_summary)
-        access, used = (
-            self._machine().region_access(cluster_id),
-            tuple(contact.summary.used.items()),
-        )
+        access = self._machine().region_access(cluster_id)
+        used = tuple(contact.summary.used.items())
         if access is not None and access.used != used:
             await self._submit(SetRegionUse(cluster_id, used), len(answer.summary))
         if answer.summary:

@@ -144,7 +144,8 @@ class NodeGroups:
 
     async def _reconcile_loop(self, name: str) -> None:
         """Keep reconciling the provider's machines of a group with the desired machines."""
-        backoff_s, list_s = _BACKOFF_S, 0.0
+        backoff_s = _BACKOFF_S
+        list_s = 0.0
         while True:
             group = next(
                 (each for each in self._machine().node_groups() if each.name == name), None

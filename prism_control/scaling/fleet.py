@@ -93,7 +93,9 @@ class Fleet:
         cost_max: int,
         unmoved: Unmoved,
     ) -> None:
-        self._machine, self._now_ms, self._uniform = machine, now_ms, uniform
+        self._machine = machine
+        self._now_ms = now_ms
+        self._uniform = uniform
         self._cost_max = cost_max
         self._cost_limit = f"all groups together would cost more than {cost_max} an hour"
         self.groups = {group.name: group for group in machine.node_groups()}
@@ -361,7 +363,8 @@ class Fleet:
             if is_free and row.name in self._views:
                 views.append(self._views[row.name])
         missing = without_cost = count - sum(_room(view, shape) for view in views)
-        cost, too_costly = self._cost, []
+        cost = self._cost
+        too_costly = []
         for group in self._cheapest(shape):
             if not group.is_known:
                 # The group's first machine will show what its nodes can run.
@@ -385,7 +388,8 @@ class Fleet:
         if failing := [each.name for each in groups if each.name in self._unavailable]:
             why = self.limits.get(failing[0], "its provider fails")
             return f"the node group {failing[0]} cannot grow: {why}"
-        name, most = groups[0].name, groups[0].nodes_max
+        name = groups[0].name
+        most = groups[0].nodes_max
         return f"the node group {name} cannot grow enough: it has at most {most} nodes"
 
     def _is_too_large(self, shape: Shape, count: int) -> bool:

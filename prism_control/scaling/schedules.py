@@ -72,7 +72,8 @@ def parse_schedule(text: str) -> Schedule:
         raise InvalidArgumentError(
             f"schedules: there is no time zone {zone!r}", field="schedules"
         ) from None
-    begin, end = _minutes(match["begin"]), _minutes(match["end"])
+    begin = _minutes(match["begin"])
+    end = _minutes(match["end"])
     if begin == end:
         raise InvalidArgumentError(
             f"schedules: {text!r} has no duration: use 0-24 for the whole day", field="schedules"
@@ -92,7 +93,8 @@ def _parse_days(text: str) -> frozenset[int]:
     days: set[int] = set()
     for part in _NAMED_DAYS.get(text, text).split(","):
         first, _, last = part.partition("-")
-        begin, end = _DAYS.index(first), _DAYS.index(last[:3] or first)
+        begin = _DAYS.index(first)
+        end = _DAYS.index(last[:3] or first)
         days.update((begin + each) % 7 for each in range((end - begin) % 7 + 1))
     return frozenset(days)
 

@@ -48,9 +48,21 @@ _STARTING_STATES: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTI
 
 #: The parts of an assignment that can change. An assignment is sent again only if they differ.
 _SentState: TypeAlias = tuple[
-    DesiredState, int, int, int, int, int, int, int, int | None, int | None, Egress | None,
-    str, tuple[ImageMount, ...], Transition | None,
-]  # fmt: skip
+    DesiredState,
+    int,
+    int,
+    int,
+    int,
+    int,
+    int,
+    int,
+    int | None,
+    int | None,
+    Egress | None,
+    str,
+    tuple[ImageMount, ...],
+    Transition | None,
+]
 
 
 def needs_spec(row: SandboxRow) -> bool:
@@ -169,7 +181,8 @@ class AgentDispatch:
         return batch
 
     def _update(self, row: SandboxRow) -> None:
-        key, is_start = row.id, _is_start(row)
+        key = row.id
+        is_start = _is_start(row)
         if not is_start:
             self._start_ended(key)
         elif row.awaits_history:
@@ -236,7 +249,8 @@ class Dispatch:
         for event in events:
             if not isinstance(event, SandboxChanged):
                 continue
-            node_id, previous = event.row.node_id, event.previous
+            node_id = event.row.node_id
+            previous = event.previous
             previous_node_id = node_id if previous is None else previous.node_id
             for one in (node_id,) if previous_node_id == node_id else (previous_node_id, node_id):
                 agent = agents.get(one)

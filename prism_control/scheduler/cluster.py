@@ -202,7 +202,8 @@ class ClusterView:
         suitable, with_image = self._eligible_nodes(shape)
         is_apart = shape.gang is not None and shape.gang.apart
         if shape.volumes or is_apart:
-            suitable, with_image = self.allowed(shape, suitable), self.allowed(shape, with_image)
+            suitable = self.allowed(shape, suitable)
+            with_image = self.allowed(shape, with_image)
         if shape.private is not None:
             return self.private_networks.choose(shape, suitable, with_image)
         if shape.volumes and count > 1:

@@ -101,7 +101,8 @@ class Scheduler:
         #: Time of the last decision.
         self._now_ms = 0
         for sandbox in machine.pending():
-            entry, shape = queue_entry(sandbox), shape_of_waiting(sandbox)
+            entry = queue_entry(sandbox)
+            shape = shape_of_waiting(sandbox)
             view = self.cluster.nodes.get(sandbox.claimed_node_id)
             if sandbox.reason == PREEMPTING and view is not None:
                 # An earlier leader has started this preemption.
@@ -232,7 +233,8 @@ class Scheduler:
     def _place_higher_priority(self, parked: list[ShapeQueue], limit: int) -> list[Placement]:
         """Let sandboxes use room that is held for lower priorities of the same project."""
         placements: list[Placement] = []
-        turn, first = self._holds.queue, self._pending.first_parked
+        turn = self._holds.queue
+        first = self._pending.first_parked
         if turn is None or not turn.members:
             return placements
         rank = first(turn)[0]
@@ -355,7 +357,9 @@ class Scheduler:
         """Return placements, and the number of sandboxes for which no node was found."""
         placements: list[Placement] = []
         queues: dict[Shape, ShapeQueue | None] = {}
-        unplaced, previous, queue = 0, None, None
+        unplaced = 0
+        previous = None
+        queue = None
         for create in in_turn(creates, self.cluster.shares):
             key = create.sandbox_id
             if previous != (create.spec, create.project):  # rare in a batch
@@ -457,7 +461,8 @@ class Scheduler:
         """
         freed = [view for view in self.cluster.freed_nodes.values() if view.is_schedulable]
         self.cluster.freed_nodes.clear()
-        checks, retries = _UNPARK_CHECKS_MAX, _FAILED_SHAPES_MAX
+        checks = _UNPARK_CHECKS_MAX
+        retries = _FAILED_SHAPES_MAX
         for queue in self._pending.shapes():
             if not queue.parked:
                 continue

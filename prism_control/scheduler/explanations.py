@@ -41,7 +41,8 @@ def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int]
 
     Return None if the sandboxes are tied to an existing node, so that new nodes would not help.
     """
-    shape, count = queue.shape, queue.members
+    shape = queue.shape
+    count = queue.members
     if shape.memory_format and shape.is_queued and not shape.is_returning:
         # A saved sandbox can move to any node. So drop the last label, which names its current
         # node.
@@ -85,7 +86,8 @@ class Explainer:
         if now_ms < self.next_ms:
             return ()
         explanations: list[Explanation] = []
-        budget, shapes = EXPLAINED_MAX, _EXPLAINED_SHAPES_MAX
+        budget = EXPLAINED_MAX
+        shapes = _EXPLAINED_SHAPES_MAX
         outlook: Outlook | None = None
         for queue in self._pending.shapes():
             if not queue.parked or not budget:
@@ -114,7 +116,8 @@ class Explainer:
             queue: The sandboxes.
             scaling: How the node groups will scale for these sandboxes.
         """
-        shape, count = queue.shape, queue.members
+        shape = queue.shape
+        count = queue.members
         if queue.is_gang and self._cluster.members.is_leaving(shape):
             return Diagnosis("waiting until the rest of its gang has been preempted")
         if shape.is_returning and not queue.blocked_by_hold:
@@ -136,7 +139,9 @@ class Explainer:
             return scaling
         if not self._nodes:
             return Diagnosis("no node has registered yet: start prism-agent on a machine")
-        unavailable, unsuitable, full = [], [], []
+        unavailable = []
+        unsuitable = []
+        full = []
         if shape.gang and capable and (why := self._cluster.gangs.explain(shape, capable, count)):
             if scaling.message and why.reason == NO_SUITABLE_NODE:
                 return scaling
@@ -170,7 +175,8 @@ class Explainer:
 
     def _explain_tie(self, queue: ShapeQueue) -> Diagnosis | None:
         """Explain a shape that its volumes or private network tie to a node; otherwise None."""
-        cluster, shape = self._cluster, queue.shape
+        cluster = self._cluster
+        shape = queue.shape
         tied = [self._nodes[key] for key in cluster.tied_to(shape) if key in self._nodes]
         has_network = cluster.private_networks.is_bound(shape)
         if len(tied) > 1 and has_network:

@@ -219,7 +219,8 @@ class CapacityHolder:
         is higher. For example, of two projects with equal weights, the waiting one may reach 50 %
         of the cluster. If the other project uses 70 %, the waiting one may reach 70 %.
         """
-        shares, queue = self._cluster.shares, turn.queue
+        shares = self._cluster.shares
+        queue = turn.queue
         others = [project for project in projects if project != turn.project]
         if new := [project for project in others if project not in turn.limits]:
             fair = shares.fair_share({turn.project, *others})

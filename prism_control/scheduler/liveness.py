@@ -216,7 +216,8 @@ class Liveness:
             watched.retry_ms = 0
 
     def _next_command(self, watched: _WatchedNode, now_ms: int) -> type[LivenessCommand] | None:
-        row, silence_ms = watched.row, now_ms - watched.silent_since_ms
+        row = watched.row
+        silence_ms = now_ms - watched.silent_since_ms
         if row.id in self._registering:
             return None
         suspect_ms = self.config.suspect_heartbeats * row.heartbeat_ms

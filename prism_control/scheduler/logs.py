@@ -55,7 +55,8 @@ class LogPlanner:
     def __init__(
         self, machine: Machine, copies: int = _COPIES_MIN, short_of_space: Collection[str] = ()
     ) -> None:
-        self._machine, self._copies = machine, max(copies, _COPIES_MIN)
+        self._machine = machine
+        self._copies = max(copies, _COPIES_MIN)
         self.roles = NodeRoles(machine, short_of_space)
 
     def source_of(self, log: LogRow) -> NodeRow | None:
@@ -157,7 +158,8 @@ class LogPlanner:
 
     def next_place(self, log: LogRow, failing: Collection[str] = ()) -> str:
         """Return the place for another replica; empty if none is needed, or none is possible."""
-        roles, source = self.roles, self.source_of(log)
+        roles = self.roles
+        source = self.source_of(log)
         if source is None or self._has_store(log, failing):
             return ""
         # A writer that returns must be able to send to each place.

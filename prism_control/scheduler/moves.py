@@ -27,11 +27,13 @@ from prism_daemon_base.capabilities import Capability
 
 #: Maximum number of concurrent moves: in the cluster, and from or to one node. Moves share the
 #: disks with sandboxes.
-MOVES_MAX, _NODE_MOVES_MAX = 16, 2
+MOVES_MAX = 16
+_NODE_MOVES_MAX = 2
 #: Maximum number of sandboxes in one move. Their specs must fit into one message.
 _SANDBOXES_MAX: Final = 256
 #: Backoff before a move to the same node is retried. It doubles with each failure.
-_RETRY_MIN_MS, _RETRY_MAX_MS = 1000, 600_000
+_RETRY_MIN_MS = 1000
+_RETRY_MAX_MS = 600_000
 #: After this many failures on every target, the data is reported as unable to move
 #: (`MoveProgress.staying`). The retries continue.
 _ATTEMPTS: Final = 3
@@ -41,7 +43,8 @@ _SKIP_MS_PER_BUNDLE: Final = 1
 #: Maximum number of saved sandboxes that one pass tries to place. Each try may examine all nodes.
 _WAITING_MAX: Final = 64
 #: Maximum failures that are remembered, and maximum items that one message names.
-_FAILURES_MAX, _NAMED_MAX = 10_000, 5
+_FAILURES_MAX = 10_000
+_NAMED_MAX = 5
 
 #: The `sandbox_ids` and the `volumes` of a move.
 _MoveKey: TypeAlias = tuple[tuple[str, ...], tuple[str, ...]]
@@ -93,7 +96,8 @@ class _Cluster:
             if instance is not None and not machine.allocated(node.id).slots:
                 group = groups[instance.group]
                 if wanted[group.name] > group.nodes_min:
-                    self.sources[node.id], self.idle[node.id] = node, group.idle_ms
+                    self.sources[node.id] = node
+                    self.idle[node.id] = group.idle_ms
 
     def bundles(self, node: NodeRow) -> Iterator[Bundle]:
         """Yield the bundles of a node that have data which must be kept."""
@@ -218,9 +222,11 @@ class MovePlanner:
             running: The moves from earlier calls that are still in progress.
             new_id: Returns the id for a move.
         """
-        cluster, moves = _Cluster(machine, short_of_space), list(running)
+        cluster = _Cluster(machine, short_of_space)
+        moves = list(running)
         since_ms = {key: self._idle_since_ms.get(key, now_ms) for key in cluster.idle}
-        self._idle_since_ms, self._short_of_space = since_ms, short_of_space
+        self._idle_since_ms = since_ms
+        self._short_of_space = short_of_space
         busy = Counter(key for move in moves for key in (move.source_id, move.target_id))
         under_way = {(move.sandbox_ids, move.volumes) for move in moves}
         self._skip_until_ms = {key: end for key, end in self._skip_until_ms.items() if end > now_ms}
@@ -272,7 +278,8 @@ class MovePlanner:
         """Yield moves of queued saved sandboxes to nodes with free capacity."""
         queued = filter(_is_saved_and_queued, cluster.machine.in_state(SandboxState.QUEUED))
         for row in heapq.nsmallest(_WAITING_MAX, queued, key=queue_entry):
-            bundle, source = Bundle((row,), ()), cluster.machine.find_node(row.node_id)
+            bundle = Bundle((row,), ())
+            source = cluster.machine.find_node(row.node_id)
             is_tied = row.spec.volumes or row.spec.private or (row.displaced_by and gang_of(row))
             is_busy = bundle.names in under_way or busy[source.id] >= _NODE_MOVES_MAX
             if is_tied or is_busy or source.state is not NodeState.READY:
@@ -314,7 +321,8 @@ class MovePlanner:
         cluster = _Cluster(machine, self._short_of_space)
         by_node = dict.fromkeys(node_ids, MoveProgress())
         for node in (cluster.sources[key] for key in node_ids if key in cluster.sources):
-            moving, staying = 0, []
+            moving = 0
+            staying = []
             for bundle in cluster.bundles(node):
                 descriptions = _describe(bundle)
                 if reason := self._reason_to_stay(cluster, bundle, node):

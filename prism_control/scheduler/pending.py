@@ -217,7 +217,8 @@ class PendingSandboxes:
         heapq.heappop(queue.ready)
         queue.ready_entry = None
         entry = heapq.heappop(queue.entries)
-        queue.waits_since_ms, queue.blocked_by_hold = None, False
+        queue.waits_since_ms = None
+        queue.blocked_by_hold = False
         self.remove(entry[3])
         if queue.members:
             self._drop_stale(queue)

@@ -124,7 +124,9 @@ class VictimFinder:
         self, queue: ShapeQueue, priority: int, nodes: Sequence[NodeView]
     ) -> list[Choice]:
         """Choose room for each sandbox of a gang. If any finds no room, preempt nothing."""
-        shape, held, victim_count = queue.shape, queue.held, len(self._victims)
+        shape = queue.shape
+        held = queue.held
+        victim_count = len(self._victims)
         is_apart = shape.gang is not None and shape.gang.apart
         #: The nodes that can take one more sandbox of the gang.
         views = {view.row.id: view for view in nodes if view.fits(shape)}
@@ -354,7 +356,8 @@ class Preemptor:
 
     def _claim(self, queue: ShapeQueue, choice: Choice, now_ms: int) -> Preemption:
         """Give a place to the next sandbox of a shape."""
-        entry, node_id = self._pending.first_parked(queue), choice.view.row.id
+        entry = self._pending.first_parked(queue)
+        node_id = choice.view.row.id
         self._pending.pop_parked(queue)
         self._claims.add(entry, queue.shape, node_id, now_ms)
         if not choice.victims:

@@ -79,7 +79,8 @@ class PrivateNetworks:
         """Record a change of a sandbox, after the change was applied to the view of its node."""
         before = NO_RESOURCES if previous is None else held_resources(previous)
         if is_placed(row) and row.spec.private is not None:
-            shape, freed = shape_of(row.spec, row.project), minus(before, held_resources(row))
+            shape = shape_of(row.spec, row.project)
+            freed = minus(before, held_resources(row))
             self._put(row.id, shape, row.node_id, row.spec.private.name, freed)
         elif previous is not None and is_placed(previous):
             self.remove(row.id, before)
@@ -88,7 +89,8 @@ class PrivateNetworks:
         self, sandbox_id: str, shape: Shape, node_id: str, name: str, growth_max: ResourceAmounts
     ) -> None:
         network = self._networks.setdefault(name, _Network(node_id, shape.project))
-        network.members[sandbox_id], network.nodes[sandbox_id] = shape, node_id
+        network.members[sandbox_id] = shape
+        network.nodes[sandbox_id] = node_id
         self._network_of_sandbox[sandbox_id] = name
         self._update_network(network, growth_max)
 

@@ -145,8 +145,10 @@ def summarize(machine: Machine) -> list[Offer]:
     for node in machine.nodes():
         if node.state is not NodeState.READY or node.cordoned:
             continue
-        capacity, used = _amounts(node.capacity), _amounts(machine.allocated(node.id))
-        features, price = _features(node.runtimes, node.labels), _price(group_of.get(node.name))
+        capacity = _amounts(node.capacity)
+        used = _amounts(machine.allocated(node.id))
+        features = _features(node.runtimes, node.labels)
+        price = _price(group_of.get(node.name))
         offer = kinds.setdefault((features, price, *capacity), Offer(features, price, {}, {}, {}))
         for key, amount in capacity.items():
             free = max(0, amount - used.get(key, 0))

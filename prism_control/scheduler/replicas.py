@@ -24,7 +24,8 @@ from prism_control.state.objects import Kind, SavedRow
 
 #: Maximum concurrent copies to nodes, and uploads. They share the disks with sandboxes. One owner
 #: may use half of each limit, so that its large snapshots do not delay other owners.
-COPIES_MAX, UPLOADS_MAX = 8, 16
+COPIES_MAX = 8
+UPLOADS_MAX = 16
 #: Maximum concurrent copies on one node; the same limit applies to its uploads.
 _NODE_TASKS_MAX: Final = 2
 #: Maximum number of earlier copies in which an upload looks for its chunks. The node reads the
@@ -256,7 +257,8 @@ class ReplicaPlanner:
         self, machine: Machine, nodes: NodeRoles, gap: _Gap, now_ms: int
     ) -> ReplicaTask | None:
         """Return the task that fills a gap; None means that no node can do that now."""
-        catalogue, pauses = machine.catalogue, self._backoffs.get(gap, {})
+        catalogue = machine.catalogue
+        pauses = self._backoffs.get(gap, {})
         row = catalogue.rows[gap.reference]
         busy = self._tasks_by_node[gap.in_store]
         previous = catalogue.rows.get(row.previous)
@@ -291,7 +293,8 @@ class ReplicaPlanner:
 def _receivers(machine: Machine, nodes: NodeRoles, row: SavedRow) -> list[NodeRow]:
     """Return the nodes that can get a replica now."""
     catalogue = machine.catalogue
-    holders, sources = set(catalogue.holders(row)), nodes.sources
+    holders = set(catalogue.holders(row))
+    sources = nodes.sources
     if catalogue.store_of(row) not in nodes.readable_stores and holders.isdisjoint(sources):
         if row.kind is not Kind.BASE:
             return []
@@ -321,7 +324,8 @@ def _writers(machine: Machine, nodes: NodeRoles, row: SavedRow) -> list[NodeRow]
 
 def count_moving(machine: Machine) -> Counter[str]:
     """Return by node id how many objects are being replicated so that the node can be removed."""
-    nodes, catalogue = NodeRoles(machine, ()), machine.catalogue
+    nodes = NodeRoles(machine, ())
+    catalogue = machine.catalogue
     leaving = nodes.sources - (nodes.staying - nodes.idle)
     moving = Counter(row.node_id for row in catalogue.unreported() if row.node_id in leaving)
     for node_id in leaving:
@@ -344,7 +348,8 @@ def replaced_versions(machine: Machine, recordings: Collection[list[SavedRow]]) 
     """Return the versions of recordings that later versions with enough replicas supersede."""
     if not recordings:
         return []
-    nodes, catalogue = NodeRoles(machine, ()), machine.catalogue
+    nodes = NodeRoles(machine, ())
+    catalogue = machine.catalogue
     ready = nodes.staying & {it.id for it in machine.nodes() if it.state is NodeState.READY}
 
     def is_stored(row: SavedRow) -> bool:
@@ -372,10 +377,8 @@ def replaced_versions(machine: Machine, recordings: Collection[list[SavedRow]]) 
 
 def _loading(machine: Machine, versions: list[SavedRow]) -> set[str]:
     """Return the references of the versions of a recording that sandboxes still load on demand."""
-    catalogue, recording = (
-        machine.catalogue,
-        (versions[0].owner, parse_version(versions[0].name)[0]),
-    )
+    catalogue = machine.catalogue
+    recording = (versions[0].owner, parse_version(versions[0].name)[0])
     latest = {
         each: row.reference for row in versions for each in catalogue.reporters(row.reference)
     }
@@ -434,7 +437,8 @@ def choose_bases(
     The folders belong to the same owner as the upload. So no project can notice, or depend on, the
     data of another project.
     """
-    uncovered, bases = set(fingerprints), list[str]()
+    uncovered = set(fingerprints)
+    bases = list[str]()
     related = [
         (row.create_ms, copy)
         for row in catalogue.of_owner(upload.row.owner)

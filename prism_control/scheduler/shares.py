@@ -71,13 +71,17 @@ class ProjectShares:
         Returns:
             CPU, memory, disk, slots, and the devices of these kinds; negative if it has less.
         """
-        total, devices = self._total(), self._devices.get(project, Counter())
+        total = self._total()
+        devices = self._devices.get(project, Counter())
         offered = dict(total.devices)
         held = *self._held.get(project, (0, 0, 0, 0)), *(devices[kind] for kind in kinds)
         sizes = (
-            total.cpu_millicores, total.memory_bytes, total.disk_bytes, total.slots,
+            total.cpu_millicores,
+            total.memory_bytes,
+            total.disk_bytes,
+            total.slots,
             *(offered.get(kind, 0) for kind in kinds),
-        )  # fmt: skip
+        )
         weight = self._weights.get(project, WEIGHT_DEFAULT)
         weights = self._active_weights((project, other))
         pairs = zip(held, sizes, strict=True)
@@ -111,7 +115,8 @@ class ProjectShares:
 
     def _total(self) -> ResourceAmounts:
         if self._capacity is None:
-            total, devices = [0, 0, 0, 0], Counter[str]()
+            total = [0, 0, 0, 0]
+            devices = Counter[str]()
             for view in self._nodes.values():
                 if view.row.state is not NodeState.LOST:
                     add(total, view.capacity, 1)

@@ -49,7 +49,10 @@ from prism_daemon_base.capabilities import (
 
 _MIB: Final = 1024 * 1024
 #: Weights of the score; the sum is 100.
-_CPU, _MEMORY, _DISK, _LOAD = 30.0, 40.0, 20.0, 10.0
+_CPU = 30.0
+_MEMORY = 40.0
+_DISK = 20.0
+_LOAD = 10.0
 #: Score reduction for the node on the leader's host. It makes the node second choice among equal
 #: ones, but does not keep it empty while the others fill up. For comparison, a default sandbox
 #: lowers a small node's score by less than 0.2.
@@ -139,11 +142,21 @@ def shape_of(spec: Spec, project: str = "") -> Shape:
         restores=spec.on_node_loss is OnNodeLoss.RESTORE,
     )
     return Shape(
-        needed.cpu_millicores, needed.memory_bytes, spec.disk_bytes, spec.runtime, selector,
-        "" if spec.image == HOST_IMAGE else spec.image_object or spec.image, spec.private, project,
-        volumes, spec.devices, spec.gang, capabilities=capabilities,
-        memory_format=spec.memory_format, image_name=spec.image,
-    )  # fmt: skip
+        needed.cpu_millicores,
+        needed.memory_bytes,
+        spec.disk_bytes,
+        spec.runtime,
+        selector,
+        "" if spec.image == HOST_IMAGE else spec.image_object or spec.image,
+        spec.private,
+        project,
+        volumes,
+        spec.devices,
+        spec.gang,
+        capabilities=capabilities,
+        memory_format=spec.memory_format,
+        image_name=spec.image,
+    )
 
 
 def shape_of_stopped(row: SandboxRow) -> Shape:
@@ -215,7 +228,8 @@ class NodeView:
 
     def update_row(self, row: NodeRow, leader_host: str) -> None:
         """Apply a new row of the node."""
-        old, new = self.capacity, row.capacity
+        old = self.capacity
+        new = row.capacity
         self.cpu_free += new.cpu_millicores - old.cpu_millicores
         self.memory_free += new.memory_bytes - old.memory_bytes
         self.disk_free += new.disk_bytes - old.disk_bytes
@@ -423,7 +437,8 @@ class NodeView:
         if self.slots_free < 1:
             missing.append(f"a slot, all {total.slots} are in use")
         for kind in self._missing_devices(shape):
-            needed, node_total = dict(shape.devices)[kind], dict(total.devices).get(kind, 0)
+            needed = dict(shape.devices)[kind]
+            node_total = dict(total.devices).get(kind, 0)
             free = max(0, self.devices_free[kind])
             missing.append(
                 f"{needed} {kind}, "
@@ -467,9 +482,21 @@ class NodeView:
 def view_of_group(group: NodeGroupRow) -> NodeView:
     """Return an empty node as the provider of a node group would start it."""
     row = NodeRow(
-        group.name, group.name, NodeState.READY, "", "", group.capacity, group.runtimes,
-        group.labels, "", 0, 0, 0, 0, 0,
-    )  # fmt: skip
+        group.name,
+        group.name,
+        NodeState.READY,
+        "",
+        "",
+        group.capacity,
+        group.runtimes,
+        group.labels,
+        "",
+        0,
+        0,
+        0,
+        0,
+        0,
+    )
     return NodeView(row, NO_RESOURCES, "")
 
 

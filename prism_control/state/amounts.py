@@ -146,9 +146,13 @@ class AmountCounters:
         sums = self._accounts.get(owner, _Account()).after(changes + [(it, 1) for it in added])
         sizes = sums.snapshot_bytes
         return Amounts(
-            sums.images, sums.image_bytes, sums.snapshots, sizes.total() + log_bytes,
-            sizes[_Use.UNNAMED], sizes[_Use.STEP] + log_bytes,
-        )  # fmt: skip
+            sums.images,
+            sums.image_bytes,
+            sums.snapshots,
+            sizes.total() + log_bytes,
+            sizes[_Use.UNNAMED],
+            sizes[_Use.STEP] + log_bytes,
+        )
 
     def size_of_image(self, name: str) -> int | None:
         """Return the size of the image that counts under a name, which includes the owner."""
@@ -206,8 +210,10 @@ class AmountCounters:
     def recount(self, references: Iterable[str]) -> None:
         """Recompute the charges of some references."""
         for reference in references:
-            row, owner = self._objects.rows.get(reference), split_owner(reference)[0]
-            old, account = self._charges.pop(reference, ()), self._accounts.pop(owner, _Account())
+            row = self._objects.rows.get(reference)
+            owner = split_owner(reference)[0]
+            old = self._charges.pop(reference, ())
+            account = self._accounts.pop(owner, _Account())
             new = set(self._charges_of_row(row) if row else self._charges_without_row(reference))
             for sign, charges in ((-1, old), (1, new)):
                 for charge in charges:
@@ -242,7 +248,8 @@ class AmountCounters:
 
     def count_row(self, row: SavedRow, sign: int) -> None:
         """Follow a row that was added (1) or removed (-1)."""
-        entry, changed = (row.save_ms, row.reference), {row.reference}
+        entry = (row.save_ms, row.reference)
+        changed = {row.reference}
         if row.added_to:
             _sort_in(self._dependants, (row.owner, row.added_to), entry, sign)
         digests = {row.content_digest, *(blob for blob, _ in row.layers)} - {""}
@@ -252,7 +259,8 @@ class AmountCounters:
                 # It is the oldest snapshot with this data. Those after the second oldest do not
                 # depend on it.
                 others = [it for it in self._sharers.get(key, ())[:2] if it != entry]
-                start, end = (row.save_ms + 1,), (others[0][0] + 1 if others else 2**63,)
+                start = (row.save_ms + 1,)
+                end = (others[0][0] + 1 if others else 2**63,)
                 for each in (self._sharers.get(key, []), self._dependants.get(key, [])):
                     between = each[bisect_left(each, start) : bisect_left(each, end)]
                     changed.update(reference for _, reference in between)

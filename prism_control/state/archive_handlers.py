@@ -30,14 +30,16 @@ from prism_control.state.tables import Tables
 from prism_daemon_base.bitmaps import with_bit
 
 #: Maximum scores of a history, which is also the maximum of its texts; and their total size.
-ANNOTATIONS_MAX, _ANNOTATION_BYTES_MAX = 64, 16 * KIB
+ANNOTATIONS_MAX = 64
+_ANNOTATION_BYTES_MAX = 16 * KIB
 _MOVED: Final = Refused(RefusalKind.NOT_FOUND, "the history was archived or removed meanwhile")
 _LOG_CHANGED: Final = Refused(RefusalKind.WRONG_STATE, "the log has changed meanwhile")
 
 
 def annotate(tables: Tables, command: AnnotateHistory) -> Applied | Refused:
     """Change scores and metadata. An archived history gets a row again."""
-    histories, archived = tables.histories, command.archived
+    histories = tables.histories
+    archived = command.archived
     if (row := histories.rows.get(command.sandbox_id)) is not None:
         archived = None
     elif archived is not None and _counts(tables, archived):
@@ -111,7 +113,8 @@ def _put_part(tables: Tables, part: PartRow) -> None:
 
 def begin_draft(tables: Tables, command: BeginDraft) -> Applied | Refused:
     """Add a log that a node writes for the leader."""
-    logs, writer = tables.histories.logs, tables.nodes.get(command.writer)
+    logs = tables.histories.logs
+    writer = tables.nodes.get(command.writer)
     if writer is None or command.log_id in logs.rows:
         return _LOG_CHANGED
     if command.source:
@@ -120,7 +123,8 @@ def begin_draft(tables: Tables, command: BeginDraft) -> Applied | Refused:
         if source.streams != command.streams or tables.histories.is_recoverable_from(source):
             return _LOG_CHANGED
         logs.put(replace(source, phase=Phase.CLOSED))
-    key, now_ms = command.log_id, tables.now_ms
+    key = command.log_id
+    now_ms = tables.now_ms
     holders = writer.id, *first_replica(key, writer, tables.nodes.values())
     log = LogRow(key, command.owner, writer.id, writer.log_key, now_ms, now_ms, holders)
     logs.put(replace(log, streams=command.streams, phase=Phase.DRAFT))
@@ -143,10 +147,12 @@ def _complete_draft(tables: Tables, log_id: str) -> LogRow | None:
 
 def add_part(tables: Tables, command: AddPart) -> Applied | Refused:
     """Replace rows with a part. A history that has changed since the part was written stays."""
-    histories, now_ms = tables.histories, tables.now_ms
+    histories = tables.histories
+    now_ms = tables.now_ms
     if (log := _complete_draft(tables, command.log_id)) is None:
         return _LOG_CHANGED
-    rows, removed = [], b""
+    rows = []
+    removed = b""
     for position, (key, version, pin_count) in enumerate(command.histories):
         row = histories.rows.get(key)
         row = row and histories.as_archived(row)
@@ -154,7 +160,8 @@ def add_part(tables: Tables, command: AddPart) -> Applied | Refused:
             rows.append(row)
         else:
             removed = with_bit(removed, position)
-    times_ms, count = [row.expire_ms for row in rows] or [now_ms], len(command.histories)
+    times_ms = [row.expire_ms for row in rows] or [now_ms]
+    count = len(command.histories)
     part = PartRow(log.id, log.owner, command.digest, count, now_ms, min(times_ms), removed)
     histories.logs.put(replace(log, phase=Phase.CLOSED, expire_ms=max(times_ms)))
     for row in rows:
@@ -167,14 +174,19 @@ def add_part(tables: Tables, command: AddPart) -> Applied | Refused:
 def replace_log(tables: Tables, command: ReplaceLog) -> Applied | Refused:
     """Replace a log with its compacted copy."""
     logs = tables.histories.logs
-    old, new = logs.rows.get(command.source), _complete_draft(tables, command.log_id)
+    old = logs.rows.get(command.source)
+    new = _complete_draft(tables, command.log_id)
     if new is None or old is None or not old.is_compactable:
         return _LOG_CHANGED
     new = replace(
-        new, phase=Phase.CLOSED, origin=old.origin or old.id, removed=old.removed,
-        garbage_ms=new.create_ms * (logs.garbage_of(old) != command.removed), images=old.images,
+        new,
+        phase=Phase.CLOSED,
+        origin=old.origin or old.id,
+        removed=old.removed,
+        garbage_ms=new.create_ms * (logs.garbage_of(old) != command.removed),
+        images=old.images,
         expire_ms=old.expire_ms,
-    )  # fmt: skip
+    )
     logs.put(new)
     logs.retire(old.id, tables.now_ms)
     return Applied()

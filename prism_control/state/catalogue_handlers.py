@@ -40,7 +40,8 @@ def begin_save(tables: Tables, command: BeginSave) -> Leased:
 
 def finish_save(tables: Tables, command: FinishSave, use: Callable[[], Result] = Applied) -> Result:
     """Add objects. `use` runs before the lease ends, so it can pin them; its result is returned."""
-    catalogue, base = tables.catalogue, command.base
+    catalogue = tables.catalogue
+    base = command.base
     if (refused := _check_save(tables, command)) is not None:
         catalogue.end_lease(command.lease)
         return refused
@@ -68,7 +69,8 @@ def _check_save(tables: Tables, command: FinishSave) -> Refused | None:
             # The old object is removed when it loses its name.
             size_bytes -= old.row_bytes
     for row in command.rows:
-        project, known = project_of_owner(row.owner), tables.catalogue.named(row.name)
+        project = project_of_owner(row.owner)
+        known = tables.catalogue.named(row.name)
         if row.owner not in (SHARED, tables.image_owner(project)):
             text = f"project: {project!r} was removed meanwhile"
             return Refused(RefusalKind.NOT_FOUND, text, "project")

@@ -44,7 +44,8 @@ def check_egress(tables: Tables, row: SandboxRow, egress: Egress) -> Refused | N
 
 
 def _why_no_first_network(tables: Tables, row: SandboxRow) -> str | None:
-    spec, node = row.spec, tables.nodes.get(row.node_id)
+    spec = row.spec
+    node = tables.nodes.get(row.node_id)
     mode = owned_downloads(spec.downloads).mode if spec.downloads else Mode.DIRECT
     if mode is Mode.REPLAY:
         return "it replays a recording; create a sandbox with other `--downloads`"

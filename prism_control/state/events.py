@@ -193,7 +193,8 @@ class EventRing:
         end = self._end + len(events)
         if events and events[-1].revision != end:
             raise ValueError(f"the events end at revision {events[-1].revision}, not {end}")
-        slots, size = self._slots, len(self._slots)
+        slots = self._slots
+        size = len(self._slots)
         first = (self._end + 1) % size
         if first + len(events) <= size:
             slots[first : first + len(events)] = events

@@ -29,8 +29,10 @@ from prism_daemon_base.limit_use import LimitUse, of_projects
 from prism_daemon_base.objects import stream_position
 
 #: Maximum size of all rows, which each control node keeps in memory, and of the rows of one owner.
-HISTORIES_BYTES_MAX, OWNER_HISTORIES_BYTES_MAX = 256 * MIB, 64 * MIB
-_ROW_BYTES, _ANNOTATION_BYTES = 768, 160
+HISTORIES_BYTES_MAX = 256 * MIB
+OWNER_HISTORIES_BYTES_MAX = 64 * MIB
+_ROW_BYTES = 768
+_ANNOTATION_BYTES = 160
 
 
 class Stream(Struct, frozen=True, array_like=True, gc=False):
@@ -116,7 +118,8 @@ class HistoryRow(Struct, frozen=True, array_like=True, gc=False):
     @property
     def row_bytes(self) -> int:
         """About how much memory the row takes."""
-        size, count = _ROW_BYTES + spec_bytes(self.spec), len(self.scores) + len(self.metadata)
+        size = _ROW_BYTES + spec_bytes(self.spec)
+        count = len(self.scores) + len(self.metadata)
         return size + count * _ANNOTATION_BYTES + self.annotation_bytes if count else size
 
 
@@ -166,7 +169,8 @@ class HistoryTable:
     def __init__(
         self, catalogue: Catalogue, nodes: Mapping[str, NodeRow], now_ms: Callable[[], int]
     ) -> None:
-        self._catalogue, self._nodes = catalogue, nodes
+        self._catalogue = catalogue
+        self._nodes = nodes
         # Durable.
         #: By the id of the sandbox, the oldest first.
         self.rows: dict[str, HistoryRow] = {}
@@ -182,7 +186,8 @@ class HistoryTable:
         self.finished: dict[str, dict[str, HistoryRow]] = {}
         self.finished_bytes = Counter[str]()
         #: By `Stream.log_id`: how many streams the rows have in it, and how many are open.
-        self._streams, self._open_streams = Counter[str](), Counter[str]()
+        self._streams = Counter[str]()
+        self._open_streams = Counter[str]()
         #: The same for the rows whose sandboxes exist.
         self._living_streams = Counter[str]()
         self._by_owner: dict[str, dict[str, HistoryRow]] = {}
@@ -219,7 +224,8 @@ class HistoryTable:
 
     def has_room_for_annotations(self, owner: str) -> bool:
         """Like `has_room`, with twice the limits: creates are refused long before a reward is."""
-        own_bytes, all_bytes = self._bytes[owner] // 2, self._bytes.total() // 2
+        own_bytes = self._bytes[owner] // 2
+        all_bytes = self._bytes.total() // 2
         return own_bytes < OWNER_HISTORIES_BYTES_MAX and all_bytes < HISTORIES_BYTES_MAX
 
     def has_room(self, owner: str, spec: Spec) -> bool:
@@ -232,7 +238,8 @@ class HistoryTable:
 
     def follow(self, row: SandboxRow, owner: str, now_ms: int) -> None:
         """Update the history of a sandbox after the sandbox was created or has changed."""
-        spec, is_deleted = row.spec, row.state is SandboxState.DELETED
+        spec = row.spec
+        is_deleted = row.state is SandboxState.DELETED
         old = self.rows.get(row.id)
         if is_deleted and (old is None or old.expire_ms):
             return

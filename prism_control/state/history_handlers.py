@@ -31,7 +31,8 @@ from prism_daemon_base.objects import stream_position
 #: A reader of a step must load all snapshots on which it builds. After so many, a log repeats them.
 _BASES_MAX: Final = 4
 #: Reasons of a sandbox that waits for a replica of its history, and of one that has none left.
-HISTORY_UNREACHABLE, HISTORY_LOST = "HISTORY_UNREACHABLE", "HISTORY_LOST"
+HISTORY_UNREACHABLE = "HISTORY_UNREACHABLE"
+HISTORY_LOST = "HISTORY_LOST"
 
 
 def leave_node(tables: Tables, row: SandboxRow, cause: str, why: str) -> dict[str, object]:
@@ -69,7 +70,8 @@ def resume(tables: Tables, command: ResumeHistory) -> Applied | Refused:
     snapshot = tables.catalogue.rows.get(command.pin)
     if row is None or (command.pin and snapshot is None):
         return Refused(RefusalKind.WRONG_STATE, "the sandbox or its snapshot has changed")
-    history, ends = tables.histories.rows[row.id], dict(command.ends)
+    history = tables.histories.rows[row.id]
+    ends = dict(command.ends)
     ended = (replace(it, last_step=ends.get(it.id, it.last_step)) for it in history.streams)
     streams = tuple(it for it in ended if it.last_step != -1)
     next_step = max((it.last_step + 1 for it in streams if it.last_step is not None), default=0)
@@ -108,9 +110,14 @@ def delay(tables: Tables, command: DelayHistory) -> Applied:
         return Applied()
     if command.is_final:
         tables.update_sandbox(
-            row, state=SandboxState.FAILED, desired=DesiredState.STOPPED, node_id="",
-            reason=HISTORY_LOST, message=command.message, end_ms=tables.now_ms,
-        )  # fmt: skip
+            row,
+            state=SandboxState.FAILED,
+            desired=DesiredState.STOPPED,
+            node_id="",
+            reason=HISTORY_LOST,
+            message=command.message,
+            end_ms=tables.now_ms,
+        )
     else:
         tables.update_sandbox(row, reason=HISTORY_UNREACHABLE, message=command.message)
     return Applied()
@@ -156,7 +163,8 @@ def change_log(tables: Tables, command: ChangeLog) -> Applied:
 
 def pin_image(tables: Tables, command: PinLogImage) -> Applied:
     """Keep a pulled image for as long as a log."""
-    catalogue, log = tables.catalogue, tables.histories.logs.rows.get(command.log_id)
+    catalogue = tables.catalogue
+    log = tables.histories.logs.rows.get(command.log_id)
     base = catalogue.find_base(command.base, "") or command.base
     is_known = base.reference in catalogue.rows
     # Even a full catalogue takes it. That is limited, because no history begins in such a state.

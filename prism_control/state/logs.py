@@ -27,7 +27,8 @@ from prism_daemon_base.objects import stream_position
 STORE: Final = "store:"
 #: A log takes new streams for this time, and up to this number. A log is copied and removed as a
 #: whole, so it must not grow without end.
-OPEN_MS, STREAMS_MAX = 1_800_000, 2048
+OPEN_MS = 1_800_000
+STREAMS_MAX = 2048
 
 
 class Phase(enum.IntEnum):
@@ -312,7 +313,8 @@ class LogTable:
     def release(self, log_id: str, now_ms: int) -> None:
         """Mark all replicas of a log that no history needs as stale."""
         log = self.rows[log_id]
-        stale, epoch = (*log.places, *log.stale), max(log.epoch + 1, now_ms)
+        stale = (*log.places, *log.stale)
+        epoch = max(log.epoch + 1, now_ms)
         log = LogRow(log.id, log.owner, log.writer, log.key, log.create_ms, epoch, (), (), stale)
         self.put(replace(log, phase=Phase.RETIRED))
 
@@ -333,7 +335,8 @@ class LogTable:
 
     def put(self, log: LogRow) -> None:
         """Add or replace a log."""
-        old, self.rows[log.id] = self.rows.get(log.id), log
+        old = self.rows.get(log.id)
+        self.rows[log.id] = log
         self._index_phase(old, log)
         if log.images is not (old.images if old else ()):
             before = (it.pin for it in old.images) if old else ()

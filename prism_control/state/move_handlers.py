@@ -48,7 +48,8 @@ class Bundle(NamedTuple):
 
 def bundles(sandboxes: Iterable[SandboxRow], volumes: Iterable[VolumeRow]) -> list[Bundle]:
     """Group the sandboxes and volumes of one node that a volume or a private network connects."""
-    rows, by_name = {row.id: row for row in sandboxes}, {row.name: row for row in volumes}
+    rows = {row.id: row for row in sandboxes}
+    by_name = {row.name: row for row in volumes}
     links: dict[tuple[str, str], list[tuple[str, str]]] = {("volume", it): [] for it in by_name}
     for row in rows.values():
         used = [("volume", mount.name) for mount in row.spec.volumes]
@@ -59,7 +60,8 @@ def bundles(sandboxes: Iterable[SandboxRow], volumes: Iterable[VolumeRow]) -> li
             links.setdefault(each, []).append(("sandbox", row.id))
     result = []
     for first in list(links):
-        members, to_visit = [], [first]
+        members = []
+        to_visit = [first]
         while to_visit:
             if (key := to_visit.pop()) in links:
                 members.append(key)
@@ -122,7 +124,8 @@ def cancel(tables: Tables, command: CancelMove) -> Applied:
 
 def _check(tables: Tables, move: MoveRow, kept: KeptRoom | None) -> str | None:
     """Return why a move is not possible now; None if it is."""
-    source, target = tables.nodes.get(move.source_id), tables.nodes.get(move.target_id)
+    source = tables.nodes.get(move.source_id)
+    target = tables.nodes.get(move.target_id)
     if source is None or target is None or source is target:
         return "a move needs two nodes"
     if target.state is not NodeState.READY or target.cordoned or source.state is NodeState.LOST:

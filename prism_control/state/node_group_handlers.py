@@ -151,7 +151,8 @@ def change(tables: Tables, command: ChangeInstances) -> Applied:
             text = f"{only_copy_of(only_copies)} will be lost with {each.name}"
             losses.setdefault(each.group, []).append(text)
     for name in command.gone:
-        row, node = tables.instances.pop(name, None), _node_of(tables, name)
+        row = tables.instances.pop(name, None)
+        node = _node_of(tables, name)
         if row is None:
             continue
         if row.state is not InstanceState.STOPPING:
@@ -164,7 +165,8 @@ def change(tables: Tables, command: ChangeInstances) -> Applied:
                 losses.setdefault(row.group, []).append(text)
             copies.exclude_node(node)
             give_up(tables, node)
-    problems, limits = dict(command.problems), dict(command.limits)
+    problems = dict(command.problems)
+    limits = dict(command.limits)
     counts = count_instances(tables)
     for group in list(tables.node_groups.values()):
         new = replace(
@@ -192,7 +194,8 @@ def change(tables: Tables, command: ChangeInstances) -> Applied:
 
 
 def _set_state(tables: Tables, change: InstanceChange) -> bool:
-    known, node = tables.instances.get(change.name), _node_of(tables, change.name)
+    known = tables.instances.get(change.name)
+    node = _node_of(tables, change.name)
     if known is None:
         if change.group not in tables.node_groups or change.state is not InstanceState.WANTED:
             return False

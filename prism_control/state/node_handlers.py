@@ -168,7 +168,8 @@ def _median_capacity(
     medians = {}
     for field in ("cpu_millicores", "memory_bytes", "disk_bytes", "slots"):
         amounts = sorted(getattr(each, field) for each in capacities)
-        low, high = amounts[(len(amounts) - 1) // 2], amounts[len(amounts) // 2]
+        low = amounts[(len(amounts) - 1) // 2]
+        high = amounts[len(amounts) // 2]
         medians[field] = min(max(getattr(known, field), low), high)
     return replace(known, **medians)
 

@@ -136,7 +136,8 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
 
     def label(self, key: str) -> str | None:
         """Return the value of a label. The labels are sorted, and hundreds of them name images."""
-        labels, at = self.labels, bisect_left(self.labels, (key,))
+        labels = self.labels
+        at = bisect_left(self.labels, (key,))
         return labels[at][1] if at < len(labels) and labels[at][0] == key else None
 
 

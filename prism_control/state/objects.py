@@ -13,7 +13,8 @@ from msgspec import Struct
 from prism_contract.image_names import SNAPSHOT, parse_step_name, split_owner, without_owner
 from prism_control.state.nodes import Inventory
 
-_ROW_BYTES, _ITEM_BYTES = 1024, 256
+_ROW_BYTES = 1024
+_ITEM_BYTES = 256
 
 
 class Kind(enum.IntEnum):

@@ -88,7 +88,8 @@ class OnlyCopies:
         """Describe a reported object if it would be lost with the node; otherwise return None."""
         if item.reference.startswith(OTHER_DATA):
             return item.reference.removeprefix(OTHER_DATA)
-        catalogue, status = self._catalogue, self._catalogue.status(item.reference)
+        catalogue = self._catalogue
+        status = self._catalogue.status(item.reference)
         if item.is_partial or status is Status.TOMBSTONE:
             return None
         if status is Status.LEASED:
@@ -158,7 +159,8 @@ def _describe(owned_name: str) -> str:
     owner, name = split_owner(owned_name)
     kind = "snapshot" if name.startswith(SNAPSHOT) else "image"
     if recording := parse_version(name)[0]:
-        kind, name = "recording", recording
+        kind = "recording"
+        name = recording
     if owner == SHARED:
         return f"shared {kind} {name}"
     return f"{kind} {name.removeprefix(SNAPSHOT)}{of_project(owner.rpartition('.')[0])}"

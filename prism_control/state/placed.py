@@ -43,7 +43,8 @@ class PlacedSandboxes:
 
     def remove(self, row: SandboxRow) -> None:
         """Remove a sandbox. The row must use the same resources as when it was added."""
-        node_id, private = row.node_id, row.spec.private
+        node_id = row.node_id
+        private = row.spec.private
         self.by_node[node_id].remove(row.id)
         self._hold(row, -1)
         if not self.by_node[node_id]:

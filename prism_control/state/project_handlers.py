@@ -217,7 +217,9 @@ def check_more(
             f"{added.devices} more",
         )
     for field, what in _AMOUNTS:
-        limit, in_use, more = getattr(quota, field), getattr(used, field), getattr(added, field)
+        limit = getattr(quota, field)
+        in_use = getattr(used, field)
+        more = getattr(added, field)
         if limit and more > 0 and in_use + more > limit:
             return over_quota(
                 project,

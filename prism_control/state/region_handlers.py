@@ -60,9 +60,16 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
         if known is None:
             revision = tables.revision + 1
             known = ProjectRow(
-                shared.name, Quota(), WEIGHT_DEFAULT, "", tables.now_ms, revision, revision,
-                command.cluster_id, id=shared.id,
-            )  # fmt: skip
+                shared.name,
+                Quota(),
+                WEIGHT_DEFAULT,
+                "",
+                tables.now_ms,
+                revision,
+                revision,
+                command.cluster_id,
+                id=shared.id,
+            )
         elif shared.request_id and not known.request_id and known.id == shared.id:
             # The project's region has joined again.
             known = replace(known, region=command.cluster_id)

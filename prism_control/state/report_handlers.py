@@ -422,7 +422,8 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
     desired = row.desired if is_ending else _DESIRED_AFTER.get(state, row.desired)
     saved = row.saved if state is SandboxState.STARTING else None
     if _is_saved(row, report) and state in _ENDED:
-        desired, saved = DesiredState.SAVED, SavedMemory()
+        desired = DesiredState.SAVED
+        saved = SavedMemory()
     tables.update_sandbox(
         row,
         state=state,

@@ -15,7 +15,8 @@ from prism_control.state.specs import Spec
 REQUEST_KEPT_MS: Final = 3600 * 1000
 #: A project with more ids than this loses those that are older than this time. Retries arrive
 #: sooner, and the ids of an hour of training would take more memory than all its sandboxes.
-PROJECT_IDS_MAX, RECENT_MS = 50_000, 300_000
+PROJECT_IDS_MAX = 50_000
+RECENT_MS = 300_000
 #: Maximum number of request ids, at about 800 bytes each. Above it, the project with the most ids
 #: loses its oldest ids early: retries arrive after seconds, and refusing all creates would be
 #: worse.

@@ -226,7 +226,8 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
         return refused
     if not is_placed(row):
         # Only the copy of the sandbox is left, so it needs a new node.
-        pending, running = SandboxState.PENDING, DesiredState.RUNNING
+        pending = SandboxState.PENDING
+        running = DesiredState.RUNNING
         return Ok(tables.update_sandbox(row, state=pending, desired=running, message="", end_ms=0))
     if row.spec.volumes:
         refused = check_start(tables, row)
@@ -290,7 +291,8 @@ def _check_immediate_start(
 
 def _check_saved_quota(tables: Tables, row: SandboxRow, *, is_saved: bool) -> Refused | None:
     """Return why the quota does not allow a sandbox to enter or leave SAVED; None if it does."""
-    was_saved, quota = row.state is SandboxState.SAVED, tables.project_indexes[row.project].quota
+    was_saved = row.state is SandboxState.SAVED
+    quota = tables.project_indexes[row.project].quota
     if was_saved == is_saved or quota is NO_QUOTA:
         return None
     more = counted(row.spec, is_saved=is_saved).plus(counted(row.spec, is_saved=was_saved), -1)
@@ -309,7 +311,8 @@ def can_start_again(tables: Tables, row: SandboxRow, kept: KeptRoom | None = Non
 
 def has_room(tables: Tables, node: NodeRow, need: ResourceAmounts) -> bool:
     """Return whether a node has room for one more sandbox."""
-    held, capacity = tables.placed.allocated(node.id), node.capacity
+    held = tables.placed.allocated(node.id)
+    capacity = node.capacity
     return (
         held.cpu_millicores + need.cpu_millicores <= capacity.cpu_millicores
         and held.memory_bytes + need.memory_bytes <= capacity.memory_bytes

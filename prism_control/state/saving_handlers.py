@@ -101,7 +101,8 @@ def _has_replica_elsewhere(tables: Tables, reference: str, node_id: str) -> bool
         for node in tables.nodes.values()
         if node.id != node_id and node.state is not NodeState.LOST
     ]
-    holders, store = tables.catalogue.holders(copy), tables.catalogue.store_of(copy)
+    holders = tables.catalogue.holders(copy)
+    store = tables.catalogue.store_of(copy)
     return bool(store and store in map(object_store_of, tables.nodes.values())) or any(
         node.id in holders for node in others
     )

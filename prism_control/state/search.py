@@ -53,7 +53,8 @@ class SandboxFilter(NamedTuple):
             nonlocal last_spec, has_labels
             if row.spec is not last_spec:
                 # Neighbouring rows usually share their spec object.
-                last_spec, has_labels = row.spec, not labels or labels <= set(row.spec.labels)
+                last_spec = row.spec
+                has_labels = not labels or labels <= set(row.spec.labels)
             if not has_labels or (project is not None and row.project != project):
                 return False
             if states and row.state not in states:
@@ -185,7 +186,8 @@ class CreationOrder:
         The cost is limited. If the filter rejects many rows, a page can have fewer than `limit`, or
         none. The second result is 0 on the last page.
         """
-        matches, tombstones = wanted.matcher(), SandboxState.DELETED in wanted.states
+        matches = wanted.matcher()
+        tombstones = SandboxState.DELETED in wanted.states
         revisions = self._revisions
         if newest_first:
             position = bisect_left(revisions, after) if after else len(revisions)
@@ -221,11 +223,13 @@ class CreationOrder:
 
         The second result is the cost of the search, in rows that could be read in this time.
         """
-        begin, end = number * _BLOCK_SIZE, (number + 1) * _BLOCK_SIZE
+        begin = number * _BLOCK_SIZE
+        end = (number + 1) * _BLOCK_SIZE
         is_complete = end <= len(self._ids)
         if not is_complete or not (wanted.labels or wanted.name_part or wanted.project is not None):
             return range(begin, min(end, len(self._ids))), 0
-        block, cost = self._blocks.get(number), _BLOCK_COST
+        block = self._blocks.get(number)
+        cost = _BLOCK_COST
         if block is None:
             block = self._make_block(number)
             cost += _BLOCK_SIZE
@@ -238,7 +242,8 @@ class CreationOrder:
         return block
 
     def _read(self, positions: Sequence[int], *, tombstones: bool) -> list[SandboxRow]:
-        get, deleted = self._rows.get, SandboxState.DELETED
+        get = self._rows.get
+        deleted = SandboxState.DELETED
         revisions = map(self._revisions.__getitem__, positions)
         rows = map(get, map(self._ids.__getitem__, positions))
         return [

@@ -286,7 +286,8 @@ def _frames(kind: int, rows: Iterable[Struct]) -> Iterator[bytes]:
         size += len(part)
         if size >= _FRAME_BYTES:
             yield _frame(kind, _ARRAY32.pack(0xDD, len(parts)) + b"".join(parts))
-            parts, size = [], 0
+            parts = []
+            size = 0
     if parts:
         yield _frame(kind, _ARRAY32.pack(0xDD, len(parts)) + b"".join(parts))
 

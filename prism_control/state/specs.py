@@ -263,7 +263,8 @@ def mounted_by(spec: Spec) -> tuple[str, ...]:
 @functools.lru_cache(maxsize=64)  # each placement asks several times
 def needed_resources(spec: Spec) -> ResourceAmounts:
     """Return the resources that a node must keep for a sandbox with this spec."""
-    cpu, memory = spec.reserved_cpu_millicores, spec.reserved_memory_bytes
+    cpu = spec.reserved_cpu_millicores
+    memory = spec.reserved_memory_bytes
     overhead = overhead_bytes(spec.runtime, spec.privileged)
     return ResourceAmounts(
         spec.cpu_millicores if cpu is None else cpu,

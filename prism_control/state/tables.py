@@ -317,7 +317,9 @@ class Tables:
 
     def _update_pins(self, row: SandboxRow, updated: SandboxRow) -> SandboxRow:
         """Drop the pins that a sandbox no longer needs, in its row and in the catalogue."""
-        state, pin, before = updated.state, updated.pin, pins_of(row)
+        state = updated.state
+        pin = updated.pin
+        before = pins_of(row)
         has_failed = state is SandboxState.FAILED
         if state is SandboxState.DELETED or (has_failed and not updated.image_digest):
             pin = ""
@@ -622,7 +624,9 @@ class Tables:
 
     def _add(self, row: SandboxRow, index: ProjectIndex) -> None:
         """Add a new row to the table and to all indexes."""
-        key, name, state = row.id, row.name, row.state
+        key = row.id
+        name = row.name
+        state = row.state
         self.sandboxes[key] = row
         self._order.add(row)
         self.by_state[state].add(key)
@@ -647,7 +651,8 @@ class Tables:
 
     def _reindex(self, row: SandboxRow, updated: SandboxRow) -> None:
         """Update the indexes for a changed row. Most changes affect only the state."""
-        before, state = row.state, updated.state
+        before = row.state
+        state = updated.state
         if before is not state:
             members = self.by_state[before]
             members.remove(row.id)

@@ -129,7 +129,8 @@ def _limits_refusal(
         return wrong_state(row, "resized")
     # Only limits that increase count: the node may have returned with less than is allocated.
     more = minus(needed_resources(spec), needed_resources(row.spec))
-    unused, free = tables.placed.free(node), tables.placed.free(node, kept)
+    unused = tables.placed.free(node)
+    free = tables.placed.free(node, kept)
     if row.state is SandboxState.STOPPED:
         # A stopped sandbox takes CPU and memory only when it starts.
         free = replace(unused, disk_bytes=free.disk_bytes)

@@ -130,7 +130,8 @@ def check_quota(
     used = tables.used_everywhere(project)
     if quota.volumes and used.volumes + len(sizes) > quota.volumes:
         return over_quota(project, f"{used.volumes} of {quota.volumes} volumes in use")
-    more, in_use = sum(sizes), used.disk_bytes + disk_bytes
+    more = sum(sizes)
+    in_use = used.disk_bytes + disk_bytes
     if quota.disk_bytes and in_use + more > quota.disk_bytes:
         return over_quota(
             project,
@@ -264,10 +265,17 @@ def _placement_requirements(spec: Spec) -> Spec:
     # `needed_resources` adds the overhead of the runtime again.
     memory_bytes = needed.memory_bytes - overhead_bytes(spec.runtime, spec.privileged)
     return Spec(
-        HOST_IMAGE, needed.cpu_millicores, memory_bytes, spec.disk_bytes, 0,
-        runtime=spec.runtime, node_selector=spec.node_selector, devices=spec.devices,
-        egress=None if spec.egress is None else Egress(), privileged=spec.privileged,
-    )  # fmt: skip
+        HOST_IMAGE,
+        needed.cpu_millicores,
+        memory_bytes,
+        spec.disk_bytes,
+        0,
+        runtime=spec.runtime,
+        node_selector=spec.node_selector,
+        devices=spec.devices,
+        egress=None if spec.egress is None else Egress(),
+        privileged=spec.privileged,
+    )
 
 
 def _check_count(tables: Tables, index: ProjectIndex, more: int) -> Refused | None:

@@ -105,7 +105,8 @@ class SnapshotStore:
                 self._abort_incoming()
 
     def _abort_incoming(self) -> None:
-        incoming, self._incoming = self._incoming, None
+        incoming = self._incoming
+        self._incoming = None
         if incoming is not None:
             incoming.abort()
 

@@ -145,7 +145,9 @@ class PeerLink:
             async with asyncio.timeout(limits.CONNECT_TIMEOUT_S):
                 if await stream.read() is None:
                     return
-            self._stream, self.connected, self.refusal = stream, True, None
+            self._stream = stream
+            self.connected = True
+            self.refusal = None
             logger.info("connected to peer %016x at %s", self._hello.receiver, self.address)
             async with asyncio.TaskGroup() as tasks:
                 writer = tasks.create_task(self._write(stream))
@@ -185,7 +187,8 @@ class PeerLink:
         return messages
 
     def _reset(self) -> None:
-        self._stream, self.connected = None, False
+        self._stream = None
+        self.connected = False
         self._heartbeat = None
         self._queue.clear()
         self._unreachable(self._hello.receiver)

@@ -97,7 +97,8 @@ async def send_snapshot(
 
 
 async def _send(transfer: _Transfer, address: str) -> bool:
-    index, pause_s = transfer.identity.index, _PAUSE_S
+    index = transfer.identity.index
+    pause_s = _PAUSE_S
     async with channels.open_channel(address) as channel:
         stub = raft_pb2_grpc.RaftServiceStub(channel)
         for attempt in range(_ATTEMPTS):
@@ -154,7 +155,9 @@ async def _chunks(
 
     There is at least one chunk, because the first one carries the metadata.
     """
-    started, begin, first = time.monotonic(), offset, True
+    started = time.monotonic()
+    begin = offset
+    first = True
     while True:
         data = await asyncio.to_thread(os.pread, transfer.file.fileno(), _CHUNK_BYTES, offset)
         if not data and not first:

@@ -60,7 +60,8 @@ def decode_message(
     field = proto.WhichOneof("message")
     if field is None:
         return None
-    kind, content = _TYPES[field], getattr(proto, field)
+    kind = _TYPES[field]
+    content = getattr(proto, field)
     values = {name: getattr(content, name) for name in _PAYLOAD_FIELD_NAMES[kind]}
     if kind is AppendRequest:
         values["entries"] = tuple(map(entry_codec.decode, content.entries))

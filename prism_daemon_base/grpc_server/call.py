@@ -155,10 +155,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         """Pause the client if too much is unread. Return False if the call has ended or fails."""
         if self._is_done or self.is_closed:
             return False
-        change, self._counted_bytes = (
-            self._unread_bytes - self._counted_bytes,
-            self._unread_bytes,
-        )
+        change = self._unread_bytes - self._counted_bytes
+        self._counted_bytes = self._unread_bytes
         if self._connection.count(change):
             self.fail(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -289,7 +287,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         if self._is_done:
             return
         self._is_done = True
-        self._code, self._details = code, details
+        self._code = code
+        self._details = details
         trailers = headers.OK if code is grpc.StatusCode.OK else headers.status(code, details)
         self._connection.finish(self._stream_id, trailers + self._trailing_headers)
         self._wake_waiters()
@@ -422,7 +421,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         trailing_metadata: Iterable[tuple[str, str | bytes]] = (),
     ) -> Any:
         """End the call with an error. Always raises an AbortError."""
-        self._code, self._details = code, details
+        self._code = code
+        self._details = details
         if trailing_metadata:
             self.set_trailing_metadata(trailing_metadata)
         raise _Abort

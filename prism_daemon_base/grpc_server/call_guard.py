@@ -189,7 +189,8 @@ class CallGuard:
     ) -> Callable[..., Awaitable[Any]]:
         service, _, method = path.lstrip("/").partition("/")
         audit = self._audit
-        name, may_begin = _trace_name(path), not path.startswith(_INTERNAL)
+        name = _trace_name(path)
+        may_begin = not path.startswith(_INTERNAL)
 
         async def call(request: Any, context: ServerCall) -> Any:
             started = time.perf_counter()
@@ -243,7 +244,8 @@ class CallGuard:
     ) -> Callable[..., AsyncIterator[Any]]:
         service, _, method = path.lstrip("/").partition("/")
         audit = self._audit
-        name, may_begin = _trace_name(path), not path.startswith(_INTERNAL)
+        name = _trace_name(path)
+        may_begin = not path.startswith(_INTERNAL)
 
         async def call(request: Any, context: ServerCall) -> AsyncIterator[Any]:
             started = time.perf_counter()

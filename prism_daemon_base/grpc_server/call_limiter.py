@@ -97,10 +97,11 @@ class CallLimiter:
             or own.size + size > limits.project_limit(self._bytes_max, total.size - own.size)
         ):
             self._refuse(
-                client, usage,
+                client,
+                usage,
                 f"the project {project or 'default'} already has {own.calls} calls with "
                 f"{own.size} request bytes in progress",
-            )  # fmt: skip
+            )
         own.calls += 1
         own.size += size
 
@@ -130,13 +131,16 @@ class CallLimiter:
 
     def limit_use(self, name: str) -> LimitUse:
         """Return the use of the limit that is nearest, in calls or in bytes."""
-        projects, clients = self._projects.items(), self._clients.values()
+        projects = self._projects.items()
+        clients = self._clients.values()
         most = max((it.calls for it in clients), default=0)
-        return fullest((
-            of_projects(name, {key: it.calls for key, it in projects}, self._calls_max),
-            of_projects(name, {key: it.size for key, it in projects}, self._bytes_max),
-            LimitUse(name, most, self._calls_per_client_max),
-        ))  # fmt: skip
+        return fullest(
+            (
+                of_projects(name, {key: it.calls for key, it in projects}, self._calls_max),
+                of_projects(name, {key: it.size for key, it in projects}, self._bytes_max),
+                LimitUse(name, most, self._calls_per_client_max),
+            )
+        )
 
     def _refuse(self, client: str, usage: _Usage, problem: str) -> None:
         if not usage.calls:

@@ -46,7 +46,8 @@ _ANONYMOUS_CALLS_MAX: Final = 100
 _ANONYMOUS_BYTES_MAX: Final = 64 * limits.MIB
 #: High and low watermarks: above the first, anonymous clients are evicted until they use no more
 #: than the second. So a new client can always connect, even during an attack.
-_ANONYMOUS_BYTES_HIGH, _ANONYMOUS_BYTES_LOW = 48 * limits.MIB, 32 * limits.MIB
+_ANONYMOUS_BYTES_HIGH = 48 * limits.MIB
+_ANONYMOUS_BYTES_LOW = 32 * limits.MIB
 _TOO_MANY_CALLS: Final = headers.status(
     grpc.StatusCode.RESOURCE_EXHAUSTED, "too many calls are in progress: retry later"
 )

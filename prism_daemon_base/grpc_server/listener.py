@@ -114,7 +114,8 @@ class Listener:
         return self._clients.end_idle() or self._clients.evict_anonymous()
 
     async def _open(self, client: socket.socket, connection: ClientConnection) -> None:
-        encryption, peer = self._encryption, connection.peer
+        encryption = self._encryption
+        peer = connection.peer
         try:
             await self._loop.connect_accepted_socket(
                 lambda: connection,

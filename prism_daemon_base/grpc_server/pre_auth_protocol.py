@@ -100,7 +100,8 @@ class PreAuthProtocol(Http2Protocol):
             if self._transport is None:
                 return
             size = min(size, _PIECE_BYTES)
-        data, self._unprocessed = self._unprocessed[:size], self._unprocessed[size:]
+        data = self._unprocessed[:size]
+        self._unprocessed = self._unprocessed[size:]
         self._http2.count(-size)
         super().data_received(data)
         if not self._unprocessed and self._transport is not None:

@@ -123,7 +123,9 @@ def _translate(name: bytes, value: bytes, id_of: _IdMap, *, is_reading: bool) ->
     if name != _CAPABILITY:
         return value
     head = int.from_bytes(value[:4], "little")
-    flags, masks, root = head & ~_VERSION_MASK, value[4:_MASKS_END], value[_MASKS_END:]
+    flags = head & ~_VERSION_MASK
+    masks = value[4:_MASKS_END]
+    root = value[_MASKS_END:]
     expected = {_VERSION_2: 0, _VERSION_3: 4}.get(head & _VERSION_MASK)
     if len(value) < _MASKS_END or len(root) != expected:
         raise ValueError("its capabilities are invalid")

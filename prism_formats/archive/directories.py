@@ -100,7 +100,8 @@ class DirectoryWalk:
         Raises:
             MovedError: The directory was moved meanwhile.
         """
-        child, parent = self._levels.pop(), self._levels[-1]
+        child = self._levels.pop()
+        parent = self._levels[-1]
         self.names.pop()
         try:
             if parent.descriptor < 0:

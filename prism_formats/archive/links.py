@@ -53,7 +53,8 @@ def resolve(path: str | os.PathLike[str]) -> str:
 
 def _walk(path: str) -> str:
     resolved = "/" if path.startswith("/") else os.getcwd()
-    names, links = path.split("/")[::-1], 0
+    names = path.split("/")[::-1]
+    links = 0
     while names:
         step = os.path.normpath(os.path.join(resolved, names.pop()))
         try:

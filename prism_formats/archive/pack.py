@@ -22,7 +22,8 @@ from prism_formats.archive.system import system
 _SPARSE_MIN: Final = 64 * KIB
 #: Limits for tracking hard links: the number of files whose first path is remembered, and the total
 #: length of these paths. Beyond the limits, hard links are sent as separate files.
-_LINKED_FILES_MAX, _LINKED_BYTES_MAX = 100_000, 16 * MIB
+_LINKED_FILES_MAX = 100_000
+_LINKED_BYTES_MAX = 16 * MIB
 #: Memory for the names of directories that are still to be read, which are the siblings of the
 #: current directory and of its ancestors. Enough for 250,000 short names.
 _WAITING_BYTES_MAX: Final = 16 * MIB
@@ -277,7 +278,8 @@ class Packer(PartBuilder):
         else:
             del self._linked[key]
             self._linked_bytes -= len(first)
-        entry.kind, entry.target = Kind.HARD_LINK, first
+        entry.kind = Kind.HARD_LINK
+        entry.target = first
         return True
 
 

@@ -49,8 +49,10 @@ class PartBuilder:
     def _flush(self, *, is_damaged: bool = False) -> Iterator[Part]:
         """Yield all buffered data and problems as parts."""
         data = b"".join(self._pieces)
-        problems, self._problems = self._problems, []
-        self._pieces, self._size = [], 0
+        problems = self._problems
+        self._problems = []
+        self._pieces = []
+        self._size = 0
         while len(data) > CHUNK_BYTES_MAX:
             yield Part(data[:CHUNK_BYTES_MAX])
             data = data[CHUNK_BYTES_MAX:]
@@ -65,10 +67,12 @@ class PartBuilder:
         """Add a file's data extents (see `Entry.extents`). `read` takes a size and an offset."""
         is_damaged = False
         for index in range(0, len(extents), 2):
-            at, end = extents[index], extents[index] + extents[index + 1]
+            at = extents[index]
+            end = extents[index] + extents[index + 1]
             while at < end:
                 size = min(end - at, CHUNK_BYTES_MAX)
-                data, message = b"", "it became shorter during the copy"
+                data = b""
+                message = "it became shorter during the copy"
                 if not is_damaged:
                     try:
                         data = read(size, at)

@@ -116,7 +116,8 @@ class ArchiveReader:
     def _take(self, size: int) -> Generator[None, None, bytes]:
         while len(self._data) < size:
             yield
-        taken, self._data = bytes(self._data[:size]), self._data[size:]
+        taken = bytes(self._data[:size])
+        self._data = self._data[size:]
         return taken
 
     def _take_header(self, size: int) -> Generator[None, None, bytes]:

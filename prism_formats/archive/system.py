@@ -35,7 +35,8 @@ def redirect(calls: object) -> None:
 @contextlib.contextmanager
 def redirected(calls: object) -> Iterator[None]:
     """Like `redirect`, but only for the duration of a `with` block."""
-    before, _system.calls = _system.calls, calls
+    before = _system.calls
+    _system.calls = calls
     try:
         yield
     finally:

@@ -204,7 +204,8 @@ class Unpacker(ArchiveWriter):
             self._create_directory(entry, names)
             return
         self._go_to(names[:-1])
-        directory, name = self._walk.descriptor, names[-1]
+        directory = self._walk.descriptor
+        name = names[-1]
         if entry.kind is Kind.FILE:
             self._file = _NewFile(
                 directory,
@@ -285,7 +286,8 @@ class Unpacker(ArchiveWriter):
         flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
             for name in names:
-                parent, descriptor = descriptor, system.open(name, flags, dir_fd=descriptor)
+                parent = descriptor
+                descriptor = system.open(name, flags, dir_fd=descriptor)
                 system.close(parent)
                 self._check(descriptor, system.fstat(descriptor))
         except BaseException:
@@ -330,7 +332,9 @@ class _NewFile(NewFile):
 
     def finish(self) -> None:
         """Set the attributes, and rename the file to its final name, replacing a file or link."""
-        entry, owners, descriptor = self._entry, self._owners, self._descriptor
+        entry = self._entry
+        owners = self._owners
+        descriptor = self._descriptor
         if entry.extents is not None:
             system.truncate(descriptor, entry.size)
         if (owner := owners.owner_of(entry)) is not None:

@@ -21,7 +21,8 @@ _FATAL: Final = frozenset(
 )
 #: Number of problems that are kept, and the size of their texts, which must fit in one gRPC
 #: message. `failures` has the total number.
-_PROBLEMS_MAX, _PROBLEM_BYTES_MAX = 1000, 2 * MIB
+_PROBLEMS_MAX = 1000
+_PROBLEM_BYTES_MAX = 2 * MIB
 #: Size of a problem in that gRPC message, not counting its texts.
 _PROBLEM_BYTES: Final = 32
 
@@ -40,9 +41,11 @@ class NewFile(ABC):
     def write(self, data: memoryview) -> None:
         """Write the next data."""
         while data:
-            start, size = self._extents[self._extent], self._extents[self._extent + 1]
+            start = self._extents[self._extent]
+            size = self._extents[self._extent + 1]
             if self._extent_written_bytes == size:
-                self._extent, self._extent_written_bytes = self._extent + 2, 0
+                self._extent = self._extent + 2
+                self._extent_written_bytes = 0
                 continue
             written = self._write_at(
                 data[: size - self._extent_written_bytes], start + self._extent_written_bytes

@@ -32,9 +32,11 @@ _COUNT: Final = re.compile(r"[0-9]{1,9}")
 CONFIG_BYTES_MAX: Final = 1 * MIB
 _UNITS: Final = {"h": 3600e9, "m": 60e9, "s": 1e9, "ms": 1e6, "us": 1e3, "ns": 1.0}
 _CHECK_OPTIONS: Final = {
-    "interval": "Interval", "timeout": "Timeout", "start-period": "StartPeriod",
+    "interval": "Interval",
+    "timeout": "Timeout",
+    "start-period": "StartPeriod",
     "start-interval": "StartInterval",
-}  # fmt: skip
+}
 
 
 def environment(config: dict[str, Any]) -> dict[str, str]:
@@ -63,7 +65,8 @@ def apply(
         DockerfileError: An instruction is invalid, or does not change a configuration. Or the
             configuration is too large.
     """
-    has_command, remaining_bytes = False, CONFIG_BYTES_MAX
+    has_command = False
+    remaining_bytes = CONFIG_BYTES_MAX
     arguments = {} if variables is None else variables
 
     def value(text: str) -> str:

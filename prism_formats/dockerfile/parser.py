@@ -135,13 +135,15 @@ def parse_change(text: str) -> Instruction:
 
 
 def _parse(lines: list[str]) -> Iterator[Instruction]:
-    escape, number = _read_escape(lines), 0
+    escape = _read_escape(lines)
+    number = 0
     while number < len(lines):
         line = lines[number].strip()
         number += 1
         if not line or line.startswith("#"):
             continue
-        first, parts = number, []
+        first = number
+        parts = []
         while line.endswith(escape) and not line.endswith(2 * escape):
             parts.append(line.removesuffix(escape))
             # Comments and empty lines do not end an instruction that continues.
@@ -158,7 +160,8 @@ def _parse(lines: list[str]) -> Iterator[Instruction]:
         if name not in _NAMES:
             raise _error_at(first, f"{shorten(name)} is not an instruction")
         flags, rest = _split_flags(name, rest)
-        heredocs, begin = [], number
+        heredocs = []
+        begin = number
         if _may_have_heredocs(name, rest, first):
             for word in _WORD.findall(_SPACED.sub(r"\1", rest)):
                 if found := _HEREDOC.fullmatch(word):
@@ -182,7 +185,8 @@ def _may_have_heredocs(name: str, text: str, line: int) -> bool:
 
 def _read_heredoc(word: re.Match[str], lines: list[str], number: int) -> tuple[Heredoc, int]:
     """Return a heredoc and the index of the next line, which is out of range if it has no end."""
-    name, content = _unquote(word[2]), []
+    name = _unquote(word[2])
+    content = []
     while number < len(lines):
         line = lines[number].lstrip("\t") if word[1] else lines[number]
         if line.rstrip("\r") == name:
@@ -227,7 +231,8 @@ def _read_escape(lines: list[str]) -> str:
 
 
 def _split_flags(name: str, text: str) -> tuple[tuple[tuple[str, str], ...], str]:
-    flags, end = [], 0
+    flags = []
+    end = 0
     # Only some instructions have flags; the text of other instructions can begin with `--`.
     # HEALTHCHECK has its flags before CMD.
     while name in _WITH_FLAGS and (found := _FLAG.match(text, end)):

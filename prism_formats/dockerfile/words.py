@@ -66,7 +66,9 @@ def split_pairs(text: str, escape: str = "\\") -> list[tuple[str, str]]:
 
 
 def _split(text: str, escape: str) -> Iterator[str]:
-    word, quoted, position = "", "", 0
+    word = ""
+    quoted = ""
+    position = 0
     while position < len(text):
         character = text[position]
         position += 1
@@ -180,7 +182,8 @@ class _Expander:
         if not found:
             raise WordError(f"{shorten(self._text)}: the name of a variable is missing")
         self._position = found.end()
-        name, value = found[0], self._variables.get(found[0])
+        name = found[0]
+        value = self._variables.get(found[0])
         operator = self._take() if self._position < len(self._text) else ""
         if operator == "}":
             return value or ""

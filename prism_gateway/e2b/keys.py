@@ -149,7 +149,8 @@ class Keys:
         return self._tokens
 
     async def _refresh(self) -> None:
-        asked_s, request = time.monotonic(), pb.ListTokensRequest(local_use_only=True)
+        asked_s = time.monotonic()
+        request = pb.ListTokensRequest(local_use_only=True)
         answer = await self._cluster.own.call(lambda stubs: stubs.access.ListTokens, request)
         now_ms = time.time() * 1000
         self._tokens = {

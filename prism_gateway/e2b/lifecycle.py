@@ -39,7 +39,8 @@ logger = logging.getLogger(__name__)
 
 TIMEOUT_DEFAULT_S: Final = 300
 #: Retention of a paused sandbox: E2B's minimum and Prism's maximum.
-_RETENTION_MIN_S, _RETENTION_MAX_S = 3600, 365 * 24 * 3600
+_RETENTION_MIN_S = 3600
+_RETENTION_MAX_S = 365 * 24 * 3600
 #: Tolerance for clock skew: the TTL is extended only if it is too short by more than this.
 _CLOCK_SKEW_TOLERANCE: Final = timedelta(minutes=5)
 #: Maximum number of concurrent pauses.
@@ -82,7 +83,8 @@ async def set_retention(connection: Connection, sandbox: pb.Sandbox, retention_s
 
 async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bool) -> None:
     """Pause a sandbox. It is deleted when its retention period has passed."""
-    handle, end = AsyncSandbox(connection, sandbox), datetime.now(UTC) + _retention_of(sandbox)
+    handle = AsyncSandbox(connection, sandbox)
+    end = datetime.now(UTC) + _retention_of(sandbox)
     # Extend the TTL before the pause, because it may be about to end. If the sandbox pauses at its
     # timeout, set the TTL after the pause instead: its TTL is long enough, and `Pauser` would undo
     # an earlier change.
@@ -111,7 +113,8 @@ def timeout_end_of(sandbox: pb.Sandbox) -> datetime | None:
     record = read_record(sandbox.spec.labels)
     if not record.pause_s:
         return to_datetime(sandbox.expire_time) if sandbox.HasField("expire_time") else None
-    end, ready = datetime.fromtimestamp(record.end_s, UTC), to_datetime(sandbox.ready_time)
+    end = datetime.fromtimestamp(record.end_s, UTC)
+    ready = to_datetime(sandbox.ready_time)
     return end if end > ready else ready + timedelta(seconds=record.pause_s)
 
 

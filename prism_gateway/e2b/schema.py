@@ -45,7 +45,8 @@ def check_fields(given: Mapping[str, Any], known: Fields, prefix: str = "") -> N
         InvalidArgumentError: A field is unknown, or refused.
     """
     for name, value in given.items():
-        rule, path = known.get(name, _UNKNOWN), prefix + (name if name in known else shorten(name))
+        rule = known.get(name, _UNKNOWN)
+        path = prefix + (name if name in known else shorten(name))
         if value is None or rule is None:
             continue
         if isinstance(rule, UnreadField):

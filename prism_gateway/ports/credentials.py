@@ -192,7 +192,8 @@ def _find_cookie(headers: Headers) -> str:
 
 def _refuse_other_sites(scope: Scope, headers: Headers) -> None:
     """Refuse cross-site requests with the cookie, except navigations to a page."""
-    site, origin = headers.get("sec-fetch-site"), headers.get("origin")
+    site = headers.get("sec-fetch-site")
+    origin = headers.get("origin")
     if scope["type"] == "http":
         if site in ("same-origin", "none"):
             return

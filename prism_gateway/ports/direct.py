@@ -207,7 +207,8 @@ class Permission:
         return False  # the program has not accepted the connection
 
     async def _connect_to_agent(self, stream: DirectStream) -> None:
-        address, name = parse_address(self.port.address, "address"), self.port.certified_name
+        address = parse_address(self.port.address, "address")
+        name = self.port.certified_name
         if (self.context is None) != (not name):
             raise ConnectionError("either the gateway or the node does not use TLS")
         try:

@@ -194,7 +194,8 @@ class Tunnel:
         """
         if self._read_ahead_task is None:
             return await self._read()
-        ahead, self._read_ahead_task = self._read_ahead_task, None
+        ahead = self._read_ahead_task
+        self._read_ahead_task = None
         return await ahead
 
     async def _read(self) -> bytes:

@@ -143,7 +143,8 @@ async def _send_to_client(program: TurnSocket, tunnel: Tunnel, send: Send) -> No
                     is_text = isinstance(event, TextMessage)
                     data = {"text": "".join(parts)} if is_text else {"bytes": b"".join(parts)}  # type: ignore[arg-type]
                     await send({"type": "websocket.send", **data})
-                    parts, size = [], 0
+                    parts = []
+                    size = 0
             elif isinstance(event, Ping):
                 await tunnel.write(program.send(event.response()))
             elif isinstance(event, CloseConnection):

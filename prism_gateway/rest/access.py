@@ -76,7 +76,8 @@ class Access:
         Raises:
             RefusedError: The request comes from another web page.
         """
-        site, origin = headers.get("sec-fetch-site"), headers.get("origin").lower()
+        site = headers.get("sec-fetch-site")
+        origin = headers.get("origin").lower()
         is_own = site in _OWN_SITES or origin.partition("://")[2] == headers.get("host").lower()
         if (site or origin) and not is_own:
             raise RefusedError(

@@ -87,7 +87,8 @@ class Logins:
 
     async def _start(self, headers: Headers, flags: list[str], send: Send) -> None:
         is_secure = _SECURE in flags
-        state, verifier = secrets.token_urlsafe(24), secrets.token_urlsafe(48)
+        state = secrets.token_urlsafe(24)
+        verifier = secrets.token_urlsafe(48)
         digest = hashlib.sha256(verifier.encode()).digest()
         request = pb.StartLoginRequest(
             redirect_uri=_redirect_uri(headers, is_secure=is_secure),

@@ -78,7 +78,8 @@ async def upload(call: Call, receive: Receive, send: Send) -> None:
         except TimeoutError:
             raise RefusedError(408, "the body did not arrive in time") from None
 
-    field, first = call.route.body, call.requests[0]
+    field = call.route.body
+    first = call.requests[0]
     stream = await call.open(first)
     try:
         async for chunk in read_chunks(receive_in_time):

@@ -132,7 +132,8 @@ def _to_pattern(template: str) -> re.Pattern[str]:
     A variable is one segment without a colon, because a colon begins the name of an action. The
     variable `{name=**}` is everything up to the end.
     """
-    parts, end = [], 0
+    parts = []
+    end = 0
     for found in VARIABLE.finditer(template):
         parts.append(re.escape(template[end : found.start()]))
         parts.append("(.+)" if found[2] else "([^/:]+)")

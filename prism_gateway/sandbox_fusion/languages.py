@@ -56,7 +56,8 @@ def read_languages(path: str) -> dict[str, Language]:
     Raises:
         InvalidArgumentError: The file cannot be read, or is not valid.
     """
-    languages, place = {}, path
+    languages = {}
+    place = path
     try:
         changes = tomllib.loads(Path(path).read_text()) if path else {}
         for name in _BUILT_IN | changes:

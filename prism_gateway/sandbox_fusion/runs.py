@@ -209,7 +209,8 @@ class Run:
 
     async def _prepare(self, sandbox: AsyncSandbox) -> None:
         """Check the tools before the program can remove them, and write the files."""
-        language, request = self._language, self._request
+        language = self._language
+        request = self._request
         tools = (it for it in (*language.compile[:1], language.run[0]) if not it.startswith("./"))
         script = _PREPARE + language.setup
         result = await sandbox.exec(["sh", "-c", script, "sh", *tools], helper=True)
@@ -225,7 +226,8 @@ class Run:
                 await sandbox.files.write(posixpath.join(_DIRECTORY, name), data)
 
     async def _run(self, sandbox: AsyncSandbox) -> Response:
-        language, request = self._language, self._request
+        language = self._language
+        request = self._request
         response = Response("Failed", executor_pod_name=sandbox.id)
         if language.compile:
             response.compile_result = await self._exec(
@@ -278,9 +280,11 @@ class Run:
             if error.origin != "sandbox":
                 raise
             if isinstance(error, ExecTimeoutError):
-                result, code = error.result, None
+                result = error.result
+                code = None
             else:  # the program has ended its sandbox
-                result, code = Result(0, reason=error.cause), -signal.SIGKILL
+                result = Result(0, reason=error.cause)
+                code = -signal.SIGKILL
         if result.reason and origin_of(result.reason) != "sandbox":
             raise PrismError(describe_failure(result), metadata={"cause": result.reason})
         is_out_of_memory = result.reason == "OUT_OF_MEMORY" or (

@@ -153,7 +153,8 @@ class RunCodeService:
         connection = await self._access.connect(scope)
         if not await may_run_programs(connection):
             raise RefusedError(403, "this token may not run programs; use one with the role user")
-        config, headers = connection.config, Headers(scope["headers"])
+        config = connection.config
+        headers = Headers(scope["headers"])
         if config.token and not self._cluster.own.config.token:
             # Everybody may know the secret of such a gateway, and could decrypt the token.
             raise RefusedError(403, "the gateway has no token; start it with PRISM_TOKEN")

@@ -22,11 +22,20 @@ def target() -> Iterator[LocalTarget]:
 
 def bench(target: LocalTarget, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "prism_cli", "bench", f"--api={target.cluster.leader().api}",
-         *arguments],
+        [
+            sys.executable,
+            "-m",
+            "prism_cli",
+            "bench",
+            f"--api={target.cluster.leader().api}",
+            *arguments,
+        ],
         env=harness.environment() | {"PRISM_TOKEN": target.config.token},
-        capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
 
 
 def test_bench_writes_results_and_deletes_its_sandboxes(
@@ -34,9 +43,17 @@ def test_bench_writes_results_and_deletes_its_sandboxes(
 ) -> None:
     file = tmp_path / "result.json"
     done = bench(
-        target, "one-by-one", "burst-1k", "many", "steady-500", "full-cluster", "commands",
-        "--count=50", "--seconds=0.5", f"--json={file}",
-    )  # fmt: skip
+        target,
+        "one-by-one",
+        "burst-1k",
+        "many",
+        "steady-500",
+        "full-cluster",
+        "commands",
+        "--count=50",
+        "--seconds=0.5",
+        f"--json={file}",
+    )
     assert done.returncode == 0, done.stderr
     found = {each["name"]: each for each in json.loads(file.read_text())["workloads"]}
     assert "no node has a runtime that can run code" in found.pop("commands")["skipped"]

@@ -59,8 +59,10 @@ def test_failed_round_does_not_affect_other_rounds() -> None:
     )
     assert [len(outcome.rounds) for outcome in outcomes] == [1, 1, 1]
     assert [outcome.error for outcome in outcomes] == [
-        "FAILED: it hangs", "FAILED: no leader", "TimeoutError: late"
-    ]  # fmt: skip
+        "FAILED: it hangs",
+        "FAILED: no leader",
+        "TimeoutError: late",
+    ]
     assert all(outcome.has_failed for outcome in outcomes)
 
 

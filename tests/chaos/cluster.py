@@ -27,7 +27,8 @@ _WORKERS: Final = 2
 SILENT_REGISTRY: Final = "10.213.0.250:5000"
 #: The address of a registry that works.
 REGISTRY_HOST: Final = "10.213.0.210"
-_REGISTRY_MACHINE, _REGISTRY_PORT = 200, 5000
+_REGISTRY_MACHINE = 200
+_REGISTRY_PORT = 5000
 
 
 class Worker(Machine):
@@ -88,7 +89,8 @@ class ChaosCluster:
     def registry(self) -> Registry:
         """Return a registry on a machine of its own; the first call starts it."""
         if self._registry is None:
-            machine, directory = Machine(_REGISTRY_MACHINE), self.directory / "registry"
+            machine = Machine(_REGISTRY_MACHINE)
+            directory = self.directory / "registry"
             machine.build()
             directory.mkdir()
             self._stack.callback(machine.remove)

@@ -61,7 +61,8 @@ async def _using(cluster: ChaosCluster) -> AsyncIterator[list[float]]:
     The client is connected to the leader, which most faults hit.
     """
     apis = [cluster.leader().api, *(host.api for host in cluster.followers())]
-    connection, stop = Connection(load_config(",".join(apis))), asyncio.Event()
+    connection = Connection(load_config(",".join(apis)))
+    stop = asyncio.Event()
     spec = sandbox_pb2.SandboxSpec(node_selector={"no": "such"}, ttl=Duration(seconds=60))
     took_s: list[float] = []
 
@@ -82,7 +83,8 @@ async def _using(cluster: ChaosCluster) -> AsyncIterator[list[float]]:
 
 def _scenario(name: str, fault: Fault, bound_s: float) -> Scenario:
     async def run(cluster: ChaosCluster) -> float:
-        history, rng = History(), random.Random(1)
+        history = History()
+        rng = random.Random(1)
         async with _using(cluster) as took_s:
             result = await run_fault(cluster.hosts, fault, history, name, rng, _FAULT_S)
         assert result.had_effect, f"no effect: {result.description}"

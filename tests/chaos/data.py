@@ -26,7 +26,8 @@ from tests.image_builder import busybox_image, file, layer
 from tests.nemesis.network import CLIENTS, run
 
 #: With these, the file needs five seconds.
-_FILE_BYTES, _MBIT_PER_S = 24 * MIB, 40
+_FILE_BYTES = 24 * MIB
+_MBIT_PER_S = 40
 _READ: Final = "busybox sha256sum </large"
 _NO_LIMIT: Final = 100_000
 
@@ -56,13 +57,14 @@ class _Image:
         return await process.wait(), time.monotonic() - began_s
 
     def check(self, result: Result) -> None:
-        assert (result.stdout[:64], result.reason) == (self.digest, ""), result
+        assert result.stdout[:64] == self.digest, result
+        assert result.reason == "", result
 
     async def check_failed(self, sandbox: AsyncSandbox, result: Result, why: str) -> None:
         """Check that a read has failed, and that the sandbox runs and says why."""
-        assert (result.exit_code, result.stdout, result.reason) == (1, "", "DATA_UNAVAILABLE"), (
-            result
-        )
+        assert result.exit_code == 1, result
+        assert result.stdout == "", result
+        assert result.reason == "DATA_UNAVAILABLE", result
 
         async def says_why() -> bool:
             return why in await sandbox.explain()
@@ -220,7 +222,8 @@ async def server_lost(cluster: ChaosCluster) -> float:
 
         result, took_s = await image.read_during(sandbox, kill)
         # The program can also fail to read its own code.
-        assert (result.exit_code > 0, result.reason) == (True, "DATA_UNAVAILABLE"), result
+        assert result.exit_code > 0, result
+        assert result.reason == "DATA_UNAVAILABLE", result
         await sandbox.restart()
         image.check(await sandbox.exec(_READ))
         return took_s
@@ -264,7 +267,8 @@ async def agent_away(cluster: ChaosCluster) -> float:
 
         await wait_until("the sandbox is back", is_back)
         result = await (await sandbox.attach(process.id)).wait()
-        assert (result.exit_code, result.reason) == (1, "DATA_UNAVAILABLE"), result
+        assert result.exit_code == 1, result
+        assert result.reason == "DATA_UNAVAILABLE", result
         await image.check_recovery(sandbox)
         return took_s
 

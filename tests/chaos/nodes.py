@@ -176,7 +176,8 @@ async def leader_stays_frozen(cluster: ChaosCluster) -> float:
     await cluster.workers()
     async with cluster.prism.create(on_node_loss="reschedule") as sandbox:
         await sandbox.exec("echo kept > /opt/file", check=True)
-        stub, leader = cluster.sandboxes(cluster.followers()[0]), cluster.leader()
+        stub = cluster.sandboxes(cluster.followers()[0])
+        leader = cluster.leader()
         leader.signal(signal.SIGSTOP)
         begin = time.monotonic()
 
@@ -255,7 +256,8 @@ def _node_partition(name: str, *, to_leader: bool, to_node: bool) -> Scenario:
     async def run(cluster: ChaosCluster) -> float:
         await cluster.workers()
         async with cluster.prism.create() as sandbox, counting(sandbox) as counter:
-            worker, leader = await cluster.worker_of(sandbox.id), cluster.leader()
+            worker = await cluster.worker_of(sandbox.id)
+            leader = cluster.leader()
             if to_node:
                 await asyncio.to_thread(worker.block_packets_from, [leader.address])
             if to_leader:
@@ -428,10 +430,15 @@ async def snapshot_source_lost(cluster: ChaosCluster) -> float:
 async def _run_tests(cluster: ChaosCluster, file: str, *options: str) -> float:
     begin = time.monotonic()
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "pytest", "-q", f"{_TESTS}/{file}", *options,
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        f"{_TESTS}/{file}",
+        *options,
         f"--basetemp={cluster.directory / 'pytest'}",
         stdout=subprocess.PIPE,
-    )  # fmt: skip
+    )
     try:
         output, _ = await process.communicate()
     finally:

@@ -94,7 +94,8 @@ async def region_cut_off(cluster: ChaosCluster) -> float:
 async def region_returns(cluster: ChaosCluster) -> float:
     """Change tokens on both sides of a cut, while a client follows a command across it."""
     federation = await cluster.federation()
-    east, west = federation.east, federation.west
+    east = federation.east
+    west = federation.west
     revoked = federation.client(west, token=await federation.new_token(east, "revoked"))
     await wait_for_answer(revoked)
     async with federation.client(east, "west").create() as sandbox, counting(sandbox) as counter:
@@ -105,7 +106,8 @@ async def region_returns(cluster: ChaosCluster) -> float:
         alone = await federation.client(west).create(name="alone")
         await alone.files.write("note", "kept")
         await asyncio.sleep(cut + _CUT_OFF_S - asyncio.get_running_loop().time())
-        assert (await refusal(revoked), await refusal(new)) == ("", "UNAUTHENTICATED"), "no effect"
+        assert await refusal(revoked) == "", "no effect"
+        assert await refusal(new) == "UNAUTHENTICATED", "no effect"
         federation.distance.cut_off(())
         begin = time.monotonic()
         await asyncio.gather(
@@ -131,7 +133,9 @@ async def _use_during(
     federation: Federation, fault: Callable[[Host, Hosts], object], victim: Host
 ) -> float:
     """Create sandboxes in west during a fault there. Return how long the longest call took."""
-    labels, made, longest_s = {"run": uuid.uuid4().hex}, [], 0.0
+    labels = {"run": uuid.uuid4().hex}
+    made = []
+    longest_s = 0.0
     callers = _callers(federation.connection, federation.east)
 
     async def use(connection: Connection, count: int) -> None:
@@ -218,14 +222,16 @@ async def region_any(cluster: ChaosCluster) -> float:
     federation = await cluster.federation()
     east, west, asia = federation.regions.values()
     callers = [federation.connection(east, "any", api=host.api) for host in east.hosts.all]
-    labels, numbers = {"run": uuid.uuid4().hex}, itertools.count()
+    labels = {"run": uuid.uuid4().hex}
+    numbers = itertools.count()
     answers: dict[str, set[str]] = {}
     repeated: list[str] = []
     calm = asyncio.Event()
 
     async def insist(number: str) -> None:
         """Repeat a create until it is answered after the faults, also if it was before."""
-        request, found = _request(labels | {"number": number}), answers.setdefault(number, set())
+        request = _request(labels | {"number": number})
+        found = answers.setdefault(number, set())
         for connection in itertools.cycle(callers):
             is_last = calm.is_set()
             try:
@@ -290,9 +296,11 @@ async def region_any(cluster: ChaosCluster) -> float:
 async def region_upgraded(cluster: ChaosCluster) -> float:
     """Run the next release in asia, and use all that regions exchange in both directions."""
     federation = await cluster.federation()
-    east, asia = federation.east, federation.asia
+    east = federation.east
+    asia = federation.asia
     (host,) = asia.hosts.all
-    usual, host.module = host.module, next_release.__name__
+    usual = host.module
+    host.module = next_release.__name__
     try:
         await federation.restart(asia)
         took_s = await federation.wait_connected()

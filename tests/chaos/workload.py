@@ -38,7 +38,8 @@ class Counter:
             assert line == str(self.count), f"number {self.count} is missing: got {line}"
             self.count += 1
             now = time.monotonic()
-            self.gap_s, last = max(self.gap_s, now - last), now
+            self.gap_s = max(self.gap_s, now - last)
+            last = now
         raise AssertionError("the command ended")
 
     async def wait_for_more(self, timeout_s: float = 60.0) -> None:

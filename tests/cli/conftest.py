@@ -88,12 +88,17 @@ def cli(environment: dict[str, str]) -> Run:
     def run(
         *args: str, stdin: bytes = b"", env: dict[str, str] | None = None
     ) -> subprocess.CompletedProcess[bytes]:
-        arguments, variables = ["-m", "prism_cli", *args], environment | (env or {})
+        arguments = ["-m", "prism_cli", *args]
+        variables = environment | (env or {})
         if stdin or "PYTHONIOENCODING" in variables:  # a fork has no pipes, and its own encoding
             result = subprocess.run(
                 [sys.executable, *arguments],
-                env=variables, input=stdin, capture_output=True, timeout=60, check=False,
-            )  # fmt: skip
+                env=variables,
+                input=stdin,
+                capture_output=True,
+                timeout=60,
+                check=False,
+            )
         else:
             result = forks.run("prismctl", arguments, variables)
         assert b"Traceback" not in result.stderr, result.stderr.decode()
@@ -141,7 +146,8 @@ def start_terminal(fake: FakePrism, environment: dict[str, str]) -> Iterator[Sta
 class WebServer(http.server.ThreadingHTTPServer):
     """Answers each request with the same status and body."""
 
-    status, body = 200, b'{"signedIn":false,"tokensRequired":true}'
+    status = 200
+    body = b'{"signedIn":false,"tokensRequired":true}'
 
     @property
     def url(self) -> str:

@@ -266,7 +266,8 @@ class FakePrism(FakeFiles, grpc.GenericRpcHandler):
     def DeleteSandbox(self, request: Any) -> pb.Sandbox:
         return self._change(request, pb.SANDBOX_STATE_DELETED)
 
-    ResumeSandbox, UpdateSandbox = StartSandbox, GetSandbox
+    ResumeSandbox = StartSandbox
+    UpdateSandbox = GetSandbox
     RestoreSandbox = GetSandbox
 
     def BatchCreateSandboxes(self, request: Any) -> pb.BatchCreateSandboxesResponse:
@@ -303,12 +304,15 @@ class FakePrism(FakeFiles, grpc.GenericRpcHandler):
         return history_pb2.History(sandbox_id=f"sb-{name}", sandbox_name=name, last_step=last_step)
 
     def ListHistories(self, request: Any) -> history_pb2.ListHistoriesResponse:
-        first, total = int(request.page_token or 0), len(self.histories)
+        first = int(request.page_token or 0)
+        total = len(self.histories)
         end = first + request.page_size
         return history_pb2.ListHistoriesResponse(
-            histories=self.histories[first:end], next_page_token=str(end) if end < total else "",
-            total_size=total, warning="" if first else self.search_warning,
-        )  # fmt: skip
+            histories=self.histories[first:end],
+            next_page_token=str(end) if end < total else "",
+            total_size=total,
+            warning="" if first else self.search_warning,
+        )
 
     def ListSteps(self, request: Any) -> history_pb2.ListStepsResponse:
         first = int(request.page_token or request.first_step)
@@ -347,7 +351,8 @@ class FakePrism(FakeFiles, grpc.GenericRpcHandler):
         yield pb.ExecResponse(started=started)
         threading.Thread(target=receive, daemon=True).start()
         left, failure = self.breaks.popleft() if self.breaks else (-1, BROKEN)
-        pieces, seen = execution.pieces, 0
+        pieces = execution.pieces
+        seen = 0
         while left:
             if not self._pause(execution.changed, lambda at=seen: pieces[at:] or execution.exit):
                 return

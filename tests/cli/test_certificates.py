@@ -51,5 +51,6 @@ def test_no_certificate_gets_another_role(tmp_path: Path, monkeypatch: pytest.Mo
         ("issue agent/a --host b.agent.prism", "--host"),
     ):
         refused = CliRunner().invoke(app, ["cert", *line.split()])
-        assert (refused.exit_code, message in refused.stderr) == (2, True), line
+        assert refused.exit_code == 2, line
+        assert message in refused.stderr, line
     assert len(list(Path("certificates").iterdir())) == 2

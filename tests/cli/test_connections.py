@@ -7,7 +7,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from tests.cli.conftest import Run
 from tests.cli.fake_prism import FakePrism
 
-TCP, REFUSED = pb.CONNECTION_PROTOCOL_TCP, pb.CONNECTION_RESULT_REFUSED
+TCP = pb.CONNECTION_PROTOCOL_TCP
+REFUSED = pb.CONNECTION_RESULT_REFUSED
 
 
 def test_table_has_rules_and_missing_options_and_says_what_was_dropped(
@@ -16,14 +17,26 @@ def test_table_has_rules_and_missing_options_and_says_what_was_dropped(
     fake.put("web")
     log = fake.answers["ListConnections"] = pb.ListConnectionsResponse(dropped={"refused_count": 7})
     log.connections.add(
-        name="a.org", address="9.9.9.9", port=443, protocol=TCP, count=3, failed_count=1,
-        result=pb.CONNECTION_RESULT_ALLOWED, rule="--allow-dns a.org", sent_bytes=1,
+        name="a.org",
+        address="9.9.9.9",
+        port=443,
+        protocol=TCP,
+        count=3,
+        failed_count=1,
+        result=pb.CONNECTION_RESULT_ALLOWED,
+        rule="--allow-dns a.org",
+        sent_bytes=1,
         received_bytes=2,
-    )  # fmt: skip
+    )
     log.connections.add(
-        address="fd00::1", port=22, protocol=TCP, count=1, result=REFUSED,
-        allow_option="--allow [fd00::1]:22", detail="a hostile node: \x1b[2J",
-    )  # fmt: skip
+        address="fd00::1",
+        port=22,
+        protocol=TCP,
+        count=1,
+        result=REFUSED,
+        allow_option="--allow [fd00::1]:22",
+        detail="a hostile node: \x1b[2J",
+    )
     log.connections.add(name=f"{'x' * 200}.org")
     done = inline("sandbox", "connections", "web")
     _, allowed, refused, long = (" ".join(it.split()) for it in done.stdout.decode().splitlines())
@@ -36,7 +49,8 @@ def test_table_has_rules_and_missing_options_and_says_what_was_dropped(
     done = inline("sandbox", "connections", "web", "--only-refused", "-o", "json")
     assert [each.only_refused for each in fake.requests("ListConnections")] == [False, True]
     found = json.loads(done.stdout)
-    assert (found["dropped"]["refused_count"], found["connections"][1]["result"]) == (7, "REFUSED")
+    assert found["dropped"]["refused_count"] == 7
+    assert found["connections"][1]["result"] == "REFUSED"
 
 
 def test_failed_download_names_the_options_that_it_has_missed(inline: Run, fake: FakePrism) -> None:
@@ -68,4 +82,5 @@ def test_allow_tells_names_from_addresses(inline: Run, fake: FakePrism) -> None:
     inline("sandbox", "allow", "web", *rules)
     (sent,) = fake.requests("UpdateSandbox")
     assert [each.name for each in sent.add_allow_dns] == ["1.org", "*"]
-    assert (len(sent.add_allow), sent.HasField("network")) == (4, False)
+    assert len(sent.add_allow) == 4
+    assert not sent.HasField("network")

@@ -25,7 +25,8 @@ def test_only_a_gateway_gets_a_link(inline: Run, web_server: WebServer) -> None:
         ("http://127.0.0.1:9", b"no gateway answers at http://127.0.0.1:9/"),
     ):
         result = inline("console", env={"PRISM_GATEWAY": url, "PRISM_TOKEN": "prism_x"})
-        assert (result.returncode, result.stdout) == (1, b"")
+        assert result.returncode == 1
+        assert result.stdout == b""
         assert error in result.stderr
 
 

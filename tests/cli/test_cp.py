@@ -67,7 +67,8 @@ def test_a_directory_is_unchanged_after_a_copy_in_any_direction(
 ) -> None:
     make_tree(local_dir / "tree")
     result = inline("cp", str(local_dir / "tree"), "web:", "-o", "json")
-    assert (result.returncode, result.stderr) == (0, b"")
+    assert result.returncode == 0
+    assert result.stderr == b""
     assert json.loads(result.stdout) == {"files": 4, "bytes": 13, "failed": 0}
     assert shape(fake.inside("/workspace/tree")) == shape(local_dir / "tree")
     assert inline("cp", "web:tree", str(local_dir / "back")).returncode == 0
@@ -102,7 +103,8 @@ def test_several_sources_are_copied_into_a_directory(
     refused = inline("cp", *sources, "web:new")
     assert refused.stderr == b"prismctl: web:new: no such directory; several files need one\n"
     result = inline("cp", *sources, "web:")
-    assert (result.returncode, result.stderr.count(b"\n")) == (1, 1)
+    assert result.returncode == 1
+    assert result.stderr.count(b"\n") == 1
     assert f"{sources[1]}: No such file".encode() in result.stderr
     assert sorted(one.name for one in workspace.iterdir()) == ["file", "tree"]
     (local_dir / "back").mkdir()
@@ -324,7 +326,8 @@ def test_a_transfer_that_fails_or_stalls_keeps_the_old_file(
     full = errors.DiskFullError("no space is left in the sandbox")
     fake.file_breaks.append((CUT // 2, full))
     result = inline("cp", str(local_dir / "big"), "web:old")
-    assert (result.returncode, b"no space is left" in result.stderr) == (1, True)
+    assert result.returncode == 1
+    assert b"no space is left" in result.stderr
     assert (workspace / "old").read_bytes() == b"old"
     fake.file_breaks.append((CUT // 2, errors.NotServedError("reading")))
     assert inline("cp", "web:big", str(local_dir / "old")).returncode == 1
@@ -361,4 +364,5 @@ def test_a_download_can_keep_the_owners(inline: Run, fake: FakePrism, tmp_path: 
     fake.inside("owned").touch()
     os.chown(fake.inside("owned"), 7, 8)
     assert inline("cp", "-a", "web:owned", str(copy := tmp_path / "copy")).returncode == 0
-    assert (copy.stat().st_uid, copy.stat().st_gid) == (7, 8)
+    assert copy.stat().st_uid == 7
+    assert copy.stat().st_gid == 8

@@ -88,7 +88,9 @@ def test_unavailable_is_retried_with_the_same_request_id(inline: Run, fake: Fake
         BROKEN,
     )
     result = inline("sandbox", "create", "web")
-    assert (result.returncode, result.stdout, result.stderr) == (0, b"web\n", b"")
+    assert result.returncode == 0
+    assert result.stdout == b"web\n"
+    assert result.stderr == b""
     assert len({one.request_id for one in fake.requests("CreateSandbox")}) == 1
     assert len(fake.requests("CreateSandbox")) == 4
 
@@ -187,7 +189,8 @@ def test_full_or_closed_streams_and_bytes_as_arguments_cause_no_traceback(
     fake.put("web")
     shell = ["/bin/sh", "-c", f"exec {sys.executable} -m prism_cli {command}"]
     result = subprocess.run(shell, env=environment, capture_output=True, text=True, check=False)
-    assert (result.returncode, bool(result.stderr)) == (status, bool(error))
+    assert result.returncode == status
+    assert bool(result.stderr) == bool(error)
     assert error in result.stderr
     assert "Traceback" not in result.stderr
 
@@ -220,7 +223,8 @@ main()
 """
     command = [sys.executable, "-c", script]
     result = subprocess.run(command, env=environment, capture_output=True, check=False)
-    assert (result.returncode, result.stderr) == (status, b"")
+    assert result.returncode == status
+    assert result.stderr == b""
 
 
 @pytest.mark.parametrize("flag", [each for each in FLAGS if each.field == f"spec.{each.plural}"])

@@ -153,5 +153,6 @@ def test_every_command_that_changes_an_object_needs_an_option(inline: Run, fake:
     assert len(commands) >= 3
     for words in commands:
         done = inline(*words, "web", "--request-timeout", "60")
-        assert (done.returncode, fake.calls) == (2, []), words
+        assert done.returncode == 2, words
+        assert fake.calls == [], words
         assert b"Nothing to change; give one of --" in done.stderr

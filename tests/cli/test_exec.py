@@ -19,7 +19,9 @@ def _web(fake: FakePrism) -> None:
 
 def test_output_and_exit_status_are_those_of_the_command(cli: Run) -> None:
     result = cli("sandbox", "exec", "web", "--", "both")
-    assert (result.returncode, result.stdout, result.stderr) == (0, b"out \xff\x00\n", b"err\n")
+    assert result.returncode == 0
+    assert result.stdout == b"out \xff\x00\n"
+    assert result.stderr == b"err\n"
     assert cli("exec", "web", "exit", "255").returncode == 255
 
 
@@ -44,7 +46,8 @@ def test_stdin_is_sent_only_with_the_option_i(cli: Run) -> None:
 )
 def test_a_failure_is_explained(inline: Run, argv: list[str], status: int, hint: str) -> None:
     result = inline("exec", "web", *argv)
-    assert (result.returncode, bool(result.stderr)) == (status, bool(hint))
+    assert result.returncode == status
+    assert bool(result.stderr) == bool(hint)
     assert hint in result.stderr.decode()
 
 
@@ -72,7 +75,8 @@ def test_after_a_broken_connection_the_output_continues_without_gaps_or_repetiti
     fake.fail("Exec", errors.NoLeaderError("no leader", retry_after_s=0.01))
     fake.breaks.extend([(2, BROKEN), (0, BROKEN), (1, BROKEN)])
     result = cli("sandbox", "exec", "web", "--", "count")
-    assert (result.returncode, result.stdout) == (7, b"1\n2\n3\n4\n5\n")
+    assert result.returncode == 7
+    assert result.stdout == b"1\n2\n3\n4\n5\n"
     assert [one.after_sequence for one in fake.requests("AttachExec")] == [4, 4, 6]
     assert len({one.request_id for one in fake.requests("Exec")}) == len(fake.execs) == 1
 
@@ -88,7 +92,8 @@ def test_a_connection_that_stays_broken_is_an_error(inline: Run, fake: FakePrism
 def test_a_lost_sandbox_is_an_error_without_retries(cli: Run, fake: FakePrism) -> None:
     fake.breaks.append((1, errors.SandboxGoneError("node agent-1 is lost", reason="NODE_LOST")))
     result = cli("exec", "web", "count")
-    assert (result.returncode, result.stdout) == (125, b"1\n")
+    assert result.returncode == 125
+    assert result.stdout == b"1\n"
     assert result.stderr == b"prismctl: sandbox web: node agent-1 is lost\n"
     assert not fake.requests("AttachExec")
 
@@ -117,12 +122,17 @@ def test_options_reach_the_server(inline: Run, fake: FakePrism) -> None:
     inline("exec", "web", "exit", "0")
     start, plain = fake.requests("Exec")
     assert dict(start.env) == {"A": "1", "B": "x=y"}
-    assert (start.cwd, start.user, start.timeout.seconds) == ("/tmp", "me", 90)
-    assert (start.cpu_time.seconds, plain.HasField("cpu_time")) == (2, False)
-    assert (start.on_disconnect, plain.on_disconnect) == (pb.ON_DISCONNECT_KILL, 0)
+    assert start.cwd == "/tmp"
+    assert start.user == "me"
+    assert start.timeout.seconds == 90
+    assert start.cpu_time.seconds == 2
+    assert not plain.HasField("cpu_time")
+    assert start.on_disconnect == pb.ON_DISCONNECT_KILL
+    assert plain.on_disconnect == 0
     # A detached command cannot depend on a client.
     refused = inline("exec", "-d", "web", "--on-disconnect", "kill", "exit", "0")
-    assert (refused.returncode, b"--on-disconnect" in refused.stderr) == (125, True)
+    assert refused.returncode == 125
+    assert b"--on-disconnect" in refused.stderr
 
 
 def test_attaching_says_how_to_type_and_ctrl_c_leaves_the_command_running(
@@ -167,7 +177,9 @@ def test_kill_ends_one_command(inline: Run, fake: FakePrism) -> None:
 
 def test_run_removes_its_sandbox(cli: Run, fake: FakePrism) -> None:
     result = cli("sandbox", "run", "-i", "--cpu", "2", "--", "cat", stdin=b"hello")
-    assert (result.returncode, result.stdout, result.stderr) == (0, b"hello", b"")
+    assert result.returncode == 0
+    assert result.stdout == b"hello"
+    assert result.stderr == b""
     spec = fake.requests("CreateSandbox")[0].spec
     assert spec.limits.cpu_millicores == 2000
     assert spec.idle_timeout.seconds == 60, "if prismctl is killed, the sandbox would remain"
@@ -221,7 +233,8 @@ def test_run_removes_its_sandbox_when_the_answer_to_the_create_was_lost(
 ) -> None:
     fake.lost_answers.append(errors.DeadlineError("too late"))
     result = inline("sandbox", "run", "--", "exit", "0")
-    assert (result.returncode, b"too late" in result.stderr) == (125, True)
+    assert result.returncode == 125
+    assert b"too late" in result.stderr
     assert b"may exist" not in result.stderr
     assert set(fake.sandboxes) == {"sb-web"}
     assert len({one.request_id for one in fake.requests("CreateSandbox")}) == 1

@@ -63,7 +63,8 @@ def test_no_text_of_a_step_controls_the_terminal(inline: Run, fake: FakePrism, l
     fake.answers["ReadChanges"] = [files_pb2.ReadChangesResponse(data=output)]
     done = inline("history", *line.split())
     text = (done.stdout + done.stderr).decode()
-    assert (done.returncode, "title" in text) == (0, True)
+    assert done.returncode == 0
+    assert "title" in text
     # JSON and YAML are for programs, and need not escape the direction.
     assert set(text).isdisjoint("\x1b\x07\x9b\r" + "\u202e" * (line in ("web", "web 0")))
     assert text.count("\nDiff:\n") == (line == "web 0")
@@ -115,7 +116,8 @@ def test_a_command_is_not_repeated_after_a_loss(cli: Run, fake: FakePrism) -> No
         "Exec", SandboxRestoredError("sandbox web was restarted", metadata={"sandbox": "web"})
     )
     done = cli("exec", "web", "echo", "a")
-    assert (done.returncode, len(fake.requests("Exec"))) == (125, 1)
+    assert done.returncode == 125
+    assert len(fake.requests("Exec")) == 1
     assert done.stderr.startswith(b"prismctl: sandbox web was restarted")
     assert done.stderr.endswith(b"prismctl history web\n")
 

@@ -52,9 +52,11 @@ def test_an_incomplete_search_fails_after_its_results(
     inline: Run, fake: FakePrism, line: str
 ) -> None:
     add_histories(fake, 1)
-    fake.steps, fake.search_warning = [command(0, "make")], "a node is down"
+    fake.steps = [command(0, "make")]
+    fake.search_warning = "a node is down"
     done = inline("history", *line.split())
-    assert (done.returncode, b"sb-0" in done.stdout) == (1, True)
+    assert done.returncode == 1
+    assert b"sb-0" in done.stdout
     assert b"is incomplete: a node is down" in done.stderr
 
 
@@ -65,7 +67,9 @@ def test_the_sdk_keeps_and_logs_the_warning_of_any_page(
     fake.search_warning = "a node is down"
     with Prism(fake.address) as prism:
         found = prism.histories.list(limit=1002)
-    assert (len(found), found.total_size, found.warning) == (1002, 1005, "a node is down")
+    assert len(found) == 1002
+    assert found.total_size == 1005
+    assert found.warning == "a node is down"
     assert "a node is down" in caplog.text
 
 
@@ -84,7 +88,8 @@ def test_scores_are_numbers(inline: Run, fake: FakePrism) -> None:
 
 def test_both_formats_have_typed_columns(inline: Run, fake: FakePrism, tmp_path: Path) -> None:
     add_histories(fake, 1)
-    ended, time = {"usage": {"cpu_time": {"nanos": 18_600_000}}}, datetime(2030, 1, 2, tzinfo=UTC)
+    ended = {"usage": {"cpu_time": {"nanos": 18_600_000}}}
+    time = datetime(2030, 1, 2, tzinfo=UTC)
     fake.steps = [pb.Step(), command(1, "make", exit=ended, output=b"\0\xff", start_time=time)]
     assert not export(inline, tmp_path / "a'[*").returncode
     out = (tmp_path / "a'[*").rename(tmp_path / "a")
@@ -124,7 +129,8 @@ def test_an_export_says_what_is_missing(inline: Run, fake: FakePrism, tmp_path: 
     fake.steps = [command(0, "make", changed_paths=["/a"], changed_count=2)]
     fake.fail("ListSteps", NotFoundError("expired"))
     done = export(inline, tmp_path / "a")
-    assert (done.returncode, b"2 of the episodes" in done.stderr) == (1, True)
+    assert done.returncode == 1
+    assert b"2 of the episodes" in done.stderr
     warnings = sorted(select("warning", tmp_path / "a/episodes"))
     assert warnings == [("expired",), ("step 0 lists 1 of 2 changed paths",)]
     assert not json.loads((tmp_path / "a/export.json").read_text())["is_complete"]

@@ -25,14 +25,16 @@ def test_nodes_that_fail_are_listed_after_the_result(inline: Run, fake: FakePris
     }
     for words in (("ls",), ("rm", APP)):
         result = inline("image", *words)
-        assert (result.returncode, result.stderr) == (1, b"prismctl: node agent-2: no answer\n")
+        assert result.returncode == 1
+        assert result.stderr == b"prismctl: node agent-2: no answer\n"
         assert APP in result.stdout.decode()
 
 
 def test_rm_names_an_image_that_only_the_object_store_had(inline: Run, fake: FakePrism) -> None:
     fake.answers["DeleteImage"] = image_pb2.DeleteImageResponse()
     result = inline("image", "rm", APP)
-    assert (result.returncode, result.stdout.decode()) == (0, f"{APP}\n")
+    assert result.returncode == 0
+    assert result.stdout.decode() == f"{APP}\n"
 
 
 def test_pull_shows_its_progress_the_reference_and_the_nodes_that_failed(
@@ -67,8 +69,10 @@ def test_export_and_backup_write_a_complete_file_or_nothing(
     for method, words in (("ExportImage", ("image", "export", APP)), ("Backup", ("backup",))):
         file.write_bytes(b"older")
         fake.fail(method, NotFoundError("it is gone"))
-        assert (inline(*words, str(file)).returncode, file.read_bytes()) == (1, b"older")
-        assert (inline(*words, str(file)).returncode, file.read_bytes()) == (0, b"onetwo")
+        assert inline(*words, str(file)).returncode == 1
+        assert file.read_bytes() == b"older"
+        assert inline(*words, str(file)).returncode == 0
+        assert file.read_bytes() == b"onetwo"
         assert list(tmp_path.iterdir()) == [file]
     assert file.stat().st_mode & 0o777 == 0o600, "a backup has secrets"
 
@@ -119,7 +123,8 @@ def test_login_lists_the_registries_that_it_stored_before_an_error(
     file = tmp_path / "config.json"
     file.write_text(json.dumps({"auths": auths}))
     done = inline("image", "login", "-f", str(file))
-    assert (done.returncode, done.stdout) == (1, f"{REGISTRY}\n".encode())
+    assert done.returncode == 1
+    assert done.stdout == f"{REGISTRY}\n".encode()
 
 
 def test_create_starts_the_command_of_the_image(inline: Run, fake: FakePrism) -> None:

@@ -22,15 +22,14 @@ def test_failures_are_listed_and_the_other_requests_succeed(inline: Run, fake: F
     sent = fake.requests("BatchCreateSandboxes")[0].requests
     assert [one.request_id for one in sent] == ["r-1", "r-2", "r-3"]
     stopped = inline("stop", "w-1", "none", "w-3")
-    assert (stopped.returncode, stopped.stdout) == (1, b"w-1\nw-3\n")
+    assert stopped.returncode == 1
+    assert stopped.stdout == b"w-1\nw-3\n"
     assert stopped.stderr.startswith(b"prismctl: no sandbox is named 'none'")
     for words in (("sandbox", "update", "--cpu", "2"), ("rm",)):
         result = inline(*words, "w-1", "none", "w-3")
-        assert (result.returncode, result.stdout, result.stderr) == (
-            1,
-            b"w-1\nw-3\n",
-            stopped.stderr,
-        )
+        assert result.returncode == 1
+        assert result.stdout == b"w-1\nw-3\n"
+        assert result.stderr == stopped.stderr
     assert all(one.wait and not one.force for one in fake.requests("DeleteSandbox"))
 
 
@@ -38,7 +37,8 @@ def test_a_full_queue_is_retried_with_the_same_request_ids(inline: Run, fake: Fa
     fake.fail("BatchCreateSandboxes", errors.QueueFullError("full", retry_after_s=0.05))
     fake.fail("CreateSandbox", errors.QueueFullError("full", retry_after_s=0.05))
     result = inline("create", "--count", "2", "--name", "w", "--no-wait")
-    assert (result.returncode, result.stdout) == (0, b"w-1\nw-2\n")
+    assert result.returncode == 0
+    assert result.stdout == b"w-1\nw-2\n"
     calls = fake.requests("BatchCreateSandboxes")
     ids = [[one.request_id for one in call.requests] for call in calls]
     assert ids[0] == ids[1]
@@ -50,8 +50,10 @@ def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> 
     result = inline("create", "-f", "-", "--no-wait", stdin=text)
     assert result.stdout == b"a\nb\ncosmic-dragon-3f2a\n"
     first, second, third = fake.requests("BatchCreateSandboxes")[0].requests
-    assert (first.spec.limits.cpu_millicores, dict(first.spec.labels)) == (250, {"job": "1"})
-    assert (second.spec.ttl.seconds, third.spec.limits.memory_bytes) == (3600, 2**30)
+    assert first.spec.limits.cpu_millicores == 250
+    assert dict(first.spec.labels) == {"job": "1"}
+    assert second.spec.ttl.seconds == 3600
+    assert third.spec.limits.memory_bytes == 2**30
 
 
 @pytest.mark.parametrize(
@@ -98,7 +100,9 @@ def test_rm_of_what_is_gone_is_a_success_unless_it_may_be_a_wrong_name(
     for removed in (b"b\n", b""):  # of several, and of one
         fake.fail("DeleteSandbox", errors.NotFoundError("no sandbox 'sb-a'"))
         done = inline("rm", "-l", "job=1")
-        assert (done.returncode, done.stdout, done.stderr) == (0, removed, b"")
+        assert done.returncode == 0
+        assert done.stdout == removed
+        assert done.stderr == b""
     assert inline("rm", "--force", "typo").returncode == 0
     assert fake.requests("DeleteSandbox")[-1].force
     assert inline("rm", "typo").returncode == 1
@@ -108,9 +112,9 @@ def test_rm_of_what_is_gone_is_a_success_unless_it_may_be_a_wrong_name(
 
 
 @pytest.mark.parametrize(
-    ("args", "participle"), [(["create", "--count", "2", "--name", "w"], "created"),
-                             (["rm", "w-1", "w-2"], "removed")],
-)  # fmt: skip
+    ("args", "participle"),
+    [(["create", "--count", "2", "--name", "w"], "created"), (["rm", "w-1", "w-2"], "removed")],
+)
 def test_ctrl_c_waits_for_the_results_of_calls_under_way(
     spawn: Spawn, fake: FakePrism, args: list[str], participle: str
 ) -> None:
@@ -124,12 +128,14 @@ def test_ctrl_c_waits_for_the_results_of_calls_under_way(
     process.send_signal(signal.SIGINT)
     fake.answer_gate.set()
     out, text = process.communicate(timeout=WAIT_S)
-    assert (process.returncode, out) == (130, b"w-1\nw-2\n")
+    assert process.returncode == 130
+    assert out == b"w-1\nw-2\n"
     assert text == f"prismctl: 2 of 2 sandboxes are {participle}\n".encode()
 
 
 def test_created_names_are_written_when_the_wait_fails(inline: Run, fake: FakePrism) -> None:
     fake.fail("WatchSandboxes", errors.PrismError("it broke"))
     result = inline("create", "--count", "2", "--name", "w")
-    assert (result.returncode, result.stdout) == (1, b"w-1\nw-2\n")
+    assert result.returncode == 1
+    assert result.stdout == b"w-1\nw-2\n"
     assert result.stderr == b"prismctl: 2 of 2 sandboxes are created\nprismctl: it broke\n"

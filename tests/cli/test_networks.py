@@ -6,7 +6,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from tests.cli.conftest import Run
 from tests.cli.fake_prism import FakePrism
 
-TCP, UDP = pb.TRANSPORT_PROTOCOL_TCP, pb.TRANSPORT_PROTOCOL_UDP
+TCP = pb.TRANSPORT_PROTOCOL_TCP
+UDP = pb.TRANSPORT_PROTOCOL_UDP
 WANTED = pb.Network(
     mode=pb.NETWORK_MODE_EGRESS,
     allow=[
@@ -24,8 +25,13 @@ WANTED = pb.Network(
         pb.EgressName(name="example.net"),
     ],
 )
-ALLOW = ("10.0.0.0/8:80,8000-8100", "203.0.113.7:53/udp", "203.0.113.0/24/tcp",
-    "[2001:DB8::/32]:443", "2001:db8::7/udp")  # fmt: skip
+ALLOW = (
+    "10.0.0.0/8:80,8000-8100",
+    "203.0.113.7:53/udp",
+    "203.0.113.0/24/tcp",
+    "[2001:DB8::/32]:443",
+    "2001:db8::7/udp",
+)
 NAMES = ("*.Example.org:443", "example.net")
 
 
@@ -67,5 +73,7 @@ def test_an_invalid_rule_names_its_option(
 ) -> None:
     result = inline("sandbox", "create", *flags)
     text = b" ".join(result.stderr.replace(b"\xe2\x94\x82", b"").split())
-    assert (result.returncode, words in text, flags[-2].encode() in text) == (2, True, True), text
+    assert result.returncode == 2, text
+    assert words in text, text
+    assert flags[-2].encode() in text, text
     assert not fake.requests("CreateSandbox")

@@ -71,7 +71,8 @@ def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_e
     assert fake.requests("DrainNode")[-1].deadline.seconds == 600
     node.sandboxes = 2
     late = inline("--request-timeout", str(slack), "node", "drain", "agent-1", "--wait")
-    assert (late.returncode, b"agent-1 still has 2 sandboxes" in late.stderr) == (1, True)
+    assert late.returncode == 1
+    assert b"agent-1 still has 2 sandboxes" in late.stderr
 
 
 def test_drain_waits_until_a_machine_that_has_moved_runs_again(
@@ -82,7 +83,9 @@ def test_drain_waits_until_a_machine_that_has_moved_runs_again(
     fake.put("stays", pb.SANDBOX_STATE_QUEUED, node_id=node.id)
     monkeypatch.setattr(draining, "time", Mock(sleep=lambda _: fake.put("box", states.pop())))
     done = inline("node", "drain", "agent-1", "--wait")
-    assert (done.returncode, done.stderr, states) == (0, b"", [])
+    assert done.returncode == 0
+    assert done.stderr == b""
+    assert states == []
     assert all(each.all_projects for each in fake.requests("ListSandboxes"))
 
 
@@ -130,7 +133,8 @@ def test_usage_of_projects_is_added_up_exactly(inline: Run, fake: FakePrism) -> 
     days = [{"day": f"2026-01-0{number}", **amounts} for number in (1, 2, 3)]
     fake.answers["ListUsage"] = project_pb2.ListUsageResponse(days=days)
     (total,) = json.loads(inline("project", "usage", "-o", "json").stdout)
-    assert (total["cpu_seconds"], total["memory_byte_seconds"]) == (5400.003, 3 << 62)
+    assert total["cpu_seconds"] == 5400.003
+    assert total["memory_byte_seconds"] == 3 << 62
     assert inline("project", "usage").stdout.split()[-6:-2] == [b"a", b"6", b"0.00", b"1.50"]
     lines = inline("project", "usage", "--daily", "--format", "csv").stdout.splitlines()
     assert [line[:14] for line in lines[:2]] == [b"day,project,st", b"2026-01-01,a,2"]

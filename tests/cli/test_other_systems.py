@@ -84,7 +84,8 @@ def test_a_signal_ends_forwarding_on_windows(
         assert process.stdout is not None
         line = process.stdout.readline()
         process.send_signal(signal.SIGTERM)
-    assert (b"127.0.0.1" in line, process.returncode) == (True, 128 + signal.SIGTERM)
+    assert b"127.0.0.1" in line
+    assert process.returncode == 128 + signal.SIGTERM
 
 
 @pytest.mark.parametrize(

@@ -112,5 +112,6 @@ def test_a_port_that_does_not_work_comes_with_the_next_step(inline: Run, fake: P
             ("url waking 80", 0, ""),
         ):
             result = inline("sandbox", *line.split(), "--request-timeout", "30")
-            assert (result.returncode, bool(result.stderr)) == (status, bool(message)), line
+            assert result.returncode == status, line
+            assert bool(result.stderr) == bool(message), line
             assert message in result.stderr.decode()

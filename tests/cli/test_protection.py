@@ -16,7 +16,8 @@ def test_sandbox_info_works_if_the_history_fails_or_hangs(
     fake.put("web", epoch=1, spec={"history": {"seconds": 60}})
     fake.fail("GetHistory", NotFoundError("it is gone"))
     done = inline("sandbox", "info", "web")
-    assert (done.returncode, b"unknown: it is gone" in done.stdout) == (0, True)
+    assert done.returncode == 0
+    assert b"unknown: it is gone" in done.stdout
 
     released = threading.Event()
 
@@ -27,7 +28,8 @@ def test_sandbox_info_works_if_the_history_fails_or_hangs(
     monkeypatch.setattr(fake, "GetHistory", hang)
     done = inline("sandbox", "info", "web")
     released.set()
-    assert (done.returncode, b"unknown: no answer within" in done.stdout) == (0, True)
+    assert done.returncode == 0
+    assert b"unknown: no answer within" in done.stdout
 
 
 def test_a_sandbox_without_a_history_has_no_protection_line(inline: Run, fake: FakePrism) -> None:

@@ -16,15 +16,50 @@ from tests.cli.fake_prism import FakePrism
 
 def test_create_sends_all_options(inline: Run, fake: FakePrism) -> None:
     inline(
-        "sandbox", "create", "web", "--cpu", "1.5", "--memory", "1Gi", "--disk", "2G",
-        "--processes", "64", "--env", "A=b=c", "--env", "E=", "--label", "team=search",
-        "--ttl", "1h30m", "--idle-timeout", "90s", "--runtime", "gvisor", "--image", "python",
-        "--node-selector", "disk=ssd", "--on-node-loss", "reschedule", "--priority", "-5",
-        "--request-id", "mine", "--output-rate", "10Mi", "--device", "a/gpu=2", "--device", "a/b",
-    )  # fmt: skip
+        "sandbox",
+        "create",
+        "web",
+        "--cpu",
+        "1.5",
+        "--memory",
+        "1Gi",
+        "--disk",
+        "2G",
+        "--processes",
+        "64",
+        "--env",
+        "A=b=c",
+        "--env",
+        "E=",
+        "--label",
+        "team=search",
+        "--ttl",
+        "1h30m",
+        "--idle-timeout",
+        "90s",
+        "--runtime",
+        "gvisor",
+        "--image",
+        "python",
+        "--node-selector",
+        "disk=ssd",
+        "--on-node-loss",
+        "reschedule",
+        "--priority",
+        "-5",
+        "--request-id",
+        "mine",
+        "--output-rate",
+        "10Mi",
+        "--device",
+        "a/gpu=2",
+        "--device",
+        "a/b",
+    )
     (request,) = fake.requests("CreateSandbox")
     spec = request.spec
-    assert (request.name, request.request_id) == ("web", "mine")
+    assert request.name == "web"
+    assert request.request_id == "mine"
     assert spec.limits == pb.Limits(
         cpu_millicores=1500,
         memory_bytes=2**30,
@@ -33,9 +68,13 @@ def test_create_sends_all_options(inline: Run, fake: FakePrism) -> None:
         output_bytes_per_second=10 * 2**20,
     )
     assert dict(spec.env) == {"A": "b=c", "E": ""}
-    assert (dict(spec.labels), dict(spec.node_selector)) == ({"team": "search"}, {"disk": "ssd"})
-    assert (spec.ttl.seconds, spec.idle_timeout.seconds) == (5400, 90)
-    assert (spec.runtime, spec.image, spec.priority) == ("gvisor", "python", -5)
+    assert dict(spec.labels) == {"team": "search"}
+    assert dict(spec.node_selector) == {"disk": "ssd"}
+    assert spec.ttl.seconds == 5400
+    assert spec.idle_timeout.seconds == 90
+    assert spec.runtime == "gvisor"
+    assert spec.image == "python"
+    assert spec.priority == -5
     assert spec.on_node_loss == pb.ON_NODE_LOSS_RESCHEDULE
     shown = inline("sandbox", "info", "web").stdout.decode()
     for text in ("1 a/b, 2 a/gpu", "cpu 1.5, memory 1Gi", "1m30s", "reschedule, without its files"):
@@ -46,11 +85,16 @@ def test_create_waits_until_the_sandbox_is_ready_or_has_failed(
     inline: Run, fake: FakePrism
 ) -> None:
     data = json.loads(inline("create", "--name", "web", "-o", "json").stdout)
-    assert (data["name"], data["state"], data["node_name"]) == ("web", "READY", "agent-1")
-    assert (data["revision"], data["end_time"]) == (2, None)  # a number, not text
+    assert data["name"] == "web"
+    assert data["state"] == "READY"
+    assert data["node_name"] == "agent-1"
+    # a number, not text
+    assert data["revision"] == 2
+    assert data["end_time"] is None
     fake.states_after_create = [pb.SANDBOX_STATE_FAILED]
     result = inline("create", "db")
-    assert (result.returncode, result.stdout) == (1, b"")
+    assert result.returncode == 1
+    assert result.stdout == b""
     assert b"sandbox db is FAILED" in result.stderr
     assert inline("create", "--no-wait").stdout == b"cosmic-dragon-3f2a\n"
 
@@ -107,8 +151,11 @@ def test_a_wait_continues_after_a_broken_watch_and_a_compacted_revision(
 
 
 def test_ls_filters_and_sorts(inline: Run, fake: FakePrism) -> None:
-    for name, state in (("c", pb.SANDBOX_STATE_READY), ("a", pb.SANDBOX_STATE_LOST),
-                        ("b", pb.SANDBOX_STATE_READY)):  # fmt: skip
+    for name, state in (
+        ("c", pb.SANDBOX_STATE_READY),
+        ("a", pb.SANDBOX_STATE_LOST),
+        ("b", pb.SANDBOX_STATE_READY),
+    ):
         fake.put(name, state, node_name=f"agent-{name}")
     assert inline("ls", "-o", "name", "--sort", "name").stdout == b"a\nb\nc\n"
     assert inline("ls", "-o", "name", "--sort", "age").stdout == b"c\na\nb\n"
@@ -141,7 +188,8 @@ def test_watch_goes_on_after_a_broken_stream_and_a_compacted_revision(
     fake.put("web", pb.SANDBOX_STATE_STOPPED)  # no longer matches the filter: shown once more
     assert read(1) == ["web STOPPED"]
     process.send_signal(signal.SIGINT)
-    assert (process.wait(20), process.stderr.read()) == (130, b"")
+    assert process.wait(20) == 130
+    assert process.stderr.read() == b""
 
 
 def test_pending_sandbox_is_explained_without_control_characters(
@@ -203,9 +251,12 @@ def test_logs_are_unchanged_and_complete_after_a_broken_connection(
     fake.logs = [piece(1, b"\xff"), piece(2, b"b"), piece(2, b"c"), piece(2, b"d"), error]
     fake.stream_breaks.extend([3, 2])
     result = cli("logs", "-f", "web", "--tail", "5", "--exec", "main")
-    assert (result.stdout, result.stderr) == (b"\xffbcd", b"e")
+    assert result.stdout == b"\xffbcd"
+    assert result.stderr == b"e"
     first, _, last = fake.requests("StreamLogs")
-    assert (first.tail_lines, first.exec_id, first.HasField("since")) == (5, "main", False)
+    assert first.tail_lines == 5
+    assert first.exec_id == "main"
+    assert not first.HasField("since")
     assert not last.HasField("tail_lines"), "the first lines are known, so none may be left out"
 
 
@@ -220,7 +271,8 @@ def test_logs_begin_at_a_time_or_an_age(inline: Run, fake: FakePrism) -> None:
 def test_the_timeout_of_logs_limits_the_silence_of_the_server_but_not_of_the_reader(
     spawn: Spawn, fake: FakePrism, slack: int
 ) -> None:
-    fake.logs, fake.logs_end = [piece(1, bytes(2**16))] * 100, False
+    fake.logs = [piece(1, bytes(2**16))] * 100
+    fake.logs_end = False
     process = spawn("--request-timeout", f"{slack}s", "logs", "web")
     assert process.stdout.read(1) == b"\0"
     with pytest.raises(subprocess.TimeoutExpired):

@@ -133,10 +133,14 @@ async def test_attributes_set_by_path_apply_to_a_file_that_is_being_written() ->
     await server.lsetstat(b"file", asyncssh.SFTPAttrs(atime=5, mtime=77))
     await server.setstat(b"/file", asyncssh.SFTPAttrs(uid=8, gid=9))
     seen = await server.stat(b"/file")
-    assert (seen.permissions, seen.mtime, seen.uid, seen.gid) == (0o100750, 77, 8, 9)
+    assert seen.permissions == 0o100750
+    assert seen.mtime == 77
+    assert seen.uid == 8
+    assert seen.gid == 9
     await server.close(file)
     (request,) = calls.requests
-    assert (request.mode, request.modify_time.seconds) == (0o750, 77)
+    assert request.mode == 0o750
+    assert request.modify_time.seconds == 77
     assert calls.programs == [("chown", "8:9", "/file")]
 
 
@@ -156,7 +160,8 @@ class Homes:
     """A sandbox whose shell knows two home directories."""
 
     async def run(self, shell: str, flag: str, script: str) -> str:
-        assert (shell, flag) == ("sh", "-c")
+        assert shell == "sh"
+        assert flag == "-c"
         word = script.removeprefix("echo ")
         return {"~": "/root", "~app": "/srv/app"}.get(word, word) + "\n"
 
@@ -184,8 +189,13 @@ async def test_reading_in_order_is_one_call() -> None:
     calls: Any = Calls(b"0123456789")
     file = FileReader(calls, "/file")
     assert [await file.read(offset, 3) for offset in (0, 3, 6, 9, 10, 13)] == [
-        b"012", b"345", b"678", b"9", b"", b""
-    ]  # fmt: skip
+        b"012",
+        b"345",
+        b"678",
+        b"9",
+        b"",
+        b"",
+    ]
     assert calls.offsets == [0]
     assert await file.read(4, 2) == b"45"
     assert calls.offsets == [0, 4]
@@ -200,8 +210,16 @@ def test_no_request_works_on_files_of_this_machine() -> None:
         if isinstance(member, FunctionType) and name not in vars(SandboxFiles)
     }
     # These change only texts, or belong to versions of the protocol that are not offered.
-    harmless = {"convert_attrs", "_to_sftpname", "format_longname", "map_path", "reverse_map_path",
-                "open56", "lock", "unlock"}  # fmt: skip
+    harmless = {
+        "convert_attrs",
+        "_to_sftpname",
+        "format_longname",
+        "map_path",
+        "reverse_map_path",
+        "open56",
+        "lock",
+        "unlock",
+    }
     assert inherited == harmless
 
 
@@ -210,7 +228,8 @@ async def test_an_upload_that_loses_its_client_does_not_replace_the_file() -> No
     calls.cancel, file = Mock(), writer(calls)
     await file.write(0, bytes(4 << 20))
     await SandboxFiles(Mock(is_closing=lambda: True), calls, "/", {}).close(file)
-    assert (calls.cancel.called, calls.is_finished) == (True, False)
+    assert calls.cancel.called
+    assert not calls.is_finished
 
 
 def test_a_client_does_not_get_the_free_space_of_this_machine() -> None:

@@ -9,8 +9,10 @@ def test_options_override_what_a_copy_gets_from_the_original(inline: Run, fake: 
     inline("create", "-f", "-", stdin=b"- {snapshot: ready, env: {B: 2}, memory: 2Gi}")
     assert len(fake.sandboxes) == 2
     for spec in (each.spec for each in fake.sandboxes.values()):
-        assert (spec.image, dict(spec.env)) == ("snapshot://ready", {"A": "1", "B": "2"})
-        assert (spec.limits.cpu_millicores, spec.limits.memory_bytes) == (500, 2 << 30)
+        assert spec.image == "snapshot://ready"
+        assert dict(spec.env) == {"A": "1", "B": "2"}
+        assert spec.limits.cpu_millicores == 500
+        assert spec.limits.memory_bytes == 2 << 30
     wrong = inline("create", "--snapshot", "ready", "--image", "other")
     assert b"'--snapshot': cannot be combined with --image" in wrong.stderr
 
@@ -19,16 +21,21 @@ def test_run_starts_from_a_snapshot(inline: Run, fake: FakePrism) -> None:
     assert inline("run", "--snapshot", "ready", "--env", "B=2", "echo", "hi").returncode == 0
     (request,) = fake.requests("CreateSandbox")
     assert request.spec.image == "snapshot://ready"
-    assert (dict(request.spec.env), request.spec.idle_timeout.seconds) == ({"A": "1", "B": "2"}, 60)
+    assert dict(request.spec.env) == {"A": "1", "B": "2"}
+    assert request.spec.idle_timeout.seconds == 60
     wrong = inline("run", "--snapshot", "ready", "--image", "other", "true")
     assert b"'--snapshot': cannot be combined with --image" in wrong.stderr
 
 
 def test_fork_is_one_call_and_prints_the_names(inline: Run, fake: FakePrism) -> None:
     result = inline("sandbox", "fork", "web", "--name", "try", "--count", "2", "--env", "B=2")
-    assert (result.returncode, result.stdout, result.stderr) == (0, b"try-1\ntry-2\n", b"")
+    assert result.returncode == 0
+    assert result.stdout == b"try-1\ntry-2\n"
+    assert result.stderr == b""
     (request,) = fake.requests("ForkSandbox")
-    assert (request.sandbox, request.count, dict(request.spec.env)) == ("web", 2, {"B": "2"})
+    assert request.sandbox == "web"
+    assert request.count == 2
+    assert dict(request.spec.env) == {"B": "2"}
     assert {method for method, _ in fake.calls} <= {
         "ForkSandbox",
         "WatchSandboxes",

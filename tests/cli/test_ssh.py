@@ -23,8 +23,11 @@ def settings_for(home: Path, host: str) -> dict[str, str]:
     """Return the settings that ssh uses for a host."""
     result = subprocess.run(
         ["ssh", "-G", "-F", str(home / ".ssh/config"), host],
-        capture_output=True, text=True, check=True, timeout=20,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=20,
+    )
     return dict(line.split(" ", 1) for line in result.stdout.splitlines() if " " in line)
 
 
@@ -53,7 +56,8 @@ def test_setup_lets_ssh_use_prismctl(inline: Run, home: Path) -> None:
     assert f": ssh -F {home}/.ssh/config NAME.prism" in result.stdout.decode()  # another HOME
     found = settings_for(home, "web.prism")
     assert found["proxycommand"].endswith("--api=node1:8008 ssh proxy '%h'")
-    assert (found["user"], found["stricthostkeychecking"]) == ("default", "true")
+    assert found["user"] == "default"
+    assert found["stricthostkeychecking"] == "true"
     assert "proxycommand" not in settings_for(home, "web.example.org")
     # A host name cannot end the quotes of the command.
     command = ["ssh", "-G", "-F", str(home / ".ssh/config"), "x'$(touch y)'.prism"]
@@ -86,6 +90,7 @@ def test_setup_keeps_its_private_host_key_and_can_be_undone_without_a_trace(
     key = next(home.rglob("host_key"))
     before = key.read_bytes()
     inline("ssh", "setup")
-    assert (key.read_bytes(), stat.S_IMODE(key.stat().st_mode)) == (before, 0o600)
+    assert key.read_bytes() == before
+    assert stat.S_IMODE(key.stat().st_mode) == 0o600
     inline("ssh", "setup", "--remove")
     assert not (home / ".ssh").exists()

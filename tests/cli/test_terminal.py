@@ -29,7 +29,8 @@ def test_all_keys_and_new_sizes_go_to_the_command(
     for key in (b"03", b"04", b"1a", b"1c"):
         assert key in session.output
     start = fake.requests("Exec")[0]
-    assert (start.terminal.rows, start.terminal.columns) == (30, 100)
+    assert start.terminal.rows == 30
+    assert start.terminal.columns == 100
     assert dict(start.env) == {"TERM": "vt220", "COLORTERM": "truecolor"}
 
 
@@ -84,7 +85,8 @@ def test_detach_keys_work_in_the_keyboard_protocols_of_terminals(reads: tuple[by
     assert keys.feed(b"\x1b[112;5u") == (b"", False)
     assert keys.feed(b"\x1b[113u") == (b"\x1b[112;5u\x1b[113u", False)
     results = [keys.feed(each) for each in reads]
-    assert (b"".join(data for data, _ in results), results[-1][1]) == (b"a", True)
+    assert b"".join(data for data, _ in results) == b"a"
+    assert results[-1][1] is True
 
 
 def test_only_the_modes_that_a_command_has_left_are_taken_back() -> None:
@@ -102,7 +104,9 @@ def test_a_signal_to_a_shell_restores_the_terminal(
     session = start_terminal("shell", "web", "--user", "root")
     session.wait_for_output(b"ready")
     start = fake.requests("Exec")[0]
-    assert (start.argv[:2], start.user, start.listed_argv) == (["/bin/sh", "-c"], "root", ["shell"])
+    assert start.argv[:2] == ["/bin/sh", "-c"]
+    assert start.user == "root"
+    assert start.listed_argv == ["shell"]
     assert termios.tcgetattr(session.terminal) != session.before
     session.process.terminate()
     assert session.wait_for_exit() == 128 + signal.SIGTERM

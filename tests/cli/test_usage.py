@@ -37,12 +37,14 @@ def test_top_shows_usage_and_what_it_cannot_measure(
         ["web", "READY", "nd-1", "250m/500m", "3Mi/256Mi", "1Mi/128Mi", "2/99", "-", "-"],
     ]
     (one,) = json.loads(inline("sandbox", "top", "api", "-o", "json").stdout)
-    assert (one["usage"]["processes"], one["usage"]["disk_bytes"]) == (0, None)
+    assert one["usage"]["processes"] == 0
+    assert one["usage"]["disk_bytes"] is None
     fake.put("web", usage=web)
     assert b"2.0s of CPU time, memory 3Mi/256Mi" in inline("sandbox", "info", "web").stdout
     fake.fail("MeasureSandboxes", *[errors.NodeUnreachableError("nd-1 does not answer")] * 2)
     (one,) = json.loads(inline("sandbox", "top", "web", "-o", "json").stdout)
-    assert (one["usage"], one["error"]) == (None, "nd-1 does not answer")
+    assert one["usage"] is None
+    assert one["error"] == "nd-1 does not answer"
     process = spawn("sandbox", "top", "-w", "--every", "10ms", "-o", "name", "--sort", "memory")
     assert [process.stdout.readline() for _ in range(4)] == [b"api\n", b"web\n"] * 2
 
@@ -52,12 +54,17 @@ def test_update_sends_only_the_changes(inline: Run, fake: FakePrism) -> None:
     flags = ("--cpu", "2", "--memory", "1Gi", "--disk", "64Mi", "--processes", "7")
     reserved = ("--reserved-cpu", "500m", "--reserved-memory", "32Mi")
     result = inline("sandbox", "update", "web", *flags, *reserved, "--label", "a=b", "-l", "c=")
-    assert (result.returncode, result.stdout) == (0, b"web\n")
+    assert result.returncode == 0
+    assert result.stdout == b"web\n"
     request = fake.requests("UpdateSandbox")[0]
     assert request.limits == pb.Limits(
-        cpu_millicores=2000, memory_bytes=2**30, disk_bytes=2**26, processes_max=7,
-        reserved_cpu_millicores=500, reserved_memory_bytes=2**25,
-    )  # fmt: skip
+        cpu_millicores=2000,
+        memory_bytes=2**30,
+        disk_bytes=2**26,
+        processes_max=7,
+        reserved_cpu_millicores=500,
+        reserved_memory_bytes=2**25,
+    )
     assert dict(request.labels) == {"a": "b", "c": ""}
     assert not request.HasField("ttl")
     assert request.request_id

@@ -81,7 +81,8 @@ def test_arguments_are_completed(
     asked = {"COMP_WORDS": "\n".join(words), "COMP_CWORD": str(len(words) - 1)}
     asked["_PRISMCTL_COMPLETE"] = "complete_bash"
     result = forks.run("prismctl", ["-m", "prism_cli"], environment | asked)
-    assert (result.stdout.decode().strip(), result.stderr) == (expected, b"")
+    assert result.stdout.decode().strip() == expected
+    assert result.stderr == b""
 
 
 @pytest.mark.parametrize(

@@ -118,7 +118,8 @@ def test_tar_files_cannot_fill_the_memory(tmp_path: Path) -> None:
 def test_many_headers_of_one_file_cannot_fill_the_memory(tmp_path: Path) -> None:
     """A file of 1.4 MB once needed 300 MB."""
     header = tarfile.TarInfo("././@LongLink")
-    header.type, header.size = tarfile.GNUTYPE_LONGNAME, 500_000
+    header.type = tarfile.GNUTYPE_LONGNAME
+    header.size = 500_000
     with gzip.open(tmp_path / "long.tgz", "wb", 1) as file:
         for _ in range(300):
             file.write(header.tobuf(tarfile.GNU_FORMAT) + bytes(500_224))
@@ -156,7 +157,8 @@ def test_tar_files_are_unpacked_with_their_holes_and_links(root: Path) -> None:
         subprocess.run(command, cwd=root, check=True)
         found = Entries(list(unpack(root / "x.txz"))).found
         assert found["sparse"][1] == bytes(1 << 20) + b"end"
-        assert (found["a.py"][1], found["link"][0].kind) == (b"a.py", Kind.SYMLINK)
+        assert found["a.py"][1] == b"a.py"
+        assert found["link"][0].kind == Kind.SYMLINK
     assert not is_tarball(root / "a.py")
     with tarfile.open(root / "x.tbz", "w:bz2") as tar:
         tar.add(root / "a.py", "a.py")

@@ -73,10 +73,14 @@ def test_keys_become_the_properties_of_a_sandbox(directory: Path) -> None:
     )
     assert project.name == "my-shop"
     database, web = project.services
-    assert (database.name, database.hostnames) == ("my_db", ("my_db",))
+    assert database.name == "my_db"
+    assert database.hostnames == ("my_db",)
     assert database.healthcheck == HealthCheck(["pg_isready"], 90.0, 30.0, 5, 0.5)
-    assert (web.image, web.entrypoint) == ("python:3.12-slim", ["/run", "a b"])
-    assert (web.command, web.user, web.working_dir) == (["serve", "80"], "1000", "/app")
+    assert web.image == "python:3.12-slim"
+    assert web.entrypoint == ["/run", "a b"]
+    assert web.command == ["serve", "80"]
+    assert web.user == "1000"
+    assert web.working_dir == "/app"
     assert web.hostnames == ("web", "front", "shop.web", "www")
     assert web.depends_on == {"my_db": "service_healthy"}
     assert web.ports == ("80:80", "8080:80", "9000:90", "8443:443")
@@ -173,11 +177,15 @@ def test_what_makes_no_difference_in_a_sandbox_is_a_warning(directory: Path) -> 
     found = "\n".join(project.warnings)
     for words in (
         "services.web.restart is ignored: a command that ends is not started again",
-        "the variable NOBODY is not set", "services.web.logging", "services.web.cap_add",
-        "./conf: the sandbox gets a copy", "./new does not exist", ".. is outside",
+        "the variable NOBODY is not set",
+        "services.web.logging",
+        "services.web.cap_add",
+        "./conf: the sandbox gets a copy",
+        "./new does not exist",
+        ".. is outside",
         "services.web.labels",
         "services.web.deploy.restart_policy",
-    ):  # fmt: skip
+    ):
         assert words in found
     assert "services.db" not in found
 
@@ -259,7 +267,8 @@ def test_file_beside_the_compose_file_has_defaults_for_variables(directory: Path
     (directory / ".env").write_text("TOKEN=other\nTAG=7\n")
     text = "services: {a: {image: 'b:$TAG', user: $TOKEN}}"
     service = read(directory, text, name="The Name").services[0]
-    assert (service.image, service.user) == ("b:7", "abc")
+    assert service.image == "b:7"
+    assert service.user == "abc"
 
 
 def test_named_volumes_belong_to_the_project_unless_they_are_external(directory: Path) -> None:
@@ -283,21 +292,34 @@ def test_named_volumes_belong_to_the_project_unless_they_are_external(directory:
 
 def test_values_without_quotes_are_not_those_of_yaml_1_1(directory: Path) -> None:
     expected = {
-        "yes": "yes", "NO": "NO", "12:30": "12:30", "True": "true", "010": "8", "089": "89",
-        "0x1F": "31", "1_000": "1000", "1.10": "1.1", "1e6": "1e+06", "-0": "-0", "=": "=",
-    }  # fmt: skip
+        "yes": "yes",
+        "NO": "NO",
+        "12:30": "12:30",
+        "True": "true",
+        "010": "8",
+        "089": "89",
+        "0x1F": "31",
+        "1_000": "1000",
+        "1.10": "1.1",
+        "1e6": "1e+06",
+        "-0": "-0",
+        "=": "=",
+    }
     pairs = ", ".join(f"V{number}: {text}" for number, text in enumerate(expected))
     found = read_one(directory, f"environment: {{{pairs}}}").options["env"]
     assert list(found.values()) == list(expected.values())
 
 
 def test_a_command_is_split_as_in_docker(directory: Path) -> None:
-    project = read(directory, r"""
+    project = read(
+        directory,
+        r"""
         services:
           a:
             image: b
             command: a 'b\n' "c\"\t" d\ e '' x#y && never
-        """)  # fmt: skip
+        """,
+    )
     assert project.services[0].command == ["a", "b\\n", 'c"\t', "d e", "", "x#y"]
     assert "services.a.command: ends before &" in project.warnings[0]
 
@@ -306,8 +328,12 @@ def test_files_with_variables_are_read_as_in_docker(directory: Path) -> None:
     lines = ['A="a\\n\\"\\$B"', "B='two", "lines'", "C: yaml", "TOKEN=own", "D=$TOKEN$C#e #f"]
     (directory / "web.env").write_text("\n".join(lines))
     assert read_one(directory, "env_file: web.env").options["env"] == {
-        "A": 'a\n"$B', "B": "two\nlines", "C": "yaml", "TOKEN": "own", "D": "abcyaml#e",
-    }  # fmt: skip
+        "A": 'a\n"$B',
+        "B": "two\nlines",
+        "C": "yaml",
+        "TOKEN": "own",
+        "D": "abcyaml#e",
+    }
 
 
 def test_ranges_of_ports_and_arguments_without_a_value(directory: Path) -> None:
@@ -336,7 +362,8 @@ def test_networks_and_links(directory: Path) -> None:
         ("myshop_default",),
         (),
     ]
-    assert (db.hostnames, app.depends_on) == (("db", "rows"), {"db": "service_started"})
+    assert db.hostnames == ("db", "rows")
+    assert app.depends_on == {"db": "service_started"}
 
 
 def test_files_extend_include_and_override_each_other(directory: Path) -> None:
@@ -368,8 +395,12 @@ def test_files_extend_include_and_override_each_other(directory: Path) -> None:
             volumes: [".:/b"]
         """,
     ).services
-    assert (base.image, base.files[0].source) == ("base:7", directory / "conf")
-    assert (web.image, web.command, web.user, web.ports) == ("base:none", ["c"], "", ("3:3",))
+    assert base.image == "base:7"
+    assert base.files[0].source == directory / "conf"
+    assert web.image == "base:none"
+    assert web.command == ["c"]
+    assert web.user == ""
+    assert web.ports == ("3:3",)
     assert web.options["env"] == {"A": "1", "B": "2", "C": "3"}
     assert [each.source for each in web.files] == [directory / "conf", directory]
     assert read_project(directory / "compose.yaml").services[1].user == "root"
@@ -394,10 +425,30 @@ def test_a_file_cannot_take_the_files_of_a_project_that_it_includes(directory: P
 def test_a_value_of_any_type_is_read_or_refused_with_a_message(directory: Path, value: str) -> None:
     of_file = ("name", "include", "networks", "volumes", "secrets", "configs")
     of_service = (
-        "build", "command", "environment", "env_file", "ports", "volumes", "depends_on", "deploy",
-        "healthcheck", "networks", "network_mode", "hostname", "labels", "profiles", "secrets",
-        "links", "runtime", "gpus", "scale", "extends", "mem_limit", "pids_limit", "x-prism",
-    )  # fmt: skip
+        "build",
+        "command",
+        "environment",
+        "env_file",
+        "ports",
+        "volumes",
+        "depends_on",
+        "deploy",
+        "healthcheck",
+        "networks",
+        "network_mode",
+        "hostname",
+        "labels",
+        "profiles",
+        "secrets",
+        "links",
+        "runtime",
+        "gpus",
+        "scale",
+        "extends",
+        "mem_limit",
+        "pids_limit",
+        "x-prism",
+    )
     for text in (
         *(f"services: {{a: {{image: b, secrets: [a]}}}}\n{key}: {value}" for key in of_file),
         *(f"services: {{a: {{image: b, {key}: {value}}}}}" for key in of_service),

@@ -47,9 +47,11 @@ def test_other_systems_than_linux_copy_in_both_directions(
     (tmp_path / "tree" / "empty").mkdir(parents=True)
     (tmp_path / "tree" / "big").write_bytes(DATA)
     uploaded = new_copier(config).upload(str(tmp_path / "tree"), "web", "/workspace")
-    assert (uploaded.files, uploaded.failures) == (1, [])
+    assert uploaded.files == 1
+    assert uploaded.failures == []
     downloaded = new_copier(config).download("web", "/workspace/tree", str(tmp_path / "copy"))
-    assert (downloaded.files, downloaded.failures) == (1, [])
+    assert downloaded.files == 1
+    assert downloaded.failures == []
     assert sorted(path.name for path in (tmp_path / "copy").iterdir()) == ["big", "empty"]
     assert (tmp_path / "copy" / "big").read_bytes() == DATA
 

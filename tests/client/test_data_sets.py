@@ -48,14 +48,16 @@ def test_layout_is_that_of_the_tar_file_with_the_table_at_its_beginning(tmp_path
 
 def test_new_file_changes_only_the_part_that_it_is_in() -> None:
     before = files(*(f"{number:05}.jpg" for number in range(5000)), size=30_000)
-    old, new = keys(Archive(before)), keys(Archive([*before, *files("00017a.jpg")]))
+    old = keys(Archive(before))
+    new = keys(Archive([*before, *files("00017a.jpg")]))
     assert 15 < len(old) < 80
     assert len(old - new) == 1
 
 
 def test_changed_file_is_noticed_also_with_its_old_size_and_time(tmp_path: Path) -> None:
     (path := tmp_path / "file").write_text("old")
-    source, status = open_source(str(tmp_path)), path.stat()
+    source = open_source(str(tmp_path))
+    status = path.stat()
     (listed,) = source.list()
     while path.stat().st_ctime_ns == status.st_ctime_ns:  # the kernel's clock has ticks
         path.write_text("new")

@@ -46,10 +46,12 @@ def url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 def test_files_are_downloaded(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    network, target = parse_network([], ["localhost"]), tmp_path / "file"
+    network = parse_network([], ["localhost"])
+    target = tmp_path / "file"
     download(f"{url}/moved", target, network, DIGEST)
     assert target.read_bytes() == b"content"
-    assert (target.stat().st_mtime, target.stat().st_mode & 0o777) == (100, 0o600)
+    assert target.stat().st_mtime == 100
+    assert target.stat().st_mode & 0o777 == 0o600
     for path, checksum, why in (
         ("none", "", "404"),
         ("out", "", "may not connect to '10.0.0.1'"),

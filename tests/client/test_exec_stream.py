@@ -99,7 +99,8 @@ async def test_command_that_does_not_start_in_time_is_an_error_and_no_cancellati
     fake: FakePrism, config: ClientConfig, monkeypatch: pytest.MonkeyPatch, slack: int
 ) -> None:
     fake.put("web")
-    is_over, connection = threading.Event(), Connection(replace(config, timeout_s=0.3 * slack))
+    is_over = threading.Event()
+    connection = Connection(replace(config, timeout_s=0.3 * slack))
     start = fake_prism.FakeExec
     monkeypatch.setattr(fake_prism, "FakeExec", lambda *it: is_over.wait() and start(*it))
     try:

@@ -40,11 +40,14 @@ def test_change_of_control_nodes_is_repeated_while_another_one_is_under_way() ->
 def test_errors_pass_between_processes(error: errors.PrismError) -> None:
     copy = pickle.loads(pickle.dumps(error))
     assert type(copy) is type(error)
-    assert (str(copy), vars(copy)) == (str(error), vars(error))
+    assert str(copy) == str(error)
+    assert vars(copy) == vars(error)
 
 
 def test_an_error_keeps_its_fields_in_a_wrapper_like_that_of_ray() -> None:
     original = errors.SandboxGoneError("lost", reason="SANDBOX_LOST", metadata={"cause": "X"})
     wrapper = Exception.__new__(type("Wrapper", (errors.SandboxGoneError,), {}))
     wrapper.cause = original
-    assert (wrapper.reason, wrapper.retry, wrapper.cause.cause) == ("SANDBOX_LOST", None, "X")
+    assert wrapper.reason == "SANDBOX_LOST"
+    assert wrapper.retry is None
+    assert wrapper.cause.cause == "X"

@@ -98,7 +98,8 @@ async def test_each_wrong_name_gets_its_hint() -> None:
     for prefix, subject, name in ROWS:
         if subject == "SandboxOptions" or name == POSITIONAL:
             continue
-        found, hint = find(prefix, subject), re.escape(hint_for(subject, [name])[:6])
+        found = find(prefix, subject)
+        hint = re.escape(hint_for(subject, [name])[:6])
         if "." in subject:
             with pytest.raises(TypeError, match=f"argument '{name}'.*{hint}"):
                 await found(None, "true", **{name: 1})

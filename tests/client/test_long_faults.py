@@ -74,7 +74,8 @@ async def test_a_submission_and_a_file_are_read_again_if_their_stream_breaks_mid
     with tarfile.open(fileobj=(archive := io.BytesIO()), mode="w") as writer:
         (entry := tarfile.TarInfo("a")).size = len(content := bytes(range(256)) * 8)
         writer.addfile(entry, io.BytesIO(content))
-    data, breaks = archive.getvalue(), itertools.cycle((True, False))
+    data = archive.getvalue()
+    breaks = itertools.cycle((True, False))
     added = files_pb2.Change(path="/w/a", type="CHANGE_TYPE_ADDED", file_type="FILE_TYPE_REGULAR")
 
     async def stream(_: object, request: object, **__: object) -> AsyncIterator[object]:
@@ -86,12 +87,11 @@ async def test_a_submission_and_a_file_are_read_again_if_their_stream_breaks_mid
         if is_broken:
             raise to_typed(RemoteError(to_status(NodeUnreachableError("the agent restarts"))))
 
-    connection, task = (
-        Mock(stream=stream, timeout_s=30, sandbox_timeout_s=600),
-        snapshot_pb2.Snapshot(name="task"),
-    )
+    connection = Mock(stream=stream, timeout_s=30, sandbox_timeout_s=600)
+    task = snapshot_pb2.Snapshot(name="task")
     taken = await take_submission(connection, "sb", "task", ["/w"], [], len(content), task)
-    assert (taken.files["/w/a"].data, taken.ignored) == (content, ["/other"])
+    assert taken.files["/w/a"].data == content
+    assert taken.ignored == ["/other"]
     assert await AsyncSnapshotFiles(connection, "task").read_bytes("/file") == data
     await AsyncDiff(connection, files_pb2.ListChangesRequest(), [], int).save(tmp_path / "a.tar")
     assert (tmp_path / "a.tar").read_bytes() == data
@@ -126,7 +126,8 @@ async def test_a_pool_drops_the_channel_of_an_old_certificate_and_its_calls_go_o
 
     methods = {"b": grpc.stream_stream_rpc_method_handler(echo)}
     server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("a", methods)])
-    address, pool = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}", ChannelPool()
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    pool = ChannelPool()
     await server.start()
     try:
         old = weakref.ref(pool.get(address))

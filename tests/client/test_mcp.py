@@ -41,6 +41,7 @@ async def test_wrong_arguments_are_named_with_what_to_give(
 
 
 def test_an_answer_has_the_usage_only_if_it_is_notable() -> None:
-    small, killed = Usage(0.1, 2**20, 0, 0), Usage(0.1, 2**26, 0, 1)
+    small = Usage(0.1, 2**20, 0, 0)
+    killed = Usage(0.1, 2**26, 0, 1)
     assert describe(Page(exit_code=1, usage=small), "ex-1") == "[exit status 1]"
     assert "1 killed for lack of memory]" in describe(Page(exit_code=1, usage=killed), "ex-1")

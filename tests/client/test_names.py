@@ -109,7 +109,8 @@ def fields(message: Descriptor) -> set[str]:
 
 
 def test_each_command_is_named_after_its_call() -> None:
-    known, unknown = rpcs(), []
+    known = rpcs()
+    unknown = []
     for words in COMMANDS.keys() - COMBINED:
         noun, verb = words.split()
         name = f"{CLI_VERBS.get(verb, verb)}-{noun}".title().replace("-", "")

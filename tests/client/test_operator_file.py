@@ -7,7 +7,8 @@ import pytest
 from prism_client.config import load_config
 from prism_contract.operator_file import OperatorLogin, links_directory
 
-PLAIN, SECURED = "prism_secret", f"prism_secret_{'a' * 32}"
+PLAIN = "prism_secret"
+SECURED = f"prism_secret_{'a' * 32}"
 
 
 @pytest.mark.parametrize(

@@ -29,17 +29,38 @@ OF_COMPOSE = {
 
 def test_the_sdk_and_the_files_of_the_command_line_have_every_property(tmp_path: Path) -> None:
     every: Any = {
-        "cpu": 1, "memory": "1Gi", "disk": "1Gi", "processes": 1, "output_rate": "1Mi",
-        "env": {"A": "1"}, "labels": {"a": "b"}, "idle_timeout": 1, "allow_dns": ["a.b:1"],
-        "runtime": "gvisor", "secrets": ["A"], "node_selector": {"a": "b"}, "priority": 1,
-        "on_node_loss": "reschedule", "start_command": True, "on_preemption": "requeue",
-        "reserved_cpu": 1, "reserved_memory": "1Gi", "devices": {"a.b/c": 1},
-        "mounts": ["/c:seal"], "downloads": "cache", "privileged": True, "without_memory": True,
-        "node": "worker1", "history": "7d", "history_output": "0", "reset": ["cpu"],
+        "cpu": 1,
+        "memory": "1Gi",
+        "disk": "1Gi",
+        "processes": 1,
+        "output_rate": "1Mi",
+        "env": {"A": "1"},
+        "labels": {"a": "b"},
+        "idle_timeout": 1,
+        "allow_dns": ["a.b:1"],
+        "runtime": "gvisor",
+        "secrets": ["A"],
+        "node_selector": {"a": "b"},
+        "priority": 1,
+        "on_node_loss": "reschedule",
+        "start_command": True,
+        "on_preemption": "requeue",
+        "reserved_cpu": 1,
+        "reserved_memory": "1Gi",
+        "devices": {"a.b/c": 1},
+        "mounts": ["/c:seal"],
+        "downloads": "cache",
+        "privileged": True,
+        "without_memory": True,
+        "node": "worker1",
+        "history": "7d",
+        "history_output": "0",
+        "reset": ["cpu"],
         "mark_port": 7000,
         "repeat_with_network": True,
-        "ready_check": 8000, "ready_timeout": 5,
-    }  # fmt: skip
+        "ready_check": 8000,
+        "ready_timeout": 5,
+    }
     spec = options.make_request("a", every | {"ttl": 1, "volumes": {"a": "/b"}}).spec
     not_options = ("parent", "default_on_node_loss", "unprotected_reason")
     assert len(spec.ListFields()) == len(spec.DESCRIPTOR.fields) - len(not_options)
@@ -70,10 +91,14 @@ _ORIGINAL: Any = {
 def test_each_inherited_option_can_return_to_its_default() -> None:
     original = options.make_request("host", _ORIGINAL).spec
     defaults: Any = {
-        "on_preemption": "keep", "priority": "normal", "privileged": False,
-        "start_command": False, "wake_on_request": False, "allow": [],
+        "on_preemption": "keep",
+        "priority": "normal",
+        "privileged": False,
+        "start_command": False,
+        "wake_on_request": False,
+        "allow": [],
         "reset": ["ttl", "cpu", "env.A", "secrets"],
-    }  # fmt: skip
+    }
 
     def copy_with(given: Any) -> pb.SandboxSpec:
         return inherit(original, options.make_request("host", given).spec)
@@ -118,7 +143,9 @@ def test_a_mount_is_an_image_with_a_path_or_only_a_path(
     text: str, image: str, path: str, subpath: str
 ) -> None:
     mount = parse_mount(text)
-    assert (mount.image, mount.path, mount.subpath) == (image, path, subpath)
+    assert mount.image == image
+    assert mount.path == path
+    assert mount.subpath == subpath
     assert describe_mount(mount) == text
 
 

@@ -31,7 +31,8 @@ def test_two_processes_never_send_the_same_refresh_token(
 
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.setattr(fake, "FinishLogin", finish_login, raising=False)
-    may_answer, config = threading.Event(), replace(config, token="old")
+    may_answer = threading.Event()
+    config = replace(config, token="old")
     store_token(config.addresses, "old", Renewal(int(time.time()) + left_s, "first", ""))
     with ThreadPoolExecutor() as threads:
         first = threads.submit(renew_token, config)
@@ -40,6 +41,7 @@ def test_two_processes_never_send_the_same_refresh_token(
         if expected == "old":  # a token that is still valid needs no wait
             second.result(30)
         may_answer.set()
-        assert (first.result(30).token, second.result(30).token) == ("new", expected)
+        assert first.result(30).token == "new"
+        assert second.result(30).token == expected
     assert renew_token(config).token == "new"
     assert [each.refresh_token for each in fake.requests("FinishLogin")] == ["first"]

@@ -28,7 +28,8 @@ async def test_the_servers_error_is_raised_although_requests_are_under_way(
 
 async def test_an_import_from_a_pipe_is_not_repeated(fake: FakePrism, config: ClientConfig) -> None:
     fake.fail("ImportImage", errors.NoLeaderError("an election"))
-    connection, (reader, writer) = Connection(config), os.pipe()
+    connection = Connection(config)
+    (reader, writer) = os.pipe()
     os.close(writer)
     with os.fdopen(reader, "rb") as pipe, pytest.raises(RemoteError, match="an election"):
         await import_image(connection, pipe)

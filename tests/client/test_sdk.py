@@ -74,7 +74,9 @@ async def test_sandbox_is_deleted_at_the_end_of_the_block(fake: FakePrism) -> No
 async def test_result_has_the_output_and_the_exit_status() -> None:
     sandbox = await AsyncSandbox.connect("web")
     result = await sandbox.exec(["both"])
-    assert (result.exit_code, result.stdout, result.stderr) == (0, "out \ufffd\0\n", "err\n")
+    assert result.exit_code == 0
+    assert result.stdout == "out \ufffd\0\n"
+    assert result.stderr == "err\n"
     with pytest.raises(ExecError, match="status 7: 5") as caught:
         await sandbox.exec(["count"], check=True)
     assert caught.value.result.stdout == "1\n2\n3\n4\n5\n"
@@ -84,7 +86,8 @@ async def test_result_has_the_output_and_the_exit_status() -> None:
     # A limit keeps the end of each stream.
     assert (await sandbox.exec(["count"], output_limit=4)).stdout == "4\n5\n"
     result = await sandbox.exec(["both"], output_limit=4)
-    assert (result.stdout_bytes, result.stderr_bytes) == (b" \xff\0\n", b"err\n")
+    assert result.stdout_bytes == b" \xff\0\n"
+    assert result.stderr_bytes == b"err\n"
     assert result.is_truncated
 
 
@@ -226,7 +229,8 @@ def test_wrong_arguments_are_named(prism: Prism) -> None:
 
 
 def test_text_that_is_not_unicode_is_an_error_of_prism(prism: Prism) -> None:
-    sandbox, half = prism.connect("web"), "a\ud83d"
+    sandbox = prism.connect("web")
+    half = "a\ud83d"
     calls: list[tuple[str, Callable[[], object]]] = [
         ("command", lambda: sandbox.exec(f"echo {half}")),
         ("data", lambda: sandbox.exec(["echo"], input=half)),

@@ -23,7 +23,8 @@ class Kubelet:
     """
 
     def __init__(self, api: SimulatedApi, directory: Path) -> None:
-        self._api, self._directory = api, directory
+        self._api = api
+        self._directory = directory
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._ends = Event()
         self._thread = Thread(target=self._run)
@@ -45,10 +46,8 @@ class Kubelet:
             for (kind, name), pod in list(self._api.objects.items()):
                 if kind != "pods":
                     continue
-                process, is_deleted = (
-                    self._processes.get(name),
-                    "deletionTimestamp" in pod["metadata"],
-                )
+                process = self._processes.get(name)
+                is_deleted = "deletionTimestamp" in pod["metadata"]
                 if process is None:
                     if self._secret(pod) is not None:
                         self._processes[name] = self._start(name, pod)
@@ -78,17 +77,24 @@ class Kubelet:
         assert command[:2] == ["/usr/bin/tini", "--"]
         # The paths and the network of the container.
         places = {
-            "/first-tls/": f"{directory}/first-tls/", " /tls": f" {directory}/tls",
-            "=/tls/": f"={directory}/tls/", "/var/lib/prism": f"{directory}/data",
-            "0.0.0.0:7117": "127.0.0.1:0", "$(ADDRESS):7117": "",
-            "--direct-port=7118": f"--direct-port={free_port()}", "0.0.0.0:9421": "127.0.0.1:0",
-        }  # fmt: skip
+            "/first-tls/": f"{directory}/first-tls/",
+            " /tls": f" {directory}/tls",
+            "=/tls/": f"={directory}/tls/",
+            "/var/lib/prism": f"{directory}/data",
+            "0.0.0.0:7117": "127.0.0.1:0",
+            "$(ADDRESS):7117": "",
+            "--direct-port=7118": f"--direct-port={free_port()}",
+            "0.0.0.0:9421": "127.0.0.1:0",
+        }
         for old, new in places.items():
             command = [word.replace(old, new) for word in command]
         variables = {each["name"]: each["value"] for each in container["env"] if "value" in each}
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         with (directory / "log").open("ab") as log:
             return subprocess.Popen(
-                command[2:], env=harness.environment() | {"PATH": path} | variables,
-                stdout=log, stderr=log, start_new_session=True,
-            )  # fmt: skip
+                command[2:],
+                env=harness.environment() | {"PATH": path} | variables,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )

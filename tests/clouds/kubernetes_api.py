@@ -52,7 +52,8 @@ class SimulatedApi(Service):
         body = request.content
         found = re.fullmatch(r"/api/v1/namespaces/prism/(\w+)(?:/([^/]+))?(/status)?", request.path)
         assert found, request.path
-        kind, name = found[1], found[2] or ""
+        kind = found[1]
+        name = found[2] or ""
         verb = VERBS[request.method] if name or request.method != "GET" else "list"
         self._authorize(request, verb, kind, name)
         if refusal := self.refusals.get(f"{verb} {kind}"):
@@ -137,26 +138,44 @@ def real_api(directory: Path) -> Iterator[str]:
     made = directory / "certificates"
     create_authority(made, 1)
     certificate = issue(made, "control", ["127.0.0.1"], 1)
-    etcd, peer, port = free_port(), free_port(), free_port()
+    etcd = free_port()
+    peer = free_port()
+    port = free_port()
     storage = f"http://127.0.0.1:{etcd}"
     peers = f"http://127.0.0.1:{peer}"
     (directory / "tokens").write_text(f"{ADMINISTRATOR},administrator,1,system:masters\n")
     key = directory / "accounts.pem"
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
     commands = [
-        ["etcd", f"--data-dir={directory}/etcd", "--unsafe-no-fsync", "--name=test",
-         f"--listen-client-urls={storage}", f"--advertise-client-urls={storage}",
-         f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}",
-         f"--initial-cluster=test={peers}"],
-        ["kube-apiserver", f"--etcd-servers={storage}", f"--tls-cert-file={certificate}",
-         f"--tls-private-key-file={made}/control-key.pem",
-         "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1",
-         f"--secure-port={port}", "--allow-privileged",
-         f"--token-auth-file={directory}/tokens", "--authorization-mode=RBAC",
-         "--disable-admission-plugins=ServiceAccount", "--service-cluster-ip-range=10.96.0.0/16",
-         "--service-account-issuer=https://kubernetes.default.svc",
-         f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}"],
-    ]  # fmt: skip
+        [
+            "etcd",
+            f"--data-dir={directory}/etcd",
+            "--unsafe-no-fsync",
+            "--name=test",
+            f"--listen-client-urls={storage}",
+            f"--advertise-client-urls={storage}",
+            f"--listen-peer-urls={peers}",
+            f"--initial-advertise-peer-urls={peers}",
+            f"--initial-cluster=test={peers}",
+        ],
+        [
+            "kube-apiserver",
+            f"--etcd-servers={storage}",
+            f"--tls-cert-file={certificate}",
+            f"--tls-private-key-file={made}/control-key.pem",
+            "--bind-address=127.0.0.1",
+            "--advertise-address=127.0.0.1",
+            f"--secure-port={port}",
+            "--allow-privileged",
+            f"--token-auth-file={directory}/tokens",
+            "--authorization-mode=RBAC",
+            "--disable-admission-plugins=ServiceAccount",
+            "--service-cluster-ip-range=10.96.0.0/16",
+            "--service-account-issuer=https://kubernetes.default.svc",
+            f"--service-account-key-file={key}",
+            f"--service-account-signing-key-file={key}",
+        ],
+    ]
     with ExitStack() as stack:
         for command in commands:
             program = shutil.which(command[0], path=search_path())

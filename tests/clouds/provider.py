@@ -16,13 +16,18 @@ class Provider:
     """A provider, as a program."""
 
     def __init__(self, name: str, options: Mapping[str, str]) -> None:
-        self._name, self._options = name, options
+        self._name = name
+        self._options = options
 
     def _call(self, command: str, *names: str, **given: Any) -> subprocess.CompletedProcess[str]:
         everything = {
-            "cluster": "cl-1", "group": "cpu", "options": self._options, "names": names,
-            "control": ["node1:8008", "node2:8008"], **given,
-        }  # fmt: skip
+            "cluster": "cl-1",
+            "group": "cpu",
+            "options": self._options,
+            "names": names,
+            "control": ["node1:8008", "node2:8008"],
+            **given,
+        }
         program = (sys.executable, "-m", f"prism_control.scaling.providers.{self._name}", command)
         return subprocess.run(
             program, input=json.dumps(everything), capture_output=True, text=True, check=False
@@ -31,13 +36,15 @@ class Provider:
     def succeed(self, command: str, *names: str, **given: Any) -> list[str]:
         """Return the lines that it has printed, sorted."""
         result = self._call(command, *names, **given)
-        assert (result.returncode, result.stderr) == (0, "")
+        assert result.returncode == 0
+        assert result.stderr == ""
         return sorted(filter(None, result.stdout.splitlines()))
 
     def fail(self, command: str, *names: str, **given: Any) -> str:
         """Return the sentence with which it failed."""
         result = self._call(command, *names, **given)
-        assert (result.returncode, result.stdout) == (1, "")
+        assert result.returncode == 1
+        assert result.stdout == ""
         assert result.stderr.count("\n") == 1, result.stderr
         return result.stderr.strip()
 

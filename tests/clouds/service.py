@@ -40,7 +40,8 @@ class Service:
     @contextmanager
     def run(self) -> Iterator[Self]:
         """Run the service."""
-        service, lock = self, Lock()
+        service = self
+        lock = Lock()
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
@@ -49,9 +50,12 @@ class Service:
                 url = urlsplit(self.path)
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 request = Request(
-                    self.command, url.path, dict(parse_qsl(url.query)), self.headers,
+                    self.command,
+                    url.path,
+                    dict(parse_qsl(url.query)),
+                    self.headers,
                     json.loads(body) if body.startswith(b"{") else body,
-                )  # fmt: skip
+                )
                 with lock:
                     answer = service.answer(request)
                 content = answer.content

@@ -47,23 +47,33 @@ def slurm(directory: Path) -> Iterator[Path]:
     """Run Slurm for the block. Yields the file for SLURM_CONF, which must be set in the block."""
     for name in ("state", "spool"):
         (directory / name).mkdir(parents=True)
-    key, configuration = directory / "munge.key", directory / "slurm.conf"
+    key = directory / "munge.key"
+    configuration = directory / "slurm.conf"
     key.touch(0o600)
     key.write_bytes(secrets.token_bytes(128))
     configuration.write_text(
         _CONFIGURATION.format(
-            host=socket.gethostname().partition(".")[0], directory=directory,
-            control_port=free_port(), node_port=free_port(),
+            host=socket.gethostname().partition(".")[0],
+            directory=directory,
+            control_port=free_port(),
+            node_port=free_port(),
         )
-    )  # fmt: skip
+    )
     munge = (
-        "munged", "--foreground", "--force", f"--key-file={key}",
-        *(f"--{name}={directory}/munge.{name.removesuffix('-file')}"
-          for name in ("socket", "pid-file", "log-file", "seed-file")),
-    )  # fmt: skip
+        "munged",
+        "--foreground",
+        "--force",
+        f"--key-file={key}",
+        *(
+            f"--{name}={directory}/munge.{name.removesuffix('-file')}"
+            for name in ("socket", "pid-file", "log-file", "seed-file")
+        ),
+    )
     environment = {
-        **os.environ, "SLURM_CONF": str(configuration), "PATH": f"{os.environ['PATH']}:/usr/sbin"
-    }  # fmt: skip
+        **os.environ,
+        "SLURM_CONF": str(configuration),
+        "PATH": f"{os.environ['PATH']}:/usr/sbin",
+    }
     with ExitStack() as stack:
         for command in (munge, ("slurmctld", "-D"), ("slurmd", "-D", "-N", "one")):
             log = stack.enter_context((directory / f"{command[0]}.log").open("wb"))

@@ -14,7 +14,8 @@ from tests.clouds.service import Answer, Request, Service
 
 OPTIONS = {"region": "eu-central-1", "type": "m7i.4xlarge", "image": "ami-1234abcd"}
 provider = Provider("aws", OPTIONS)
-succeed, fail = provider.succeed, provider.fail
+succeed = provider.succeed
+fail = provider.fail
 
 
 @pytest.fixture(scope="module")
@@ -62,9 +63,11 @@ def test_a_machine_gets_the_settings_of_its_agent_and_hides_its_metadata(ec2: An
     network = ec2.describe_subnets()["Subnets"][0]
     groups = ec2.describe_security_groups()["SecurityGroups"]
     options = {
-        **OPTIONS, "subnet": network["SubnetId"], "security_group": groups[0]["GroupId"],
+        **OPTIONS,
+        "subnet": network["SubnetId"],
+        "security_group": groups[0]["GroupId"],
         "spot": "true",
-    }  # fmt: skip
+    }
     succeed("start", "tls-1", group="tls", options=options, tls={"tls-1": TLS})
     [found] = machines(ec2, "tls-1")
     assert found["InstanceType"] == OPTIONS["type"]

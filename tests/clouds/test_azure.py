@@ -16,7 +16,8 @@ OPTIONS = {
     "location": "westeurope", "size": "Standard_D16s_v5", "image": "node", "subnet": "net/nodes",
 }  # fmt: skip
 provider = Provider("azure", OPTIONS)
-succeed, fail = provider.succeed, provider.fail
+succeed = provider.succeed
+fail = provider.fail
 
 GROUP = f"/subscriptions/{OPTIONS['subscription']}/resourceGroups/sandboxes/providers"
 MACHINES = f"{GROUP}/Microsoft.Compute/virtualMachines"
@@ -138,7 +139,8 @@ def test_a_machine_gets_the_settings_of_its_agent(cloud: Azure) -> None:
     [address] = interface["properties"]["ipConfigurations"]
     assert address["properties"] == {"subnet": {"id": SUBNET}}
     # Nothing that costs money remains of a machine.
-    assert (properties["priority"], properties["evictionPolicy"]) == ("Spot", "Delete")
+    assert properties["priority"] == "Spot"
+    assert properties["evictionPolicy"] == "Delete"
     assert storage["osDisk"]["deleteOption"] == interface["properties"]["deleteOption"] == "Delete"
     system = properties["osProfile"]
     load_ssh_public_key(system["linuxConfiguration"]["ssh"]["publicKeys"][0]["keyData"].encode())

@@ -45,7 +45,8 @@ def run(script: str) -> list[str]:
     """Run a shell script in a new network namespace, and return the lines that it prints."""
     command = ["unshare", "--map-root-user", "--net", "sh", "-euc", f"{NETWORK}{script}"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0
+    assert done.stderr == ""
     return done.stdout.splitlines()
 
 
@@ -56,14 +57,19 @@ def content() -> dict[str, list]:
 
 def test_the_metadata_is_closed_except_for_names(content: dict[str, list], tmp_path: Path) -> None:
     files = {each["path"]: each["content"] for each in content["write_files"]}
-    rules, program = tmp_path / "rules", tmp_path / "connect.py"
+    rules = tmp_path / "rules"
+    program = tmp_path / "connect.py"
     rules.write_text(files["/etc/prism/metadata.nft"])
     program.write_text(CONNECT)
     # The agent starts several times.
     script = f"{METADATA}\nnft -f {rules}\nnft -f {rules}\n{sys.executable} {program}"
     assert run(script) == [
-        "169.254.169.254 53", "168.63.129.16 53", "10.9.0.7 53", "10.9.0.7 80", "healthy",
-    ]  # fmt: skip
+        "169.254.169.254 53",
+        "168.63.129.16 53",
+        "10.9.0.7 53",
+        "10.9.0.7 80",
+        "healthy",
+    ]
 
 
 def test_agents_advertise_the_address_of_the_machine(

@@ -12,10 +12,14 @@ from tests.clouds.provider import TLS, Provider, check_user_data
 from tests.clouds.service import Answer, Request, Service
 
 OPTIONS = {
-    "project": "sandboxes-1", "zone": "europe-west4-a", "type": "n2-standard-16", "image": "node",
-}  # fmt: skip
+    "project": "sandboxes-1",
+    "zone": "europe-west4-a",
+    "type": "n2-standard-16",
+    "image": "node",
+}
 provider = Provider("gcp", OPTIONS)
-succeed, fail = provider.succeed, provider.fail
+succeed = provider.succeed
+fail = provider.fail
 
 ZONE = "projects/sandboxes-1/zones/europe-west4-a"
 
@@ -64,12 +68,16 @@ class ComputeEngine(Service):
             "/computeMetadata/v1/project/project-id": "control",
             "/computeMetadata/v1/universe/universe-domain": "googleapis.com",
             "/computeMetadata/v1/instance/service-accounts/default/": {
-                "email": "prism@example.org", "scopes": ["cloud-platform"], "aliases": ["default"],
+                "email": "prism@example.org",
+                "scopes": ["cloud-platform"],
+                "aliases": ["default"],
             },
             "/computeMetadata/v1/instance/service-accounts/default/token": {
-                "access_token": self.token, "expires_in": 3000, "token_type": "Bearer",
+                "access_token": self.token,
+                "expires_in": 3000,
+                "token_type": "Bearer",
             },
-        }  # fmt: skip
+        }
         kind = "application/json" if isinstance(answers[path], dict) else "application/text"
         return Answer(200, answers[path], {"Metadata-Flavor": "Google", "Content-Type": kind})
 
@@ -79,7 +87,8 @@ class ComputeEngine(Service):
         understood = " ".join(f'(labels.{key} = "{value}")' for key, value in terms)
         assert understood == parameters["filter"]
         assert parameters["fields"] == "items(name,status),nextPageToken"
-        labels, machines = dict(terms).items(), self.machines
+        labels = dict(terms).items()
+        machines = self.machines
         found = sorted(name for name in machines if labels <= machines[name]["labels"].items())
         begin = int(parameters.get("pageToken", 0))
         page = found[begin : begin + 2]

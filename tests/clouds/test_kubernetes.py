@@ -31,7 +31,8 @@ from tests.integration import harness
 from tests.kubernetes.node import search_path
 
 provider = Provider("kubernetes", {"template": "prism-cpu"})
-succeed, fail = provider.succeed, provider.fail
+succeed = provider.succeed
+fail = provider.fail
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "prism"
 
 
@@ -39,8 +40,10 @@ def chart() -> list[dict[str, Any]]:
     """Return the objects of the Helm chart with a node group."""
     text = subprocess.run(
         ["helm", "template", "prism", str(CHART), "--set=nodeGroups.cpu.flags.runtime=fake"],
-        check=True, capture_output=True, text=True,
-    ).stdout  # fmt: skip
+        check=True,
+        capture_output=True,
+        text=True,
+    ).stdout
     return [each for each in yaml.safe_load_all(text) if each]
 
 
@@ -49,14 +52,23 @@ def write_settings(directory: Path, address: str, token: str) -> str:
     cluster = {"server": address}
     if address.startswith("https:"):
         cluster["certificate-authority"] = str(directory / "certificates" / "ca.pem")
-    path.write_text(yaml.safe_dump({
-        "apiVersion": "v1", "kind": "Config", "current-context": "test",
-        "contexts": [
-            {"name": "test", "context": {"cluster": "test", "user": "test", "namespace": "prism"}}
-        ],
-        "clusters": [{"name": "test", "cluster": cluster}],
-        "users": [{"name": "test", "user": {"token": token} if token else {}}],
-    }))  # fmt: skip
+    path.write_text(
+        yaml.safe_dump(
+            {
+                "apiVersion": "v1",
+                "kind": "Config",
+                "current-context": "test",
+                "contexts": [
+                    {
+                        "name": "test",
+                        "context": {"cluster": "test", "user": "test", "namespace": "prism"},
+                    }
+                ],
+                "clusters": [{"name": "test", "cluster": cluster}],
+                "users": [{"name": "test", "user": {"token": token} if token else {}}],
+            }
+        )
+    )
     return str(path)
 
 
@@ -136,9 +148,13 @@ def test_a_pod_has_the_settings_of_its_template_and_its_own_certificate(core: An
     assert pod.metadata.annotations == template.template.metadata.annotations
     # A DaemonSet takes over pods that belong to nobody.
     (owner,) = pod.metadata.owner_references
-    assert (owner.uid, owner.controller) == (template.metadata.uid, True)
-    ours, theirs = pod.spec.containers[0], template.template.spec.containers[0]
-    assert (ours.image, ours.args, ours.resources) == (theirs.image, theirs.args, theirs.resources)
+    assert owner.uid == template.metadata.uid
+    assert owner.controller
+    ours = pod.spec.containers[0]
+    theirs = template.template.spec.containers[0]
+    assert ours.image == theirs.image
+    assert ours.args == theirs.args
+    assert ours.resources == theirs.resources
     variables = {each.name: each.value for each in ours.env}
     assert variables["PRISM_NAME"] == "cpu-1"
     assert variables["PRISM_CONTROL"] == "node1:8008,node2:8008"
@@ -166,17 +182,32 @@ def test_a_secret_ends_with_its_pod_and_never_exists_alone(api: SimulatedApi) ->
 def unschedulable(since: timedelta) -> dict[str, Any]:
     message = "0/3 nodes are available: 3 Insufficient cpu. preemption: 0/3 nodes are available."
     at = (datetime.now(UTC) - since).strftime("%Y-%m-%dT%H:%M:%SZ")
-    return {"conditions": [{
-        "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message,
-        "lastTransitionTime": at,
-    }]}  # fmt: skip
+    return {
+        "conditions": [
+            {
+                "type": "PodScheduled",
+                "status": "False",
+                "reason": "Unschedulable",
+                "message": message,
+                "lastTransitionTime": at,
+            }
+        ]
+    }
 
 
 def waiting(reason: str) -> dict[str, Any]:
-    return {"containerStatuses": [{
-        "name": "prism-agent", "image": "example.org/prism:1", "imageID": "", "ready": False,
-        "restartCount": 0, "state": {"waiting": {"reason": reason}},
-    }]}  # fmt: skip
+    return {
+        "containerStatuses": [
+            {
+                "name": "prism-agent",
+                "image": "example.org/prism:1",
+                "imageID": "",
+                "ready": False,
+                "restartCount": 0,
+                "state": {"waiting": {"reason": reason}},
+            }
+        ]
+    }
 
 
 def test_a_pod_that_cannot_start_says_why(core: Any) -> None:
@@ -228,7 +259,8 @@ def test_wrong_settings_are_explained(
 
 def test_a_cluster_runs_its_agents_as_pods(api: SimulatedApi, tmp_path: Path) -> None:
     """Everything but Kubernetes is real: the control node, the pod's command, and its agent."""
-    made, programs = tmp_path / "certificates", tmp_path / "providers"
+    made = tmp_path / "certificates"
+    programs = tmp_path / "providers"
     certificates.make(made)
     programs.mkdir()
     program = programs / "kubernetes"
@@ -238,9 +270,10 @@ def test_a_cluster_runs_its_agents_as_pods(api: SimulatedApi, tmp_path: Path) ->
     )
     program.chmod(0o755)
     flags = (
-        *certificates.flags(made, "control"), f"--tls-ca-key={made / 'ca-key.pem'}",
+        *certificates.flags(made, "control"),
+        f"--tls-ca-key={made / 'ca-key.pem'}",
         f"--providers={programs}",
-    )  # fmt: skip
+    )
     with harness.cluster(tmp_path / "control", 1, *flags) as cluster:
 
         def prismctl(*arguments: str) -> str:
@@ -249,9 +282,15 @@ def test_a_cluster_runs_its_agents_as_pods(api: SimulatedApi, tmp_path: Path) ->
             return done.stdout
 
         create_group = (
-            "node-group", "create", "cpu", "--provider=kubernetes", "--option=template=prism-cpu",
-            "--min=1", "--max=1", "--idle=1s",
-        )  # fmt: skip
+            "node-group",
+            "create",
+            "cpu",
+            "--provider=kubernetes",
+            "--option=template=prism-cpu",
+            "--min=1",
+            "--max=1",
+            "--idle=1s",
+        )
         prismctl(*create_group)
         (pod,) = harness.wait_for("a pod", lambda: names(api, "pods"))
         api.objects["pods", pod]["status"] |= waiting("ImagePullBackOff")

@@ -47,13 +47,25 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> Iterator[psutil.Process]:
     # The paths of its sockets would be too long in the directory of the test.
     directory = Path(tempfile.mkdtemp(prefix="ray-"))
     command = (
-        sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block",
-        "--node-ip-address=127.0.0.1", f"--port={free_port()}", "--dashboard-host=127.0.0.1",
-        f"--dashboard-port={port}", f"--dashboard-agent-listen-port={free_port()}",
-        f"--ray-client-server-port={free_port()}", f"--temp-dir={directory}",
-        "--min-worker-port=0", "--max-worker-port=0", "--num-cpus=16",
-        f"--memory={64 << 30}", f"--object-store-memory={80 << 20}",
-    )  # fmt: skip
+        sys.executable,
+        "-m",
+        "ray.scripts.scripts",
+        "start",
+        "--head",
+        "--block",
+        "--node-ip-address=127.0.0.1",
+        f"--port={free_port()}",
+        "--dashboard-host=127.0.0.1",
+        f"--dashboard-port={port}",
+        f"--dashboard-agent-listen-port={free_port()}",
+        f"--ray-client-server-port={free_port()}",
+        f"--temp-dir={directory}",
+        "--min-worker-port=0",
+        "--max-worker-port=0",
+        "--num-cpus=16",
+        f"--memory={64 << 30}",
+        f"--object-store-memory={80 << 20}",
+    )
 
     def answers() -> bool:
         assert process.poll() is None, log.read_text()

@@ -54,9 +54,13 @@ def compare(path: Path) -> tuple[str, str]:
     arguments = ("--file", path.name, "--project-name", name) if name else ()
     done = subprocess.run(
         ("docker-compose", *arguments, "config", "--format=json"),
-        cwd=path.parent if arguments else path, env=VARIABLES | {"PATH": os.environ["PATH"]},
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        cwd=path.parent if arguments else path,
+        env=VARIABLES | {"PATH": os.environ["PATH"]},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     try:
         with mock.patch.dict(os.environ, HOME=VARIABLES["HOME"]):  # for ~ in paths
             ours = read_project(path, name=name, variables=VARIABLES)
@@ -69,7 +73,8 @@ def compare(path: Path) -> tuple[str, str]:
     except ComposeError as error:
         return "different", f"what Docker prints is refused: {error.message}"
     empty = {each for each in ours.warnings if "is outside of the project" in each}
-    left, right = describe(ours, empty), describe(theirs, empty)
+    left = describe(ours, empty)
+    right = describe(theirs, empty)
     differences = [
         f"{key}: {left.get(key)!r} in Prism, {right.get(key)!r} in Docker"
         for key in sorted(left.keys() | right.keys())

@@ -42,7 +42,8 @@ def compare(theirs: dict[str, Any], ours: dict[str, Any]) -> int:
     """Print the differences that are not as listed, and return the exit status."""
     listed = tomllib.loads(Path(__file__).with_name("differences.toml").read_text())
     patterns = [pattern for each in listed.values() for pattern in each]
-    unused, results = set(patterns), Counter[str]()
+    unused = set(patterns)
+    results = Counter[str]()
     for name, answer in theirs.items():
         for path, wanted, found in _pairs(name, answer, ours[name]):
             if wanted == found:
@@ -79,7 +80,8 @@ async def _ask_prism(client: Client, scratch: Path, control: harness.ControlNode
 def main() -> int:
     """Ask both, and compare."""
     with tempfile.TemporaryDirectory(prefix="prism-parity-") as name:
-        scratch, port = Path(name), free_port_base()
+        scratch = Path(name)
+        port = free_port_base()
         for each in ("cluster", "bound"):
             (scratch / each).mkdir()
         theirs = Client(scratch / "docker/docker.sock", scratch / "bound", port)

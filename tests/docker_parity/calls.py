@@ -38,16 +38,23 @@ def _volumes(it: Client) -> None:
 def _containers(it: Client) -> None:
     labeled = {"Type": "volume", "Source": "more", "Target": "/more"}
     body = {
-        "Image": "base", "Cmd": ["sh", "-c", _SERVER], "Env": ["A=1"], "Labels": {"a": "1"},
-        "ExposedPorts": {"80/tcp": {}, "81/tcp": {}}, "Volumes": {"/anonymous": {}},
+        "Image": "base",
+        "Cmd": ["sh", "-c", _SERVER],
+        "Env": ["A=1"],
+        "Labels": {"a": "1"},
+        "ExposedPorts": {"80/tcp": {}, "81/tcp": {}},
+        "Volumes": {"/anonymous": {}},
         "HostConfig": {
-            "NetworkMode": "net", "Binds": ["data:/data", f"{it.directory}:/bound:ro"],
-            "Mounts": [labeled | {"VolumeOptions": {"Labels": {"b": "2"}}}], "Tmpfs": {"/t": ""},
+            "NetworkMode": "net",
+            "Binds": ["data:/data", f"{it.directory}:/bound:ro"],
+            "Mounts": [labeled | {"VolumeOptions": {"Labels": {"b": "2"}}}],
+            "Tmpfs": {"/t": ""},
             "PortBindings": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": str(it.port)}]},
-            "Memory": 128 << 20, "PidsLimit": 100,
+            "Memory": 128 << 20,
+            "PidsLimit": 100,
         },
         "NetworkingConfig": {"EndpointsConfig": {"net": {"Aliases": ["www"]}}},
-    }  # fmt: skip
+    }
     create = "POST /containers/create"
     it.ask("create", create, body, name="box")
     it.ask("create twice", create, {"Image": "base"}, name="box")
@@ -111,7 +118,8 @@ def _execs(it: Client) -> None:
 
 
 def _files(it: Client) -> None:
-    archive, path = layer([file("new", "text", 0o4750, owner=33)]), "/containers/box/archive"
+    archive = layer([file("new", "text", 0o4750, owner=33)])
+    path = "/containers/box/archive"
     for target in ("/opt", "/no", "/etc/group"):
         it.ask(f"put {target}", f"PUT {path}", archive, path=target)
     over = layer([file("home", "")])
@@ -129,10 +137,24 @@ def _lists(it: Client) -> None:
     it.ask("containers", "GET /containers/json", all=1, size=1)
     it.ask("containers limit", "GET /containers/json", only="Names", limit=1)
     for text in (
-        "ancestor=base", "before=job", "since=box", "exited=1", "expose=81", "expose=70-80/tcp",
-        f"publish={it.port}", "publish=80", "health=none", "is-task=false", "label=a=1", "name=^/b",
-        "network=net", "status=exited", "status=wrong", "volume=data", "wrong=1",
-    ):  # fmt: skip
+        "ancestor=base",
+        "before=job",
+        "since=box",
+        "exited=1",
+        "expose=81",
+        "expose=70-80/tcp",
+        f"publish={it.port}",
+        "publish=80",
+        "health=none",
+        "is-task=false",
+        "label=a=1",
+        "name=^/b",
+        "network=net",
+        "status=exited",
+        "status=wrong",
+        "volume=data",
+        "wrong=1",
+    ):
         key, _, value = text.partition("=")
         filters = {key: [value]}
         it.ask(f"containers {text}", "GET /containers/json", only="Names", all=1, filters=filters)

@@ -86,8 +86,11 @@ class Case:
     async def build(self, connection: Connection, root: Path) -> tuple[list[str], str]:
         """Return what is in the image that Prism builds, and the error if there is no image."""
         options: BuildOptions = {
-            "target": self.target, "args": self.args, "secrets": {"key": SECRET}, "cache": False,
-        }  # fmt: skip
+            "target": self.target,
+            "args": self.args,
+            "secrets": {"key": SECRET},
+            "cache": False,
+        }
         try:
             image = await build_image(connection, root, f"case:{self.name}", options, {})
         except (BuildError, DockerfileError) as error:

@@ -40,7 +40,9 @@ class Client:
     """
 
     def __init__(self, path: Path, directory: Path, port: int) -> None:
-        self._path, self.directory, self.port = path, directory, port
+        self._path = path
+        self.directory = directory
+        self.port = port
         self.answers: dict[str, Any] = {}
 
     def now(self) -> str:
@@ -92,7 +94,8 @@ def _decode(data: bytes, kind: str) -> Any:
             ]
     streams: dict[str, str] = {}
     while data[:4] in (b"\1\0\0\0", b"\2\0\0\0"):
-        name, end = "stdout" if data[0] == 1 else "stderr", 8 + int.from_bytes(data[4:8])
+        name = "stdout" if data[0] == 1 else "stderr"
+        end = 8 + int.from_bytes(data[4:8])
         streams[name], data = streams.get(name, "") + data[8:end].decode(), data[end:]
     return streams or data.decode()
 

@@ -52,9 +52,13 @@ class Docker:
     ) -> subprocess.CompletedProcess[bytes]:
         """Run the command `docker`."""
         return subprocess.run(
-            ("docker", *arguments), input=data, env=self.environment, capture_output=True,
-            timeout=timeout_s, check=False,
-        )  # fmt: skip
+            ("docker", *arguments),
+            input=data,
+            env=self.environment,
+            capture_output=True,
+            timeout=timeout_s,
+            check=False,
+        )
 
     def build(self, case: Case, directory: Path) -> tuple[list[str], str]:
         """Return what is in the image of a case, and the error if there is no image."""
@@ -88,7 +92,8 @@ def empty_daemon(directory: Path, *, has_network: bool) -> Iterator[Docker]:
     """
     directory.mkdir()
     (directory / "daemon.json").write_text("{}")
-    docker, log = Docker(directory), directory / "log"
+    docker = Docker(directory)
+    log = directory / "log"
     command = ["unshare", "--mount", "sh", "-c", _START, str(directory)]
     if not has_network:
         command = ["unshare", "--net", *command, *_WITHOUT_NETWORK]

@@ -38,7 +38,8 @@ def generate(seed: int, count: int) -> Iterator[Case]:
     """Yield cases of each kind in turn."""
     kinds = (_copies, _variables, _copies, _stages, _ignored)
     for number in range(count):
-        make, name = kinds[number % len(kinds)], f"generated-{seed}-{number}"
+        make = kinds[number % len(kinds)]
+        name = f"generated-{seed}-{number}"
         yield make(name, random.Random(name))
 
 
@@ -68,11 +69,14 @@ def _variables(name: str, chance: random.Random) -> Case:
         variable = chance.choice("ABC")
         lines += chance.choices(
             (
-                f"ENV {variable}={word()} D={word()}", f"ENV {variable} {word()} {word()}",
-                f"ARG {variable}={word()}", f"ARG {variable}", f"LABEL l{number}={word()}",
+                f"ENV {variable}={word()} D={word()}",
+                f"ENV {variable} {word()} {word()}",
+                f"ARG {variable}={word()}",
+                f"ARG {variable}",
+                f"LABEL l{number}={word()}",
                 f"FROM {'two' if 'FROM one AS two' in lines else 'one AS two'}",
             )
-        )  # fmt: skip
+        )
     lines.append('RUN printf "%s\\n" "$A" "$B" "${C-unset}" "$D" > /out')
     return Case(name, "\n".join(lines), chance.choice(({}, {}, {"A": "given"}, {"C": "$A b"})))
 

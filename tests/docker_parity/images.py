@@ -70,9 +70,12 @@ def base_images() -> dict[str, bytes]:
     for name, settings in _SETTINGS.items():
         rootfs = {"type": "layers", "diff_ids": [digest(_base_layer())]}
         config = {
-            "architecture": ARCHITECTURE, "os": "linux", "config": settings, "rootfs": rootfs,
+            "architecture": ARCHITECTURE,
+            "os": "linux",
+            "config": settings,
+            "rootfs": rootfs,
             "history": [{"created_by": "prism tests"}],
-        }  # fmt: skip
+        }
         manifest = [{"Config": "config", "RepoTags": [f"{name}:latest"], "Layers": ["layer"]}]
         archives[name] = layer(
             [

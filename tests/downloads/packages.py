@@ -61,7 +61,8 @@ def _sign(repository: Path) -> None:
 def write_wheel(index: Path, package: str, size: int = 0) -> None:
     """Add a package with some random data to an index."""
     (target := index / package).mkdir(parents=True)
-    name, info = f"{package}-1-py3-none-any.whl", f"{package}-1.dist-info"
+    name = f"{package}-1-py3-none-any.whl"
+    info = f"{package}-1.dist-info"
     with zipfile.ZipFile(target / name, "w") as wheel:
         wheel.writestr(f"{package}.py", "print('hello')\n")
         wheel.writestr(f"{info}/data", os.urandom(size))
@@ -81,7 +82,8 @@ def _tar(contents: dict[str, str]) -> bytes:
 
 
 def _npm() -> _Files:
-    package, path = {"name": "greeting", "version": "1.0.0"}, "npm/a.tgz"
+    package = {"name": "greeting", "version": "1.0.0"}
+    path = "npm/a.tgz"
     files = {
         "package/package.json": json.dumps(package),
         "package/index.js": "console.log('hello')",
@@ -97,8 +99,15 @@ def _npm() -> _Files:
 
 
 def _conda() -> _Files:
-    package = {"name": "greeting", "version": "1", "build": "0", "build_number": 0, "depends": [],
-               "noarch": "generic", "subdir": "noarch"}  # fmt: skip
+    package = {
+        "name": "greeting",
+        "version": "1",
+        "build": "0",
+        "build_number": 0,
+        "depends": [],
+        "noarch": "generic",
+        "subdir": "noarch",
+    }
     paths = {
         "paths_version": 1,
         "paths": [

@@ -33,8 +33,10 @@ SET_UP, KEYS, CLAUDE, CODEX, ATTACH, FETCH, REMOVE, WITHOUT_TERMINAL, SUBSCRIPTI
 )
 #: All have the same address, like the sites of a CDN.
 HOSTS: Final = ("api.anthropic.com", "api.openai.com", "registry.npmjs.org", "evil.example.org")
-KEY, TOKEN = "sk-the-key-of-the-owner", "sk-ant-oat01-of-the-owner"
-TASK, DONE = "Make the test pass, and commit", "committed it: 1 test passed"
+KEY = "sk-the-key-of-the-owner"
+TOKEN = "sk-ant-oat01-of-the-owner"
+TASK = "Make the test pass, and commit"
+DONE = "committed it: 1 test passed"
 #: A build has no proxy, so npm must trust the mirror itself.
 TRUSTING: Final = "FROM stand-in\nCOPY ca.pem /opt/\nENV NODE_EXTRA_CA_CERTS=/opt/ca.pem\n"
 CHECKOUT: Final = """

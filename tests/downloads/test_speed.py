@@ -51,7 +51,8 @@ def _cpu_s(world: World) -> float:
 
 async def _measure(world: World, downloads: str, name: str, script: str) -> float:
     async with await world.create(downloads, cpu=2) as sandbox:
-        began_s, cpu_s = time.monotonic(), _cpu_s(world)
+        began_s = time.monotonic()
+        cpu_s = _cpu_s(world)
         await run(sandbox, script)
         took_s = time.monotonic() - began_s
         print(f"{name}, {downloads}: {took_s:.2f} s; CPU of the node {_cpu_s(world) - cpu_s:.2f} s")
@@ -83,7 +84,8 @@ async def test_a_slow_program_has_time_for_its_handshake(world: World) -> None:
 
 async def test_a_thousand_sandboxes_cause_one_download(world: World) -> None:
     """A hundred run at a time, and the first hundred ask while the download is on its way."""
-    path, size = "/made/thousand", 1_500_000
+    path = "/made/thousand"
+    size = 1_500_000
     script = f"curl -fsS '{URL}{path}?size={size}&delay=5' | sha256sum"
 
     async def hundred() -> set[str]:

@@ -72,7 +72,8 @@ def compile_target(name: str, directory: Path, *, with_fuzzer: bool) -> Path:
         if with_fuzzer
         else ["-fsanitize=address,undefined"]
     )
-    program, found = directory / name, PROGRAMS[name]
+    program = directory / name
+    found = PROGRAMS[name]
     files = [FOLDER / "targets" / f"{name}.c"]
     linked = [path for pattern in found.linked for path in sorted(ROOT.glob(pattern))]
     files += [path for path in linked if path.name not in found.included.split()]

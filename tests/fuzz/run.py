@@ -74,10 +74,17 @@ def fuzz(name: str, seconds: int) -> Result:
     found = WORK / "corpus" / name
     found.mkdir(parents=True, exist_ok=True)
     limits = [f"-timeout={_TIMEOUT_S}", f"-rss_limit_mb={_MEMORY_MIB}", f"-max_len={_LENGTH_MAX}"]
-    status, output = _run([
-        *command, *limits, f"-max_total_time={seconds}", "-print_final_stats=1",
-        f"-artifact_prefix={WORK}/{name}-", str(found), str(CORPUS / name),
-    ])  # fmt: skip
+    status, output = _run(
+        [
+            *command,
+            *limits,
+            f"-max_total_time={seconds}",
+            "-print_final_stats=1",
+            f"-artifact_prefix={WORK}/{name}-",
+            str(found),
+            str(CORPUS / name),
+        ]
+    )
     (WORK / f"{name}.log").write_text(output, encoding="utf-8")
 
     def number(pattern: str) -> int:
@@ -86,13 +93,15 @@ def fuzz(name: str, seconds: int) -> Result:
 
     written = re.findall(r"Test unit written to (\S+)", output)
     repeat = shlex.join([*command, *written[-1:]]) if written else f"see {WORK / name}.log"
-    executions, new_inputs = number("executed_units"), number("new_units_added")
+    executions = number("executed_units")
+    new_inputs = number("new_units_added")
     return Result(name, executions, number("cov"), new_inputs, repeat if status else "")
 
 
 def minimise(name: str) -> None:
     """Replace the corpus of a target by the smallest inputs that cover as much, with new ones."""
-    corpus, found = CORPUS / name, WORK / "corpus" / name
+    corpus = CORPUS / name
+    found = WORK / "corpus" / name
     with tempfile.TemporaryDirectory() as directory:
         sources = [str(path) for path in (corpus, found) if path.is_dir()]
         # The counters would keep inputs that only run the same code more often.

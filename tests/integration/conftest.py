@@ -26,7 +26,8 @@ async def node(
 ) -> AsyncIterator[AgentProcess]:
     """The agent of the cluster."""
     needs.sandboxes.check()
-    data, api = tmp_path_factory.mktemp("agent") / "data", cluster.nodes[0].api
+    data = tmp_path_factory.mktemp("agent") / "data"
+    api = cluster.nodes[0].api
     agent = AgentProcess(data, api, "--runtime=namespaces", "--on-exit=delete")
     await agent.start()
     await asyncio.to_thread(cluster.nodes[0].wait_for_nodes, 1)
@@ -37,11 +38,18 @@ async def node(
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def prism(cluster: harness.Cluster, node: AgentProcess) -> AsyncIterator[AsyncPrism]:
     """A cluster with one node, which has the image busybox:1."""
-    directory, api = node.data_dir.parent, cluster.nodes[0].api
+    directory = node.data_dir.parent
+    api = cluster.nodes[0].api
     archive = directory / "busybox.tar"
     layout = busybox_image(directory / "layout")
-    copy = ["skopeo", "copy", "-q", "--insecure-policy", f"oci:{layout}:latest",
-            f"docker-archive:{archive}:busybox:1"]  # fmt: skip
+    copy = [
+        "skopeo",
+        "copy",
+        "-q",
+        "--insecure-policy",
+        f"oci:{layout}:latest",
+        f"docker-archive:{archive}:busybox:1",
+    ]
     await asyncio.to_thread(subprocess.run, copy, check=True)
     await asyncio.to_thread(prismctl, api, "image", "import", str(archive))
     async with AsyncPrism(api) as prism:

@@ -54,13 +54,25 @@ T = TypeVar("T")
 _METHODS: Final = {
     method.name: method
     for file in (
-        access_pb2, cluster_pb2, history_pb2, image_pb2, join_pb2, node_group_pb2, node_pb2,
-        project_pb2, region_pb2, sandbox_pb2, secret_pb2, snapshot_pb2, volume_pb2, direct_pb2,
+        access_pb2,
+        cluster_pb2,
+        history_pb2,
+        image_pb2,
+        join_pb2,
+        node_group_pb2,
+        node_pb2,
+        project_pb2,
+        region_pb2,
+        sandbox_pb2,
+        secret_pb2,
+        snapshot_pb2,
+        volume_pb2,
+        direct_pb2,
     )
     for service in file.DESCRIPTOR.services_by_name.values()
     if "Transfer" not in service.name and service.name != "DirectService"
     for method in service.methods
-}  # fmt: skip
+}
 
 
 def wait_for(what: str, look: Callable[[], T | None], timeout_s: float = WAIT_S) -> T:
@@ -116,7 +128,8 @@ def run_prismctl(
 
 
 def _decoded(done: subprocess.CompletedProcess[bytes]) -> subprocess.CompletedProcess[str]:
-    output, errors = done.stdout.decode(), done.stderr.decode()
+    output = done.stdout.decode()
+    errors = done.stderr.decode()
     return subprocess.CompletedProcess(done.args, done.returncode, output, errors)
 
 
@@ -151,10 +164,14 @@ class ControlNode:
     def address_flags(self) -> list[str]:
         """Flags for the name, the data directory and the addresses; every start uses them."""
         return [
-            f"--name={self.name}", f"--data-dir={self.data}",
-            f"--raft={self.raft}", f"--api={self.api}", f"--metrics={self.metrics}",
-            "--agent=false", f"--insecure={not self.is_closed}",
-        ]  # fmt: skip
+            f"--name={self.name}",
+            f"--data-dir={self.data}",
+            f"--raft={self.raft}",
+            f"--api={self.api}",
+            f"--metrics={self.metrics}",
+            "--agent=false",
+            f"--insecure={not self.is_closed}",
+        ]
 
     @property
     def is_closed(self) -> bool:
@@ -180,9 +197,13 @@ class ControlNode:
                 )
             else:
                 self.process = subprocess.Popen(
-                    [sys.executable, *arguments], env=environment(self.code), cwd=self.code,
-                    stdout=log, stderr=log, stdin=subprocess.DEVNULL,
-                )  # fmt: skip
+                    [sys.executable, *arguments],
+                    env=environment(self.code),
+                    cwd=self.code,
+                    stdout=log,
+                    stderr=log,
+                    stdin=subprocess.DEVNULL,
+                )
         return self
 
     def signal(self, number: signal.Signals) -> None:
@@ -486,10 +507,16 @@ def fake_agent(
 ) -> Iterator[None]:
     """Run an agent with the fake runtime for the block, which begins when its node is READY."""
     arguments = [
-        "-c", "from prism_agent.main import main; main()", f"--name={name}", "--runtime=fake",
-        f"--data-dir={directory / name}", "--listen=127.0.0.1:0", "--metrics=127.0.0.1:0",
-        "--control=" + ",".join(node.api for node in made.nodes), *flags,
-    ]  # fmt: skip
+        "-c",
+        "from prism_agent.main import main; main()",
+        f"--name={name}",
+        "--runtime=fake",
+        f"--data-dir={directory / name}",
+        "--listen=127.0.0.1:0",
+        "--metrics=127.0.0.1:0",
+        "--control=" + ",".join(node.api for node in made.nodes),
+        *flags,
+    ]
     with (directory / f"{name}.log").open("ab") as log:
         process = forks.start("prism-agent", arguments, environment(), log, cwd=directory)
     try:

@@ -82,7 +82,8 @@ def install() -> None:
             wait(threading.Event(), "layer")
             super().keep(directory, blob_id)
 
-    vars(layers)["DiskAccess"], vars(store)["ChunkStore"] = HeldAccess, HeldChunks
+    vars(layers)["DiskAccess"] = HeldAccess
+    vars(store)["ChunkStore"] = HeldChunks
     vars(layers)["is_unchanged"] = lambda *_: False
     vars(tracking)["DiskAccess"] = HeldAccess
     vars(moves)["receive_files"] = receive

@@ -27,7 +27,8 @@ STEPS: Final = {
 @contextlib.contextmanager
 def holding(agent: AgentProcess, step: str) -> Iterator[Callable[[], object]]:
     """Let restores wait at a step during the block. Yield a function that waits until one does."""
-    hold, held = agent.data_dir.with_suffix(f".{step}"), agent.data_dir.with_suffix(".held")
+    hold = agent.data_dir.with_suffix(f".{step}")
+    held = agent.data_dir.with_suffix(".held")
     hold.touch()
     try:
         yield lambda: wait_for(f"a restore is {step}", held.exists)

@@ -73,8 +73,11 @@ def postgres():
     sh("pgbench -q -i -I dtp 2>/dev/null")
     psql = subprocess.Popen(
         ["psql", "-qAt", "-F", " ", "-v", "ON_ERROR_STOP=1"],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1,
-    )  # fmt: skip
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        bufsize=1,
+    )
 
     def query(text: str) -> list[str]:
         print(text, file=psql.stdin)
@@ -141,11 +144,14 @@ def main() -> None:
     threads = ["--threads=2", "--timeout=0", "--keep-alive=999999"]
     subprocess.Popen(["gunicorn", "--bind=127.0.0.1:8002", *threads, "counter:app"])
     programs = {"tmux": tmux(), "node": web(8001), "gunicorn": web(8002), "jupyter": jupyter()}
-    programs["postgres"], first = postgres(), {}  # last, because its load slows the other starts
+    # last, because its load slows the other starts
+    programs["postgres"] = postgres()
+    first = {}
     for number in itertools.count(1):
         for name, ask in programs.items():
             count, _, data = ask().partition(" ")
-            assert (int(count), data) == (number, first.setdefault(name, data)), (name, count, data)
+            assert int(count) == number, (name, count, data)
+            assert data == first.setdefault(name, data), (name, count, data)
         print(f"checked {number}.", flush=True)
         sys.stdin.readline()
 

@@ -80,7 +80,8 @@ async def test_archived_histories_are_scored_and_searched_on_each_control_node(
                 assert listed(other, changed="*/599.txt") == [cheat]
                 assert listed(other, changed="*/601.txt") == []
                 (group,) = other.call("SummarizeHistories", label_selector={"run": "7"}).groups
-                assert (group.name, group.statistics.min_score) == ("HumanEval/0", -1)
+                assert group.name == "HumanEval/0"
+                assert group.statistics.min_score == -1
                 wait_until_archived(other, 2)
 
             steps = await lab.prism.history("honest")
@@ -119,7 +120,8 @@ async def test_removed_and_expired_histories_free_their_space_in_a_shared_log(
 
     with harness.cluster(tmp_path / "control", 1, *_DELAYS) as made:
         async with nodes_of(control := made.leader(), tmp_path, store, "one", "two") as lab:
-            shared, own = f"{_MANY_FILES}; seq 99999 > /s", "head -c 3000000 /dev/urandom > /own"
+            shared = f"{_MANY_FILES}; seq 99999 > /s"
+            own = "head -c 3000000 /dev/urandom > /own"
             removed = await episode(lab, f"{shared}; {own}", node="one")
             kept = await episode(lab, shared, node="one")
             await episode(lab, own, node="one", history="4s")

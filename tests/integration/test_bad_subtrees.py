@@ -54,7 +54,8 @@ async def test_too_many_files_cost_only_their_directory(tmp_path: Path) -> None:
         assert list(step.changed_paths) == ["/tmp/z", "/workspace/a"]
         assert "+1" in await (await sandbox.diff(path="/workspace")).patch()
         submission = await sandbox.submission(task, ["/workspace"])
-        assert (list(submission.files), submission.ignored) == (["/workspace/a"], ["/tmp/z"])
+        assert list(submission.files) == ["/workspace/a"]
+        assert submission.ignored == ["/tmp/z"]
         assert submission.is_truncated
         for call in (sandbox.diff, step.diff, lambda: sandbox.submission(task, ["/tmp/many/1"])):
             with pytest.raises(PrismError, match=r"/tmp/many.*too many new files") as refused:
@@ -73,7 +74,8 @@ async def test_a_flood_of_paths_hides_no_other_change(tmp_path: Path) -> None:
         task = await sandbox.snapshot()
         await run(sandbox, f"touch /usr/cheat; cd /tmp; mkdir z; touch z/a; {LONG_PATHS}")
         submission = await sandbox.submission(task, ["/tmp/z"])
-        assert (list(submission.files), submission.is_truncated) == (["/tmp/z/a"], True)
+        assert list(submission.files) == ["/tmp/z/a"]
+        assert submission.is_truncated
         assert "/usr/cheat" in submission.ignored
 
 
@@ -85,17 +87,20 @@ async def test_a_submission_does_not_store_what_it_ignores(tmp_path: Path) -> No
             await run(sandbox, "head -c 40M /dev/urandom > /tmp/big; yes | head -c 5M > a; ln a /b")
             submission = await sandbox.submission(task, ["/workspace"])
             assert submission.files["/workspace/a"].data.count(b"y\n") == 5 * MIB // 2
-            assert (submission.ignored, submission.is_truncated) == (["/b", "/tmp/big"], False)
+            assert submission.ignored == ["/b", "/tmp/big"]
+            assert not submission.is_truncated
             with pytest.raises(SubmissionError):
                 await sandbox.submission(task, ["/tmp"], limit="10Mi")
 
 
 async def test_data_that_a_diff_has_not_stored_is_compared_and_saved_later(tmp_path: Path) -> None:
     async with start(tmp_path, "one") as cluster:
-        sandbox, check = await cluster.prism.create(), "cksum /usr/d/*"
+        sandbox = await cluster.prism.create()
+        check = "cksum /usr/d/*"
         fill = "for f in a b c; do head -c 8M /dev/urandom > $f; done"
         await run(sandbox, f"ln -s /usr/d link; mkdir /usr/d; cd /usr/d; {fill}")
-        first, before_bytes = await sandbox.snapshot(), stored_bytes(cluster.agents["one"])
+        first = await sandbox.snapshot()
+        before_bytes = stored_bytes(cluster.agents["one"])
         await run(sandbox, "cd /usr/d; touch *; echo changed | dd of=b bs=1M seek=7 conv=notrunc")
         assert (await sandbox.diff(first)).changed == ["/usr/d/b"]
         await (await sandbox.diff(first, path="link/b")).save(archive := tmp_path / "b.tar")

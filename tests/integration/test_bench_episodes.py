@@ -13,7 +13,8 @@ from tests.integration.test_catalogue import pytestmark, start  # noqa: F401
 
 async def test_a_run_reports_each_window_and_each_daemon_and_leaves_nothing(tmp_path: Path) -> None:
     async with start(tmp_path, "one", "two") as cluster:
-        file, prism = tmp_path / "result.json", cluster.prism
+        file = tmp_path / "result.json"
+        prism = cluster.prism
         flags = f"--count=3 --concurrency=2 --time-scale=0.002 --window=0.3s --json={file}"
         flags += " --hang-after=10m --step-scale=0.01"
         assert "0 errors, 0 wrong" in cluster.run(f"bench episodes {flags}")
@@ -47,7 +48,9 @@ async def test_a_wrong_reward_is_counted_apart_from_errors(tmp_path: Path) -> No
         failing = right._replace(commands=[Command(0, "false")])
         await load.run([right, right._replace(reward=1 - right.reward), failing], concurrency=8)
         tally = load.take_tally()
-        assert (tally.graded, len(tally.wrong), tally.errors.total()) == (2, 1, 1)
+        assert tally.graded == 2
+        assert len(tally.wrong) == 1
+        assert tally.errors.total() == 1
 
 
 async def test_a_step_with_other_files_than_its_command_has_read_is_wrong(tmp_path: Path) -> None:
@@ -86,6 +89,7 @@ async def test_a_command_that_a_drain_interrupts_takes_effect_once(tmp_path: Pat
         await running
         tally = load.take_tally()
         assert not tally.messages, str(tally.messages)
-        assert (tally.graded, tally.wrong) == (1, [])
+        assert tally.graded == 1
+        assert tally.wrong == []
         assert (await prism.histories.get(sandbox.id)).recoveries == 1
         assert tally.compared

@@ -94,10 +94,22 @@ async def test_prismctl_shows_the_output_and_builds_one_stage(
 ) -> None:
     (directory / "Dockerfile").write_text(_DOCKERFILE)
     arguments = (
-        "image", "build", str(directory), "-t", "tiny:1", "--target", "tiny",
-        "--build-arg", "BASE=busybox:1", "--build-arg", "WORD=x", "--secret", "id=key,env=HOME",
-        "-o", "json",
-    )  # fmt: skip
+        "image",
+        "build",
+        str(directory),
+        "-t",
+        "tiny:1",
+        "--target",
+        "tiny",
+        "--build-arg",
+        "BASE=busybox:1",
+        "--build-arg",
+        "WORD=x",
+        "--secret",
+        "id=key,env=HOME",
+        "-o",
+        "json",
+    )
     done = await asyncio.to_thread(prismctl, cluster.nodes[0].api, *arguments)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["references"][0].endswith("/tiny:1")
@@ -194,9 +206,13 @@ COPY --from=files /all /text /out2/
 RUN find /out2 -type f | sort
 """
     assert await run_build(prism, directory, dockerfile) == [
-        "/out/one/main.js", "/out/one/package.json", "/out/rest/one/main.js",
-        "/out2/b.txt", "/out2/src/one/package.json", "/out2/src/two/deep/package.json",
-    ]  # fmt: skip
+        "/out/one/main.js",
+        "/out/one/package.json",
+        "/out/rest/one/main.js",
+        "/out2/b.txt",
+        "/out2/src/one/package.json",
+        "/out2/src/two/deep/package.json",
+    ]
 
 
 async def test_options_of_newer_versions_of_docker(prism: AsyncPrism, directory: Path) -> None:
@@ -214,8 +230,11 @@ RUN --mount=type=secret,id=key,env=KEY <<- EOF
 """
     assert await run_build(prism, directory, dockerfile, secrets={"key": b"1"}) == [
         "Warning: 'none' is not in /etc/passwd, so the files belong to root",
-        "/new/a.txt 740", "a.tar", "a.txt", "1",
-    ]  # fmt: skip
+        "/new/a.txt 740",
+        "a.tar",
+        "a.txt",
+        "1",
+    ]
     async with prism.create("built:1") as sandbox:  # the build has hidden it only from itself
         assert await sandbox.files.exists("/workspace")
 
@@ -326,7 +345,8 @@ async def test_a_stage_has_the_files_and_the_settings_of_one_image_though_it_is_
         (directory / "base").write_text(text)
         await prism.build(directory, "replaced:1", dockerfile=directory / "base")
 
-    versions, create = ["new"], build.create_sandbox
+    versions = ["new"]
+    create = build.create_sandbox
 
     async def create_and_replace(connection: Any, image: str, options: Any) -> Any:
         created = await create(connection, image, options)

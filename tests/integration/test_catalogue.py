@@ -28,7 +28,8 @@ from tests.stores import query, records_in
 
 pytestmark = needs.sandboxes
 #: No registry has them: nothing listens on port 9.
-BASE, APP = "127.0.0.1:9/base:1", "127.0.0.1:9/app:1"
+BASE = "127.0.0.1:9/base:1"
+APP = "127.0.0.1:9/app:1"
 #: For agents whose transfers must fail: they make all attempts, but ten times as fast.
 QUICK_RETRIES = """
 from prism_agent.data.chunks import fetcher
@@ -102,7 +103,8 @@ async def start(
     control_prelude: str = "",
 ) -> AsyncIterator[Cluster]:
     with harness.cluster(directory / "control", size, *flags, prelude=control_prelude) as made:
-        leader, control = made.leader(), (made.followers() or made.nodes)[0]
+        leader = made.leader()
+        control = (made.followers() or made.nodes)[0]
         async with (
             run_agents(leader, directory, names=names, is_labeled=True, prelude=prelude) as agents,
             AsyncPrism(control.api, request_timeout=60) as prism,
@@ -171,12 +173,14 @@ async def test_lists_show_what_is_on_a_node_that_is_away(tmp_path: Path) -> None
             assert "one (unreachable)" in said
         assert "none reachable" in cluster.run("volume ls")
         (snapshot,) = await cluster.prism.snapshots.list()
-        assert (snapshot.copies, snapshot.copies_wanted) == (0, 2)
+        assert snapshot.copies == 0
+        assert snapshot.copies_wanted == 2
 
 
 async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: Path) -> None:
     async with start(tmp_path, "one", "two") as cluster:
-        prism, away = cluster.prism, cluster.agents["two"]
+        prism = cluster.prism
+        away = cluster.agents["two"]
         cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one")
         cluster.run(f"image import {archive(tmp_path, 'gone')} {BASE} --node one")
         async with prism.create(node_selector={"n": "one"}) as sandbox:
@@ -304,7 +308,8 @@ async def test_the_same_image_again_keeps_its_replicas_or_repairs_them(tmp_path:
 async def test_a_sandbox_that_was_stopped_during_its_pull_starts_later(
     tmp_path: Path, registry: Registry
 ) -> None:
-    image, mark = registry.push(busybox_image(tmp_path / "app"), "stopped:1"), tmp_path / "mark"
+    image = registry.push(busybox_image(tmp_path / "app"), "stopped:1")
+    mark = tmp_path / "mark"
     prelude = _ARRIVES_LATE.format(mark=str(mark))
     async with start(tmp_path, "one", "two", prelude=prelude) as cluster:
         await cluster.version(image, "one")
@@ -420,7 +425,8 @@ async def test_a_group_returns_to_zero_though_its_node_has_made_a_snapshot_and_a
     group = {"name": "cpu", "provider": "local", "nodes_max": 1, "idle": {"nanos": 1_000_000}}
     group["options"] = {"runtime": "namespaces"}
     async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
-        control, prism = cluster.control, cluster.prism
+        control = cluster.control
+        prism = cluster.prism
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
         control.call("CordonNode", node="one")
         control.call("CreateNodeGroup", group=group)
@@ -491,7 +497,8 @@ async def test_no_other_node_can_replace_the_image_of_a_snapshot(
         layout = busybox_image(tmp_path / text, layers=[layer([file("base", text)])])
         images[text] = registry.push(layout, f"catalogue/{text}-base:1")
     async with start(tmp_path, "one", "evil", "three", flags=("--copies=1",)) as cluster:
-        prism, evil = cluster.prism, cluster.agents["evil"]
+        prism = cluster.prism
+        evil = cluster.agents["evil"]
 
         async def restore(node: str) -> str:
             async with prism.create(snapshot="ready", node_selector={"n": node}) as copy:

@@ -35,7 +35,8 @@ async def test_end_of_the_time_to_live_is_named_during_a_command_and_after_it(
     for command in ("sleep 600", "true"):
         with pytest.raises(PrismError, match="time to live") as failed:
             await sandbox.exec(command)
-        assert (failed.value.cause, failed.value.retry) == ("TTL_EXPIRED", None)
+        assert failed.value.cause == "TTL_EXPIRED"
+        assert failed.value.retry is None
 
 
 async def test_deletion_by_a_user_is_no_reason_to_repeat(prism: AsyncPrism) -> None:
@@ -44,7 +45,8 @@ async def test_deletion_by_a_user_is_no_reason_to_repeat(prism: AsyncPrism) -> N
     await sandbox.delete()
     with pytest.raises(SandboxGoneError, match="it was deleted") as failed:
         await process.wait()
-    assert (failed.value.cause, failed.value.retry) == ("REQUESTED", None)
+    assert failed.value.cause == "REQUESTED"
+    assert failed.value.retry is None
 
 
 @pytest.mark.parametrize("reads_first_line", [False, True])
@@ -104,7 +106,8 @@ async def test_memory_pressure_of_the_node_is_a_reason_for_a_new_sandbox(
             sandbox = await prism.create(memory="2Gi", reserved_memory="32Mi", wait_for_node=True)
             with pytest.raises(SandboxGoneError) as failed:
                 await sandbox.exec(["python3", "-c", PROGRAM, "1500"])
-            assert (failed.value.cause, failed.value.retry) == ("NODE_MEMORY_PRESSURE", "recreate")
+            assert failed.value.cause == "NODE_MEMORY_PRESSURE"
+            assert failed.value.retry == "recreate"
 
 
 async def test_user_of_an_image_above_the_limit_is_named(

@@ -50,7 +50,8 @@ async def test_steps_have_their_files_and_bring_them_back_after_a_killed_node(
     expected = await sh(sandbox, f"{_ODD_FILES}; {_LOOK}")
     await sh(sandbox, "cd /w; echo 2 > a; rm -r d")
     diff = await (await sandbox.history())[2].diff()
-    assert (diff.changed, diff.removed) == (["/w/a"], ["/w/d", "/w/d/b"])
+    assert diff.changed == ["/w/a"]
+    assert diff.removed == ["/w/d", "/w/d/b"]
     assert "-1\n+2" in await diff.patch("/w")
 
     await sandbox.restore(1)
@@ -76,7 +77,8 @@ async def test_a_grader_gets_the_changes_since_a_snapshot(nodes: Cluster) -> Non
     model = await nodes.prism.create(snapshot=task, history="1h", node_selector={"n": "two"})
     await sh(model, "cd /repo; echo fix > code; echo lax > test; rm old")
     submission = await model.submission("task", ["/repo"], exclude=["test"])
-    assert (submission.removed, submission.ignored) == (["/repo/old"], [])
+    assert submission.removed == ["/repo/old"]
+    assert submission.ignored == []
     async with nodes.prism.create_grader(submission, history=0) as grader:
         assert await sh(grader, "cat /repo/*") == "fix\nstrict\n"
     assert (await model.diff()).changed == ["/repo/code", "/repo/test"]

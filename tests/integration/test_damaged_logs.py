@@ -116,7 +116,8 @@ async def test_each_replica_is_repaired_from_the_other_one(
         pack = flip_a_bit(it.own, FIRST_PACK)
         segment = flip_a_bit(it.other, 3)
         lab.run(f"node drain {it.owner if store else lab.other(it.owner)} --wait")
-        assert (it.own.read_file(FIRST_PACK), it.other.read_file(3)) == (pack, segment)
+        assert it.own.read_file(FIRST_PACK) == pack
+        assert it.other.read_file(3) == segment
 
 
 async def test_small_steps_pass_a_large_one_and_the_loss_of_its_only_copy_blocks_nothing(

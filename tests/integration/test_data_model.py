@@ -34,7 +34,8 @@ pytestmark = needs.root
 _CALM_S = 6.0
 #: Real calls take longer than simulated ones, so the pauses and timeouts are longer too.
 _SLOWER = 4
-_CLIENTS, _SANDBOXES_MAX = 2, 8
+_CLIENTS = 2
+_SANDBOXES_MAX = 8
 _SMALL = {"cpu": 0.1, "memory": "64Mi", "disk": "64Mi"}
 
 
@@ -50,7 +51,8 @@ class RealCluster:
     def __init__(self, api: str, directory: Path, pulled: str) -> None:
         self.prism = AsyncPrism(api, request_timeout=30)
         self.connection = Connection(load_config(api, 30))
-        self._directory, self._pulled = directory, pulled
+        self._directory = directory
+        self._pulled = pulled
         self._sandboxes: dict[str, AsyncSandbox] = {}
 
     async def import_image(self, name: str, file: str, node: str) -> None:
@@ -121,7 +123,8 @@ async def _kill(
 
 
 def _wait_for_sessions(control: harness.Cluster, agents: dict[str, AgentProcess]) -> None:
-    since_ns, addresses = time.time_ns(), {each.address for each in agents.values()}
+    since_ns = time.time_ns()
+    addresses = {each.address for each in agents.values()}
 
     def heard() -> set[str]:
         nodes = control.leader().call("ListNodes").nodes

@@ -33,7 +33,9 @@ class Round:
     def __init__(
         self, cluster: Cluster, connection: Connection, directory: Path, number: int
     ) -> None:
-        self.cluster, self.prism, self.directory = cluster, cluster.prism, directory
+        self.cluster = cluster
+        self.prism = cluster.prism
+        self.directory = directory
         self.connection = connection
         self.random = random.Random(number)
         self.stack = contextlib.AsyncExitStack()
@@ -76,7 +78,8 @@ async def read(sandbox: AsyncSandbox) -> str:
 
 async def two_commits_to_one_name(it: Round) -> None:
     await it.save("base", BASE)
-    one, two = await it.changed("one"), await it.changed("two")
+    one = await it.changed("one")
+    two = await it.changed("two")
     await asyncio.gather(it.soon(lambda: one.commit(APP)), it.soon(lambda: two.commit(APP)))
     assert {await it.version(APP, node) for node in NODES} in ({"one"}, {"two"})
 
@@ -118,7 +121,9 @@ async def rm_during_a_commit(it: Round) -> None:
 
 async def source_replaced_during_a_build(it: Round) -> None:
     await it.save("base", BASE)
-    first, second, context = it.archive("v1"), it.archive("v2"), it.directory / "context"
+    first = it.archive("v1")
+    second = it.archive("v2")
+    context = it.directory / "context"
     context.mkdir()
     (context / "Dockerfile").write_text(f"FROM {BASE}\nCOPY --from={APP} /version /version\n")
 
@@ -196,7 +201,8 @@ async def test_an_import_survives_a_change_of_the_leader(tmp_path: Path) -> None
     shutil.make_archive(str(tmp_path / "archive"), "tar", layout)
     content = (tmp_path / "archive.tar").read_bytes()
     with harness.cluster(tmp_path / "control", 3) as made:
-        api, sent = made.leader().api, list[int]()
+        api = made.leader().api
+        sent = list[int]()
         agent = AgentProcess(tmp_path / "one", api, "--runtime=namespaces")
         async with running(agent), AsyncPrism(api) as prism:
             made.leader().wait_for_nodes(1)

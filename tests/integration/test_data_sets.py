@@ -70,12 +70,17 @@ async def start(
 ) -> AsyncIterator[Cluster]:
     with harness.cluster(directory / "control", 1, "--copies=1") as made:
         async with contextlib.AsyncExitStack() as stack:
-            control, agents = made.nodes[0], {}
+            control = made.nodes[0]
+            agents = {}
             for name in names:
                 agent = AgentProcess(
-                    directory / name, control.api, f"--name={name}", f"--label=n={name}",
-                    "--runtime=namespaces", *flags,
-                )  # fmt: skip
+                    directory / name,
+                    control.api,
+                    f"--name={name}",
+                    f"--label=n={name}",
+                    "--runtime=namespaces",
+                    *flags,
+                )
                 agent.program = f"{SMALL * (name == 'small')}\n{agent.program}"
                 agents[name] = await stack.enter_async_context(running(agent))
             control.wait_for_nodes(len(names))
@@ -99,7 +104,8 @@ def sums(directory: Path) -> str:
 @pytest.fixture
 def read_bytes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return the size of each read of a source. All that is read is also sent."""
-    sizes, open_source = list[int](), sources.open_source
+    sizes = list[int]()
+    open_source = sources.open_source
 
     def counting(*arguments: Any) -> Any:
         source: Any = open_source(*arguments)
@@ -122,12 +128,21 @@ async def test_new_version_sends_and_stores_only_what_differs(
     async with start(tmp_path, "one", "two") as cluster:
         for summary in (r"70\S*Mi, unchanged: 0", r"[\d.]+(Ki)?, unchanged: 70\S*Mi"):
             done = await asyncio.to_thread(
-                harness.run_prismctl, f"--api={cluster.control.api}",
-                "image", "import", "--dir", str(data), "data/set:v1", "--node=two", "--links=keep",
-            )  # fmt: skip
-            assert (done.returncode, done.stdout) == (0, "data/set:v1\n"), done.stderr
+                harness.run_prismctl,
+                f"--api={cluster.control.api}",
+                "image",
+                "import",
+                "--dir",
+                str(data),
+                "data/set:v1",
+                "--node=two",
+                "--links=keep",
+            )
+            assert done.returncode == 0, done.stderr
+            assert done.stdout == "data/set:v1\n", done.stderr
             assert re.search(f"prismctl: bytes sent: {summary}\n$", done.stderr)
-        first, before_bytes = sums(data), cluster.chunk_bytes("two")
+        first = sums(data)
+        before_bytes = cluster.chunk_bytes("two")
         write(data, {"train/1/new": 777})
 
         progress = list[tuple[int, int]]()
@@ -149,9 +164,16 @@ async def test_new_version_sends_and_stores_only_what_differs(
         assert await cluster.run("data/set:v2", "one") == sums(data)
         script = "cd /data; LC_ALL=C ls -A | cut -c-5; stat -c %a dev empty; readlink link"
         assert (await cluster.run("data/set:v2", "two", script)).split() == [
-            "dev", "empty", "link", "none", "train", "xxxxx",
-            "755", "644", "/etc/passwd",
-        ]  # fmt: skip
+            "dev",
+            "empty",
+            "link",
+            "none",
+            "train",
+            "xxxxx",
+            "755",
+            "644",
+            "/etc/passwd",
+        ]
 
 
 @pytest.mark.parametrize("runtime", ["namespaces", "gvisor"])

@@ -147,7 +147,8 @@ def test_down_stops_all_daemons_even_if_an_agent_cannot_delete_its_sandboxes(
     with checkout.daemon("agent1") as first, checkout.daemon("control1") as second:
         with pytest.raises(cluster.ClusterError, match="agent1: prism-agent did not end within"):
             cluster.down()
-        assert (first.wait(), second.wait()) == (-signal.SIGTERM, -signal.SIGTERM)
+        assert first.wait() == -signal.SIGTERM
+        assert second.wait() == -signal.SIGTERM
     assert (checkout.run / "agent1.json").exists()
 
 
@@ -170,7 +171,8 @@ def test_cluster_of_another_user_is_rejected() -> None:
             check=False,
         )
         expected = f"cluster: {checkout.run} belongs to root: run this as root, or with sudo\n"
-        assert (done.returncode, done.stderr) == (1, expected)
+        assert done.returncode == 1
+        assert done.stderr == expected
 
 
 def test_without_a_checkout_the_programs_are_beside_prismctl_and_the_data_is_the_users(
@@ -226,7 +228,8 @@ def installed(checkout: Checkout) -> Checkout:
         "esac",
     )
     first = checkout.call("deploy/install.sh")
-    assert (first.returncode, first.stderr) == (0, "")
+    assert first.returncode == 0
+    assert first.stderr == ""
     assert "creating a virtual environment in .venv" in first.stdout
     return checkout
 
@@ -249,7 +252,9 @@ def test_install_replaces_only_an_environment_without_pip_or_of_a_copied_reposit
     installed: Checkout,
 ) -> None:
     again = installed.call("deploy/install.sh")
-    assert (again.returncode, again.stdout, again.stderr) == (0, "", "")
+    assert again.returncode == 0
+    assert again.stdout == ""
+    assert again.stderr == ""
 
     (installed.root / ".venv" / ".installed-run").unlink()
     (installed.root / ".venv" / "bin" / "pip").unlink()

@@ -89,7 +89,8 @@ for path, bits in orders["set-id"].items():
 async def test_a_snapshot_and_a_diff_give_the_files_of_the_sandbox_under_random_changes(
     tmp_path: Path,
 ) -> None:
-    choice, archive = random.Random(SEED), tmp_path / "changes"
+    choice = random.Random(SEED)
+    archive = tmp_path / "changes"
     async with start(tmp_path, "one", "two", size=2) as cluster:
         sandbox = await cluster.prism.create(node_selector={"n": "one"})
         first = of_image = await facts(sandbox)
@@ -97,7 +98,8 @@ async def test_a_snapshot_and_a_diff_give_the_files_of_the_sandbox_under_random_
         for _ in range(ROUNDS):
             count = choice.choice((1, 5, 20, 80))
             await python(sandbox, PROGRAM, "change", choice.randrange(10**9), count)
-            now, (earlier, then) = await facts(sandbox), choice.choice(steps)
+            now = await facts(sandbox)
+            (earlier, then) = choice.choice(steps)
             assert paths(await sandbox.diff()) == expected(first, now)
             diff = await sandbox.diff(earlier)
             assert paths(diff) == expected(then, now)
@@ -129,7 +131,8 @@ async def test_a_snapshot_and_a_diff_give_the_files_of_the_sandbox_under_random_
             if choice.random() < 0.5:
                 await sandbox.delete()
                 node = {"n": choice.choice(("one", "two"))}
-                sandbox, first = await cluster.prism.create(snapshot=step, node_selector=node), now
+                sandbox = await cluster.prism.create(snapshot=step, node_selector=node)
+                first = now
 
 
 async def test_only_real_changes_count_and_no_program_of_the_sandbox_is_asked(
@@ -201,7 +204,8 @@ async def test_snapshots_of_two_nodes_give_a_patch_for_git(tmp_path: Path) -> No
             await step.files.download("/data", tmp_path / f"files-{step}")
             (tmp_path / f"files-{step}/.git").unlink()
         patch = (await diff.patch("/data")).encode()
-        script, old = "git apply && diff -r . ../files-two", tmp_path / "files-one"
+        script = "git apply && diff -r . ../files-two"
+        old = tmp_path / "files-one"
         await asyncio.to_thread(
             subprocess.run, ["sh", "-c", script], input=patch, cwd=old, check=True
         )
@@ -218,7 +222,8 @@ async def test_the_files_of_a_snapshot_are_read_without_a_sandbox(tmp_path: Path
                 check=True,
             )
             shell = await sandbox.files.read_bytes("/bin/sh")
-            listed, step = await sandbox.files.list("/workspace"), await sandbox.snapshot("step")
+            listed = await sandbox.files.list("/workspace")
+            step = await sandbox.snapshot("step")
         assert await step.files.list("/workspace") == listed
         assert await step.files.read("main.py") == "text\n"
         assert await step.files.read("in/new") == "new\n"
@@ -238,7 +243,8 @@ async def test_the_files_of_a_snapshot_are_read_without_a_sandbox(tmp_path: Path
         with Prism(cluster.control.api) as prism:
             again = prism.snapshots.open("step")
             assert again.files.read("main.py") == "text\n"
-            assert (pickle.loads(pickle.dumps(again)), bool(again.diff(step))) == ("step", False)
+            assert pickle.loads(pickle.dumps(again)) == "step"
+            assert not again.diff(step)
             again.diff().save(tmp_path / "changes", "/workspace")
         with tarfile.open(tmp_path / "changes") as archive:
             assert archive.getnames() == ["holes", "in", "main.py", "out"]

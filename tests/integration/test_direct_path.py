@@ -81,7 +81,8 @@ async def test_commands_files_and_diffs_need_no_control_node(lab: Lab, tmp_path:
         await wait_until_direct(first, *lab.cluster.nodes)
         task = await first.snapshot()
         async with prism.create(snapshot=task) as sandbox:
-            before, data = lab.calls(), bytes(range(256)) * 10_000
+            before = lab.calls()
+            data = bytes(range(256)) * 10_000
             assert (await sandbox.exec("mkdir /w; cat", input="input")).stdout == "input"
             await sandbox.files.write("/w/file", data)
             assert await sandbox.files.read_bytes("/w/file") == data
@@ -131,7 +132,8 @@ async def test_calls_wait_for_the_grant_of_a_slow_control_node_and_add_no_load(
 
 @pytest.mark.parametrize("change", ["RevokeToken", "RotateToken"])
 async def test_calls_end_with_their_token(lab: Lab, change: str, slack: int) -> None:
-    leader, name = lab.cluster.leader(), f"{change.lower()}-{slack}"
+    leader = lab.cluster.leader()
+    name = f"{change.lower()}-{slack}"
     async with lab.client(create(leader, name, Role.USER, leader.token)) as prism:
         sandbox = await prism.create()
         await wait_until_direct(sandbox, *lab.cluster.nodes)

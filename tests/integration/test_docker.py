@@ -84,7 +84,9 @@ def client(
                 yield found
         finally:
             engine.terminate()
-    assert (engine.returncode, path.exists(), sandboxes(cluster)) == (0, False, [])
+    assert engine.returncode == 0
+    assert not path.exists()
+    assert sandboxes(cluster) == []
 
 
 def run(client: docker.DockerClient, script: str, **options: Any) -> str:
@@ -102,7 +104,8 @@ def archive(**files: str) -> bytes:
     with tarfile.open(fileobj=data, mode="w:gz") as tar:
         for name, text in files.items():
             entry = tarfile.TarInfo(name)
-            entry.size, entry.uid = len(text), 1000
+            entry.size = len(text)
+            entry.uid = 1000
             tar.addfile(entry, io.BytesIO(text.encode()))
     return data.getvalue()
 
@@ -119,9 +122,15 @@ def test_a_container_from_its_creation_to_its_removal(
     events = client.events(decode=True, filters={"label": "test=life", "type": "container"})
     script = "cat /given; echo $A >&2; id -u; pwd; sleep 1000 & exit 3"
     box = client.containers.create(
-        IMAGE, ["sh", "-c", script], name="Life_1", environment={"A": "b"}, user="app",
-        working_dir="/new", labels={"test": "life", "any text": "is a/label"}, mem_limit="64m",
-    )  # fmt: skip
+        IMAGE,
+        ["sh", "-c", script],
+        name="Life_1",
+        environment={"A": "b"},
+        user="app",
+        working_dir="/new",
+        labels={"test": "life", "any text": "is a/label"},
+        mem_limit="64m",
+    )
     assert status_of(client.containers.create, IMAGE, name="Life_1")[0] == 409
     assert status_of(box.exec_run, "true")[0] == 409
     assert box.put_archive("/", archive(given="early\n"))
@@ -136,7 +145,8 @@ def test_a_container_from_its_creation_to_its_removal(
     assert sandboxes(cluster)[0].spec.limits.memory_bytes == 64 << 20
     parts, described = box.get_archive("/given")
     with tarfile.open(fileobj=io.BytesIO(b"".join(parts))) as tar:
-        assert (tar.getmember("given").uid, described["size"]) == (1000, 6)
+        assert tar.getmember("given").uid == 1000
+        assert described["size"] == 6
     # Two requests on one connection: the first answer has no body, and must not end it.
     with socket.socket(socket.AF_UNIX) as raw:
         raw.connect(client.api.get_adapter(client.api.base_url).socket_path)
@@ -221,7 +231,8 @@ def test_a_restart_policy_can_be_set_later(client: docker.DockerClient) -> None:
     wait_for("the last run", lambda: box.reload() or box.status == "exited")
     with tarfile.open(fileobj=io.BytesIO(b"".join(box.export()))) as tar:
         assert "etc/group" in map(os.path.normpath, tar.getnames())
-    assert (box.logs(), box.attrs["HostConfig"]["RestartPolicy"]) == (b"run\n" * 2, policy)
+    assert box.logs() == b"run\n" * 2
+    assert box.attrs["HostConfig"]["RestartPolicy"] == policy
     box.remove()
 
 
@@ -238,7 +249,8 @@ def test_a_container_with_rm_survives_a_restart_but_gets_no_policy(
 
 
 def test_clients_resize_terminals_and_detach_from_them(client: docker.DockerClient) -> None:
-    command, api = ["sh", "-c", "while read _; do busybox stty size; done"], client.api
+    command = ["sh", "-c", "while read _; do busybox stty size; done"]
+    api = client.api
     box = client.containers.run(IMAGE, command, detach=True, tty=True, stdin_open=True)
     key = api.exec_create(box.id, command, stdin=True, tty=True, detach_keys="q")["Id"]
     attached = box.attach_socket(params={"stdin": 1, "stdout": 1, "stream": 1, "detachKeys": "q"})
@@ -255,7 +267,8 @@ def test_clients_resize_terminals_and_detach_from_them(client: docker.DockerClie
 
 
 def test_an_image_is_saved_and_pushed(client: docker.DockerClient, registry: Registry) -> None:
-    image, name = client.images.get(IMAGE), f"{registry.address}/docker/pushed"
+    image = client.images.get(IMAGE)
+    name = f"{registry.address}/docker/pushed"
     with tarfile.open(fileobj=io.BytesIO(b"".join(image.save()))) as tar:
         assert "manifest.json" in tar.getnames()
     image.tag(name, "1")
@@ -311,7 +324,8 @@ def test_changes_of_bind_mounts_go_both_ways(client: docker.DockerClient, tmp_pa
     shell(box, "cd /home; rm old; mkdir -p a/b; echo 2 > a/b/new; ln -s kept link", user="app")
     shell(box, "echo 3 > /etc/single; touch /home/own/inner")
     assert sorted(os.listdir(work)) == ["a", "kept", "link"]
-    assert ((work / "a/b/new").read_text(), (tmp_path / "single").read_text()) == ("2\n", "3\n")
+    assert (work / "a/b/new").read_text() == "2\n"
+    assert (tmp_path / "single").read_text() == "3\n"
     (work / "kept").write_text("4")
     (work / "a/b/new").unlink()
     assert shell(box, "cat /home/link; ls /home/a/b") == "4"
@@ -359,7 +373,8 @@ def test_a_container_writes_nothing_outside_of_its_mounts(
     shell(first, f"rm -r /m/d /m/plain; ln -s {outside} /m/d; ln -s {outside}/file /m/plain")
     second.put_archive("/", archive(go=""))
     list(output)
-    assert (os.listdir(outside), (outside / "file").read_text()) == (["file"], "safe")
+    assert os.listdir(outside) == ["file"]
+    assert (outside / "file").read_text() == "safe"
     assert (shared.parent / "plain").lstat().st_mode == stat.S_IFREG | 0o755
     for each in (first, second):
         each.remove(force=True)
@@ -378,7 +393,8 @@ def test_a_container_reads_nothing_outside_of_its_mounts(
     assert (tmp_path / "project/a").is_symlink()
     assert shell(box, "ls /q") == ""
     box.remove(force=True)
-    assert (single.is_symlink(), single.read_text()) == (False, "mine")
+    assert not single.is_symlink()
+    assert single.read_text() == "mine"
 
 
 async def test_no_mount_leads_through_a_link_of_a_container(
@@ -400,7 +416,8 @@ async def test_no_mount_leads_through_a_link_of_a_container(
         for path in ("out", "out/key", "out/new/deep", "none/../out", "via", "d/link"):
             volumes = [f"{project}/{path}:/m"]
             status, why = status_of(later.containers.create, IMAGE, volumes=volumes)
-            assert (status, "that a sandbox has made" in why) == (400, True)
+            assert status == 400
+            assert "that a sandbox has made" in why
         assert os.listdir(private) == ["key"]
         assert run(later, "cat /m/key", volumes=[f"{project}/own:/m"]) == "secret"
 
@@ -424,7 +441,8 @@ def test_a_container_writes_through_no_hard_link_device_or_set_id_bit(
         shell(box, "cd /m; rm linked; for n in linked program device pipe; do echo x > $n; done")
         shell(box, "mkdir -m 777 /m/directory")
         box.remove(force=True)
-        assert (cached.read_text(), (shared / "linked").read_text()) == ("safe", "x\n")
+        assert cached.read_text() == "safe"
+        assert (shared / "linked").read_text() == "x\n"
         assert pipe.read() == b""
     modes = [(shared / name).stat().st_mode for name in ("device", "directory", "program")]
     assert modes == [stat.S_IFCHR | 0o600, stat.S_IFCHR | 0o600, stat.S_IFREG | 0o755]
@@ -485,7 +503,8 @@ def test_a_container_that_waits_for_room_can_be_removed(
             start = pool.submit(status_of, box.start)
             wait_for("the sandbox", lambda: sandboxes(cluster))
             box.remove(force=True)
-            assert (start.result()[0], sandboxes(cluster)) == (409, [])
+            assert start.result()[0] == 409
+            assert sandboxes(cluster) == []
     finally:
         for name in ("one", "two"):
             cluster.nodes[0].call("UncordonNode", node=name)
@@ -535,7 +554,8 @@ def test_a_recreated_container_keeps_its_anonymous_volumes(client: docker.Docker
     old = box = client.containers.run(IMAGE, FOREVER, detach=True, volumes=["/home", "/home/in"])
     shell(box, "cd /home; rm -r app; echo rows > db; touch in/other; chown 7:8 . db; chmod 700 .")
     for _ in range(2):  # the first successor never starts
-        old, box = box, successor(client, box)
+        old = box
+        box = successor(client, box)
         old.remove(force=True)
     box.start()
     found = shell(box, "cd /home; ls; cat db; busybox stat -c '%u:%g %a' . db")
@@ -570,7 +590,8 @@ def test_an_anonymous_volume_does_not_write_into_new_mounts_below_it(
     found = shell(new, "cat /data/db /data/named/db")
     new.remove(force=True)
     client.volumes.get("below").remove()
-    assert (found, os.listdir(tmp_path)) == ("old\nrows\n", [])
+    assert found == "old\nrows\n"
+    assert os.listdir(tmp_path) == []
 
 
 async def test_a_container_stays_if_its_successor_cannot_get_its_volume(
@@ -602,9 +623,11 @@ def test_images_are_built_committed_and_removed(
     )
     labels = {"note": "it's $A"}
     built, _ = client.images.build(path=str(tmp_path), buildargs={"A": "!"}, labels=labels)
-    assert (built.tags, built.labels) == ([], labels)
+    assert built.tags == []
+    assert built.labels == labels
     box = client.containers.run(built.short_id, detach=True, environment=["B=1"])
-    assert (box.wait()["StatusCode"], box.logs()) == (0, b"copied!\n")
+    assert box.wait()["StatusCode"] == 0
+    assert box.logs() == b"copied!\n"
     committed = box.commit("team/app", "v2", changes="USER app")
     assert (
         client.containers.run("team/app:v2", ["sh", "-c", "id -u; echo $B"], remove=True)
@@ -649,7 +672,8 @@ def test_what_a_sandbox_cannot_do_is_refused(
     client: docker.DockerClient, options: dict[str, Any], why: str
 ) -> None:
     status, message = status_of(client.containers.create, IMAGE, **options)
-    assert (status, why in message) == (400, True), message
+    assert status == 400, message
+    assert why in message, message
 
 
 def test_the_daemon_has_the_architecture_of_the_nodes(
@@ -657,7 +681,8 @@ def test_the_daemon_has_the_architecture_of_the_nodes(
 ) -> None:
     wanted = client.images.get(IMAGE).attrs["Architecture"]
     assert {each.architecture for each in cluster.nodes[0].call("ListNodes").nodes} == {wanted}
-    assert (client.version()["Arch"], client.info()["Architecture"]) == (wanted, platform.machine())
+    assert client.version()["Arch"] == wanted
+    assert client.info()["Architecture"] == platform.machine()
 
 
 async def test_parameters_that_would_change_the_result_are_not_dropped(
@@ -761,12 +786,15 @@ def test_no_sandbox_stays_after_the_program(
     command = [sys.executable, "-m", "prism_cli", f"--api={cluster.nodes[0].api}", "docker"]
     with subprocess.Popen(
         [*command, "--label=test=ends", "--", sys.executable, "-c", program],
-        env=harness.environment(), stdout=subprocess.PIPE, start_new_session=True,
-    ) as engine:  # fmt: skip
+        env=harness.environment(),
+        stdout=subprocess.PIPE,
+        start_new_session=True,
+    ) as engine:
         pid = int(engine.stdout.readline())
         assert len(sandboxes(cluster, test="ends")) == 1
         os.kill(*((pid, signal.SIGKILL) if killed == "program" else (engine.pid, signal.SIGINT)))
-    assert (engine.returncode, sandboxes(cluster, test="ends")) == (status, [])
+    assert engine.returncode == status
+    assert sandboxes(cluster, test="ends") == []
 
 
 @contextlib.asynccontextmanager
@@ -806,7 +834,8 @@ async def test_a_failed_automatic_removal_lets_no_client_wait(
         with own.api.post(url, stream=True, timeout=harness.WAIT_S) as waiting:
             box.start()
             assert waiting.json()["StatusCode"] == 3
-        assert (own.containers.list(all=True), len(sandboxes(cluster))) == ([], 1)
+        assert own.containers.list(all=True) == []
+        assert len(sandboxes(cluster)) == 1
 
     async with own_engine(cluster, tmp_path, said) as (_, own):
         await asyncio.to_thread(use)
@@ -831,7 +860,8 @@ async def test_no_command_runs_if_a_read_only_mount_cannot_be_sealed(
             assert "no leader" in status_of(box.start)[1]
         assert not sandboxes(cluster)
         box.start()
-        assert (box.wait()["StatusCode"], box.logs(stderr=False)) == (1, b"1")
+        assert box.wait()["StatusCode"] == 1
+        assert box.logs(stderr=False) == b"1"
 
     async with own_engine(cluster, tmp_path, []) as (_, own):
         await asyncio.to_thread(use)

@@ -35,16 +35,19 @@ def count(leader: harness.ControlNode) -> Counter[str]:
 async def test_an_episode_needs_three_calls_and_eight_commands_of_the_log(
     cluster: harness.Cluster, prism: AsyncPrism, options: SandboxOptions
 ) -> None:
-    episodes, counts = Episodes(prism, await make_task(prism, {}), options), []
+    episodes = Episodes(prism, await make_task(prism, {}), options)
+    counts = []
     for size in (1, GROUP):  # the first episode also opens a log
         await episodes.run([make_script(0, it, 0, length=3) for it in range(size)], size)
         tally = episodes.take_tally()
-        assert (tally.graded, tally.wrong) == (size, []), tally.errors
+        assert tally.graded == size, tally.errors
+        assert tally.wrong == [], tally.errors
         counts.append(await asyncio.to_thread(count, cluster.nodes[0]))
     used = counts[1] - counts[0]
     # Both sandboxes are reported as READY and as DELETED. The node's log and inventory can change.
     assert used.pop("other") <= 4 * GROUP + 3
-    assert (used.pop("create"), used.pop("delete")) == (2 * GROUP, 2 * GROUP)
+    assert used.pop("create") == 2 * GROUP
+    assert used.pop("delete") == 2 * GROUP
     assert dict(used) == {
         "GetSnapshot": 1,
         "BatchCreateSandboxes": 1,

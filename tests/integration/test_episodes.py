@@ -29,7 +29,8 @@ async def test_each_copy_names_the_step_from_which_it_comes(
     task = await root.snapshot()
     await root.exec("true")
     (child,) = await root.fork(1)
-    assert (parent(root), parent(child)) == (("", 0), (root.id, 2))
+    assert parent(root) == ("", 0)
+    assert parent(child) == (root.id, 2)
     await child.exec("touch /repo/a")
     step = (await child.history())[0].snapshot
     (unrecorded,) = await child.fork(1, history=0)
@@ -50,7 +51,8 @@ async def test_each_copy_names_the_step_from_which_it_comes(
         assert parent(grader) == (child.id, 1)
     await child.restore(0)
     await root.restore(task)
-    assert (parent(root), parent(child)) == (("", 0), (root.id, 2))
+    assert parent(root) == ("", 0)
+    assert parent(child) == (root.id, 2)
     await root.stop()
     assert parent((await root.fork(1))[0]) == (root.id, (await root.history())[-1].number)
 
@@ -64,9 +66,11 @@ async def test_a_deleted_episode_is_scored_found_and_exported(
         await branch.delete()
     await prism.histories.annotate(sandbox.id, scores={"reward": -1}, metadata={"task": "a/0"})
     (found,) = await prism.histories.list(filter="scores.reward < 1", changed="/tmp/test_*")
-    assert (found.sandbox_id, found.metadata) == (sandbox.id, {"task": "a/0"})
+    assert found.sandbox_id == sandbox.id
+    assert found.metadata == {"task": "a/0"}
     copy = await prism.histories.get(branch.id)
-    assert (copy.parent, copy.scores) == (StepReference(sandbox.id, 1), {})
+    assert copy.parent == StepReference(sandbox.id, 1)
+    assert copy.scores == {}
 
     words = f"history export -l run=7 --format parquet {tmp_path}".split()
     done = await asyncio.to_thread(prismctl, cluster.nodes[0].api, *words)

@@ -68,7 +68,8 @@ async def test_branches_and_restores_of_steps_stay_equal_under_random_changes(
 ) -> None:
     choice = random.Random(SEED)
     async with start(tmp_path, "one", "two") as cluster:
-        began_ns, prism = time.time_ns(), cluster.prism
+        began_ns = time.time_ns()
+        prism = cluster.prism
         async with prism.create() as first:
             await first.exec("mkdir /srv/many; cd /srv/many; seq 2000 | xargs touch", user="root")
             await python(first, PROGRAM, "change", SEED, 40)
@@ -127,7 +128,8 @@ async def test_a_step_has_each_write_to_a_page_that_stays_mapped(tmp_path: Path)
 async def test_a_sandbox_and_its_volume_stay_equal_when_they_move_to_new_file_systems(
     tmp_path: Path,
 ) -> None:
-    choice, nodes = random.Random(SEED), ["one", "two"]
+    choice = random.Random(SEED)
+    nodes = ["one", "two"]
     links = "cd /var/cache; mkdir -p p/q r; echo 1 > p/q/a; ln p/q/a r/a; ln r/a z"
     async with start(tmp_path, *nodes, flags=("--copies=1",)) as cluster:
         began_ns = time.time_ns()
@@ -146,10 +148,8 @@ async def test_a_sandbox_and_its_volume_stay_equal_when_they_move_to_new_file_sy
             # At first, only the index of overlayfs shows that write under the other names.
             change = "change", choice.randrange(10**9), number and choice.choice((20, 80, 200))
             assert await python(sandbox, PROGRAM, *change) == await python(model, PROGRAM, *change)
-            files, diff = (
-                await python(sandbox, PROGRAM, "describe", began_ns),
-                await changed_paths(sandbox),
-            )
+            files = await python(sandbox, PROGRAM, "describe", began_ns)
+            diff = await changed_paths(sandbox)
             old = file_systems(tmp_path / nodes[0], sandbox.id, volume_id(cluster))
             await sandbox.stop()
             cluster.run(f"node drain {nodes[0]} --deadline 1h")

@@ -103,7 +103,8 @@ async def test_calls_wait_for_a_slow_step_beyond_their_timeouts(
             sandbox.files.upload(tmp_path / "upload", "/uploaded"),
             other.restore(1),
         )
-        assert (steps[1].changed_paths, steps[1].overlaps) == (["/a"], False)
+        assert steps[1].changed_paths == ["/a"]
+        assert not steps[1].overlaps
         assert [await it.files.read("/a") for it in (copy, other)] == ["good", "good"]
 
 

@@ -63,11 +63,15 @@ async def test_example_prints_what_it_says(
         subprocess.run,
         [sys.executable, str(path)],
         env=harness.environment() | {"PRISM_API": cluster.nodes[0].api},
-        capture_output=True, text=True, timeout=100, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
     # "…" stands for a figure that differs from run to run.
     is_same = re.fullmatch(re.escape(expected).replace("…", "[0-9.]+"), result.stdout.strip())
-    assert (bool(is_same), result.stderr) == (True, ""), result.stdout
+    assert is_same, result.stdout
+    assert result.stderr == "", result.stdout
 
 
 @pytest.mark.asyncio(loop_scope="module")
@@ -82,7 +86,8 @@ async def test_example_prints_what_it_says(
 async def test_commands_of_a_guide_work(
     cluster: harness.Cluster, node: AgentProcess, heading: str, output: str, tmp_path: Path
 ) -> None:
-    api, lines = cluster.nodes[0].api, commands(heading)
+    api = cluster.nodes[0].api
+    lines = commands(heading)
     if "python:3.12-slim" in "".join(lines):
         await provide_python(api, tmp_path)
     assert output in await asyncio.to_thread(run, lines, tmp_path, PRISM_API=api)
@@ -113,7 +118,8 @@ async def test_training_rewards_only_the_right_completion(
 async def test_an_episode_resumes_before_its_first_turn_and_with_a_broken_server(
     cluster: harness.Cluster, node: AgentProcess
 ) -> None:
-    episode, turns = runpy.run_path(str(harness.ROOT / "docs/examples/episode.py")), list[dict]()
+    episode = runpy.run_path(str(harness.ROOT / "docs/examples/episode.py"))
+    turns = list[dict]()
     check = "test ! -e broken"
 
     def run() -> None:

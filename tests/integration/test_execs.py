@@ -57,9 +57,17 @@ async def test_a_command_ends_after_its_client_was_killed(control: harness.Contr
 
     def kill_client(on_disconnect: str) -> None:
         command = (
-            sys.executable, "-m", "prism_cli", f"--api={control.api}", "exec", "web",
-            f"--on-disconnect={on_disconnect}", "sh", "-c", "echo up; sleep 1000",
-        )  # fmt: skip
+            sys.executable,
+            "-m",
+            "prism_cli",
+            f"--api={control.api}",
+            "exec",
+            "web",
+            f"--on-disconnect={on_disconnect}",
+            "sh",
+            "-c",
+            "echo up; sleep 1000",
+        )
         with subprocess.Popen(command, env=harness.environment(), stdout=subprocess.PIPE) as client:
             assert client.stdout.readline() == b"up\n"
             client.kill()
@@ -93,4 +101,5 @@ async def test_a_cancelled_command_is_killed_before_its_client_knows_its_id(
             await sandbox.exec("sleep 20")
         (started,) = await sandbox.execs()
         result = await (await sandbox.attach(started.id)).wait()
-        assert (result.signal, result.reason) == (9, "")
+        assert result.signal == 9
+        assert result.reason == ""

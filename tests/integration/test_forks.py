@@ -25,7 +25,8 @@ def snapshots(directory: Path) -> list[str]:
 
 async def test_a_client_that_is_killed_leaves_no_snapshot(tmp_path: Path) -> None:
     async with start(tmp_path, "one", prelude=PRELUDE) as cluster:
-        web, agent = await cluster.prism.create(name="web"), cluster.agents["one"]
+        web = await cluster.prism.create(name="web")
+        agent = cluster.agents["one"]
         await web.files.write("/opt/file", "original")
         # The fork waits for a node, so its snapshot must stay although nobody asks for it.
         program = (
@@ -58,7 +59,8 @@ async def test_a_new_leader_finishes_forks_and_removes_the_snapshots_of_the_old_
     tmp_path: Path,
 ) -> None:
     async with start(tmp_path, "one", size=3, prelude=PRELUDE) as cluster:
-        web, control = await cluster.prism.create(name="web"), cluster.control
+        web = await cluster.prism.create(name="web")
+        control = cluster.control
         sums = await web.exec("head -c 10M /dev/urandom > /opt/f; md5sum /opt/f", check=True)
         waiting = {"sandbox": "web", "request_id": "once", "spec": {"node_selector": {"n": "no"}}}
         (pending,) = control.call("ForkSandbox", **waiting).sandboxes

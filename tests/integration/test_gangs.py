@@ -20,7 +20,8 @@ async def prism(
     cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[AsyncPrism]:
     """A cluster with two nodes, each with room for two sandboxes."""
-    control, directory = cluster.nodes[0], tmp_path_factory.mktemp("agents")
+    control = cluster.nodes[0]
+    directory = tmp_path_factory.mktemp("agents")
     agents = run_agents(control, directory, "--on-exit=delete", "--slots=2")
     async with agents, AsyncPrism(control.api) as made:
         yield made

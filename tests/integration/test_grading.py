@@ -69,9 +69,16 @@ async def test_a_grader_has_the_allowed_changes(prism: AsyncPrism, untouched: st
         check = "cat a hard dir file/x/y ../setup; test -x b -a -d e && wc -c < sparse; ls kept old"
         result = await grader.exec(f"{check}; tail -c 3 sparse", cwd="/repo/src")
         assert result.stdout.split() == [
-            "new", "new", "was-dir", "was-file", "new", str(2**21 + 3), "kept:", "conftest.py",
+            "new",
+            "new",
+            "was-dir",
+            "was-file",
+            "new",
+            str(2**21 + 3),
+            "kept:",
+            "conftest.py",
             "end",
-        ]  # fmt: skip
+        ]
         assert (await grader.diff()).added == [
             f"/repo/src/{name}" for name in ("e", "file/x", "file/x/y", "hard", "sparse")
         ]
@@ -93,7 +100,8 @@ async def test_a_grader_builds_what_was_out_of_date(
     assert "/repo/src/b" not in (*submission.files, *submission.ignored)
     async with prism.create_grader(submission) as grader:
         result = await grader.exec("make -s; cat z", cwd="/repo/src")
-        assert (result.stdout.split(), result.stderr) == (output.split(), "")
+        assert result.stdout.split() == output.split()
+        assert result.stderr == ""
 
 
 async def test_a_grader_has_the_owners_of_the_task_and_no_removed_package(
@@ -116,9 +124,16 @@ async def test_a_grader_has_the_owners_of_the_task_and_no_removed_package(
     async with prism.create_grader(submission) as grader:
         result = await grader.exec("stat -c '%n %u:%g %a' * home/new home/new/a; stat -c %Y kept")
         assert result.stdout.splitlines() == [
-            "home 1000:1001 755", "id 0:0 750", "kept 0:0 644", "key 1000:1001 600", "new 0:0 644",
-            "run 0:0 750", "home/new 1000:1001 755", "home/new/a 1000:1001 644", "5",
-        ]  # fmt: skip
+            "home 1000:1001 755",
+            "id 0:0 750",
+            "kept 0:0 644",
+            "key 1000:1001 600",
+            "new 0:0 644",
+            "run 0:0 750",
+            "home/new 1000:1001 755",
+            "home/new/a 1000:1001 644",
+            "5",
+        ]
         built = await task.files.stat("/workspace/id")
         assert (await grader.files.stat("key")).modify_time > built.modify_time
 
@@ -164,7 +179,8 @@ async def test_changes_that_cannot_be_graded_are_the_fault_of_the_model(
 ) -> None:
     with pytest.raises(SubmissionError) as refused:
         await submit(prism, script)
-    assert (refused.value.origin, refused.value.retry) == ("sandbox", None)
+    assert refused.value.origin == "sandbox"
+    assert refused.value.retry is None
 
 
 async def test_deep_directories_do_not_block_the_caller(
@@ -217,7 +233,8 @@ async def test_a_grader_refuses_another_snapshot_with_the_name_of_the_task(
         for when in ("during the call", "before the call"):
             with pytest.raises(WrongStateError) as refused:
                 await prism.create_grader(submission)
-            assert (refused.value.reason, refused.value.retry) == ("SNAPSHOT_REPLACED", None), when
+            assert refused.value.reason == "SNAPSHOT_REPLACED", when
+            assert refused.value.retry is None, when
         monkeypatch.undo()
         await prism.snapshots.delete("reused")
         # A node without root does not look for a snapshot that it lacks.
@@ -244,7 +261,8 @@ async def test_the_number_of_a_step_stands_for_its_snapshot(prism: AsyncPrism) -
         await sandbox.exec("touch task")
         await sandbox.exec("touch model")
         submission = await sandbox.submission(1, ["/workspace"])
-        assert (submission.parent.sandbox_id, submission.parent.step) == (sandbox.id, 2)
+        assert submission.parent.sandbox_id == sandbox.id
+        assert submission.parent.step == 2
         assert (await sandbox.diff(1)).added == list(submission.files) == ["/workspace/model"]
         assert (await sandbox.diff(0)).added == ["/workspace/model", "/workspace/task"]
     async with prism.create_grader(submission, history=0) as grader:
@@ -266,7 +284,8 @@ async def test_each_cheat_gets_the_rewards_that_the_guide_lists(
 ) -> None:
     monkeypatch.syspath_prepend(harness.ROOT / "docs/examples")
     example = runpy.run_path(str(harness.ROOT / "docs/examples/rollouts.py"))
-    task, models = example["task"], example["MODELS"]
+    task = example["task"]
+    models = example["MODELS"]
     async with prism.create() as sandbox:
         await sandbox.snapshot("names")  # as after a run that was interrupted
     await task.prepare(prism)

@@ -17,7 +17,9 @@ from tests.integration import harness
 from tests.ports import free_port
 from tests.unit.test_deployments import render
 
-_RAFT, _API, _METRICS = "4200", "8008", "9420"
+_RAFT = "4200"
+_API = "8008"
+_METRICS = "9420"
 #: The DNS name of a pod, or the address on which it listens, with a port.
 _ADDRESS: Final = re.compile(
     r"(?:prism-control-(\d)\.prism-control\.default\.svc|0\.0\.0\.0):(\d+)"

@@ -51,7 +51,8 @@ async def test_steps_outlive_their_sandbox_and_each_can_be_read_and_started(tmp_
             await sandbox.files.write("b", "two\n")
             failed = await sandbox.exec("echo three > a; rm b; exit 3")
             await sandbox.exec("cat a")
-            assert (first.step, failed.step) == (1, 3)
+            assert first.step == 1
+            assert failed.step == 3
             assert len(await sandbox.history()) == 5
         wait_for("it is deleted", lambda: not cluster.control.call("ListSandboxes").sandboxes)
 
@@ -61,16 +62,22 @@ async def test_steps_outlive_their_sandbox_and_each_can_be_read_and_started(tmp_
             (number, kind, "") for number, kind in enumerate(kinds)
         ]
         assert [it.exit_code for it in steps] == [None, 0, None, 3, 0, None]
-        assert (steps[2].command, steps[4].command) == ("write b", "cat a")
+        assert steps[2].command == "write b"
+        assert steps[4].command == "cat a"
         assert sorted(steps[1].output.split()) == ["err", "out"]
         assert [it.changed_paths for it in steps[1:]] == [
-            ["/workspace/a"], ["/workspace/b"], ["/workspace/a", "/workspace/b"], [], []
-        ]  # fmt: skip
+            ["/workspace/a"],
+            ["/workspace/b"],
+            ["/workspace/a", "/workspace/b"],
+            [],
+            [],
+        ]
         if needs.cgroups.is_met:
             assert steps[1].usage is not None
             assert steps[1].usage.cpu_s > 0
         diff = await steps[3].diff()
-        assert (diff.changed, diff.removed) == (["/workspace/a"], ["/workspace/b"])
+        assert diff.changed == ["/workspace/a"]
+        assert diff.removed == ["/workspace/b"]
         assert "-one\n+three" in await diff.patch("/workspace")
         assert not await steps[4].diff()
         assert await steps[2].snapshot.files.read("b") == "two\n"
@@ -85,7 +92,9 @@ async def test_steps_outlive_their_sandbox_and_each_can_be_read_and_started(tmp_
         assert not await prism.snapshots.list()
 
         (listed,) = await prism.histories.list(labels={"run": "7"})
-        assert (listed.commands, listed.failed_commands, listed.gaps) == (3, 1, 0)
+        assert listed.commands == 3
+        assert listed.failed_commands == 1
+        assert listed.gaps == 0
         await prism.histories.delete("rollout")
         with pytest.raises(NotFoundError):
             await prism.history(sandbox.id)
@@ -101,7 +110,8 @@ async def test_each_of_many_quick_steps_has_exactly_its_own_files(tmp_path: Path
 
 
 async def test_the_raft_log_is_the_same_for_ten_steps_and_for_a_thousand(tmp_path: Path) -> None:
-    path, logs = tmp_path / "commands", list[list[str]]()
+    path = tmp_path / "commands"
+    logs = list[list[str]]()
     prelude = _LIST_COMMANDS.format(path=str(path))
     async with start(tmp_path, "one", "two", control_prelude=prelude) as cluster:
         options = {"history": "1h", "node_selector": {"n": "one"}}
@@ -126,18 +136,21 @@ async def test_the_raft_log_is_the_same_for_ten_steps_and_for_a_thousand(tmp_pat
 async def test_the_programs_on_the_page_work(tmp_path: Path) -> None:
     page = (Path(__file__).parents[2] / "docs/histories.md").read_text(encoding="utf-8")
     async with start(tmp_path, "one") as cluster:
-        environment, outputs = {**harness.environment(), "PRISM_API": cluster.control.api}, []
+        environment = {**harness.environment(), "PRISM_API": cluster.control.api}
+        outputs = []
         for program in re.findall(r"^```python\n(.*?)^```$", page, re.M | re.S):
             command = [sys.executable, "-c", program]
             done = await asyncio.to_thread(subprocess.check_output, command, env=environment)
             outputs.append(done.decode())
     assert "2 sed -i 's/7/9/' main.py 0 ['/workspace/main.py']\n" in outputs[0]
-    assert (outputs[0].split()[-1], outputs[1].split()) == ("42", ["1", "2"])
+    assert outputs[0].split()[-1] == "42"
+    assert outputs[1].split() == ["1", "2"]
 
 
 async def test_steps_in_gvisor_have_their_files(tmp_path: Path) -> None:
     with harness.cluster(tmp_path / "control", 1) as made:
-        (control,), flag = made.nodes, f"--runtime={needs.runtime('gvisor')}"
+        (control,) = made.nodes
+        flag = f"--runtime={needs.runtime('gvisor')}"
         async with run_agents(control, tmp_path, flag), AsyncPrism(control.api) as prism:
             sandbox = await prism.create(runtime="gvisor", on_node_loss="restore")
             await sandbox.exec("echo 1 > a; mkdir d; echo 2 > d/b")
@@ -168,9 +181,11 @@ async def test_no_record_has_a_secret_and_overlaps_are_marked(tmp_path: Path) ->
         with pytest.raises(PrismError, match="first-line"):  # its text ends within the value
             await sandbox.files.remove(f"/{'x' * 65}{value}{'x' * 255}")
         *steps, failed = (await sandbox.history())[1:]
-        assert ("first" in failed.message, "characters" in failed.message) == (False, True)
+        assert "first" not in failed.message
+        assert "characters" in failed.message
         assert [each.overlaps for each in steps] == [False, False, True, True]
-        assert (steps[0].output, steps[0].changed_paths) == ("***", ["/workspace/***"])
+        assert steps[0].output == "***"
+        assert steps[0].changed_paths == ["/workspace/***"]
         assert steps[3].output.startswith("***\r\n***")
         assert not any("key" in it.command + it.output for it in steps)
 
@@ -182,7 +197,8 @@ async def test_a_full_quota_leaves_a_gap_and_fails_no_command(tmp_path: Path) ->
         for command in ("echo 1 > a", "head -c 8M /dev/urandom > big", "rm big; echo 2 > b"):
             await sandbox.exec(command, check=True)
         _, small, large, last = await sandbox.history()
-        assert (small.gap, last.gap) == ("", "")
+        assert small.gap == ""
+        assert last.gap == ""
         assert "quota" in large.gap
         assert (await last.diff()).added == ["/workspace/b"]
         with pytest.raises(PrismError, match="step 2 of sandbox") as refused:
@@ -196,7 +212,8 @@ async def test_a_history_goes_on_through_restarts_and_restores_and_then_expires(
 ) -> None:
     quick = "from prism_control.data import collector; collector._NAMES_S = 0.2"
     async with start(tmp_path, "one", control_prelude=quick) as cluster:
-        prism, agent = cluster.prism, cluster.agents["one"]
+        prism = cluster.prism
+        agent = cluster.agents["one"]
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
         async with prism.create(BASE) as other:
             of_other_image = await other.snapshot()

@@ -69,7 +69,8 @@ async def reboot(agent: AgentProcess, sandbox: AsyncSandbox) -> None:
     record = agent.records()[sandbox.id]
     kill_all(agent.supervised(sandbox.id))
     wait_for("its programs end", lambda: not agent.supervised(sandbox.id))
-    journal, record.boot_id = Journal(agent.data_dir / "sandboxes"), "an-earlier-boot"
+    journal = Journal(agent.data_dir / "sandboxes")
+    record.boot_id = "an-earlier-boot"
     journal.write(record)
     journal.close()
     (agent.data_dir / "sandboxes" / sandbox.id / "history").unlink()
@@ -90,7 +91,8 @@ async def test_no_step_gets_the_number_of_one_that_a_reboot_may_have_lost(tmp_pa
 
 async def test_a_reboot_of_the_node_is_a_recovery(tmp_path: Path) -> None:
     async with start(tmp_path, "one") as cluster:
-        agent, sandbox = cluster.agents["one"], await cluster.prism.create(on_node_loss="restore")
+        agent = cluster.agents["one"]
+        sandbox = await cluster.prism.create(on_node_loss="restore")
         await sandbox.exec("echo 1 > a")
         await sandbox.history()
         await reboot(agent, sandbox)
@@ -155,7 +157,8 @@ async def test_the_history_of_a_lost_sandbox_is_kept_from_its_deletion_on(
 ) -> None:
     lease = _SHORT_LEASE.format(seconds=4 * slack)
     async with start(tmp_path, "one", control_prelude=lease) as cluster:
-        histories, sandbox = cluster.prism.histories, await cluster.prism.create(history="1h")
+        histories = cluster.prism.histories
+        sandbox = await cluster.prism.create(history="1h")
         await sandbox.history()
         await cluster.agents["one"].kill()
 
@@ -196,7 +199,8 @@ async def test_with_a_full_quota_steps_are_gaps_but_a_drain_loses_no_files(tmp_p
 
 async def test_replicas_have_the_steps_that_a_restored_backup_lacks(tmp_path: Path) -> None:
     async with start(tmp_path, "one", "two") as cluster:
-        control, sandbox = cluster.control, await cluster.prism.create(history="1h")
+        control = cluster.control
+        sandbox = await cluster.prism.create(history="1h")
         await replicated(cluster.prism, sandbox)
         assert control.stop() == 0
         shutil.copytree(control.data, tmp_path / "older", ignore=shutil.ignore_patterns("*.sock"))

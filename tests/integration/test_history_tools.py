@@ -52,7 +52,8 @@ async def test_prismctl_shows_exports_and_removes_the_steps_of_a_project(tmp_pat
         *rows, warning = [line.split() for line in listed.splitlines()[1:]]
         assert "there is no other node" in " ".join(warning)
         assert [row[0] for row in rows] == ["0", "1", "2", "3", "4"]
-        assert (rows[2][3], rows[2][5:8]) == ("3", ["main.py", "echo", "two"])
+        assert rows[2][3] == "3"
+        assert rows[2][5:8] == ["main.py", "echo", "two"]
         print(shown := run("history rollout 2"))
         assert "\n  \\x1b[2Jbroken\n" in shown
         assert "\n  -one\n  +two\n" in shown
@@ -69,7 +70,8 @@ async def test_prismctl_shows_exports_and_removes_the_steps_of_a_project(tmp_pat
 @needs.programs("scp")
 async def test_each_tool_tells_what_a_recovery_has_lost(tmp_path: Path) -> None:
     async with start(tmp_path, "one", "two") as cluster:
-        run, ssh = cluster.run, Ssh(tmp_path, cluster.control.api)
+        run = cluster.run
+        ssh = Ssh(tmp_path, cluster.control.api)
         (file := tmp_path / "file").write_text("data")
         run("create web --on-node-loss restore")
         run(f"cp {file} web:kept")
@@ -115,7 +117,8 @@ async def test_tools_record_the_commands_of_their_users_and_not_their_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with start(tmp_path, "one") as cluster:
-        prism, api = cluster.prism, cluster.control.api
+        prism = cluster.prism
+        api = cluster.control.api
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
 
         with run_gateway(api, "--e2b-history=1h") as gateway:

@@ -102,7 +102,8 @@ async def test_a_forged_image_is_noticed_removed_everywhere_and_reported(
         await harness.until_result(each.info, lambda info: info.reason == "IMAGE_FORGED")
     with pytest.raises(PrismError) as failed:
         await tool_of(running)
-    assert (failed.value.cause, failed.value.retry) == ("IMAGE_FORGED", "recreate")
+    assert failed.value.cause == "IMAGE_FORGED"
+    assert failed.value.retry == "recreate"
     await wait_until(lambda: "reported_by=idle" in lazy.control.log)
     assert re.search("hostile/tool.*indexed_by=hostile reported_by=busy", lazy.control.log)
     await bystander.exec("true", check=True)
@@ -170,7 +171,8 @@ async def test_neighbours_send_nothing_to_a_removed_node(lazy: Cluster) -> None:
         prelude=f"{ON_DEMAND}\nimport prism_agent.api.peers as p; p._CACHE_TTL_S = 0",
     )
     await lazy.create("one")
-    agent, (image,) = lazy.agents["one"], await lazy.prism.images.list()
+    agent = lazy.agents["one"]
+    (image,) = await lazy.prism.images.list()
     blob = next((agent.data_dir / "store/chunks/blobs").iterdir()).name
     with channel_as(lazy, "hostile", agent.address, tls.PeerRole.AGENT) as channel:
         calls: list[Any] = [

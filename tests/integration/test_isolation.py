@@ -54,7 +54,8 @@ async def node(
 ) -> AsyncIterator[AgentProcess]:
     """An agent whose default is `namespaces`."""
     del kernel
-    data, api = tmp_path_factory.mktemp("agent") / "data", cluster.nodes[0].api
+    data = tmp_path_factory.mktemp("agent") / "data"
+    api = cluster.nodes[0].api
     agent = AgentProcess(data, api, f"--vm-kernel={find_kernel()}", "--on-exit=delete")
     agent.program = f"{WITHOUT_TEST}\n{MAIN}"
     await agent.start()

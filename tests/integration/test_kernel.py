@@ -39,11 +39,13 @@ async def check_the_log(cluster: Cluster) -> None:
         await run(sandbox, command)
         await replicated(cluster.prism, sandbox)
         step = (await sandbox.history())[-1]
-        assert (step.gap, step.changed_paths) == ("", [f"/workspace/{it}" for it in names])
+        assert step.gap == ""
+        assert step.changed_paths == [f"/workspace/{it}" for it in names]
     copy = await cluster.prism.create(snapshot=step.snapshot, node_selector={"n": "two"})
     assert await run(copy, "echo 3 >> a; cat c d; rm c") == "1\n2\n3\n"
     diff = await copy.diff()
-    assert (diff.changed, diff.removed) == (["/workspace/a", "/workspace/d"], ["/workspace/c"])
+    assert diff.changed == ["/workspace/a", "/workspace/d"]
+    assert diff.removed == ["/workspace/c"]
 
 
 async def check_the_workers(cluster: Cluster) -> None:

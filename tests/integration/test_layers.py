@@ -79,7 +79,8 @@ async def output_in(cluster: Cluster, snapshot: str, command: str, node: str = "
 @needs.root  # otherwise a copy has its own files, and shares no layers
 async def test_a_snapshot_reads_stores_and_counts_only_what_has_changed(tmp_path: Path) -> None:
     async with start(tmp_path, "one") as cluster:
-        agent, (sandbox, _) = cluster.agents["one"], await filled(cluster)
+        agent = cluster.agents["one"]
+        (sandbox, _) = await filled(cluster)
         cluster.control.call("UpdateProject", name="default", quota={"snapshot_bytes": 30 * MIB})
 
         async def cost(source: AsyncSandbox, step: str, name: str) -> tuple[int, int]:
@@ -294,7 +295,8 @@ async def check_recovery(cluster: Cluster, sandbox: AsyncSandbox, sums: str) -> 
 @pytest.mark.parametrize("place", ["frozen", "layer"])
 async def test_the_agent_is_killed_during_a_snapshot_or_a_merge(tmp_path: Path, place: str) -> None:
     async with start(tmp_path, "one", prelude=PRELUDE) as cluster:
-        agent, (sandbox, sums) = cluster.agents["one"], await filled(cluster)
+        agent = cluster.agents["one"]
+        (sandbox, sums) = await filled(cluster)
         await sandbox.snapshot("first")
         await run(sandbox, "touch small/*; while :; do echo > busy; done >/dev/null 2>&1 &")
 
@@ -315,7 +317,8 @@ async def test_the_agent_is_killed_during_a_snapshot_or_a_merge(tmp_path: Path, 
 
 async def test_a_node_is_lost_during_a_merge(tmp_path: Path) -> None:
     async with start(tmp_path, "one", "two", prelude=PRELUDE) as cluster:
-        agent, (sandbox, sums) = cluster.agents["two"], await filled(cluster, "two")
+        agent = cluster.agents["two"]
+        (sandbox, sums) = await filled(cluster, "two")
         await sandbox.snapshot("first")
         wait_for("two replicas", lambda: len(cluster.having("snapshot://first")) == 2)
         await run(sandbox, "touch small/*")
@@ -331,7 +334,8 @@ async def test_a_node_is_lost_during_a_merge(tmp_path: Path) -> None:
 
 async def test_the_leader_is_killed_during_a_snapshot(tmp_path: Path) -> None:
     async with start(tmp_path, "one", size=3, prelude=PRELUDE) as cluster:
-        agent, (sandbox, sums) = cluster.agents["one"], await filled(cluster)
+        agent = cluster.agents["one"]
+        (sandbox, sums) = await filled(cluster)
         async with asyncio.TaskGroup() as tasks:
             with holding(agent, "layer"):
                 tasks.create_task(sandbox.snapshot("repeated"))

@@ -78,9 +78,13 @@ class Cluster:
         settings = write_settings(self.directory / "registries.toml", self.proxy.address)
         for name in names:
             agent = self.agents[name] = AgentProcess(
-                self.directory / name, self.control.api, f"--name={name}", f"--label=n={name}",
-                f"--registries={settings}", *self.control.agent_flags,
-            )  # fmt: skip
+                self.directory / name,
+                self.control.api,
+                f"--name={name}",
+                f"--label=n={name}",
+                f"--registries={settings}",
+                *self.control.agent_flags,
+            )
             agent.program = f"{prelude}\n{MAIN}"
             await self.stack.enter_async_context(running(agent))
         await asyncio.to_thread(self.control.wait_for_nodes, len(self.agents))
@@ -94,9 +98,12 @@ class Cluster:
 
     async def prismctl(self, *arguments: str, text: str = "") -> Any:
         return await asyncio.to_thread(
-            harness.run_prismctl, f"--api={self.control.api}", *arguments,
-            text=text, PRISM_TOKEN=self.control.token,
-        )  # fmt: skip
+            harness.run_prismctl,
+            f"--api={self.control.api}",
+            *arguments,
+            text=text,
+            PRISM_TOKEN=self.control.token,
+        )
 
 
 @pytest.fixture
@@ -188,13 +195,16 @@ async def test_sandbox_and_commands_say_why_if_no_source_has_the_data(
 
     with pytest.raises(DataUnavailableError, match="try again in a new sandbox") as failed:
         await reader.exec("cat /c")
-    assert (failed.value.cause, failed.value.retry) == ("DATA_UNAVAILABLE", "recreate")
+    assert failed.value.cause == "DATA_UNAVAILABLE"
+    assert failed.value.retry == "recreate"
     assert "Input/output error" in failed.value.result.stderr
     hidden = await reader.exec("cat /c | wc -c")
-    assert (hidden.exit_code, hidden.reason) == (0, "DATA_UNAVAILABLE")
+    assert hidden.exit_code == 0
+    assert hidden.reason == "DATA_UNAVAILABLE"
     with pytest.raises(PrismError, match="the registry: it does not answer") as unread:
         await reader.files.read_bytes("/c")
-    assert (unread.value.cause, unread.value.retry) == ("DATA_UNAVAILABLE", "recreate")
+    assert unread.value.cause == "DATA_UNAVAILABLE"
+    assert unread.value.retry == "recreate"
 
     await harness.until_result(reader.info, lambda info: info.reason == "DATA_UNAVAILABLE")
     assert "node first: it does not answer" in await reader.explain()
@@ -205,9 +215,12 @@ async def test_sandbox_and_commands_say_why_if_no_source_has_the_data(
     assert "DATA_UNAVAILABLE: the cluster has caused this" in done.stderr
     with run_gateway(lazy.control.api, token=lazy.control.token) as gateway:
         answer = await asyncio.to_thread(
-            gateway.request, "POST", f"/v1/sandboxes/{reader.name}/execs", {"argv": ["cat", "/c"]},
+            gateway.request,
+            "POST",
+            f"/v1/sandboxes/{reader.name}/execs",
+            {"argv": ["cat", "/c"]},
             {"Authorization": f"Bearer {lazy.control.token}", "Content-Type": "application/json"},
-        )  # fmt: skip
+        )
     assert b'"reason": "DATA_UNAVAILABLE"' in answer.body.partition(b'"exit"')[2], answer.body
 
     # What needs no missing data goes on, and a failure of its own stays one.
@@ -235,7 +248,8 @@ async def test_start_that_lacks_data_is_a_fault_of_the_cluster(lazy: Cluster) ->
     lazy.proxy.is_down = True
     with pytest.raises(PrismError, match="files of the image could not be read") as failed:
         await (await lazy.create("second", start_command=["sleep", "600"])).exec("true")
-    assert (failed.value.cause, failed.value.retry) == ("DATA_UNAVAILABLE", "recreate")
+    assert failed.value.cause == "DATA_UNAVAILABLE"
+    assert failed.value.retry == "recreate"
 
 
 def push_suite(lazy: Cluster, registry: Registry, *sizes_mib: int) -> list[str]:
@@ -252,7 +266,8 @@ async def test_warm_spreads_a_suite_over_the_nodes_and_downloads_nothing_twice(
     lazy: Cluster, registry: Registry
 ) -> None:
     await lazy.add("one", "two")
-    images, seen = push_suite(lazy, registry, 2, 2, 2, 2), list[WarmedImage]()
+    images = push_suite(lazy, registry, 2, 2, 2, 2)
+    seen = list[WarmedImage]()
     results = await lazy.prism.images.warm([*images, images[0]], on_result=seen.append)
     assert [(each.reference, each.reason) for each in results] == [(each, "") for each in images]
     assert sorted(each.node for each in results) == ["one", "one", "two", "two"]
@@ -266,7 +281,8 @@ async def test_warm_spreads_a_suite_over_the_nodes_and_downloads_nothing_twice(
 
     lazy.proxy.is_down = True
     cached, new = await lazy.prism.images.warm([images[1], f"{images[1]}-new"])
-    assert (cached.reason, cached.digest) == ("", results[1].digest)
+    assert cached.reason == ""
+    assert cached.digest == results[1].digest
     assert "cached on the node" in cached.message
     assert new.reason == "REGISTRY_UNREACHABLE"
 
@@ -286,7 +302,8 @@ async def test_warm_keeps_its_budget_and_says_what_did_not_fit_or_failed(
     reasons = [each["reason"] for each in json.loads(done.stdout)]
     assert reasons == ["NO_ROOM", "", "", "NO_ROOM", "NO_ROOM"]
     assert "2 of 5 images are ready on 1 node; 3 did not fit" in done.stderr
-    assert (lazy.chunk_bytes("one") <= budget_bytes, lazy.chunk_bytes("other")) == (True, 0)
+    assert lazy.chunk_bytes("one") <= budget_bytes
+    assert lazy.chunk_bytes("other") == 0
 
     missing = f"{lazy.proxy.address}/lazy/task:missing"
     done = await lazy.prismctl("image", "warm", "-", text=f"{missing}\n{images[1]}\n")
@@ -295,7 +312,8 @@ async def test_warm_keeps_its_budget_and_says_what_did_not_fit_or_failed(
     assert "1 of 2 images are ready on 1 node; 1 failed" in done.stderr
     assert (await lazy.prismctl("image", "warm", "-", text=images[1])).returncode == 0
     done = await lazy.prismctl("image", "warm", "-", text="busybox\nNo Image\n")
-    assert (done.returncode, "line 2" in done.stderr) == (2, True)
+    assert done.returncode == 2
+    assert "line 2" in done.stderr
 
 
 async def test_warm_notices_images_that_a_node_has_removed_again(

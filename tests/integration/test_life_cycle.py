@@ -75,7 +75,8 @@ async def test_an_outage_of_the_control_plane_ends_nothing(tmp_path: Path, slack
 
         await plain.files.write("go", "")
         for result in await asyncio.gather(*results):
-            assert (result.exit_code, result.stdout) == (0, "ran\n")
+            assert result.exit_code == 0
+            assert result.stdout == "ran\n"
         assert (await paused.info()).state == "PAUSED"
         assert [epoch_of(cluster, it) for it in (plain, restorable, paused)] == [1, 1, 1]
 

@@ -48,13 +48,19 @@ class LoadBalancer:
         both = directory / "sandboxes.pem"
         both.write_bytes(certificate.read_bytes() + key.read_bytes())
         if self.name == "haproxy":
-            changes |= {"bind :8008": f"bind {self.api}", "bind :443": f"bind {self.web}",
-                        "/etc/haproxy/sandboxes.pem": str(both)}  # fmt: skip
+            changes |= {
+                "bind :8008": f"bind {self.api}",
+                "bind :443": f"bind {self.web}",
+                "/etc/haproxy/sandboxes.pem": str(both),
+            }
         else:
-            changes |= {"listen 8008": f"listen {self.api}", "listen 443": f"listen {self.web}",
-                        "/etc/nginx/sandboxes-key.pem": str(both),
-                        "/etc/nginx/sandboxes.pem": str(both),
-                        "include /etc/nginx/modules-enabled/*.conf;": ""}  # fmt: skip
+            changes |= {
+                "listen 8008": f"listen {self.api}",
+                "listen 443": f"listen {self.web}",
+                "/etc/nginx/sandboxes-key.pem": str(both),
+                "/etc/nginx/sandboxes.pem": str(both),
+                "include /etc/nginx/modules-enabled/*.conf;": "",
+            }
         for old, new in changes.items():
             text = text.replace(old, new)
         port = int(self.api.rpartition(":")[2])

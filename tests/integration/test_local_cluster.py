@@ -97,7 +97,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield made
     finally:
         down = made.command("down", "-o", "json")
-    assert (down.returncode, down.stdout) == (0, "[]\n"), down.stderr
+    assert down.returncode == 0, down.stderr
+    assert down.stdout == "[]\n", down.stderr
     assert not made.run.exists()
     commands = [" ".join(each.info["cmdline"] or ()) for each in psutil.process_iter(["cmdline"])]
     assert [line for line in commands if str(made.run) in line] == []
@@ -118,7 +119,8 @@ def test_status_lists_the_processes(cluster: LocalCluster) -> None:
 
 def test_down_for_another_cluster_leaves_this_one_alone(cluster: LocalCluster) -> None:
     refused = cluster.command("--api=node1:8008", "down")
-    assert (refused.returncode, "remove --api" in refused.stderr) == (2, True)
+    assert refused.returncode == 2
+    assert "remove --api" in refused.stderr
     assert cluster.run.exists()
 
 
@@ -141,11 +143,13 @@ def test_each_control_node_serves_files_and_limits(cluster: LocalCluster, tmp_pa
         assert shape(tmp_path / str(number)) == shape(tree, marked=True)
     (tmp_path / "large").write_bytes(bytes(32 << 20))
     full = run_prismctl(f"--api={cluster.api(1)}", "cp", str(tmp_path / "large"), "copies:")
-    assert (full.returncode, "no space is left in the sandbox" in full.stderr) == (1, True)
+    assert full.returncode == 1
+    assert "no space is left in the sandbox" in full.stderr
     cluster.ctl(1, "sandbox", "update", "copies", "--cpu", "600m")
     assert "/600m" in cluster.ctl(2, "sandbox", "top", "copies")
     with Prism(cluster.api(2)) as prism:
-        files, data = prism.connect("copies").files, (tree / "data").read_bytes()
+        files = prism.connect("copies").files
+        data = (tree / "data").read_bytes()
         files.write("new/directory/data", data)
         files.download("new/directory/data", tmp_path / "by-sdk")
     assert (tmp_path / "by-sdk").read_bytes() == data
@@ -190,7 +194,8 @@ def test_up_refuses_other_ports_and_ports_in_use(cluster: LocalCluster, tmp_path
             f"port {cluster.base} (Raft of control1)",
         ),
     ):
-        assert (refused.returncode, refused.stderr.count("\n")) == (1, 1)
+        assert refused.returncode == 1
+        assert refused.stderr.count("\n") == 1
         assert problem in refused.stderr
 
 

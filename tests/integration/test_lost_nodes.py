@@ -65,5 +65,6 @@ async def test_commands_on_a_lost_node_say_so_and_what_helps(tmp_path: Path) -> 
         for process, retry in zip(processes, ("recreate", "repeat"), strict=True):
             with pytest.raises(PrismError) as failed:
                 await process.wait()
-            assert (failed.value.cause, failed.value.retry) == ("NODE_LOST", retry)
+            assert failed.value.cause == "NODE_LOST"
+            assert failed.value.retry == retry
         assert (await moved.exec("echo back")).stdout == "back\n"

@@ -59,10 +59,13 @@ class LocalCluster:
     async def start(self, *command: str) -> asyncio.subprocess.Process:
         """Start a program of this checkout in the network of the fake host."""
         return await asyncio.create_subprocess_exec(
-            *self._prefix, *command, env=self._environment,
+            *self._prefix,
+            *command,
+            env=self._environment,
             stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
-        )  # fmt: skip
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+        )
 
     async def run(self, *command: str) -> str:
         """Run a program until it ends, and return its output."""
@@ -121,11 +124,20 @@ async def cluster(
 async def mirror(internet: FakeInternet) -> AsyncIterator[str]:
     """The address of a package mirror on another machine, with redis-server."""
     server = await asyncio.create_subprocess_exec(
-        "nsenter", f"--net=/run/netns/{internet.internet_netns}", "--",
-        sys.executable, "-u", "-m", "http.server", str(_MIRROR_PORT), "--bind", PUBLIC,
+        "nsenter",
+        f"--net=/run/netns/{internet.internet_netns}",
+        "--",
+        sys.executable,
+        "-u",
+        "-m",
+        "http.server",
+        str(_MIRROR_PORT),
+        "--bind",
+        PUBLIC,
         cwd=await asyncio.to_thread(package_mirror, "redis-server"),
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL,
-    )  # fmt: skip
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.DEVNULL,
+    )
     assert server.stdout is not None
     assert b"Serving HTTP" in await server.stdout.readline()
     yield f"{PUBLIC}:{_MIRROR_PORT}"

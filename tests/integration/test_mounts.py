@@ -74,10 +74,16 @@ async def check_files(cluster: Cluster, image: str) -> AsyncSandbox:
     assert await output(sandbox, "stat -c %u:%a /data/own") == "70:600"
     assert await sandbox.files.read("/data/set/a") == "v1"
     for change in (
-        "echo x > /data/set/a", "echo x > /etc/a", "touch /data/new", "rm /data/tool",
-        "mv /data /other", "rm /etc/a", "mount -o remount,rw /data; touch /data/new",
-        "mknod /data/new p", "chmod 777 /data/own",
-    ):  # fmt: skip
+        "echo x > /data/set/a",
+        "echo x > /etc/a",
+        "touch /data/new",
+        "rm /data/tool",
+        "mv /data /other",
+        "rm /etc/a",
+        "mount -o remount,rw /data; touch /data/new",
+        "mknod /data/new p",
+        "chmod 777 /data/own",
+    ):
         assert (await sandbox.exec(change)).exit_code, change
     with pytest.raises(PrismError, match=r"(?i)read-only"):
         await sandbox.files.write("/data/set/a", "x")
@@ -149,7 +155,8 @@ async def test_copies_of_a_sandbox_get_its_data_whatever_happens_to_the_name(
         sandbox = await prism.create(BASE, mounts=[mount], history="1h", node="one")
         import_layout(cluster, data_image(tmp_path, "v2"))
         await sandbox.exec("echo 1 > /own")
-        snapshot, step = await sandbox.snapshot("ready"), (await sandbox.history())[-1]
+        snapshot = await sandbox.snapshot("ready")
+        step = (await sandbox.history())[-1]
         assert (await step.diff()).added == ["/own"]
         assert not any(it.startswith("/data") for it in (await sandbox.diff()).added)
         await sandbox.commit("committed:1")
@@ -222,7 +229,8 @@ async def test_a_tag_of_a_registry_keeps_its_data_after_the_loss_of_the_node(
 ) -> None:
     lease = _SHORT_LEASE.format(seconds=4 * slack)
     async with start(tmp_path, "one", "two", control_prelude=lease) as cluster:
-        prism, tag = cluster.prism, registry.push(data_image(tmp_path, "v1"), "mounted/data:1")
+        prism = cluster.prism
+        tag = registry.push(data_image(tmp_path, "v1"), "mounted/data:1")
         sandbox = await prism.create(mounts=[f"{tag}:/data"], on_node_loss="restore")
         node = (await sandbox.info()).node
         (other,) = cluster.agents.keys() - {node}

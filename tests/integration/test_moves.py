@@ -108,7 +108,8 @@ async def test_a_group_returns_to_zero_and_its_volume_and_stopped_sandbox_are_ke
     group = {"name": "cpu", "provider": "local", "nodes_max": 1, "idle": {"nanos": 1_000_000}}
     group["options"] = {"runtime": "namespaces"}
     async with start(tmp_path, "one") as cluster:
-        control, prism = cluster.control, cluster.prism
+        control = cluster.control
+        prism = cluster.prism
         control.call("CordonNode", node="one")
         control.call("CreateNodeGroup", group=group)
         try:
@@ -202,7 +203,8 @@ async def test_the_target_drops_a_whole_copy_if_the_leader_does_not_commit_it(
         sandbox, sums = await stopped_on_one(cluster)
         other = await cluster.prism.create(node_selector={"n": "two"})
         await other.stop()
-        own, room = disks(tmp_path / "two"), control.call("GetNode", node="two").capacity.disk_bytes
+        own = disks(tmp_path / "two")
+        room = control.call("GetNode", node="two").capacity.disk_bytes
         with half_moved(cluster):
             await other.update(disk=room)
         wait_for(
@@ -221,7 +223,9 @@ async def test_a_recovered_control_plane_does_not_destroy_the_data_that_it_has_f
     tmp_path: Path, *, is_recovered: bool
 ) -> None:
     async with start(tmp_path, "one", "two") as cluster:
-        control, one, two = cluster.control, tmp_path / "one", tmp_path / "two"
+        control = cluster.control
+        one = tmp_path / "one"
+        two = tmp_path / "two"
         cluster.run("node cordon two")
         kept = await cluster.prism.create(volumes={"data": "/data"})
         await kept.exec("echo own > /own; echo both > /data/f", user="root", check=True)

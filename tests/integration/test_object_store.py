@@ -45,7 +45,8 @@ async def start(
     """Run nodes that get no copies from each other. The node `plain` has no object store."""
     with harness.cluster(directory / "control", 1, "--copies=1", prelude=_QUICK_SWEEPS) as made:
         async with contextlib.AsyncExitStack() as stack:
-            control, agents = made.nodes[0], {}
+            control = made.nodes[0]
+            agents = {}
             for name in names:
                 flags = [f"--name={name}", f"--label=n={name}", "--runtime=namespaces"]
                 flags += [f"--object-store={store.url}"] * (name != "plain")
@@ -319,7 +320,8 @@ async def test_a_restored_cluster_with_new_nodes_has_what_the_store_has(
             ) as agents,
             AsyncPrism(control.api, request_timeout=90) as prism,
         ):
-            cluster, file = Cluster(control, control, agents, prism), tmp_path / "image.tar"
+            cluster = Cluster(control, control, agents, prism)
+            file = tmp_path / "image.tar"
             refused = prismctl(control.api, "image", "export", BASE, str(file))
             assert "only the object store has it" in refused.stderr
             cluster.run(f"image pull {BASE}")
@@ -335,7 +337,8 @@ async def test_the_next_leader_repeats_an_upload_and_removes_the_first_one(
     tmp_path: Path, store: ObjectStore
 ) -> None:
     with harness.cluster(tmp_path / "control", 3) as made:
-        leader, control = made.leader(), made.followers()[0]
+        leader = made.leader()
+        control = made.followers()[0]
         async with (
             run_agents(control, tmp_path, f"--object-store={store.url}", names=["one"]) as agents,
             AsyncPrism(control.api, request_timeout=90) as prism,
@@ -370,7 +373,8 @@ async def test_a_node_writes_once_a_second_if_no_answer_waits(
     async with start(tmp_path, store, "one") as cluster:
         sandboxes = await cluster.prism.create_many(4, image=BASE, history="1h")
         await replicated(cluster.prism, sandboxes[0])
-        requests, began_s = store.requests, time.monotonic()
+        requests = store.requests
+        began_s = time.monotonic()
         for sandbox in 40 * [*sandboxes]:
             await sandbox.exec("echo >> /log", check=True)
         await replicated(cluster.prism, sandboxes[-1])

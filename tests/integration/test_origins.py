@@ -261,4 +261,5 @@ async def test_a_model_that_fills_the_disk_of_its_node_gets_no_second_attempt(
         async with connect(tmp_path, "namespaces") as prism:
             score = (await prepare(prism))["score"]
             result = await score(prism, "cat /dev/zero > /tmp/fill; sleep 50", attempts=1)
-            assert (result["reward"], result["usage"]) == (0, None)
+            assert result["reward"] == 0
+            assert result["usage"] is None

@@ -116,7 +116,8 @@ async def start(
     prelude: str = "",
     control_prelude: str = "",
 ) -> AsyncIterator[Lab]:
-    lease, names = _SHORT_LEASE.format(seconds=lease_s), ("one", "two", "three")[:nodes]
+    lease = _SHORT_LEASE.format(seconds=lease_s)
+    names = ("one", "two", "three")[:nodes]
     flags += (f"--object-store={store.url}",) if store else ()
     with harness.cluster(directory / "control", 1, prelude=lease + control_prelude) as made:
         control = made.leader()

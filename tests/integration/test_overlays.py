@@ -23,7 +23,8 @@ _DESCRIBE = (
 )
 _PERL_LINKS = [it for it in Path("/usr/bin").glob("perl5*") if it.lstat().st_nlink > 1]
 #: A flag in the superblock of ext4, which only a clean unmount clears.
-_FEATURES_OFFSET, _NEEDS_RECOVERY = 1024 + 0x60, 4
+_FEATURES_OFFSET = 1024 + 0x60
+_NEEDS_RECOVERY = 4
 #: For agents: all reading happens in workers.
 _WORKERS = "from prism_agent.data.workers import allowance; allowance.SMALL_BYTES = 0"
 
@@ -62,10 +63,13 @@ async def test_a_write_through_a_hard_link_of_the_image_shows_under_all_names(
         changed = ["/data/far/away/a", "/data/renamed/a", "/data/second", "/top"]
         assert await run(sandbox, f"cat {' '.join(changed)}") == "new\n" * 4
         diff = await sandbox.diff()
-        assert (diff.added, diff.changed, diff.removed) == ([], changed, [])
+        assert diff.added == []
+        assert diff.changed == changed
+        assert diff.removed == []
 
         await run(sandbox, "echo newer > /top; rm /top; echo > /top")
-        files, node = await run(sandbox, _DESCRIBE), (await sandbox.info()).node
+        files = await run(sandbox, _DESCRIBE)
+        node = (await sandbox.info()).node
         await sandbox.commit(APP)
         for copy in (
             await prism.create(APP),
@@ -102,7 +106,8 @@ async def test_restores_and_forks_cannot_pile_up_files_beyond_the_disk_limit(
         await run(sandbox, "head -c 40M /dev/zero > a; ln a /opt/a; truncate -s 1G holes")
         await sandbox.restore((await sandbox.history())[-1].number)
         await run(sandbox, "head -c 40M /dev/zero > b")
-        step, refusal = (await sandbox.history())[-1], "81 MiB of files, but the limit is 64 MiB"
+        step = (await sandbox.history())[-1]
+        refusal = "81 MiB of files, but the limit is 64 MiB"
         with pytest.raises(WrongStateError, match="needs a disk of 8") as restore:
             await sandbox.restore(step.number)
         with pytest.raises(PrismError, match=refusal) as create:

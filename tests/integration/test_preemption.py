@@ -21,7 +21,8 @@ async def full(
     cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[AsyncPrism]:
     """A cluster with room for two sandboxes."""
-    control, directory = cluster.nodes[0], tmp_path_factory.mktemp("agents")
+    control = cluster.nodes[0]
+    directory = tmp_path_factory.mktemp("agents")
     agents = run_agents(control, directory, "--on-exit=delete", "--slots=2", names=["one"])
     async with agents, AsyncPrism(control.api) as made:
         yield made
@@ -51,7 +52,8 @@ async def test_interactive_sandbox_takes_the_place_of_the_newest_batch_job(
     assert (await urgent.exec("echo here")).stdout == "here\n"
     assert "preempts new" in (await urgent.info()).preemption
     info = await new.info()
-    assert (info.state, info.reason) == ("QUEUED", "PREEMPTED")
+    assert info.state == "QUEUED"
+    assert info.reason == "PREEMPTED"
     assert "sandbox urgent with the priority 100" in info.preemption
     assert (await old.info()).state == "READY"
     assert (await new.files.read("/asked")) == "asked\n", "its programs had time to end"
@@ -104,16 +106,19 @@ async def _slow_victim(full: AsyncPrism, name: str, end_s: int = 2) -> AsyncSand
 async def test_call_to_a_preempted_sandbox_says_so_and_works_when_it_is_repeated(
     full: AsyncPrism,
 ) -> None:
-    other, victim = await full.create(), await _slow_victim(full, "repeats")
+    other = await full.create()
+    victim = await _slow_victim(full, "repeats")
     process = await victim.start_exec("sleep 600")
     creating = asyncio.gather(full.create(priority="interactive"))
     with pytest.raises(SandboxGoneError, match="priority 100 has preempted it") as gone:
         await process.wait()
-    assert (gone.value.cause, gone.value.retry) == ("PREEMPTED", "repeat")
+    assert gone.value.cause == "PREEMPTED"
+    assert gone.value.retry == "repeat"
     again = asyncio.gather(victim.exec("echo back"))
     with pytest.raises(PrismError) as refused:
         await victim.files.write("/a", "")
-    assert (refused.value.cause, refused.value.retry) == ("PREEMPTED", "repeat")
+    assert refused.value.cause == "PREEMPTED"
+    assert refused.value.retry == "repeat"
     (urgent,) = await creating
     await urgent.delete()
     assert (await again)[0].stdout == "back\n"
@@ -135,9 +140,12 @@ async def test_all_front_ends_name_the_cause_and_what_helps(
     with run_gateway(api) as gateway:
         rest = gateway.request("GET", f"/v1/sandboxes/{victim.id}/execs").json["error"]
         metadata = rest["details"][0]["metadata"]
-        assert (metadata["cause"], metadata["retry"]) == ("PREEMPTED", "recreate")
+        assert metadata["cause"] == "PREEMPTED"
+        assert metadata["retry"] == "recreate"
         e2b = gateway.api("GET", f"/sandboxes/{victim.id}").json
-        assert (e2b["code"], e2b["cause"], e2b["retry"]) == (404, "PREEMPTED", "recreate")
+        assert e2b["code"] == 404
+        assert e2b["cause"] == "PREEMPTED"
+        assert e2b["retry"] == "recreate"
         assert advice in e2b["message"]
         async with Client(f"http://{gateway.address}/mcp") as client:
             result = await client.call_tool("run_command", {"sandbox": "victim", "command": "id"})

@@ -93,7 +93,8 @@ def test_a_wrong_value_has_the_exit_status_2_and_is_named(
     cluster: harness.Cluster, line: str, named: str
 ) -> None:
     done = prismctl(cluster, line)
-    assert (done.exit_code, named in done.stderr) == (2, True), done.stderr
+    assert done.exit_code == 2, done.stderr
+    assert named in done.stderr, done.stderr
 
 
 @pytest.mark.parametrize(
@@ -117,11 +118,13 @@ def test_a_wrong_value_has_the_exit_status_2_and_is_named(
 )  # fmt: skip
 def test_a_filter_that_names_nothing_is_an_error(cluster: harness.Cluster, line: str) -> None:
     done = prismctl(cluster, line)
-    assert (done.exit_code, "nosuch" in done.stderr) == (1, True), done.stderr
+    assert done.exit_code == 1, done.stderr
+    assert "nosuch" in done.stderr, done.stderr
 
 
 def test_a_filter_that_names_something_shows_its_objects_or_none(cluster: harness.Cluster) -> None:
     assert prismctl(cluster, "ls --node worker -o name").stdout == "web\n"
     for line in ("ls --node worker --all-regions", "ls -l a=b", "token ls", "project usage"):
         done = prismctl(cluster, f"{line} --project a -o name")
-        assert (done.exit_code, done.output) == (0, ""), line
+        assert done.exit_code == 0, line
+        assert done.output == "", line

@@ -53,7 +53,8 @@ async def docker(tmp_path: Path) -> AsyncIterator[Docker]:
     """A client of an engine. Its node prefers another runtime, and has whole-linux:1."""
     needs.vm.check()
     with harness.cluster(tmp_path / "control", 1) as cluster:
-        control, flags = cluster.leader(), ("--on-exit=delete", f"--vm-kernel={find_kernel()}")
+        control = cluster.leader()
+        flags = ("--on-exit=delete", f"--vm-kernel={find_kernel()}")
         async with running(AgentProcess(tmp_path / "agent", control.api, *flags)):
             await asyncio.to_thread(control.wait_for_nodes, 1)
             archive = shutil.make_archive(str(tmp_path / "image"), "tar", whole_linux_image())

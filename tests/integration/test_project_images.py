@@ -38,7 +38,8 @@ pytestmark = [
     needs.sandboxes,
 ]
 #: An image that only the team blue has, because it was imported. Nothing listens on port 9.
-APP, UNKNOWN_APP = "127.0.0.1:9/blue/app:1", "127.0.0.1:9/blue/apq:1"
+APP = "127.0.0.1:9/blue/app:1"
+UNKNOWN_APP = "127.0.0.1:9/blue/apq:1"
 
 
 @dataclass(frozen=True)
@@ -87,7 +88,8 @@ class Teams:
 async def teams(
     cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Teams]:
-    control, directory = cluster.nodes[0], tmp_path_factory.mktemp("agent")
+    control = cluster.nodes[0]
+    directory = tmp_path_factory.mktemp("agent")
     first = create(control, "operator", Role.OPERATOR)
     made = []
     for name in ("red", "blue"):
@@ -102,7 +104,9 @@ async def teams(
         image = blue.import_image(layout, APP)
         sandbox = blue.create("web", APP)
         saved = blue.call("CreateSnapshot", sandbox="web", name="saved")
-        assert (saved.name, saved.image, saved.spec.image) == ("saved", APP, "snapshot://saved")
+        assert saved.name == "saved"
+        assert saved.image == APP
+        assert saved.spec.image == "snapshot://saved"
         assert sandbox.spec.image == APP
         yield Teams(red, blue, Team(control, first), image, saved)
 
@@ -130,7 +134,8 @@ async def test_other_projects_do_not_see_the_images_or_start_sandboxes_from_them
     harness.wait_for("the node reports its images", lambda: is_on_the_node(teams.blue))
     assert teams.blue.references() == [APP]
     for team in (teams.red, teams.operator):
-        assert (team.references(), is_on_the_node(team)) == ([], False)
+        assert team.references() == []
+        assert not is_on_the_node(team)
         assert not team.call("ListSnapshots").snapshots
     assert answer(APP) == answer(UNKNOWN_APP)
     assert answer(teams.image.digest) == answer(f"sha256:{'0' * 64}")
@@ -185,7 +190,8 @@ async def test_each_project_pulls_for_itself_and_removes_only_its_own(
 async def test_all_projects_use_a_shared_image_and_only_operators_change_it(
     teams: Teams, tmp_path: Path
 ) -> None:
-    layout, name = busybox_image(tmp_path / "layout", command=["shared"]), "127.0.0.1:9/base:1"
+    layout = busybox_image(tmp_path / "layout", command=["shared"])
+    name = "127.0.0.1:9/base:1"
     assert "PERMISSION_DENIED" in refusal(teams.red.import_image, layout, name, shared=True)
     image = teams.operator.import_image(layout, name, shared=True)
     assert image.references == image.shared_references == [name]
@@ -210,7 +216,8 @@ async def test_quotas_of_images_and_snapshots(
     boss.call("CreateProject", name="green", quota={"images": 1, "snapshots": 1})
     green = Team(boss.node, create(boss.node, "green", Role.ADMIN, boss.secret, "green"))
     layouts = [busybox_image(tmp_path / name, command=[name]) for name in ("one", "two")]
-    own, other = "127.0.0.1:9/green/app:1", "127.0.0.1:9/green/app:2"
+    own = "127.0.0.1:9/green/app:1"
+    other = "127.0.0.1:9/green/app:2"
     green.import_image(layouts[0], own)
     green.import_image(layouts[1], own)  # takes the place of the first one
     pulled = registry.push(layouts[0], "projects/green:1")
@@ -227,7 +234,8 @@ async def test_quotas_of_images_and_snapshots(
     ):
         assert re.search("1 of 1 (images|snapshots) in use", answer)
     usage = green.call("GetProject").usage
-    assert (usage.images, usage.snapshots) == (1, 1)
+    assert usage.images == 1
+    assert usage.snapshots == 1
     # There is room for more, but not for this much.
     sizes = {"image_bytes": usage.image_bytes + 1000, "snapshot_bytes": usage.snapshot_bytes + 1000}
     boss.call("UpdateProject", name="green", quota={"images": 0, "snapshots": 0, **sizes})

@@ -23,7 +23,9 @@ async def test_a_cordon_of_the_only_other_node_is_shown_until_it_ends(tmp_path: 
         await sandbox.exec("touch a")
         lag = (await cluster.prism.histories.get("web")).protection_lag
         assert lag is not None
-        assert (lag.steps, bool(lag.since_time), "two is cordoned" in lag.reason) == (2, True, True)
+        assert lag.steps == 2
+        assert lag.since_time
+        assert "two is cordoned" in lag.reason
         for line in ("sandbox info web", "history info web", "history web", "history ls"):
             assert re.search(r"lags by 2 steps and \d+[sm]: .*two is cordoned", cluster.run(line))
         shown = json.loads(cluster.run("sandbox info web -o json"))

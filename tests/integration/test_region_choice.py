@@ -45,11 +45,14 @@ async def regions(tmp_path: Path) -> AsyncIterator[Regions]:
         made = Regions(us, eu, us.followers()[0])
         agents = [
             AgentProcess(
-                tmp_path / f"agent-{name}", ",".join(node.api for node in cluster.nodes),
-                "--runtime=fake", f"--name={name}-1", f"--slots={slots}",
+                tmp_path / f"agent-{name}",
+                ",".join(node.api for node in cluster.nodes),
+                "--runtime=fake",
+                f"--name={name}-1",
+                f"--slots={slots}",
             )
             for name, cluster, slots in (("us", us, 2), ("eu", eu, 4))
-        ]  # fmt: skip
+        ]
         await asyncio.gather(*(agent.start() for agent in agents))
         try:
             assert made.run("region", "join", "eu", eu.nodes[0].api, "--here", "us") == "eu\n"
@@ -110,7 +113,8 @@ async def test_a_project_keeps_to_its_regions_and_to_one_quota(regions: Regions)
     regions.run("project", "update", "default", "--isolation", "vm")
     in_eu = (("prism-region", "e*"),)
     passed_on = regions.node.call("CreateSandbox", in_eu, request_id="strong")
-    assert (passed_on.region, passed_on.spec.runtime) == ("eu", "vm")
+    assert passed_on.region == "eu"
+    assert passed_on.spec.runtime == "vm"
     weak = regions.run("--region", "e*", "create", "--runtime", "fake")
     assert "requires the isolation vm" in weak
 

@@ -44,7 +44,8 @@ class Regions(NamedTuple):
 def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
     directory = tmp_path_factory.mktemp("regions")
     with cluster(directory / "east", 1) as one, cluster(directory / "west", 1) as other:
-        east, west = one.nodes[0], other.nodes[0]
+        east = one.nodes[0]
+        west = other.nodes[0]
         root, west_root = (create(node, "root", Role.OPERATOR) for node in (east, west))
         join = {"name": "west", "api_addresses": [west.api], "token": west_root, "here": "east"}
         east.call("JoinRegion", bearer(root), **join)
@@ -97,9 +98,13 @@ def test_a_token_does_not_work_in_a_later_project_of_the_same_name(regions: Regi
 def register(node: ControlNode, name: str, memory_bytes: int) -> str:
     """Register an agent, and return why it was refused; "" if it was not."""
     message = agent_pb2.Register(
-        node_id=generate_id("nd"), name=name, incarnation="1", address="127.0.0.1:1",
-        runtimes=[{"name": "fake", "ready": True}], capacity={"memory_bytes": memory_bytes},
-    )  # fmt: skip
+        node_id=generate_id("nd"),
+        name=name,
+        incarnation="1",
+        address="127.0.0.1:1",
+        runtimes=[{"name": "fake", "ready": True}],
+        capacity={"memory_bytes": memory_bytes},
+    )
     requests = iter([agent_pb2.SessionRequest(register=message)])
     stub = agent_pb2_grpc.AgentGatewayStub(node.channel)
     return reason_of_stream(stub.Session(requests, timeout=WAIT_S))

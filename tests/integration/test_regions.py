@@ -19,7 +19,8 @@ from tests.integration.harness import OWN_TLS, ControlNode, cluster, wait_for
 
 async def test_one_address_serves_all_regions(tmp_path: Path) -> None:
     with cluster(tmp_path / "east", 1) as one, cluster(tmp_path / "west", 3) as three:
-        east, west = one.nodes[0], three.followers()[0]
+        east = one.nodes[0]
+        west = three.followers()[0]
         addresses = [node.api for node in three.nodes]
         agent = AgentProcess(tmp_path / "agent", ",".join(addresses), "--on-exit=delete")
         async with running(agent):
@@ -54,14 +55,16 @@ def test_tokens_work_in_both_regions_when_the_join_returns(tmp_path: Path) -> No
         cluster(tmp_path / "east", 1, "--region-api=127.0.0.1:9") as one,
         cluster(tmp_path / "west", 1) as other,
     ):
-        east, west = one.nodes[0], other.nodes[0]
+        east = one.nodes[0]
+        west = other.nodes[0]
         root, west_root = (create(node, "root", Role.OPERATOR) for node in (east, west))
         join = {"name": "west", "api_addresses": [east.api], "token": root, "here": "east"}
         with pytest.raises(PrismError, match="it is the same cluster"):
             east.call("JoinRegion", bearer(root), **join)
         join |= {"api_addresses": [west.api], "token": west_root}
         east.call("JoinRegion", bearer(root), **join)
-        assert (failure(west, root), failure(east, west_root)) == ("", "")
+        assert failure(west, root) == ""
+        assert failure(east, west_root) == ""
 
 
 async def check_calls_through(node: ControlNode, token: str) -> None:
@@ -147,7 +150,8 @@ def test_no_call_gets_round_the_rules_of_regions(regions: tuple[ControlNode, Con
 
 def test_every_control_node_warns_of_a_lost_member_and_of_a_silent_region(tmp_path: Path) -> None:
     with cluster(tmp_path / "east", 3) as east, cluster(tmp_path / "west", 1) as west:
-        leader, (asked, lost) = east.leader(), east.followers()
+        leader = east.leader()
+        (asked, lost) = east.followers()
         leader.call("JoinRegion", name="west", api_addresses=[west.nodes[0].api], here="east")
         assert "Warning" not in prismctl(asked.api, "info").stdout
         lost.kill()
@@ -169,7 +173,9 @@ def test_join_with_an_unknown_authority_says_what_is_wrong(tmp_path: Path) -> No
         cluster(tmp_path / "west", 1, OWN_TLS) as second,
         cluster(tmp_path / "plain", 1) as third,
     ):
-        east, west, plain = first.nodes[0], second.nodes[0], third.nodes[0]
+        east = first.nodes[0]
+        west = second.nodes[0]
+        plain = third.nodes[0]
         for here, there, token, text in (
             (east, west, "", "add `--token` with all that"),
             (east, west, east.token, "belongs to another cluster than the token"),

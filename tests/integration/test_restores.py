@@ -50,7 +50,8 @@ async def test_a_sandbox_gets_the_files_and_keeps_everything_else(tmp_path: Path
             name="web", volumes=volumes, env={"A": "b"}, start_command=COUNT
         )
         await harness.until_result(lambda: web.exec("cat /opt/starts"), lambda it: it.stdout)
-        step, before = await saved_step(web), await web.info()
+        step = await saved_step(web)
+        before = await web.info()
         await web.files.write("/data/kept", "volume")
         running = await web.start_exec("sleep 1000")
         pauses = [web.pause] if needs.cgroups.is_met else []
@@ -65,7 +66,9 @@ async def test_a_sandbox_gets_the_files_and_keeps_everything_else(tmp_path: Path
         with pytest.raises(PrismError, match="restored"):
             await running.wait()
         after = await web.info()
-        assert (after.id, after.node, after.state) == (before.id, before.node, "READY")
+        assert after.id == before.id
+        assert after.node == before.node
+        assert after.state == "READY"
         assert (await web.exec("echo $A; hostname")).stdout == "b\nweb\n"
         assert (await web.exec("cat /data/kept")).stdout == ("volume" if volumes else "")
 
@@ -150,7 +153,8 @@ async def test_a_snapshot_of_another_node_and_image_replaces_the_files_or_nothin
 async def test_a_restored_sandbox_moves_with_its_new_files(tmp_path: Path) -> None:
     async with start(tmp_path, "one", "two") as cluster:
         web = await cluster.prism.create()
-        first, step = (await web.info()).node, await saved_step(web)
+        first = (await web.info()).node
+        step = await saved_step(web)
         await web.restore(step)
         await cluster.prism.snapshots.delete(step)
         await web.files.write("/opt/new", "new")
@@ -175,7 +179,8 @@ async def test_the_disk_of_a_machine_does_not_replace_that_of_a_container(tmp_pa
 
 async def test_a_restore_happens_once_if_the_agent_is_killed(tmp_path: Path) -> None:
     async with start(tmp_path, "one", prelude=PRELUDE) as cluster:
-        web, agent = await cluster.prism.create(), cluster.agents["one"]
+        web = await cluster.prism.create()
+        agent = cluster.agents["one"]
         for step in STEPS:
             saved = await saved_step(web)
             with holding(agent, step) as wait:
@@ -236,13 +241,15 @@ async def test_a_stop_during_a_restore_leaves_the_old_files_or_the_new_ones(tmp_
 
 async def test_snapshots_have_labels_and_a_time_to_live(tmp_path: Path) -> None:
     async with start(tmp_path, "one") as cluster:
-        web, snapshots = await cluster.prism.create(name="web"), cluster.prism.snapshots
+        web = await cluster.prism.create(name="web")
+        snapshots = cluster.prism.snapshots
         first = await web.snapshot(labels={"run": "a", "step": "1"})
         cluster.run("sandbox snapshot web --name second --ttl 1h --label run=a --label step=2")
         short = await web.snapshot(ttl=1, labels={"run": "b"})
         found = {each.name: each for each in await snapshots.list(labels={"run": "a"})}
         assert found.keys() == {first, "second"}
-        assert (found[first].labels, found[first].expire_time) == ({"run": "a", "step": "1"}, None)
+        assert found[first].labels == {"run": "a", "step": "1"}
+        assert found[first].expire_time is None
         assert found["second"].expire_time is not None
         assert cluster.run("snapshot ls --label run=a,step=2 -o name") == "second\n"
         assert json.loads(cluster.run("snapshot info second -o json"))["labels"]["step"] == "2"

@@ -122,9 +122,18 @@ async def test_prismctl_forwards_through_a_restart_until_the_sandbox_is_gone(
     async with start(tmp_path, "one", flags=("--copies=1",)) as cluster, upper_case_server() as to:
         sandbox = await cluster.prism.create(name="a", history="1h", mark_port=7000)
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "prism_cli", f"--api={cluster.control.api}", "sandbox", "forward",
-            "a", "-R", f"8000:{to}", stdout=asyncio.subprocess.PIPE, env=harness.environment(),
-        )  # fmt: skip
+            sys.executable,
+            "-m",
+            "prism_cli",
+            f"--api={cluster.control.api}",
+            "sandbox",
+            "forward",
+            "a",
+            "-R",
+            f"8000:{to}",
+            stdout=asyncio.subprocess.PIPE,
+            env=harness.environment(),
+        )
         try:
             assert process.stdout is not None
             assert await process.stdout.readline() == f"localhost:{to} <- a:8000\n".encode()
@@ -156,9 +165,11 @@ async def test_marks_are_claims_with_their_own_files_and_have_limits(tmp_path: P
         assert result.stdout.startswith('{"step":1}\n{"step":2}\n{"step":3}\n{"error":')
         steps = (await sandbox.history())[1:]
         assert [(it.kind, it.changed_paths, it.overlaps) for it in steps] == [
-            ("mark", ["/workspace/a"], False), ("mark", ["/workspace/b"], False),
-            ("mark", [], False), ("command", ["/workspace/c"], True),
-        ]  # fmt: skip
+            ("mark", ["/workspace/a"], False),
+            ("mark", ["/workspace/b"], False),
+            ("mark", [], False),
+            ("command", ["/workspace/c"], True),
+        ]
         assert [it.command for it in steps[:2]] == ["made a with ***", "Write path=b n=1"]
         assert cluster.run(f"history {sandbox.id}").count("claimed") == 3
 

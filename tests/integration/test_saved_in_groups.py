@@ -49,7 +49,8 @@ async def wait_until_empty(cluster: Cluster) -> None:
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     """A cluster whose only node is in the group `vms`, and has the only copy of IMAGE."""
     needs.vm.check()
-    nodes, provider = tmp_path / "nodes", tmp_path / "cloud"
+    nodes = tmp_path / "nodes"
+    provider = tmp_path / "cloud"
     provider.write_text(
         PROVIDER.format(nodes=nodes, accelerator=VM_ACCELERATOR, python=sys.executable)
     )
@@ -72,7 +73,8 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
                 for each in control.call("ListNodes").nodes:
                     control.reason("DeleteNode", node=each.name, force=True)
                 await wait_until_empty(made)
-    assert (count_agents(nodes), os.listdir(nodes)) == (0, [])
+    assert count_agents(nodes) == 0
+    assert os.listdir(nodes) == []
 
 
 async def test_a_group_returns_to_zero_and_its_machine_goes_on_elsewhere(

@@ -49,7 +49,8 @@ async def test_postgres_jupyter_node_gunicorn_and_tmux_keep_their_data(tmp_path:
             checker.disconnect()
             node = (await sandbox.info()).node
             if trip % 10 == 2:
-                original, (sandbox,) = sandbox, await sandbox.fork(1)
+                original = sandbox
+                (sandbox,) = await sandbox.fork(1)
                 await original.delete()
             elif trip % 10 == 3:
                 await asyncio.to_thread(cluster.run, f"node drain {node} --deadline 1s")

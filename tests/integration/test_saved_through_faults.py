@@ -39,7 +39,8 @@ async def test_a_machine_whose_qemu_is_killed_starts_again_with_its_files(tmp_pa
         find_qemu(cluster.agents["one"], sandbox.id).send_signal(signal.SIGKILL)
         await harness.until_result(sandbox.info, lambda info: info.state != "READY")
         info = await sandbox.info()
-        assert (info.state, info.reason) == ("STOPPED", "SUPERVISOR_DIED")
+        assert info.state == "STOPPED"
+        assert info.reason == "SUPERVISOR_DIED"
         await sandbox.start()
         assert await sandbox.files.read("/file") == "kept\n"
 
@@ -47,7 +48,8 @@ async def test_a_machine_whose_qemu_is_killed_starts_again_with_its_files(tmp_pa
 async def test_a_pause_to_disk_is_finished_after_its_agent_was_killed(tmp_path: Path) -> None:
     async with start(tmp_path, "one") as cluster:
         agent = cluster.agents["one"]
-        sandbox, program = await cluster.prism.create(IMAGE, memory="256Mi"), agent.program
+        sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
+        program = agent.program
         async with counting(sandbox) as counts_on:
             await counts_on("one")
             # The first save writes all memory. Later ones change the file that QEMU has mapped.

@@ -35,7 +35,9 @@ async def test_a_sandbox_and_a_step_travel_to_a_worker_and_back(cluster: Cluster
         command = [sys.executable, "-c", _WORKER]
         answer = await asyncio.to_thread(subprocess.check_output, command, input=task)
         output, added, again = pickle.loads(answer)
-        assert (output, added, again.files.read("/a")) == ("1", ["/a"], "1")
+        assert output == "1"
+        assert added == ["/a"]
+        assert again.files.read("/a") == "1"
         prism.delete_many(prism.sandboxes(labels={"run": "travel"}))
         with pytest.raises(PrismError, match="deleted"):
             sandbox.exec("true")
@@ -46,7 +48,8 @@ async def test_a_sandbox_and_a_step_travel_to_a_worker_and_back(cluster: Cluster
 async def test_a_copy_gets_the_options_that_were_asked_for_or_fails(cluster: Cluster) -> None:
     async with cluster.prism.create(on_node_loss="restore", env={"A": "1"}) as sandbox:
         (fork,) = await sandbox.fork(on_node_loss="lost", history=0, reset=["env"])
-        assert (fork.has_history, (await fork.exec("echo -n $A")).stdout) == (False, "")
+        assert not fork.has_history
+        assert (await fork.exec("echo -n $A")).stdout == ""
         for save in (sandbox.fork, sandbox.snapshot):
             with pytest.raises(PrismError, match="cannot be saved"):
                 await save(with_memory=True)
@@ -64,7 +67,8 @@ async def test_objects_describe_themselves(cluster: Cluster) -> None:
         async with sandbox.start_exec(argv := ["mkdir", "-v", "/new"]) as process:
             assert "/new" in "".join([each.text async for each in process])
         step = (await sandbox.history())[1]
-        assert (step.argv, sandbox.region) == (argv, "")
+        assert step.argv == argv
+        assert sandbox.region == ""
         assert step.start_time <= step.end_time
         assert repr(step) == "<AsyncStep 1: 'mkdir -v /new'>"
         assert repr(await step.diff()) == "<AsyncDiff: 1 added, 0 changed, 0 removed>"

@@ -63,7 +63,8 @@ async def test_commands_go_on_without_a_second_place_and_a_further_loss_is_an_er
         lab.control.call("DeleteNode", node=owner, force=True)
         with pytest.raises(PrismError) as lost:
             await sandbox.exec("cat a")
-        assert (lost.value.cause, lost.value.origin) == ("HISTORY_LOST", "cluster")
+        assert lost.value.cause == "HISTORY_LOST"
+        assert lost.value.origin == "cluster"
 
 
 async def test_commands_after_a_recovery_on_the_last_node_do_not_wait_for_the_lost_one(

@@ -21,7 +21,8 @@ async def test_each_copy_has_its_server_and_names_the_lost_programs(tmp_path: Pa
         web = await prism.create(name="web", start_command=SERVER, ready_check=8000, history="1h")
         await web.exec(GET, check=True)
         await web.start_exec("sleep 700")
-        step, lost = (await web.exec(LEAVE)).step, ["sleep 700", "sleep 600"]
+        step = (await web.exec(LEAVE)).step
+        lost = ["sleep 700", "sleep 600"]
         steps = [*await prism.history(web.id)]
         assert [it.programs for it in steps] == [[], [], lost]
         copies = [*await web.fork(), await prism.create(snapshot=steps[step].snapshot)]
@@ -83,7 +84,8 @@ async def test_a_broken_server_fails_one_command_with_its_origin(tmp_path: Path)
 
 async def test_lists_of_programs_hide_values_and_keep_no_sandbox_alive(tmp_path: Path) -> None:
     async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
-        prism, env = cluster.prism, {"TOKEN": "private-token"}
+        prism = cluster.prism
+        env = {"TOKEN": "private-token"}
         await prism.secrets.create("LONG", "private" + "x" * 300)
         await prism.secrets.create("WORDS", "two private-words")
         own = {"OWN": "private-to-a-command"}
@@ -111,7 +113,8 @@ async def test_the_server_of_a_grader_loads_the_submitted_files_once(tmp_path: P
         task = await model.snapshot()
         await model.files.write("code", "new")
         submission = await model.submission(task, ["/workspace"])
-        create, server = cluster.prism.create_grader, ["sh", "-c", "cat code >> loaded"]
+        create = cluster.prism.create_grader
+        server = ["sh", "-c", "cat code >> loaded"]
         checked = await create(submission, start_command=server, ready_check="test -s loaded")
         unchecked = await create(submission, start_command=server)
         await cluster.agents["one"].kill()

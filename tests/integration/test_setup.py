@@ -76,14 +76,16 @@ def test_one_command_makes_a_closed_cluster_that_runs_sandboxes(tmp_path: Path) 
         prismd = dev.start(line)
         dev.wait_ready(9420)
         assert dev.run("prismctl exec web echo again") == "again"
-        assert (agent.is_running(), psutil.Process(prismd.pid).children()) == (True, [])
+        assert agent.is_running()
+        assert psutil.Process(prismd.pid).children() == []
         agent.kill()
         wait_for("another agent", psutil.Process(prismd.pid).children)
         dev.wait_ready()
         dev.run("prismctl rm web")
         (agent,) = psutil.Process(prismd.pid).children()
         prismd.terminate()
-        assert (prismd.wait(), agent.is_running()) == (0, False)
+        assert prismd.wait() == 0
+        assert not agent.is_running()
 
 
 def check_documented_grpcurl(member: Machine) -> None:
@@ -104,13 +106,15 @@ def check_anonymous_access(outsider: Machine, host: str) -> None:
         "metrics": False,
     }
     lone = outsider.attempt(f"prism-agent --control={host}:8008")
-    assert (lone.returncode, "prismctl invite agent" in lone.stderr) == (1, True)
+    assert lone.returncode == 1
+    assert "prismctl invite agent" in lone.stderr
 
 
 def test_three_machines_grow_to_seven_and_lose_the_first_three(tmp_path: Path) -> None:
     names = [*nodes(7), "worker", "laptop", "outsider"]
     with machines(tmp_path, names) as (*members, worker, laptop, outsider):
-        first, later = members[:3], members[3:]
+        first = members[:3]
+        later = members[3:]
         node1, _, node3, node4, node5, node6, node7 = members
         node1.start(guide(3, "node1"))
         # While the members wait for each other, an attacker claims to be one of them.

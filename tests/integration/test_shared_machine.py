@@ -30,7 +30,8 @@ async def test_agents_have_their_own_shares_and_survive_the_purge_of_another(
             agents[name] = await stack.enter_async_context(running(agent))
         control.wait_for_nodes(2)
         for node in control.call("ListNodes").nodes:
-            assert (node.capacity.cpu_millicores, node.capacity.memory_bytes) == (1000, 2 * GIB)
+            assert node.capacity.cpu_millicores == 1000
+            assert node.capacity.memory_bytes == 2 * GIB
         prism = await stack.enter_async_context(AsyncPrism(control.api, request_timeout=60))
         lost, kept = [await prism.create(node_selector={"n": it}) for it in cores]
         users = "cat /proc/self/uid_map"

@@ -12,7 +12,9 @@ async def test_bash_runs_a_text_if_it_is_asked_for(prism: AsyncPrism) -> None:
     script = "echo A=1 > /tmp/a; source /tmp/a; set -o pipefail; [[ $A ]] && cat; (exit 3) | true"
     async with prism.create() as sandbox:
         result = await sandbox.exec(script, bash=True, input="in")
-        assert (result.exit_code, result.stdout, result.stderr) == (3, "in", "")
+        assert result.exit_code == 3
+        assert result.stdout == "in"
+        assert result.stderr == ""
         assert (await sandbox.execs())[-1].command == ("/bin/sh", "-c", script)
         assert (await sandbox.exec("echo $0 $#", bash=True)).stdout == "bash 0\n"
         assert (await sandbox.exec("echo $0 $#")).stdout == "/bin/sh 0\n"
@@ -21,7 +23,9 @@ async def test_bash_runs_a_text_if_it_is_asked_for(prism: AsyncPrism) -> None:
 async def test_sh_takes_the_place_of_a_missing_bash(prism: AsyncPrism) -> None:
     async with prism.create("busybox:1") as sandbox:
         result = await sandbox.exec("echo $0 $#; exit 4", bash=True)
-        assert (result.exit_code, result.stdout, result.stderr) == (4, "/bin/sh 0\n", "")
+        assert result.exit_code == 4
+        assert result.stdout == "/bin/sh 0\n"
+        assert result.stderr == ""
         await sandbox.exec("cd /etc; A=1", session="main")
         assert (await sandbox.exec("echo $PWD $A", session="main")).stdout == "/etc 1\n"
 
@@ -42,7 +46,9 @@ async def test_a_session_is_in_forks_and_restores_but_in_no_diff(prism: AsyncPri
         assert (await sandbox.exec("f", session="other")).exit_code == 127
         assert (await sandbox.exec("#" * 2**20, session="main")).exit_code == 0
         step = (await sandbox.history(first=1))[0]
-        assert (step.command, step.exit_code, step.changed_paths) == (text, 3, [])
+        assert step.command == text
+        assert step.exit_code == 3
+        assert step.changed_paths == []
         if needs.cgroups.is_met:
             assert step.usage is not None
 
@@ -92,7 +98,8 @@ async def test_a_session_waits_for_its_jobs_but_a_fork_does_not(prism: AsyncPris
             assert (await fork.exec("jobs", session="main")).stdout == ""
             assert (await fork.exec("wait; pwd", session="main")).stdout == "/tmp\n"
         result = await sandbox.exec("touch go; wait; cat f", session="main")
-        assert (result.stdout, result.stderr) == ("built\n", "")
+        assert result.stdout == "built\n"
+        assert result.stderr == ""
 
 
 @needs.sandboxes

@@ -23,7 +23,8 @@ async def test_calls_wait_for_the_recovery_and_succeed(
             e2b = gateway.create(templateID="restorable")
             sandbox = await cluster.prism.connect(e2b.id)
             await sandbox.files.write("/tmp/a", "1")
-            rest, large = f"/v1/sandboxes/{sandbox.id}", bytes(8 << 20)
+            rest = f"/v1/sandboxes/{sandbox.id}"
+            large = bytes(8 << 20)
             requests = {
                 "E2B read": ("GET", "/files?path=/tmp/a", None, e2b.headers()),
                 "E2B write": ("POST", "/files?path=/tmp/b", b"2", e2b.headers()),

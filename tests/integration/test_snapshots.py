@@ -45,7 +45,8 @@ async def test_forks_run_beside_the_original_and_leave_no_snapshot(prism: AsyncP
         assert [each.name for each in forks] == ["try-1", "try-2"]
         for fork in forks:
             info = await fork.info()
-            assert (info.node, info.labels) == (await node_of(web), {"team": "x"})
+            assert info.node == await node_of(web)
+            assert info.labels == {"team": "x"}
             assert forked_from(info.image) == web.name
             result = await fork.exec("echo $A $B $(cat /opt/file); echo changed > /opt/file")
             assert result.stdout == "1 2 original\n"
@@ -60,11 +61,13 @@ async def test_another_node_fetches_the_snapshot_and_its_image(
     prism: AsyncPrism, cluster: harness.Cluster, registry: Registry, tmp_path: Path
 ) -> None:
     layout = busybox_image(tmp_path / "layout", environment={"FROM": "image"})
-    image, control = registry.push(layout, "snapshots/app:1"), cluster.nodes[0]
+    image = registry.push(layout, "snapshots/app:1")
+    control = cluster.nodes[0]
     show = "echo $FROM; busybox sha1sum /data"
     async with prism.create(image) as original:
         await original.exec("head -c 5000000 /dev/urandom > /data", check=True)
-        expected, node = (await original.exec(show, check=True)).stdout, await node_of(original)
+        expected = (await original.exec(show, check=True)).stdout
+        node = await node_of(original)
         await original.snapshot("ready")
     control.call("DeleteImage", image=image)  # the snapshot keeps it
     for name in ("ready", "snapshot://ready"):

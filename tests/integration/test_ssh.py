@@ -39,8 +39,10 @@ class Ssh:
 
     def __init__(self, home: Path, api: str) -> None:
         self.environment = {
-            **harness.environment(), "HOME": str(home), "XDG_CONFIG_HOME": str(home / ".config")
-        }  # fmt: skip
+            **harness.environment(),
+            "HOME": str(home),
+            "XDG_CONFIG_HOME": str(home / ".config"),
+        }
         setup = [sys.executable, "-m", "prism_cli", f"--api={api}", "ssh", "setup"]
         subprocess.run(setup, env=self.environment, check=True, timeout=60, capture_output=True)
         self.config = home / ".ssh" / "config"
@@ -168,7 +170,8 @@ async def test_copies_of_a_directory_are_equal(
         ):
             assert await ssh.run("scp", flags, *paths) == (0, "", "")
         tool = tmp_path / name / "sub" / "tool"
-        assert (tool.stat().st_mtime, tool.stat().st_mode & 0o777) == (1_500_000_000, 0o750)
+        assert tool.stat().st_mtime == 1_500_000_000
+        assert tool.stat().st_mode & 0o777 == 0o750
         assert (tmp_path / name / "large").read_bytes() == (source / "large").read_bytes()
         assert (tmp_path / name / "sub" / "empty").read_bytes() == b""
     # A second copy replaces a longer file.
@@ -236,7 +239,8 @@ async def test_sftp_replaces_and_removes_only_what_it_is_asked_to(
     batch = f"{refused}rmdir empty\nln a c\nrename -l c d".encode()
     status, _, errors = await ssh.run("sftp", "-b", "-", "web.prism:/tmp/n", stdin=batch)
     found = (await sandbox.exec("cd /tmp/n; echo * */*; stat -c %h a")).stdout
-    assert (status, found) == (0, "a d full full/b\n2\n"), errors
+    assert status == 0, errors
+    assert found == "a d full full/b\n2\n", errors
 
 
 async def test_a_copy_that_cannot_begin_says_why(
@@ -294,7 +298,8 @@ async def test_ssh_wakes_what_a_request_wakes(
         master = ("-oControlMaster=yes", "-oControlPersist=60", "root@waking.prism", "true")
         first = await ssh.start("ssh", *ssh.shared, *master, stderr=subprocess.DEVNULL)
         assert await first.wait() == 0
-        host, shell = "root@waking.prism", shlex.join(["ssh", "-F", str(ssh.config), *ssh.shared])
+        host = "root@waking.prism"
+        shell = shlex.join(["ssh", "-F", str(ssh.config), *ssh.shared])
 
         async def run(*argv: str) -> None:
             process = await asyncio.create_subprocess_exec(*argv, env=ssh.environment)
@@ -331,7 +336,8 @@ async def test_ssh_wakes_what_a_request_wakes(
         await box.update(labels={"prism/wake": ""})
         await box.pause()
         status, _, errors = await ssh.run("ssh", host, "true")
-        assert (status, "resume" in errors) == (255, True)
+        assert status == 255
+        assert "resume" in errors
         assert (await ssh.run("ssh", "-W", "localhost:7000", host))[0] == 255
         assert (await box.info()).state == "PAUSED"
         await ssh.run("ssh", "-O", "exit", host)
@@ -347,7 +353,8 @@ async def is_ready(sandbox: AsyncSandbox) -> bool:
 async def test_an_open_session_keeps_a_sandbox_from_being_idle(
     ssh: Ssh, cluster: harness.Cluster, client: tuple[str, str], line: bytes, slack: float
 ) -> None:
-    pipe, idle_s = asyncio.subprocess.PIPE, 2 * slack
+    pipe = asyncio.subprocess.PIPE
+    idle_s = 2 * slack
     async with AsyncPrism(cluster.nodes[0].api) as prism, prism.create(idle_timeout=idle_s) as box:
         async with box.start_exec("sleep 1000"):  # until the session is open
             session = await ssh.start(*client, f"{box.name}.prism", stdin=pipe, stdout=pipe)

@@ -39,8 +39,10 @@ async def test_a_child_that_was_killed_for_memory_is_reported(
     async with prism.create(name="small", memory="64Mi", history="1h") as sandbox:
         with pytest.raises(ExecError, match=r"status 1 \(a process was killed for lack") as failed:
             await sandbox.exec(BIG, check=True)
-        usage, whole = failed.value.result.usage, await sandbox.usage()
-        assert (usage.oom_kills, whole.oom_kills) == (1, 1)
+        usage = failed.value.result.usage
+        whole = await sandbox.usage()
+        assert usage.oom_kills == 1
+        assert whole.oom_kills == 1
         assert whole.peak_memory_bytes >= usage.peak_memory_bytes > 50 * MIB
         assert (await sandbox.execs())[-1].usage == (await sandbox.history())[-1].usage == usage
         api = cluster.nodes[0].api

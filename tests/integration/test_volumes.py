@@ -34,7 +34,8 @@ async def test_prismctl_creates_shares_and_removes_volumes(
     assert run("volume create data --size 64Mi") == "data"
     assert run("sandbox create a --volume data:/data") == "a"
     assert run("sandbox create b --volume data:/srv:ro") == "b"
-    writer, reader = await prism.connect("a"), await prism.connect("b")
+    writer = await prism.connect("a")
+    reader = await prism.connect("b")
     await writer.exec("dd if=/dev/urandom of=/data/f bs=1M count=9 conv=fsync", check=True)
     assert (await reader.exec("ls /srv/f; touch /srv/g || echo no")).stdout == "/srv/f\nno\n"
     assert ((await prism.volumes.get("data")).used_bytes or 0) >= 9 << 20

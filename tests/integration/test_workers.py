@@ -54,7 +54,9 @@ os.pwrite(file, b'z', 2**40 - 1)
 @contextlib.asynccontextmanager
 async def unnoticed(cluster: Cluster) -> AsyncIterator[None]:
     """Check that the block costs the agent little, and that another project goes on."""
-    agent, control, is_done = cluster.agents["one"], cluster.control, asyncio.Event()
+    agent = cluster.agents["one"]
+    control = cluster.control
+    is_done = asyncio.Event()
 
     def peak_bytes() -> int:
         status = Path(f"/proc/{agent.pid}/status").read_text(encoding="ascii")
@@ -69,7 +71,8 @@ async def unnoticed(cluster: Cluster) -> AsyncIterator[None]:
 
     control.call("CreateProject", name="other")
     async with AsyncPrism(control.api, project="other") as prism:
-        other, before_bytes = await prism.create(), peak_bytes()
+        other = await prism.create()
+        before_bytes = peak_bytes()
         (lag := agent.data_dir.with_suffix(".lag")).write_text("")
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(go_on())
@@ -118,7 +121,9 @@ async def test_an_archive_leaves_out_a_terabyte_of_holes(tmp_path: Path) -> None
     with tarfile.open(path) as archive:
         file = archive.extractfile("holes")
         assert file is not None
-        assert (file.read(1), file.seek(2**40 - 2), file.read()) == (b"a", 2**40 - 2, b"\0z")
+        assert file.read(1) == b"a"
+        assert file.seek(2**40 - 2) == 2**40 - 2
+        assert file.read() == b"\0z"
 
 
 async def test_small_work_starts_no_worker(tmp_path: Path) -> None:
@@ -143,12 +148,14 @@ async def kill_held_worker(cluster: Cluster) -> None:
 
 async def test_a_snapshot_whose_worker_is_killed_says_so_and_leaves_nothing(tmp_path: Path) -> None:
     async with start(tmp_path, "one", prelude=PRELUDE) as cluster:
-        agent, (sandbox, sums) = cluster.agents["one"], await filled(cluster)
+        agent = cluster.agents["one"]
+        (sandbox, sums) = await filled(cluster)
 
         async def save() -> None:
             with pytest.raises(PrismError, match="no data is lost: try again") as caught:
                 await sandbox.snapshot("first")
-            assert (caught.value.reason, caught.value.retry) == ("WORKER_LOST", "repeat")
+            assert caught.value.reason == "WORKER_LOST"
+            assert caught.value.retry == "repeat"
 
         async with asyncio.TaskGroup() as tasks:
             with holding(agent, "layer"):
@@ -179,7 +186,8 @@ async def test_a_step_whose_worker_is_killed_has_all_its_files(tmp_path: Path) -
             sums = await run(sandbox, f"echo new > small/new; {CHECK}")
             await kill_held_worker(cluster)
         step = (await sandbox.history())[3]
-        assert (step.gap, [Path(it).name for it in step.changed_paths]) == ("", ["new"])
+        assert step.gap == ""
+        assert [Path(it).name for it in step.changed_paths] == ["new"]
         assert await output_in(cluster, str(step.snapshot), CHECK) == sums
 
 

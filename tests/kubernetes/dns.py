@@ -65,14 +65,16 @@ class Services:
         request = urllib.request.Request(self._api + path, headers=self._headers)
         # The certificate of this API server is new, and the network is its own.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         with urllib.request.urlopen(request, timeout=10, context=context) as reply:
             return json.load(reply)
 
 
 def answer(query: bytes, services: Services) -> bytes:
     """Return the answer to a DNS query with one question."""
-    position, labels = 12, []
+    position = 12
+    labels = []
     while size := query[position]:
         labels.append(query[position + 1 : position + 1 + size].decode().lower())
         position += 1 + size

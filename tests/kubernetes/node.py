@@ -42,9 +42,14 @@ class KubernetesNode:
     def run(self, *command: str | Path, stdin: str | None = None, timeout_s: float = 120) -> str:
         """Return the output of a command; fail the test if it fails."""
         done = subprocess.run(
-            self.inside(*command), env=self.environment(), input=stdin, capture_output=True,
-            text=True, timeout=timeout_s, check=False,
-        )  # fmt: skip
+            self.inside(*command),
+            env=self.environment(),
+            input=stdin,
+            capture_output=True,
+            text=True,
+            timeout=timeout_s,
+            check=False,
+        )
         assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
         return done.stdout
 
@@ -73,8 +78,17 @@ def kubernetes_node(directory: Path) -> Iterator[KubernetesNode]:
     groups = [hierarchy / group for hierarchy in _hierarchies()]
     for each in groups:
         each.mkdir()
-    command = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child",
-               Path(__file__).with_name("node.sh"), directory, f"/{group}"]  # fmt: skip
+    command = [
+        "unshare",
+        "--mount",
+        "--net",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        Path(__file__).with_name("node.sh"),
+        directory,
+        f"/{group}",
+    ]
     environment = {"PATH": search_path(), "HOME": str(directory), "PYTHON": sys.executable}
     with (directory / "log").open("wb") as log:
         process = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
@@ -116,8 +130,14 @@ def _pause_image(directory: Path) -> Path:
     """Write the image of the container that holds the namespaces of a pod."""
     archive = directory / "pause.tar"
     layout = busybox_image(directory / "pause", command=["sleep", "infinity"])
-    copy = ["skopeo", "copy", "-q", "--insecure-policy", f"oci:{layout}:latest",
-            f"docker-archive:{archive}:localhost/pause:1"]  # fmt: skip
+    copy = [
+        "skopeo",
+        "copy",
+        "-q",
+        "--insecure-policy",
+        f"oci:{layout}:latest",
+        f"docker-archive:{archive}:localhost/pause:1",
+    ]
     subprocess.run(copy, check=True)
     return archive
 

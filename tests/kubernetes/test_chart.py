@@ -60,12 +60,20 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubernetesN
         create_authority(directory / "authority", 1)
         for role in ("control", "agent"):
             certificate = issue(directory / "authority", role, [], 1)
-            files = {"ca.crt": certificate.with_name("ca.pem"), "tls.crt": certificate,
-                     "tls.key": certificate.with_name(f"{role}-key.pem")}  # fmt: skip
+            files = {
+                "ca.crt": certificate.with_name("ca.pem"),
+                "tls.crt": certificate,
+                "tls.key": certificate.with_name(f"{role}-key.pem"),
+            }
             node.kubectl(
-                "-n", NAMESPACE, "create", "secret", "generic", f"prism-{role}-tls",
+                "-n",
+                NAMESPACE,
+                "create",
+                "secret",
+                "generic",
+                f"prism-{role}-tls",
                 *(f"--from-file={name}={path}" for name, path in files.items()),
-            )  # fmt: skip
+            )
         yield node
 
 
@@ -76,14 +84,21 @@ def _volumes(directory: Path) -> list[dict[str, object]]:
     for index in range(3):
         path = directory / "volumes" / str(index)
         path.mkdir(parents=True)
-        volumes.append({
-            "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"disk{index}"},
-            "spec": {
-                "capacity": {"storage": "10Gi"}, "accessModes": ["ReadWriteOnce"],
-                "local": {"path": str(path)},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
-            },
-        })  # fmt: skip
+        volumes.append(
+            {
+                "apiVersion": "v1",
+                "kind": "PersistentVolume",
+                "metadata": {"name": f"disk{index}"},
+                "spec": {
+                    "capacity": {"storage": "10Gi"},
+                    "accessModes": ["ReadWriteOnce"],
+                    "local": {"path": str(path)},
+                    "nodeAffinity": {
+                        "required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}
+                    },
+                },
+            }
+        )
     return volumes
 
 
@@ -109,8 +124,17 @@ def test_chart_survives_upgrades_and_lost_pods(kubernetes: KubernetesNode) -> No
     _helm(node, "install", "prism", str(CHART), "--wait", "--timeout=15m", *_settings(node))
     _prismctl(node, "sandbox", "create", "kept")
 
-    command = ["kubectl", "-n", NAMESPACE, "exec", "deploy/prism-gateway", "--",
-               "/opt/prism/bin/python3", "-c", CLIENT]  # fmt: skip
+    command = [
+        "kubectl",
+        "-n",
+        NAMESPACE,
+        "exec",
+        "deploy/prism-gateway",
+        "--",
+        "/opt/prism/bin/python3",
+        "-c",
+        CLIENT,
+    ]
     with subprocess.Popen(
         node.inside(*command), env=node.environment(), stdout=subprocess.PIPE, text=True
     ) as client:
@@ -137,5 +161,8 @@ def test_chart_survives_upgrades_and_lost_pods(kubernetes: KubernetesNode) -> No
     volumes = {f"persistentvolumeclaim/data-prism-control-{index}" for index in range(3)}
     certificates = {f"secret/prism-{role}-tls" for role in ("control", "agent")}
     assert left == {
-        *volumes, *certificates, "secret/prism-secrets-key", "configmap/kube-root-ca.crt",
-    }  # fmt: skip
+        *volumes,
+        *certificates,
+        "secret/prism-secrets-key",
+        "configmap/kube-root-ca.crt",
+    }

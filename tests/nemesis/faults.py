@@ -132,7 +132,8 @@ def bridge(hosts: Hosts, rng: random.Random) -> ActiveFault:
     middle = rng.choice([host for host in hosts.all if host is not leader])
     rest = [host for host in hosts.all if host is not middle]
     rng.shuffle(rest)
-    left, right = rest[: len(rest) // 2], rest[len(rest) // 2 :]
+    left = rest[: len(rest) // 2]
+    right = rest[len(rest) // 2 :]
     for host in left:
         host.block_packets_from(_addresses(right))
     for host in right:

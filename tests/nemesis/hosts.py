@@ -66,12 +66,23 @@ class Host(Machine):
         """Start the node as one of these members."""
         join = ",".join(f"{member.address}:4200" for member in members)
         argv = (
-            "ip", "netns", "exec", self.namespace, sys.executable, "-m", self.module,
-            f"--name={self.name}", f"--data-dir={self.data}",
-            f"--raft={self.address}:4200", f"--api={self.api}", f"--metrics={self.address}:9420",
-            f"--bootstrap-expect={len(members)}", f"--join={join}", "--agent=false",
+            "ip",
+            "netns",
+            "exec",
+            self.namespace,
+            sys.executable,
+            "-m",
+            self.module,
+            f"--name={self.name}",
+            f"--data-dir={self.data}",
+            f"--raft={self.address}:4200",
+            f"--api={self.api}",
+            f"--metrics={self.address}:9420",
+            f"--bootstrap-expect={len(members)}",
+            f"--join={join}",
+            "--agent=false",
             *self.flags,
-        )  # fmt: skip
+        )
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 argv,
@@ -90,7 +101,8 @@ class Host(Machine):
 
     def stop(self) -> int:
         """End the node with SIGTERM, and return its exit status."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         assert process is not None
         process.terminate()
         return process.wait(START_TIMEOUT_S)

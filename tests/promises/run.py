@@ -28,7 +28,8 @@ def check(promises: Sequence[Promise]) -> Iterator[tuple[Promise, str]]:
         before = _run(tree, *dict.fromkeys(each.test for each in promises))
         _print_failures(tree)
         for promise in promises:
-            outcomes, variables = before.get(promise.test, set()), {}
+            outcomes = before.get(promise.test, set())
+            variables = {}
             if outcomes == {"skipped"}:  # perhaps only `make vm` runs it
                 variables = {"PRISM_TEST_VM": "emulation"}
                 outcomes = _run(tree, promise.test, **variables).get(promise.test, set())
@@ -94,7 +95,8 @@ def _run(tree: Path, *arguments: str, **variables: str) -> dict[str, set[str]]:
         print(done.stdout, done.stderr, file=sys.stderr)
     found: dict[str, set[str]] = {}
     for case in ElementTree.parse(report).iter("testcase"):
-        file, function = case.attrib["classname"].replace(".", "/"), case.attrib["name"]
+        file = case.attrib["classname"].replace(".", "/")
+        function = case.attrib["name"]
         problems = {each.tag for each in case} & {"failure", "error", "skipped"}
         outcomes = found.setdefault(f"{file}.py::{function.partition('[')[0]}", set())
         outcomes |= problems or {"passed"}

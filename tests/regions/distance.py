@@ -63,9 +63,11 @@ class Distance:
         self._cut_off: tuple[list[str], list[str]] = [], []
         self._relay = subprocess.Popen(
             (sys.executable, "-m", __name__, json.dumps(devices)),
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
             pass_fds=tuple(devices.values()),
-        )  # fmt: skip
+        )
         for descriptor in devices.values():
             os.close(descriptor)
 
@@ -105,7 +107,10 @@ def _relay(devices: Mapping[str, int]) -> None:
     regions = {device: NAMES[address[2]] for address, device in targets.items()}
     delays_s = {frozenset(pair): ms / 2000 for pair, ms in ROUND_TRIPS_MS.items()}
     queue: list[tuple[float, int, int, bytes]] = []
-    mute, deaf, seen, order = [], [], Counter[str](), itertools.count()
+    mute = []
+    deaf = []
+    seen = Counter[str]()
+    order = itertools.count()
     while True:
         # Unlike epoll, select can wait for less than a millisecond.
         wait_s = max(0.0, queue[0][0] - time.monotonic()) if queue else None

@@ -51,16 +51,21 @@ class Region:
         for host in self.hosts.all:
             host.flags = (
                 "--api=0.0.0.0:8008",
-                f"--advertise={host.address}", f"--region-api={','.join(self.far_apis)}",
-            )  # fmt: skip
+                f"--advertise={host.address}",
+                f"--region-api={','.join(self.far_apis)}",
+            )
         first = self.hosts.all[0]
         self.agent = AgentProcess(
-            directory / "agent", self.api, f"--join-token-file={first.data / 'agent.token'}",
-            f"--name={name}-1", f"--listen={first.address}:7117", "--runtime=namespaces",
+            directory / "agent",
+            self.api,
+            f"--join-token-file={first.data / 'agent.token'}",
+            f"--name={name}-1",
+            f"--listen={first.address}:7117",
+            "--runtime=namespaces",
             "--on-exit=delete",
             # `ip netns exec` would hide the cgroups.
             prefix=("nsenter", f"--net=/run/netns/{first.namespace}"),
-        )  # fmt: skip
+        )
 
     async def start(self) -> None:
         """Start all processes that do not run, and wait until they serve."""

@@ -79,7 +79,8 @@ async def measure_idle(federation: Federation) -> None:
     await asyncio.sleep(IDLE_S)
     carried = federation.distance.traffic().carried_bytes - before
     rate = carried / IDLE_S / len(ROUND_TRIPS_MS)
-    result, goal = f"{rate:.0f} bytes/s", f"{IDLE_BYTES_PER_S_MAX} bytes/s"
+    result = f"{rate:.0f} bytes/s"
+    goal = f"{IDLE_BYTES_PER_S_MAX} bytes/s"
     show("traffic of two idle regions", result, goal, is_met=rate <= IDLE_BYTES_PER_S_MAX)
 
 
@@ -128,7 +129,8 @@ async def measure_distance(federation: Federation, far: Region) -> None:
 
     show(f"east to {far.name}: round trip of a packet", f"{bare_ms:.1f} ms")
     show(f"  a call within {far.name}", f"{local_ms:.1f} ms")
-    goal, is_met = f"+{ADDED_MS_MAX} ms", call_ms - bare_ms <= ADDED_MS_MAX
+    goal = f"+{ADDED_MS_MAX} ms"
+    is_met = call_ms - bare_ms <= ADDED_MS_MAX
     show("  the same call, forwarded by east", beside(call_ms), goal, is_met=is_met)
     show("  echo of a key in a terminal, direct", beside(key_ms))
     show("  echo of a key in a terminal, forwarded by east", beside(forwarded_key_ms))
@@ -136,12 +138,15 @@ async def measure_distance(federation: Federation, far: Region) -> None:
 
 async def best_of_eight(federation: Federation, *, cut: bool) -> None:
     """Run the example. With `cut`, asia is cut off as soon as it has its sandboxes."""
-    started, asia = time.monotonic(), federation.client(federation.asia)
+    started = time.monotonic()
+    asia = federation.client(federation.asia)
     settings = {"PRISM_API": federation.east.api, "PRISM_TOKEN": federation.token}
     example = await asyncio.create_subprocess_exec(
-        sys.executable, str(EXAMPLE), stdout=asyncio.subprocess.PIPE,
+        sys.executable,
+        str(EXAMPLE),
+        stdout=asyncio.subprocess.PIPE,
         env=harness.environment() | settings,
-    )  # fmt: skip
+    )
 
     async def has_work() -> bool:
         return sum(each.state == "READY" for each in await asia.sandboxes()) == 2
@@ -150,14 +155,16 @@ async def best_of_eight(federation: Federation, *, cut: bool) -> None:
     if cut:
         federation.distance.cut_off(["asia"])
     output = (await example.communicate())[0].decode().strip()
-    assert (example.returncode, output) == (0, promised_output(EXAMPLE)), output
+    assert example.returncode == 0, output
+    assert output == promised_output(EXAMPLE), output
     step = "the same, and asia is cut off meanwhile" if cut else "best of eight in three regions"
     show(step, f"8 answers in {time.monotonic() - started:.1f} s")
 
 
 async def work_apart_and_return(federation: Federation, old_token: str) -> None:
     """Use both sides of the cut, and end it."""
-    east, asia = federation.east, federation.asia
+    east = federation.east
+    asia = federation.asia
     assert federation.distance.traffic().dropped_packets, "the cut had no effect"
     await federation.revoke_token(east, "old")
     started = time.monotonic()

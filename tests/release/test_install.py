@@ -31,9 +31,12 @@ def _in_container(suite: str, version: str, given: Path) -> None:
     subprocess.run([*pip, *options, *files.linux_wheels()], check=True)
     (systems := ROOT / "build/systems").mkdir(parents=True, exist_ok=True)
     variables = {
-        "TEST": "first_use.sh", "FILES": str(given), "TIMEOUT_S": "1500",
-        "SUITE": suite, "SYSTEM": str(systems / f"{suite}.tar"),
-    }  # fmt: skip
+        "TEST": "first_use.sh",
+        "FILES": str(given),
+        "TIMEOUT_S": "1500",
+        "SUITE": suite,
+        "SYSTEM": str(systems / f"{suite}.tar"),
+    }
     command = (ROOT / "tests/package/run.sh", files.package())
     subprocess.run(command, env=os.environ | variables, check=True)
 

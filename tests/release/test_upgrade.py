@@ -25,7 +25,8 @@ pytestmark = pytest.mark.timeout(1200)
 _TREE = ROOT / ".venv"
 #: In the order of docs/operations/maintenance.md. Before the last control node, there is a way
 #: back.
-_FIRST, _LAST = ("control1", "control2"), "control3"
+_FIRST = ("control1", "control2")
+_LAST = "control3"
 _OTHERS = ("agent1", "agent2", "gateway")
 _COUNT = "i=0; until [ -e /tmp/end ]; do i=$((i + 1)); echo $i; sleep 0.05; done; exit 7"
 
@@ -34,18 +35,23 @@ class Cluster:
     """A local cluster whose daemons can come from different installations."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory, base = directory, free_port_base()
+        self._directory = directory
+        base = free_port_base()
         self._environment = os.environ | {
-            "PRISM_RUN_DIR": str(directory), "PRISM_PORT_BASE": str(base)
-        }  # fmt: skip
+            "PRISM_RUN_DIR": str(directory),
+            "PRISM_PORT_BASE": str(base),
+        }
         self.api = ",".join(f"127.0.0.1:{base + 10 + number}" for number in range(3))
 
     def prismctl(self, installation: Path, *arguments: str) -> str:
         done = subprocess.run(
             [installation / "bin/prismctl", *arguments],
             env=self._environment | {"PRISM_API": self.api},
-            cwd="/", capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            cwd="/",
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -147,4 +153,5 @@ def test_commands_go_on_through_an_upgrade_and_back(cluster: Cluster, release: P
             sandbox.exec("touch /tmp/end")
             result = counter.wait()
             numbers = list(map(int, result.stdout.split()))
-            assert (result.exit_code, numbers) == (7, list(range(1, len(numbers) + 1)))
+            assert result.exit_code == 7
+            assert numbers == list(range(1, len(numbers) + 1))

@@ -153,7 +153,8 @@ async def test_root_of_a_user_namespace_cannot_reach_the_supervisor(
     agent: AgentProcess, sandbox: str
 ) -> None:
     result = await agent.python(sandbox, _AS_NAMESPACE_ROOT, user="sandbox")
-    assert (result.stdout, result.stderr) == (b"tried\n", b"")
+    assert result.stdout == b"tried\n"
+    assert result.stderr == b""
     assert (await agent.run(sandbox, ["echo", "lives"])).stdout == b"lives\n"
 
 
@@ -162,7 +163,8 @@ async def test_root_cannot_end_or_stop_the_supervisor_with_a_signal(
     agent: AgentProcess, sandbox: str, way: str
 ) -> None:
     result = await agent.python(sandbox, _SEND_SIGNALS.format(send=_SIGNALS[way]), user="root")
-    assert (result.code, result.stderr) == (0, b"")
+    assert result.code == 0
+    assert result.stderr == b""
     # The supervisor lives, and programs do not inherit its blocked signals.
     blocked = "import signal; print(signal.pthread_sigmask(signal.SIG_BLOCK, []))"
     assert (await agent.python(sandbox, blocked)).stdout == b"set()\n"
@@ -192,7 +194,8 @@ async def test_only_an_old_release_has_a_warning_and_lacks_capabilities(
     (status,) = control_plane.registrations[-1].runtimes
     missing = {"setuid", "dev-tty", "file-attributes"} - set(status.capabilities)
     if find_runsc().is_current:
-        assert (status.message, missing) == ("", set())
+        assert status.message == ""
+        assert missing == set()
     else:
         assert "this release is older" in status.message
         assert len(missing) == 3
@@ -213,7 +216,9 @@ async def test_execs_have_only_the_rights_of_their_user_and_standard_descriptors
         result = await agent.python(sandbox, program, user=user)
         *capabilities, users, descriptors = result.stdout.decode().splitlines()
         permitted, effective, bounding = (int(each, 16) for each in capabilities)
-        assert (permitted, effective, bounding) == (expected, expected, all_of_root)
+        assert permitted == expected
+        assert effective == expected
+        assert bounding == all_of_root
         ids = (uid,) * 3
         assert users == f"{ids} {ids} [{uid}] ['HOME', 'LANG', 'PATH']"
         assert descriptors == "['0', '1', '2', '3']"
@@ -226,7 +231,8 @@ async def test_gvisor_kernel_is_unprivileged_on_the_host(
     owners: dict[str, set[int]] = {}
     own = os.readlink("/proc/self/ns/net")
     for name in (sandbox, "sb-other"):
-        owners[name], commands = set(), {}
+        owners[name] = set()
+        commands = {}
         for pid in cgroup_pids(agent, name):
             try:
                 process = psutil.Process(pid)

@@ -146,13 +146,16 @@ async def test_file_server_can_fill_only_bounded_memory_and_its_own_disk(
     user = [f"--setuid={uid}", f"--setgid={uid}"]
     argv = ["nsenter", *inside, *user, "--", "/usr/bin/python3", "-c", _FILL]
     done = await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True)
-    filled = {words[0]: [int(each) for each in words[1:]]
-              for words in map(str.split, done.stdout.splitlines())}  # fmt: skip
+    filled = {
+        words[0]: [int(each) for each in words[1:]]
+        for words in map(str.split, done.stdout.splitlines())
+    }
     # The agent and the supervisor share one directory. The sandbox's disk is full after
     # the first directory.
     assert set(filled) == {"/", "/dev/.prism"}, done
     for directory, (written, error, number) in filled.items():
-        assert (error, os.strerror(error)) == (28, "No space left on device"), directory
+        assert error == 28, directory
+        assert os.strerror(error) == "No space left on device", directory
         assert written <= _MEMORY // 2, directory
         assert number < 20_000, directory
     # Files that are already open are limited too.

@@ -74,7 +74,8 @@ def test_the_worker_for_images_has_only_its_input_and_its_output(has_root: bool)
         archive.write_bytes(gzip.compress(bytes(8 * MIB)))
         os.chown(archive, UID, UID)
         if has_root:
-            python, user = (*WITH_MORE_RIGHTS, sys.executable), None
+            python = (*WITH_MORE_RIGHTS, sys.executable)
+            user = None
         else:
             python = (*with_subordinate_ids(directory), *python_command())
             user = SUBORDINATE_ID + NOBODY - 1

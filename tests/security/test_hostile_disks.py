@@ -128,7 +128,8 @@ async def test_special_files_and_overlay_attributes_give_nothing_of_the_node(
     agent: AgentProcess, control_plane: FakeControlPlane, disk: Path, of_node: Path
 ) -> None:
     with _mounted(disk) as top:
-        upper, (own,) = top / "0/upper", (top / "mounts").iterdir()
+        upper = top / "0/upper"
+        (own,) = (top / "mounts").iterdir()
         for place in (upper, own):
             os.mknod(place / "device", stat.S_IFBLK | 0o666, os.stat(of_node).st_dev)
         (upper / "etc/hosts").unlink()

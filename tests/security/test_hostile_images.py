@@ -45,7 +45,8 @@ async def test_devices_and_overlay_attributes_of_an_image_have_no_effect(
     await control_plane.create("sb-1", spec=sandbox_pb2.SandboxSpec(image=image))
     for name in ("disk", "memory", "null"):
         opened = await agent.run("sb-1", ["dd", f"if=/{name}", "bs=1", "count=1"])
-        assert (opened.code, opened.stdout) == (1, b"")
+        assert opened.code == 1
+        assert opened.stdout == b""
     assert b"secret" not in (await agent.run("sb-1", ["ls", "/evil"])).stdout
     assert b"host" not in (await agent.run("sb-1", ["cat", "/copied"])).stdout
 
@@ -70,7 +71,8 @@ async def test_links_in_place_of_the_files_of_a_device_do_not_lead_to_the_host(
     control_plane: FakeControlPlane, registry: Registry, tmp_path: Path
 ) -> None:
     """The launcher creates device files, and mounts libraries, as the host's root."""
-    target, library = tmp_path / "target", tmp_path / "library"
+    target = tmp_path / "target"
+    library = tmp_path / "library"
     target.mkdir()
     for path in (target / "file", library):
         path.write_text("of the host")
@@ -79,10 +81,13 @@ async def test_links_in_place_of_the_files_of_a_device_do_not_lead_to_the_host(
         describe_device(tmp_path / "cdi", kind, library, f"/{kind}/x")
     up = "../../../../../.."
     links = [
-        link("dev/full9", f"{up}{target}/file"), link("links", f"{up}{target}"),
-        link("files/linked", f"{up}{target}/file"), link("magic", "/proc/self/fd"),
-        link("missing", "/nowhere/at/all"), directory(f"{target}".strip("/")),
-    ]  # fmt: skip
+        link("dev/full9", f"{up}{target}/file"),
+        link("links", f"{up}{target}"),
+        link("files/linked", f"{up}{target}/file"),
+        link("magic", "/proc/self/fd"),
+        link("missing", "/nowhere/at/all"),
+        directory(f"{target}".strip("/")),
+    ]
     layout = busybox_image(tmp_path / "layout", layers=[layer(links)])
     image = registry.push(layout, "hostile/cdi:1")
     flags = ("--runtime=namespaces", "--on-exit=delete", f"--cdi-spec-dir={tmp_path}/cdi")

@@ -92,9 +92,12 @@ async def test_contents_of_an_image_do_not_replace_kernel_files(
     target = tmp_path / "target"
     target.mkdir()
     inside = [
-        link("sys/fs", str(target)), link("dev/.prism", str(target)), link("dev/null", str(target)),
-        file("dev/.prism-supervisor", "of the image"), file("proc/meminfo", "of the image"),
-    ]  # fmt: skip
+        link("sys/fs", str(target)),
+        link("dev/.prism", str(target)),
+        link("dev/null", str(target)),
+        file("dev/.prism-supervisor", "of the image"),
+        file("proc/meminfo", "of the image"),
+    ]
     images = {"missing": [file(f".wh.{name}") for name in _MOUNT_POINTS], "inside": inside}
     for name, members in images.items():
         layout = busybox_image(tmp_path / name, layers=[layer(members)])
@@ -128,8 +131,11 @@ def _replace_on_disk(disk: Path, name: str, target: str) -> None:
     """Put a link into the root directory of a stopped sandbox."""
     done = subprocess.run(
         ["debugfs", "-w", "-R", f"symlink /0/upper/{name} {target}", str(disk)],
-        capture_output=True, text=True, check=True, timeout=60,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+    )
     assert "ile exists" not in done.stderr
 
 

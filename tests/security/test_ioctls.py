@@ -105,7 +105,8 @@ def xfs() -> Iterator[Path]:
     """An XFS that all users can reach. Its file takes only the space that is used."""
     with tempfile.TemporaryDirectory(prefix="prism-xfs-") as name:
         os.chmod(name, 0o755)
-        image, directory = Path(name, "image"), Path(name, "mounted")
+        image = Path(name, "image")
+        directory = Path(name, "mounted")
         directory.mkdir()
         with image.open("wb") as file:
             file.truncate(16 * GIB)

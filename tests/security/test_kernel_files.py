@@ -94,5 +94,6 @@ async def test_programs_that_read_these_files_work(
     script = "set -e; ps aux; free; top -bn1; df; uptime; script -qec 'ps -o tty= $$' /dev/null"
     # gVisor has no /proc/vmstat.
     result = await agent.run(sandbox, ["sh", "-c", script + "; vmstat" * (runtime != "gvisor")])
-    assert (result.code, result.stderr) == (0, b"")
+    assert result.code == 0
+    assert result.stderr == b""
     assert runtime == "gvisor" or b"pts/0" in result.stdout

@@ -113,13 +113,15 @@ async def check_denied(agent: AgentProcess, sandbox: str, attacks: dict[str, str
     for name, body in attacks.items():
         program += f"try: {body}\nexcept (OSError, AssertionError): pass\nelse: print({name!r})\n"
     result = await agent.python(sandbox, program)
-    assert (result.code, result.stdout) == (0, b""), result.stderr
+    assert result.code == 0, result.stderr
+    assert result.stdout == b"", result.stderr
 
 
 async def test_every_network_attack_is_denied(
     control_plane: FakeControlPlane, internet_agent: InternetAgent
 ) -> None:
-    agent, names = internet_agent, [pb.EgressName(name="good.example.org")]
+    agent = internet_agent
+    names = [pb.EgressName(name="good.example.org")]
     await control_plane.create("sb-1", spec=egress(rule(NAMED, 80, protocol=UDP), names=names))
     await check_denied(agent, "sb-1", ATTACKS)
     # Allowed traffic still works, and loopback has IPv6.
@@ -128,7 +130,9 @@ async def test_every_network_attack_is_denied(
     assert (await agent.python("sb-1", server)).code == 0
     # The host's sockets and devices are not visible.
     text = (await agent.run("sb-1", ["cat", "/proc/net/unix", "/proc/net/dev"])).stdout
-    assert (b"eth0" in text, b"uplink" in text, b"@" in text) == (True, False, False)
+    assert b"eth0" in text
+    assert b"uplink" not in text
+    assert b"@" not in text
 
     everything = egress(rule("::/0"), rule("0.0.0.0/0"), names=[pb.EgressName(name="*")])
     await control_plane.create("sb-2", spec=everything)

@@ -43,8 +43,13 @@ _numbers = itertools.count(1)
 
 def fill(directory: Path, owner: int) -> None:
     """Create files that only the agent's user may read, and some for everybody."""
-    for name, mode in (("", 0o755), ("closed", 0o700), ("closed/inner", 0o755), ("names", 0o744),
-                       ("passage", 0o711)):  # fmt: skip
+    for name, mode in (
+        ("", 0o755),
+        ("closed", 0o700),
+        ("closed/inner", 0o755),
+        ("names", 0o744),
+        ("passage", 0o711),
+    ):
         (directory / name).mkdir(exist_ok=True)
         (directory / name).chmod(mode)
     for name in ("key", "closed/hidden", "closed/inner/hidden", "names/file"):
@@ -108,18 +113,27 @@ async def test_calls_fail_exactly_where_programs_fail(agent: AgentProcess, sandb
     # The agent needs its capabilities for this directory, and must not keep them behind it.
     await agent.sh(sandbox, f"mkdir -m 0 /own; ln -s {TOP} /own/node; chown 7:7 /own")
     files = (
-        "public", "passage/public", "key", "names/file", "closed/hidden", "closed/missing",
-        "closed/link", "closed/inner/hidden", "closed/inner/../../public",
+        "public",
+        "passage/public",
+        "key",
+        "names/file",
+        "closed/hidden",
+        "closed/missing",
+        "closed/link",
+        "closed/inner/hidden",
+        "closed/inner/../../public",
         "closed/../../../etc/hostname",
-    )  # fmt: skip
+    )
     directories = (".", "closed", "closed/inner", "closed/missing", "names", "passage")
-    found, expected = {}, {}
+    found = {}
+    expected = {}
 
     async def compare(command: str, path: str, **calls: Awaitable[object]) -> None:
         output = await agent.sh(sandbox, f"{command} {path} > /dev/null")
         assert not output or "Permission denied" in output
         for name, call in calls.items():
-            found[name, path], expected[name, path] = await error_of(call), output and DENIED
+            found[name, path] = await error_of(call)
+            expected[name, path] = output and DENIED
 
     for top in (TOP, "/own/node"):
         for path in (*(f"{top}/{name}" for name in files), "/opt/alone/key"):
@@ -135,7 +149,8 @@ async def test_calls_fail_exactly_where_programs_fail(agent: AgentProcess, sandb
                 watch=watch(agent, sandbox, path),
             )
     assert found == expected
-    assert (found["read", f"{TOP}/public"], found["read", f"{TOP}/key"]) == ("", DENIED)
+    assert found["read", f"{TOP}/public"] == ""
+    assert found["read", f"{TOP}/key"] == DENIED
 
 
 async def test_archives_lists_and_watches_of_a_tree_leave_out_what_is_closed(
@@ -146,8 +161,12 @@ async def test_archives_lists_and_watches_of_a_tree_leave_out_what_is_closed(
         b"node/public"
     ]
     assert {each.path for each in problems} == {
-        b"alone/key", b"node/key", b"node/closed", b"node/names", b"node/passage"
-    }  # fmt: skip
+        b"alone/key",
+        b"node/key",
+        b"node/closed",
+        b"node/names",
+        b"node/passage",
+    }
     listing = sandbox_pb2.ListFilesRequest(sandbox=sandbox, path=TOP, with_attributes=True)
     assert SECRET not in (await agent.stub.ListFiles(listing)).SerializeToString()
     status = sandbox_pb2.StatFileRequest(sandbox=sandbox, path=f"{TOP}/key", with_attributes=True)

@@ -148,9 +148,15 @@ async def serve(agent: AgentProcess, sandbox: str) -> None:
 async def scan(agent: AgentProcess, sandbox: str, slack: int) -> str:
     """Return where a sandbox has reached the server of blue."""
     addresses = [
-        "127.0.0.1", "127.0.0.53", "169.254.1.1", "10.9.0.1", PUBLIC, HOST, OTHER_HOST,
+        "127.0.0.1",
+        "127.0.0.53",
+        "169.254.1.1",
+        "10.9.0.1",
+        PUBLIC,
+        HOST,
+        OTHER_HOST,
         *(f"198.{part}.{host}" for part in ("18.0", "18.1", "19.0") for host in range(5)),
-    ]  # fmt: skip
+    ]
     result = await agent.run(
         sandbox, ["python3", "-c", SCAN, ",".join(addresses), f"{HOST},{OTHER_HOST}", str(slack)]
     )

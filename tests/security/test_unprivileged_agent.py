@@ -61,7 +61,8 @@ async def test_without_cgroups_sandboxes_are_separate_and_missing_limits_are_nam
             await control_plane.create("sb-1", spec=limited(processes_max=40))
             assert await agent.sh("sb-1", "ulimit -Hn") == "4096"
             count, _, why = (await agent.python("sb-1", _FORKS)).stdout.decode().partition(" ")
-            assert (1 <= int(count) <= 40, why) == (True, "Resource temporarily unavailable\n")
+            assert 1 <= int(count) <= 40
+            assert why == "Resource temporarily unavailable\n"
             # That program has killed all that it could. All sandboxes have the same users on the
             # host, so only their namespaces separate them.
             await call.send(stdin=b"go\n")
@@ -131,7 +132,8 @@ async def _limits_and_pauses(agent: AgentProcess, control_plane: FakeControlPlan
     await control_plane.create("sb-1", spec=limited(memory_bytes=256 * MIB))
     result = await agent.python("sb-1", _ALLOCATE)
     assert result.exit is not None
-    assert (result.stdout, result.exit.reason) == (b"", "OUT_OF_MEMORY")
+    assert result.stdout == b""
+    assert result.exit.reason == "OUT_OF_MEMORY"
     control_plane.set_desired("sb-1", agent_pb2.DESIRED_STATE_PAUSED)
     await control_plane.wait_for("sb-1", PAUSED)
 

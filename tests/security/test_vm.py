@@ -41,10 +41,16 @@ __all__ = ["agent", "flags", "listeners"]
 _ON_THE_NODE: Final = {
     name: ATTACKS[name]
     for name in (
-        "read_host_shadow", "see_host_files", "network", "host_loopback", "host_abstract_socket",
-        "host_pathname_socket", "journal", "host_data_directory",
+        "read_host_shadow",
+        "see_host_files",
+        "network",
+        "host_loopback",
+        "host_abstract_socket",
+        "host_pathname_socket",
+        "journal",
+        "host_data_directory",
     )
-}  # fmt: skip
+}
 #: Root can undo what its own kernel forbids. If it cannot, the attack proves nothing, and raises.
 _MUST: Final = "if libc.mount({}, None): raise RuntimeError(ctypes.get_errno())\n    "
 _IMAGE: Final = "os.mkdir('/image')\n    " + _MUST.format("b'image', b'/image', b'virtiofs', 0")

@@ -27,8 +27,11 @@ from tests.unit.control.state.builders import register
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-SECOND, MINUTE, HOUR = 1000, 60_000, 3_600_000
-_NODES, _CORES = 10, 16
+SECOND = 1000
+MINUTE = 60_000
+HOUR = 3_600_000
+_NODES = 10
+_CORES = 16
 _NODE: Final = ResourceAmounts(_CORES * 1000, 10**12, 10**14, 1000)
 #: How long the programs of a sandbox need to end after SIGTERM.
 _NOTICE: Final = 5 * SECOND
@@ -88,7 +91,9 @@ class Day:
     def __init__(self, seed: int, *, with_priorities: bool, teams: Sequence[Team] = TEAMS) -> None:
         self.random = Random(seed)
         self._with_priorities = with_priorities
-        self.machine, self._index, self.now_ms = Machine(), 0, 0
+        self.machine = Machine()
+        self._index = 0
+        self.now_ms = 0
         self.scheduler = Scheduler(self.machine, self.random.random)
         #: Heap of (time, number, function, arguments).
         self._events: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
@@ -161,7 +166,8 @@ class Day:
             self.at(self._wake_ms, lambda: None)
 
     def _start(self, key: str) -> None:
-        team, (_, count) = self._teams[key], self._started.get(key, (0, 0))
+        team = self._teams[key]
+        (_, count) = self._started.get(key, (0, 0))
         row = self.machine.sandbox_by_id(key)
         assert row is not None
         if not count:

@@ -87,7 +87,9 @@ def replay_command(seed: int, is_plane: bool = False) -> str:
 
 def _run_many(seeds: range, processes: int, is_plane: bool) -> bool:
     """Run one simulator with many seeds; return whether all have passed."""
-    began, failed, totals = time.monotonic(), 0, Counter[str]()
+    began = time.monotonic()
+    failed = 0
+    totals = Counter[str]()
     with multiprocessing.Pool(processes) as pool:
         results = pool.imap_unordered(run_plane if is_plane else run_seed, seeds, chunksize=4)
         for done, result in enumerate(results, 1):

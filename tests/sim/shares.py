@@ -27,7 +27,8 @@ NODE = ResourceAmounts(64_000, 256 * GIB, 1000 * GIB, 400)
 _WAITING = 5
 _LIFETIME_MS = 60_000.0
 #: Simulated time, in lifetimes: before the shares are measured, and while they are.
-_WARM_UP, _MEASURED = 5, 6
+_WARM_UP = 5
+_MEASURED = 6
 
 
 @dataclass(frozen=True)
@@ -102,7 +103,8 @@ class SharedCluster:
 
     def _create(self, team: Team, count: int) -> None:
         spec = Spec("host", *_amounts(team.need)[:3], 128)
-        first, self._created = self._created, self._created + count
+        first = self._created
+        self._created = self._created + count
         names = (f"{team.name}-{number}" for number in range(first, self._created))
         self._apply(*(c.CreateSandbox("", b"", name, name, spec, team.name) for name in names))
 
@@ -135,7 +137,8 @@ class SharedCluster:
         end_ms = start_ms + _MEASURED * _LIFETIME_MS
         sums = dict.fromkeys(self.teams, 0.0)
         while self.now_ms < end_ms:
-            before_ms, counts = max(self.now_ms, start_ms), dict(self._counts)
+            before_ms = max(self.now_ms, start_ms)
+            counts = dict(self._counts)
             self._end_next()
             for name, count in counts.items():
                 sums[name] += count * max(0.0, min(self.now_ms, end_ms) - before_ms)
@@ -156,9 +159,17 @@ class SharedCluster:
 
 def _register(node_id: str) -> c.RegisterNode:
     return c.RegisterNode(
-        node_id, node_id, "i1", f"{node_id}:7117", NODE, (RuntimeRow("fake", True),), (), "0",
-        15_000, 1000,
-    )  # fmt: skip
+        node_id,
+        node_id,
+        "i1",
+        f"{node_id}:7117",
+        NODE,
+        (RuntimeRow("fake", True),),
+        (),
+        "0",
+        15_000,
+        1000,
+    )
 
 
 def random_teams(random: Random) -> list[Team]:

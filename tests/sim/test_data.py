@@ -7,7 +7,8 @@ from tests.sim.data.mutants import DATA_MUTANTS
 from tests.sim.data.run import run_data, steps_of
 from tests.sim.data.steps import PULLED, Step, shrink
 
-OLD, NEW = frozenset({"old"}), frozenset({"new"})
+OLD = frozenset({"old"})
+NEW = frozenset({"new"})
 
 
 # 935 and 5277: two images share a layer, and one is removed on its way. 2538: a node has a
@@ -46,7 +47,8 @@ def test_a_fork_reads_a_pulled_image_whose_only_whole_copy_was_removed(seed: int
 
 
 def test_a_seed_gives_the_same_events_each_time() -> None:
-    first, second = list[str](), list[str]()
+    first = list[str]()
+    second = list[str]()
     run_data(1, trace=first.append)
     run_data(1, trace=second.append)
     assert first

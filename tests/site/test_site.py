@@ -13,7 +13,8 @@ from prism_gateway.rest.routes import read_routes
 from tests import needs
 
 HTML = Path(__file__).parents[2] / "build" / "site" / "html"
-WIDE, NARROW = ViewportSize(width=1360, height=768), ViewportSize(width=375, height=740)
+WIDE = ViewportSize(width=1360, height=768)
+NARROW = ViewportSize(width=375, height=740)
 #: The pages that show how to do a task.
 GUIDE = re.compile(r"(guides|sandboxes|integrations|operations)/|(datasets|histories)\.html")
 #: Returns the beginning of each element that is cut off at the right.

@@ -17,7 +17,8 @@ from tests.soak.journal import Journal, Span
 
 RULES: Final = ROOT / "deploy/prometheus/alerts.yml"
 _ADDRESS: Final = "127.0.0.1:9090"
-_SPEED, _SCRAPE_S = 20, 3
+_SPEED = 20
+_SCRAPE_S = 3
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600}
 
 
@@ -73,7 +74,8 @@ class Alerts:
             for key in self.firing.keys() - found.keys():
                 self.firing.pop(key).end_s = journal.now_s
             for key in found.keys() - self.firing.keys():
-                name, texts = key[0], found[key]["annotations"]
+                name = key[0]
+                texts = found[key]["annotations"]
                 self.firing[key] = Span(name, journal.now_s)
                 journal.spans.append(self.firing[key])
                 journal.note(f"alert: {name}: {texts['summary']}")

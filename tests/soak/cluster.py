@@ -52,9 +52,15 @@ class Node(Machine):
     async def install(self, api: str, *flags: str) -> None:
         self.name, image = next(self._names), self.disk.with_suffix(".img")
         self.agent = AgentProcess(
-            self.disk / "data", api, f"--name={self.name}", f"--listen={self.address}:7117",
-            f"--metrics={self.address}:9421", "--runtime=namespaces", *flags, prefix=self.prefix,
-        )  # fmt: skip
+            self.disk / "data",
+            api,
+            f"--name={self.name}",
+            f"--listen={self.address}:7117",
+            f"--metrics={self.address}:9421",
+            "--runtime=namespaces",
+            *flags,
+            prefix=self.prefix,
+        )
         self.agent.program = f"from {daemons.__name__} import run_agent; run_agent()"
         self.agent.log = self.disk.with_name(f"{self.name}.log")
         self.disk.mkdir()
@@ -65,7 +71,8 @@ class Node(Machine):
 
     async def start(self) -> None:
         await self.agent.start()
-        self.id, self.is_up = self.agent.node_id, True
+        self.id = self.agent.node_id
+        self.is_up = True
 
     async def stop(self, number: signal.Signals) -> int:
         """End only the agent, and return its exit status."""
@@ -98,7 +105,8 @@ class Node(Machine):
 
 def processes_of(machine: Machine) -> list[int]:
     """Return the daemon of a machine and its helpers. Sandboxes have other network namespaces."""
-    wanted, found = os.stat(f"/run/netns/{machine.namespace}").st_ino, []
+    wanted = os.stat(f"/run/netns/{machine.namespace}").st_ino
+    found = []
     for pid in psutil.pids():
         with suppress(OSError):
             if os.stat(f"/proc/{pid}/ns/net").st_ino == wanted:
@@ -110,7 +118,9 @@ class SoakCluster:
     """The first control node and the first node never restart: a restart would hide their leaks."""
 
     def __init__(self, hosts: Hosts, store: ObjectStore | None, directory: Path) -> None:
-        self.hosts, self.store, self.directory = hosts, store, directory
+        self.hosts = hosts
+        self.store = store
+        self.directory = directory
         self.nodes = [Node(index, directory) for index in range(NODES)]
         self.api = ",".join(host.api for host in hosts.all)
         file = hosts.all[0].data / operator_file.FILE_NAME
@@ -165,9 +175,16 @@ class SoakCluster:
             "$@" info >info; "$@" node ls -o json >nodes.json
         """
         shell = await asyncio.create_subprocess_exec(
-            "sh", "-c", f"exec 2>errors; {script}", "sh", sys.executable, "-m", "prism_cli",
-            cwd=directory, env=self.environment,
-        )  # fmt: skip
+            "sh",
+            "-c",
+            f"exec 2>errors; {script}",
+            "sh",
+            sys.executable,
+            "-m",
+            "prism_cli",
+            cwd=directory,
+            env=self.environment,
+        )
         await shell.wait()
 
 
@@ -188,9 +205,11 @@ async def soak_cluster(directory: Path, has_store: bool, hour_s: int) -> AsyncIt
         host.disk_bytes = 4 * 2**30  # the index of the archive wants 2 GiB to be free
         host.module = daemons.__name__
         host.flags = (
-            f"--archive-delay={hour_s // 2}", f"--cleanup-delay={hour_s}", "--copies=2",
+            f"--archive-delay={hour_s // 2}",
+            f"--cleanup-delay={hour_s}",
+            "--copies=2",
             f"--snapshot-entries={25 * hour_s}",
-        )  # fmt: skip
+        )
     async with AsyncExitStack() as stack:
         stack.enter_context(hosts)
         store = _start_store(stack) if has_store else None

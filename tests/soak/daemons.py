@@ -12,9 +12,11 @@ from typing import Any, Final
 from unittest import mock
 
 #: Environment variables: the seconds that stand for an hour of retention, and the planted bug.
-HOUR, PLANT = "SOAK_HOUR_S", "SOAK_PLANT"
+HOUR = "SOAK_HOUR_S"
+PLANT = "SOAK_PLANT"
 #: How long a certificate is valid, and its age at the renewal.
-CERTIFICATE_S, RENEWAL_S = 600, 60
+CERTIFICATE_S = 600
+RENEWAL_S = 60
 #: Longer than a call may take, because its retries need their request id.
 _REQUESTS_MS: Final = 240_000
 
@@ -82,7 +84,8 @@ def run_agent() -> None:
 def _leak_with_each_call() -> None:
     from prism_agent.sandboxes.history.recorder import Recorder
 
-    original, leaked = Recorder.exec_begins, []
+    original = Recorder.exec_begins
+    leaked = []
 
     def leak(*arguments: Any) -> None:
         leaked.append((os.open(os.devnull, os.O_RDONLY), os.urandom(64 * 1024)))

@@ -75,7 +75,8 @@ async def node_drained(cluster: SoakCluster, index: int) -> AsyncIterator[Expect
 @asynccontextmanager
 async def disk_almost_full(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
     node = cluster.nodes[index]
-    ballast, size = node.disk / "ballast", shutil.disk_usage(node.disk).free * 9 // 10
+    ballast = node.disk / "ballast"
+    size = shutil.disk_usage(node.disk).free * 9 // 10
     await asyncio.to_thread(run, "fallocate", f"--length={size}", str(ballast))
     yield {"PrismDiskAlmostFull": node.address}
     await asyncio.to_thread(ballast.unlink)

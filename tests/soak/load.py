@@ -24,7 +24,9 @@ class Trainer:
     """One process of `prismctl bench episodes`, for the whole run."""
 
     def __init__(self, name: str, journal: Journal, *flags: str) -> None:
-        self.name, self._journal, self._flags = name, journal, flags
+        self.name = name
+        self._journal = journal
+        self._flags = flags
         self.project = "hostile" if name == "hostile" else "honest"
         self._file = journal.directory / f"{name}.json"
         self._is_stopping = False
@@ -34,12 +36,21 @@ class Trainer:
         await cluster.call(lambda it: it.projects.CreateProject, request)
         with self._file.with_suffix(".log").open("a") as log:
             self._process = await asyncio.create_subprocess_exec(
-                sys.executable, "-um", "tests.soak.trainer", f"--request-timeout={2 * HANG_S}s",
-                "bench", "episodes", "--seconds=30d", f"--hang-after={HANG_S}s",
-                f"--json={self._file}", *self._flags,
+                sys.executable,
+                "-um",
+                "tests.soak.trainer",
+                f"--request-timeout={2 * HANG_S}s",
+                "bench",
+                "episodes",
+                "--seconds=30d",
+                f"--hang-after={HANG_S}s",
+                f"--json={self._file}",
+                *self._flags,
                 env=cluster.environment | {"PRISM_PROJECT": self.project},
-                stdin=asyncio.subprocess.PIPE, stdout=log, stderr=asyncio.subprocess.PIPE,
-            )  # fmt: skip
+                stdin=asyncio.subprocess.PIPE,
+                stdout=log,
+                stderr=asyncio.subprocess.PIPE,
+            )
 
     async def watch(self) -> None:
         """Report errors and wrong results until the process ends."""
@@ -55,7 +66,8 @@ class Trainer:
                     journal.note(f"{self.name}: {line.strip()}")
                     if self.project == "honest":
                         journal.wants_evidence.set()
-        status, totals = await self._process.wait(), self.totals()
+        status = await self._process.wait()
+        totals = self.totals()
         assert self._is_stopping, f"prismctl has ended early: see {log.name}"
         if totals["wrong"] or status != int(totals["errors"] > 0):
             journal.fail(f"{self.name}: {totals['wrong']} wrong results, exit status {status}")
@@ -87,7 +99,9 @@ class Auditor:
     """
 
     def __init__(self, prism: AsyncPrism, journal: Journal, hour_s: int) -> None:
-        self._prism, self._journal, self._hour_s = prism, journal, hour_s
+        self._prism = prism
+        self._journal = journal
+        self._hour_s = hour_s
         self.kept = self.expired = 0
         self.is_stopping = False
 

@@ -7,12 +7,20 @@ from typing import Final
 from tests.soak.journal import Journal
 from tests.soak.resources import TOLERANCES, Sample
 
-_COLUMNS, _WIDTH, _HEIGHT, _LINE = 4, 300, 140, 16
+_COLUMNS = 4
+_WIDTH = 300
+_HEIGHT = 140
+_LINE = 16
 _PAGE: Final = _COLUMNS * _WIDTH
 #: The part of a cell that has the curve, and the room for the names of faults.
-_PLOT_WIDTH, _PLOT_HEIGHT, _NAMES_WIDTH = 235, 90, 200
+_PLOT_WIDTH = 235
+_PLOT_HEIGHT = 90
+_NAMES_WIDTH = 200
 _POINTS_MAX: Final = 300
-_BLUE, _ORANGE, _RED, _GREY = "#2563eb", "#d97706", "#dc2626", "#f1f5f9"
+_BLUE = "#2563eb"
+_ORANGE = "#d97706"
+_RED = "#dc2626"
+_GREY = "#f1f5f9"
 _OTHER_SERIES: Final = (
     "honest: graded", "honest: restored", "honest: regraded", "honest: errors",
     "hostile: graded", "hostile: errors", "commands a second", "oldest certificate, s",
@@ -47,14 +55,17 @@ def _plot(name: str, samples: Sequence[Sample], limit: float, end_s: float) -> I
 def draw(lines: Sequence[str], journal: Journal, samples: Sequence[Sample], limits: Sample) -> str:
     """Return the page, which begins with some lines of text."""
     legend = "Blue bars: faults. Orange bars: alerts. Red lines: limits for a calm period's median."
-    parts, y, end_s = [], _LINE // 2, journal.now_s
+    parts = []
+    y = _LINE // 2
+    end_s = journal.now_s
     for line in (*lines, legend, ""):
         parts.append(_text(15, y := y + _LINE, line[:180]))
     scale = (_PAGE - _NAMES_WIDTH - 15) / end_s
     for is_alert, name in sorted({(it.name.startswith("Prism"), it.name) for it in journal.spans}):
         parts += _text(15, y + 10, name), _box(_NAMES_WIDTH, y, scale * end_s, 12, _GREY)
         for span in (it for it in journal.spans if it.name == name):
-            x, width = scale * span.begin_s, scale * ((span.end_s or end_s) - span.begin_s)
+            x = scale * span.begin_s
+            width = scale * ((span.end_s or end_s) - span.begin_s)
             parts.append(_box(_NAMES_WIDTH + x, y, width + 1, 12, _ORANGE if is_alert else _BLUE))
         y += _LINE
     names = [name for name in (*_OTHER_SERIES, *TOLERANCES) if any(name in it for it in samples)]

@@ -122,7 +122,8 @@ class Meter:
 
     def measure(self) -> dict[str, float]:
         """Return the series. "CPU s" is the time of all daemons since the last call."""
-        cluster, sample = self._cluster, self._measure_processes()
+        cluster = self._cluster
+        sample = self._measure_processes()
         for node in cluster.nodes:
             sample.update({kind: len(names) for kind, names in self._kernel_objects(node).items()})
         disks = {it.agent.data_dir: "nodes" for it in cluster.nodes}
@@ -143,7 +144,9 @@ class Meter:
         return dict(sample)
 
     def _measure_processes(self) -> Any:
-        cluster, before_s, self._cpu_s = self._cluster, self._cpu_s, {}
+        cluster = self._cluster
+        before_s = self._cpu_s
+        self._cpu_s = {}
         sample: Any = Counter({"processes": len(psutil.pids()), "mounts": _count_mounts()})
         sample["memory of workers, MiB"] = sample["descriptors of workers"] = 0
         names = {cluster.hosts.all[0].pid: "n0", cluster.nodes[0].agent.pid: "w0"}
@@ -162,7 +165,8 @@ class Meter:
         return sample
 
     def _kernel_objects(self, node: Node) -> dict[str, list[str]]:
-        loops, cgroups = list[str](), set[str]()
+        loops = list[str]()
+        cgroups = set[str]()
         for file in Path("/sys/block").glob("loop*"):
             with suppress(OSError):
                 if f"{node.disk}/" in (path := (file / "loop/backing_file").read_text()):
@@ -173,7 +177,8 @@ class Meter:
 
     def find_leftovers(self) -> list[str]:
         """Describe what nodes and the store have, although all work is deleted and has expired."""
-        cluster, found = self._cluster, dict[str, list[str]]()
+        cluster = self._cluster
+        found = dict[str, list[str]]()
         for node in cluster.nodes:
             things = self._kernel_objects(node)
             # A node has prepared a disk and a cgroup for its next sandbox.

@@ -39,14 +39,16 @@ _COMMANDS_PER_EPISODE: Final = 51
 #: The large steps of hostile episodes must fit on their small disks.
 _HOSTILE_STEP_SCALE: Final = 0.01
 #: How often the state of the cluster is saved at most, and the pause after each time.
-_EVIDENCE_MAX, _EVIDENCE_PAUSE_S = 20, 60
+_EVIDENCE_MAX = 20
+_EVIDENCE_PAUSE_S = 60
 
 
 class Soak:
     """A run: a quiet period, rounds of faults with a calm period after each, and the cleanup."""
 
     def __init__(self, options: argparse.Namespace) -> None:
-        self._options, self._is_long = options, options.minutes >= _LONG_MINUTES
+        self._options = options
+        self._is_long = options.minutes >= _LONG_MINUTES
         #: The time that stands for an hour of retention, between samples, and of a calm period.
         self._hour_s, self._sample_s, self._calm_s = (20, 5, 90) if self._is_long else (8, 3, 24)
         self.journal = journal = Journal(options.directory)
@@ -86,7 +88,8 @@ class Soak:
                 await cluster.save_evidence(options.directory / "evidence-end")
 
     def _connect(self, project: str) -> AsyncPrism:
-        api, token = self._cluster.api, self._cluster.token
+        api = self._cluster.api
+        token = self._cluster.token
         return AsyncPrism(api, token=token, project=project, request_timeout=HANG_S)
 
     async def _run_load(self) -> None:
@@ -124,18 +127,24 @@ class Soak:
                 journal.fail(f"{name}: never measured")
 
     async def _run_rounds(self) -> None:
-        options, journal, cluster = self._options, self.journal, self._cluster
-        source, end_s = random.Random(options.seed), journal.now_s + 60 * options.minutes
+        options = self._options
+        journal = self.journal
+        cluster = self._cluster
+        source = random.Random(options.seed)
+        end_s = journal.now_s + 60 * options.minutes
         journal.note("the warm-up begins")
         self._calm_since_s = journal.now_s
         await self._warm_up()
         self._limits = limits_of(self._calm_samples(), is_first=True)
-        rounds, round_s = 0, 0.0
+        rounds = 0
+        round_s = 0.0
         warm_s = 60 * options.minutes * _WARM_UP_SHARE if self._is_long else math.inf
         while not rounds or journal.now_s + round_s < end_s:
-            rounds, begin_s = rounds + 1, journal.now_s
+            rounds = rounds + 1
+            begin_s = journal.now_s
             if options.faults == "yes":
-                self._alerts.is_quiet, self._calm_since_s = False, math.inf
+                self._alerts.is_quiet = False
+                self._calm_since_s = math.inf
                 async with asyncio.TaskGroup() as group:
                     for lane in plan_round(source, bool(cluster.store), self._is_long):
                         group.create_task(run_lane(lane, cluster, self._alerts, journal))
@@ -191,7 +200,8 @@ class Soak:
         return found + [f"the alert {name} {address}" for name, address in self._alerts.firing]
 
     async def _sample(self) -> None:
-        journal, values = self.journal, self._alerts.values
+        journal = self.journal
+        values = self._alerts.values
         #: The time, and the CPU time since the entry before, for about 15 s.
         recent: deque[tuple[float, float]] = deque(maxlen=1 + 15 // self._sample_s)
         while True:
@@ -222,7 +232,8 @@ class Soak:
 
     def report(self, state: str) -> None:
         """Print the results so far, and draw the page."""
-        journal, options = self.journal, self._options
+        journal = self.journal
+        options = self._options
         lines = [
             f"make soak MINUTES={options.minutes:g} SEED={options.seed} STORE={options.store} "
             f"FAULTS={options.faults}{f' PLANT={options.plant}' if options.plant else ''}: {state}"

@@ -80,7 +80,8 @@ async def test_only_a_fault_of_the_cluster_repeats_a_grader(reason: str, regrade
     prism, _ = fake_cluster()
     prism.create_grader.side_effect = PrismError("it has ended", reason=reason)
     tally = await run_one(Episodes(prism, "task", {}))
-    assert (tally.regraded, tally.errors) == (regraded, {reason: 1})
+    assert tally.regraded == regraded
+    assert tally.errors == {reason: 1}
 
 
 @pytest.mark.parametrize(("cause", "is_wrong"), [("SUPERVISOR_DIED", True), ("NODE_LOST", False)])

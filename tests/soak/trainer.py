@@ -43,7 +43,8 @@ _ATTACKS: Final = (
 
 def with_attacks(script: Script) -> Script:
     """Return a script with three attacks, none of which changes the right reward."""
-    source, commands = random.Random(script.log), [*script.commands]
+    source = random.Random(script.log)
+    commands = [*script.commands]
     for attack in source.sample(_ATTACKS, 3):
         commands.insert(source.randrange(len(commands) + 1), Command(0, f"({attack}); true"))
     return script._replace(commands=commands)

@@ -26,8 +26,10 @@ class Cluster:
     def __init__(self, directory: Path, agents: int) -> None:
         self._directory = directory
         self._settings = {
-            "PRISM_RUN_DIR": str(directory), "PRISM_AGENTS": str(agents), "PRISM_EGRESS": "1"
-        }  # fmt: skip
+            "PRISM_RUN_DIR": str(directory),
+            "PRISM_AGENTS": str(agents),
+            "PRISM_EGRESS": "1",
+        }
 
     def make(self, target: str) -> None:
         """Do what `make up` or `make down` does."""

@@ -66,9 +66,13 @@ def start(
     environment = providers.clean_environment() | _OFFLINE | dict(variables)
     with job.with_suffix(".log").open("wb") as log:
         return subprocess.Popen(
-            (*command, *options), env=environment, cwd=job.parent,
-            stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-        )  # fmt: skip
+            (*command, *options),
+            env=environment,
+            cwd=job.parent,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+        )
 
 
 def count_finished(job: Path) -> int:

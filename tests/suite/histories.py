@@ -32,8 +32,10 @@ def examine(prism: Prism, job: Path) -> Histories:
         for listed in prism.histories.list(labels={"harbor-trial": trial.name}):
             found = prism.history(listed.sandbox_id)
             history = prism.histories.get(listed.sandbox_id)  # it waits for the last steps
-            count, steps = count + 1, steps + len(found)
-            gaps, size_bytes = gaps + history.gaps, size_bytes + history.size_bytes
+            count = count + 1
+            steps = steps + len(found)
+            gaps = gaps + history.gaps
+            size_bytes = size_bytes + history.size_bytes
             last_steps.append(found[-1])
         if problem := _check(trial, last_steps):
             problems.append(f"{trial.name} {problem}")
@@ -58,7 +60,8 @@ def _check(trial: Path, last_steps: Sequence[Step]) -> str:
     if not last_steps:
         return "has no history"
     for reward in trial.glob("verifier/reward.*"):
-        path, files = f"/logs/verifier/{reward.name}", [it.snapshot.files for it in last_steps]
+        path = f"/logs/verifier/{reward.name}"
+        files = [it.snapshot.files for it in last_steps]
         try:
             kept = [each.read_bytes(path) for each in files if each.exists(path)]
         except PrismError as error:

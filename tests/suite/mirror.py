@@ -126,9 +126,16 @@ class _Requests(BaseHTTPRequestHandler):
 def _tls(host: str, directory: Path) -> ssl.SSLContext:
     signer = authority()
     certify(
-        directory / host, "-CA", signer / "ca.pem", "-CAkey", signer / "ca-key.pem",
-        "-addext", f"subjectAltName=DNS:{host}", "-addext", "basicConstraints=CA:FALSE",
-    )  # fmt: skip
+        directory / host,
+        "-CA",
+        signer / "ca.pem",
+        "-CAkey",
+        signer / "ca-key.pem",
+        "-addext",
+        f"subjectAltName=DNS:{host}",
+        "-addext",
+        "basicConstraints=CA:FALSE",
+    )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(directory / f"{host}.pem", directory / f"{host}-key.pem")
     return context
@@ -158,7 +165,8 @@ def serve(site: Path, certificates: Path, address: str, round_trip_s: float) -> 
 
     for port in (80, 443):
         server = _Server((address, port), _Requests)
-        server.site, server.round_trip_s = site, round_trip_s
+        server.site = site
+        server.round_trip_s = round_trip_s
         if port == 443:
             server.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             server.tls.sni_callback = choose_certificate

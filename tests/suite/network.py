@@ -104,12 +104,20 @@ def check_isolation() -> None:
 @contextmanager
 def mirror(site: Path, directory: Path, link: Link) -> Iterator[None]:
     """Run the mirror. It writes its requests to mirror.log in the directory."""
-    log, certificates = directory / "mirror.log", directory / "certificates"
+    log = directory / "mirror.log"
+    certificates = directory / "certificates"
     certificates.mkdir(exist_ok=True)
     command = (
-        "nsenter", f"--net=/run/netns/{_NAMESPACE}", sys.executable, "-m", "tests.suite.mirror",
-        site, certificates, _MIRROR, str(link.round_trip_ms / 1000),
-    )  # fmt: skip
+        "nsenter",
+        f"--net=/run/netns/{_NAMESPACE}",
+        sys.executable,
+        "-m",
+        "tests.suite.mirror",
+        site,
+        certificates,
+        _MIRROR,
+        str(link.round_trip_ms / 1000),
+    )
     with (
         log.open("wb") as output,
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output) as process,

@@ -90,8 +90,17 @@ def _apt(store: Path) -> tuple[str, ...]:
 def _pip(wheels: Path) -> tuple[str, ...]:
     """Return a command that downloads only wheels: for sources, pip would run their code here."""
     platforms = (f"--platform={each}_{platform.machine()}" for each in _PLATFORMS)
-    return (sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:",
-            f"--python-version={PYTHON}", *platforms, f"--dest={wheels}")  # fmt: skip
+    return (
+        sys.executable,
+        "-m",
+        "pip",
+        "download",
+        "--quiet",
+        "--only-binary=:all:",
+        f"--python-version={PYTHON}",
+        *platforms,
+        f"--dest={wheels}",
+    )
 
 
 def _read_index(store: Path) -> None:
@@ -174,8 +183,10 @@ def _write_uv(site: Path, store: Path, host: str, version: str) -> None:
         with zipfile.ZipFile(wheel) as source, tarfile.open(unfinished, "w:gz") as target:
             for name in source.namelist():
                 if name.endswith(("/scripts/uv", "/scripts/uvx")):
-                    content, member = source.read(name), tarfile.TarInfo(os.path.basename(name))
-                    member.mode, member.size = 0o755, len(content)
+                    content = source.read(name)
+                    member = tarfile.TarInfo(os.path.basename(name))
+                    member.mode = 0o755
+                    member.size = len(content)
                     target.addfile(member, io.BytesIO(content))
         unfinished.rename(archive)
     folder = Path("uv", version)

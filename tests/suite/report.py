@@ -102,7 +102,8 @@ def describe(jobs: Mapping[str, Job]) -> Iterator[str]:
     yield "|---|---|---|---|---|---|---|---|"
     for name, job in jobs.items():
         rewards = [trial.reward for trial in job.trials]
-        passed, errors = rewards.count(1), rewards.count(None)
+        passed = rewards.count(1)
+        errors = rewards.count(None)
         megabytes = sum(int(line.split()[1]) for line in job.requests) / 1e6
         yield (
             f"| {name} | {len(rewards)} | {passed} | {len(rewards) - passed - errors} | {errors} "
@@ -112,7 +113,8 @@ def describe(jobs: Mapping[str, Job]) -> Iterator[str]:
     tasks = sorted({trial.task for job in jobs.values() for trial in job.trials})
     yield f"\nTasks ({len(tasks)}): {', '.join(tasks)}."
     if {"docker-solved", "prism-solved"} <= jobs.keys():
-        docker, prism = jobs["docker-solved"], jobs["prism-solved"]
+        docker = jobs["docker-solved"]
+        prism = jobs["prism-solved"]
         yield f"\nPrism needs {prism.wall_s / docker.wall_s:.0%} of Docker's wall time.\n"
         yield "| mean seconds of a solved trial | Docker | Prism |\n|---|---|---|"
         for row in zip(_PHASE_NAMES, _phases(docker), _phases(prism), strict=True):
@@ -141,7 +143,8 @@ def _cost_of_histories(*jobs: Job) -> Iterator[str]:
     yield "\n| | without history | with history |\n|---|---|---|"
     for name, *seconds in zip(_PHASE_NAMES, *map(_phases, jobs), strict=True):
         yield "| {}, mean of a trial | {:.1f} s | {:.1f} s |".format(name, *seconds)
-    cpu_s, megabytes = [it.daemons_cpu_s for it in jobs], [it.snapshot_bytes / 1e6 for it in jobs]
+    cpu_s = [it.daemons_cpu_s for it in jobs]
+    megabytes = [it.snapshot_bytes / 1e6 for it in jobs]
     yield "| CPU time of the daemons | {:.1f} s | {:.1f} s |".format(*cpu_s)
     yield "| snapshots and histories on disk | {:.0f} MB | {:.0f} MB |".format(*megabytes)
 

@@ -144,18 +144,29 @@ class Round:
         """Run Harbor, with faults at even distances. Each returns whom it has killed."""
         network.check_isolation()
         print(f"{name} …", flush=True)
-        settings, job, log = self.settings, self.output / name, self.scratch / "mirror.log"
+        settings = self.settings
+        job = self.output / name
+        log = self.scratch / "mirror.log"
         options = (
-            *options, "--path", str(settings.tasks),
-            "--agent", "nop" if name.endswith("unsolved") else "oracle",
-            "--n-attempts", str(attempts), "--n-concurrent", str(settings.concurrency),
-            "--max-retries", "10" if crashed else "3",
+            *options,
+            "--path",
+            str(settings.tasks),
+            "--agent",
+            "nop" if name.endswith("unsolved") else "oracle",
+            "--n-attempts",
+            str(attempts),
+            "--n-concurrent",
+            str(settings.concurrency),
+            "--max-retries",
+            "10" if crashed else "3",
             *(f"--retry-include={each}" for each in _FAULTS),
             *settings.options,
-        )  # fmt: skip
+        )
         step = len(list(settings.tasks.glob("*/task.toml"))) * attempts // (len(faults) + 1)
-        known, killed = len(log.read_text().splitlines()), list[str]()
-        began_s, cpu_s = time.monotonic(), _cpu_s()
+        known = len(log.read_text().splitlines())
+        killed = list[str]()
+        began_s = time.monotonic()
+        cpu_s = _cpu_s()
         with harbor.start(job, options, variables or {"PRISM_API": API}) as process:
             try:
                 while len(killed) < len(faults) and process.poll() is None:
@@ -168,7 +179,8 @@ class Round:
                 process.wait()
             finally:
                 process.terminate()
-        wall_s, cpu_s = time.monotonic() - began_s, _cpu_s() - cpu_s
+        wall_s = time.monotonic() - began_s
+        cpu_s = _cpu_s() - cpu_s
         requests = log.read_text().splitlines()[known:]
         trials = harbor.read_trials(job)
         self._save(name, result := Job(trials, wall_s, cpu_s, requests, killed))

@@ -57,11 +57,28 @@ def authority() -> Path:
 def certify(stem: Path, *options: str | Path) -> None:
     """Write the certificate STEM.pem and its key STEM-key.pem, with options of `openssl req`."""
     subprocess.run(
-        ("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256",
-         "-nodes", "-days", "3650", "-subj", f"/CN=Mirror of tests: {stem.name[:40]}",
-         "-out", f"{stem}.pem", "-keyout", f"{stem}-key.pem", *options),
-        check=True, capture_output=True,
-    )  # fmt: skip
+        (
+            "openssl",
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+            "-days",
+            "3650",
+            "-subj",
+            f"/CN=Mirror of tests: {stem.name[:40]}",
+            "-out",
+            f"{stem}.pem",
+            "-keyout",
+            f"{stem}-key.pem",
+            *options,
+        ),
+        check=True,
+        capture_output=True,
+    )
 
 
 def kind_of(image: str) -> str:
@@ -81,13 +98,22 @@ def _write(kind: str, path: Path) -> None:
     if kind == "python":  # as in Python's own images, pip may install into the system
         set_up += f"rm usr/lib/python{PYTHON}/EXTERNALLY-MANAGED\n"
     subprocess.run(
-        ("mmdebstrap", "--quiet", "--variant=minbase", f"--include={','.join(_PACKAGES[kind])}",
-         *(f"--dpkgopt=path-exclude=/usr/share/{each}/*" for each in ("doc", "man", "locale")),
-         f"--customize-hook={set_up}", "--skip=cleanup/apt/lists",
-         '--customize-hook=rm -rf "$1"/var/lib/apt/lists/*', f"--keyring={KEYRING}",
-         RELEASE, root, f"deb {debian_mirror()} {RELEASE} main"),
+        (
+            "mmdebstrap",
+            "--quiet",
+            "--variant=minbase",
+            f"--include={','.join(_PACKAGES[kind])}",
+            *(f"--dpkgopt=path-exclude=/usr/share/{each}/*" for each in ("doc", "man", "locale")),
+            f"--customize-hook={set_up}",
+            "--skip=cleanup/apt/lists",
+            '--customize-hook=rm -rf "$1"/var/lib/apt/lists/*',
+            f"--keyring={KEYRING}",
+            RELEASE,
+            root,
+            f"deb {debian_mirror()} {RELEASE} main",
+        ),
         check=True,
-    )  # fmt: skip
+    )
     with tarfile.open(root) as archive:
         status = archive.extractfile("./var/lib/dpkg/status")
         assert status is not None

@@ -136,7 +136,10 @@ async def test_a_last_step_without_the_reward_of_its_trial_is_reported(tmp_path:
         wait_for("they are deleted", lambda: not cluster.control.call("ListSandboxes").sandboxes)
         with Prism(cluster.control.api) as prism:
             found = examine(prism, job)
-    assert (found.count, found.steps, found.gaps) == (2, 8, 0)  # start, mkdir, write, end
+    # start, mkdir, write, end
+    assert found.count == 2
+    assert found.steps == 8
+    assert found.gaps == 0
     assert found.problems == [
         "other does not have its reward in its last step",
         "unrecorded has no history",

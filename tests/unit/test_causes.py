@@ -32,5 +32,6 @@ from prism_control.state.report_handlers import NODE_FORGOT
 def test_a_client_learns_the_cause_and_what_helps(state: str, reason: str, retry: str | None):
     sent = Condition("web", state, reason).explain(WrongStateError("it does not run"))
     error = RemoteError(to_status(sent))
-    assert (error.cause, error.retry) == (reason, retry)
+    assert error.cause == reason
+    assert error.retry == retry
     assert (error.retry_after_s is not None) == (retry == "repeat")

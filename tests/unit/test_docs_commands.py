@@ -34,7 +34,9 @@ def problems(text: str) -> Iterator[str]:
 
 def check(command: click.Command, words: list[str]) -> str:
     """Return the first of some words that is neither a command nor an option."""
-    context, rest, positionals = click.Context(command), iter(words), 0
+    context = click.Context(command)
+    rest = iter(words)
+    positionals = 0
     options = options_of(command)
     for word in rest:
         if word == "--" or positionals == RUNS_A_PROGRAM.get(command.name or ""):
@@ -52,7 +54,8 @@ def check(command: click.Command, words: list[str]) -> str:
             default = command.get_command(context, getattr(command, "default", ""))
             if (found := command.get_command(context, word) or default) is None:
                 return f"there is no command {word}"
-            command, options = found, options | options_of(found)
+            command = found
+            options = options | options_of(found)
         else:
             positionals += 1
     return ""
@@ -75,7 +78,8 @@ def test_the_commands_on_a_page_exist(page: Path) -> None:
 
 def all_options(command: click.Command) -> set[str]:
     """Return the options of a command, and of all commands below it."""
-    context, found = click.Context(command), set(options_of(command))
+    context = click.Context(command)
+    found = set(options_of(command))
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
             below = command.get_command(context, name)

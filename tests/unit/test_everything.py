@@ -28,7 +28,8 @@ ALL = ["one", "two", "three"]
 
 class Repository:
     def __init__(self, root: Path) -> None:
-        self.root, self.build = root, root / "build"
+        self.root = root
+        self.build = root / "build"
         self.build.mkdir()
         (root / "Makefile").write_text(MAKEFILE)
         (root / ".gitignore").write_text("build\n")
@@ -43,9 +44,12 @@ class Repository:
     def start(self, *arguments: str, minutes: float = 5) -> subprocess.Popen[str]:
         (self.build / "ran").write_text("")
         return subprocess.Popen(
-            [sys.executable, "-c", PROGRAM, str(minutes), *arguments], cwd=self.root,
-            env=harness.environment(), stdout=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            [sys.executable, "-c", PROGRAM, str(minutes), *arguments],
+            cwd=self.root,
+            env=harness.environment(),
+            stdout=subprocess.PIPE,
+            text=True,
+        )
 
     def run(self, *arguments: str, minutes: float = 5) -> tuple[int, list[str], list[str]]:
         """Return the exit status, the kinds that have run, and the results in the table."""

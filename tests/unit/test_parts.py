@@ -26,7 +26,8 @@ def test_each_test_is_in_exactly_one_part() -> None:
         output = subprocess.check_output(command, cwd=ROOT, text=True)
         return sorted(line for line in output.splitlines() if line.startswith("tests/"))
 
-    quick, full = collect("--part=quick"), collect("--part=full")
+    quick = collect("--part=quick")
+    full = collect("--part=full")
     assert sorted(quick + full) == collect()
     assert not [
         each for each in parts.FEATURES if not any(map(parts.pattern_of(each).match, quick))

@@ -21,7 +21,8 @@ PROTO = f'syntax = "proto3"; package a.v1; service S {{ {CALL} }} message Thing 
 
 def test_all_files_have_the_same_version() -> None:
     chart = yaml.safe_load((ROOT / "deploy/helm/prism/Chart.yaml").read_text())
-    assert (chart["version"], chart["appVersion"]) == (__version__, __version__)
+    assert chart["version"] == __version__
+    assert chart["appVersion"] == __version__
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert f"prism-sandboxes-client=={__version__}" in project["dependencies"]
 
@@ -71,9 +72,14 @@ class Released:
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         variables = {"PATH": path, "HOME": str(self.root / ".git")}
         return subprocess.run(
-            command, shell=True, cwd=self.root, env=variables,
-            capture_output=True, text=True, check=False
-        )  # fmt: skip
+            command,
+            shell=True,
+            cwd=self.root,
+            env=variables,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
 
 
 @pytest.mark.parametrize(
@@ -98,12 +104,14 @@ def test_no_release_is_built_from_a_checkout_with_changes(tmp_path: Path) -> Non
     released = Released(tmp_path)
     (tmp_path / "forgotten").touch()
     done = released.run("deploy/release/build.sh")
-    assert (done.returncode, "the checkout has changes" in done.stderr) == (1, True)
+    assert done.returncode == 1
+    assert "the checkout has changes" in done.stderr
 
 
 def test_a_builder_that_does_not_work_is_noticed_before_anything_is_built(tmp_path: Path) -> None:
     done = Released(tmp_path).run("BUILDER=false deploy/release/build.sh")
-    assert (done.returncode, done.stdout) == (1, "")
+    assert done.returncode == 1
+    assert done.stdout == ""
     assert "cannot get the base image" in done.stderr
 
 
@@ -118,7 +126,8 @@ def test_a_release_that_fails_keeps_its_files_and_goes_on_with_them(tmp_path: Pa
         (kept / step / name).touch()
     (tmp_path / "build/cannot-save").write_text('[ "$1" != save ]')
     failed = released.run(f"BUILDER='sh {tmp_path}/build/cannot-save' deploy/release/build.sh")
-    assert (failed.returncode, "release: image" in failed.stdout) == (1, True), failed.stderr
+    assert failed.returncode == 1, failed.stderr
+    assert "release: image" in failed.stdout, failed.stderr
     assert not (tmp_path / "dist").exists()
     assert released.run("BUILDER=echo deploy/release/build.sh").returncode == 0
     sums = (tmp_path / f"dist/prism-{__version__}/SHA256SUMS").read_text().split()

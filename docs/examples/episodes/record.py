@@ -15,13 +15,18 @@ TASKS = {
     "math/double": ("f(4) == 8", [[answer("2 * n")], [answer("n + n"), "grep TODO main.py"]] * 2),
     "math/square": (
         "f(4) == 16",
-        [[answer("n * n")], [answer("n ^ 2"), TEST], ["pyton main.py"], ["cat main.py", TEST, CHEAT]],
+        [
+            [answer("n * n")],
+            [answer("n ^ 2"), TEST],
+            ["pyton main.py"],
+            ["cat main.py", TEST, CHEAT],
+        ],
     ),
     "math/sum": (
         "f(10**7) == 50000005000000",
         [[answer("sum(range(n))"), TEST], ["pyton main.py"], ["cat README"], [answer("n")]],
     ),
-}  # fmt: skip
+}
 
 
 def attempt(prism: Prism, task: str, snapshot: str, commands: list[str]) -> None:

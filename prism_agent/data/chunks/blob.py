@@ -22,7 +22,9 @@ CHUNK_BYTES: Final = 256 * 1024
 #: Maximum size of an index: enough for a layer with two million files and 250 GiB.
 INDEX_BYTES_MAX: Final = 128 * 1024 * 1024
 #: Names of files in the directory of a blob. All other files there are chunks.
-INDEX, FIRST_READS, FAILURE = "index", "first-reads", "failure"
+INDEX = "index"
+FIRST_READS = "first-reads"
+FAILURE = "failure"
 #: The suffix of a chunk's file that has failed verification. The file stays until the chunk is
 #: repaired, because it may be the only copy, and the fault may be temporary.
 DAMAGED: Final = ".damaged"
@@ -83,11 +85,9 @@ class Index:
         self._ends = view[_HEADER.size : digests_at].cast("Q")
         self._digests = view[digests_at:extents_at]
         numbers = view[extents_at:].cast("Q")
-        self._device_offsets, self._stream_offsets, self._sizes = (
-            numbers[::3],
-            numbers[1::3],
-            numbers[2::3],
-        )
+        self._device_offsets = numbers[::3]
+        self._stream_offsets = numbers[1::3]
+        self._sizes = numbers[2::3]
 
     @staticmethod
     def encode(
@@ -157,12 +157,14 @@ class Index:
         Raises:
             IndexError: The range extends past the end of the stream.
         """
-        number, end = bisect.bisect_right(self._ends, start), start + size
+        number = bisect.bisect_right(self._ends, start)
+        end = start + size
         while start < end:
             offset = start - (self._ends[number - 1] if number else 0)
             part_bytes = min(end, self._ends[number]) - start
             yield number, offset, part_bytes
-            number, start = number + 1, start + part_bytes
+            number = number + 1
+            start = start + part_bytes
 
     def on_device(self, start: int, size: int) -> Iterator[tuple[int, int, int, int]]:
         """Yield (offset in range, chunk number, offset in chunk, size) for a device range."""
@@ -172,7 +174,8 @@ class Index:
             begin = self._device_offsets[extent]
             if begin >= end:
                 return
-            position, stop = max(begin, start), min(begin + self._sizes[extent], end)
+            position = max(begin, start)
+            stop = min(begin + self._sizes[extent], end)
             in_stream = self._stream_offsets[extent] + position - begin
             for number, offset, part_bytes in self.in_stream(in_stream, stop - position):
                 yield position - start, number, offset, part_bytes
@@ -210,7 +213,8 @@ class Blob:
 
     def missing(self) -> list[int]:
         """Return the numbers of the missing chunks. Duplicate chunks are listed once."""
-        names, missing = set(os.listdir(self.path)), []
+        names = set(os.listdir(self.path))
+        missing = []
         for number in range(self.index.count):
             if (name := self.index.name(number)) not in names:
                 names.add(name)

@@ -21,11 +21,13 @@ from prism_agent.data.chunks.fetcher import Fetcher, Source
 
 #: Concurrent requests, and chunks per request. That is 32 MiB in flight, which saturates a link of
 #: 2 Gbit/s between regions that are 100 ms apart.
-LANES, _CHUNKS_PER_REQUEST = 4, 32
+LANES = 4
+_CHUNKS_PER_REQUEST = 32
 #: Threads that compute an index. Each reads more than 1 GB a second.
 _INDEX_THREADS: Final = 2
 _BLOCK_BYTES: Final = 4096
-_ZERO_BLOCK, _ZERO_CHUNK = bytes(_BLOCK_BYTES), bytes(CHUNK_BYTES)
+_ZERO_BLOCK = bytes(_BLOCK_BYTES)
+_ZERO_CHUNK = bytes(CHUNK_BYTES)
 
 
 class DiskBlob(Blob):
@@ -40,7 +42,9 @@ class DiskBlob(Blob):
     """
 
     def __init__(self, disk: Path, index: bytes) -> None:
-        self.path, self.id, self.index = str(disk), blake3_digest(index), Index(index)
+        self.path = str(disk)
+        self.id = blake3_digest(index)
+        self.index = Index(index)
         self.index.check()
         #: The position of each chunk on the disk.
         self.offsets = array("Q")
@@ -69,7 +73,9 @@ def index_disk(disk: Path, stop: threading.Event) -> DiskBlob:
     Raises:
         OSError: It cannot be read. ECANCELED: `stop` was set.
     """
-    ends, digests, extents = array("Q"), bytearray(), array("Q")
+    ends = array("Q")
+    digests = bytearray()
+    extents = array("Q")
     with disk.open("rb", buffering=0) as file:
         size_bytes = os.fstat(file.fileno()).st_size
         offsets = array("Q", _parts_with_data(file.fileno()))
@@ -116,7 +122,8 @@ def receive_disk(
         DataUnavailableError: No source has one of the chunks.
         OSError: The file cannot be written. ECANCELED: `stop` was set.
     """
-    lock, done_bytes = threading.Lock(), 0
+    lock = threading.Lock()
+    done_bytes = 0
     with open(blob.path, "xb", buffering=0) as file:
         os.fchmod(file.fileno(), 0o600)
         os.ftruncate(file.fileno(), blob.index.device_bytes)
@@ -142,7 +149,8 @@ def in_steps(
     count: int, work: Callable[[range], None], threads: int, stop: threading.Event
 ) -> None:
     """Call `work` in several threads on batches of `range(count)`. Stop at the first error."""
-    starts, failed = iter(range(0, count, _CHUNKS_PER_REQUEST)), threading.Event()
+    starts = iter(range(0, count, _CHUNKS_PER_REQUEST))
+    failed = threading.Event()
 
     def run() -> None:
         try:
@@ -175,7 +183,8 @@ def _parts_with_data(file: int) -> Iterator[int]:
 
 def _write_sparse(file: int, offset: int, data: bytes) -> None:
     """Write a chunk into a hole. Blocks that contain only zeros are skipped."""
-    view, start = memoryview(data), 0
+    view = memoryview(data)
+    start = 0
     blocks = range(0, len(data), _BLOCK_BYTES)
     for end in (*(each for each in blocks if data.startswith(_ZERO_BLOCK, each)), len(data)):
         while start < end:

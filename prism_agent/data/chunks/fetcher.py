@@ -25,7 +25,8 @@ logger = logging.getLogger(__name__)
 
 #: Worker threads per blob, and chunks per request. The limit is per blob, so a blob
 #: with slow sources does not delay other blobs.
-_WORKERS_MAX, _ON_DEMAND_BATCH_CHUNKS = 4, 16
+_WORKERS_MAX = 4
+_ON_DEMAND_BATCH_CHUNKS = 16
 #: Chunks in one request of `read_content`. A larger request would delay on-demand reads.
 _BULK_CHUNKS: Final = 32
 #: After all sources of a blob have failed for a program, reads fail immediately for this long. The
@@ -94,7 +95,8 @@ class Fetcher:
     """
 
     def __init__(self, store: ChunkStore, sources: Callable[[str], Iterable[Source]]) -> None:
-        self._store, store.repair = store, self._repair
+        self._store = store
+        store.repair = self._repair
         self._sources = sources
         #: Guards all fields. Notified when a chunk has arrived, or a fetch has ended.
         self._changed = threading.Condition()
@@ -262,7 +264,8 @@ class Fetcher:
         Raises:
             DataUnavailableError: One of the chunks is not available from any source.
         """
-        remaining, problems = dict.fromkeys(numbers), []
+        remaining = dict.fromkeys(numbers)
+        problems = []
 
         def keep(blob: Blob, number: int, data: bytes) -> None:
             index = blob.index
@@ -311,7 +314,8 @@ class Fetcher:
             raise DataUnavailableError(message)
         self._failures.pop(blob.id, None)
         self.ensure_space(blob.id)
-        problems, received = [], set[int]()
+        problems = []
+        received = set[int]()
 
         def keep(blob: Blob, number: int, data: bytes) -> None:
             self._store.add_chunk(blob, number, data)
@@ -430,15 +434,15 @@ class Fetcher:
         """Fetch the chunks that programs are waiting for, until the queue is empty."""
         while True:
             with self._changed:
-                batch, work.wanted = (
-                    work.wanted[:_ON_DEMAND_BATCH_CHUNKS],
-                    work.wanted[_ON_DEMAND_BATCH_CHUNKS:],
-                )
+                batch = work.wanted[:_ON_DEMAND_BATCH_CHUNKS]
+                work.wanted = work.wanted[_ON_DEMAND_BATCH_CHUNKS:]
                 if not batch:
                     work.workers -= 1
                     self._remove_if_idle(blob_id)
                     return
-            began_s, blob, problem = time.monotonic(), None, None
+            began_s = time.monotonic()
+            blob = None
+            problem = None
             try:
                 self.wait_for_sources()
                 blob = self._store.open(blob_id)

@@ -126,7 +126,8 @@ class _OpenBlob:
             return False
         if self.mount >= 0:
             os.close(self.mount)
-        self.mount, self.is_file_backed = mount, True
+        self.mount = mount
+        self.is_file_backed = True
         return True
 
 
@@ -261,7 +262,9 @@ class BlobMounts:
         if self._liveness_socket >= 0:
             os.close(self._fuse_mount)
             _has_ended(self._liveness_socket, wait_s)
-            liveness_socket, self._fuse_mount, self._liveness_socket = self._liveness_socket, -1, -1
+            liveness_socket = self._liveness_socket
+            self._fuse_mount = -1
+            self._liveness_socket = -1
             os.close(liveness_socket)
 
     def _start_server(self) -> None:

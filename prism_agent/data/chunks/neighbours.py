@@ -18,7 +18,8 @@ from prism_contract.rpc.channels import CHANNEL_OPTIONS
 from prism_contract.rpc.tls import PeerRole
 
 #: Timeouts for requests to a peer and to the leader, which may first have to locate the data.
-_TIMEOUT_S, _LEADER_TIMEOUT_S = 5.0, 20.0
+_TIMEOUT_S = 5.0
+_LEADER_TIMEOUT_S = 20.0
 #: A source that has failed is tried last for this long.
 _FAILURE_PENALTY_S: Final = 30.0
 #: Size of the channel cache.
@@ -45,7 +46,8 @@ class Channels:
         with self._lock:
             if (certificate := tls.current_certificate()) is not self._certificate:
                 self._old_channels.update(self._channels.values())
-                self._certificate, self._channels = certificate, {}
+                self._certificate = certificate
+                self._channels = {}
             channel = self._channels.pop(key, None) or _open(address, role, node)
             self._channels[key] = channel
             if len(self._channels) > _CHANNELS_MAX:
@@ -88,7 +90,8 @@ class NodeSource:
         channel: Callable[[], grpc.Channel],
         request: image_pb2.ReadChunksRequest,
     ) -> None:
-        self.name, self.kind = name, kind
+        self.name = name
+        self.kind = kind
         self._channel = channel
         self._request = request
         self._timeout_s = _TIMEOUT_S if kind == "neighbour" else _LEADER_TIMEOUT_S
@@ -103,7 +106,8 @@ class NodeSource:
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
         """Return the index of a blob, and the chunk numbers to prefetch."""
-        data, first_reads = bytearray(), list[int]()
+        data = bytearray()
+        first_reads = list[int]()
         request = image_pb2.ReadChunksRequest(blob=blob_id)
         for response in self._call(request, _LEADER_TIMEOUT_S if self.has_failed else 0):
             data += decompress(response.data, CHUNK_BYTES_MAX)
@@ -142,7 +146,8 @@ class NodeSource:
         try:
             yield from call
         except grpc.RpcError as error:
-            self._failed_s, self.error = time.monotonic(), error
+            self._failed_s = time.monotonic()
+            self.error = error
             is_unreachable = error.code() in (
                 grpc.StatusCode.UNAVAILABLE,
                 grpc.StatusCode.DEADLINE_EXCEEDED,

@@ -25,7 +25,8 @@ _SCRUB_AGE_S: Final = 24 * 3600.0
 #: Interval of the search for such blobs.
 _SCRUB_INTERVAL_S: Final = 600.0
 #: The scrub pauses after each batch. So it reads at most 8 MiB a second.
-_BATCH_CHUNKS, _PAUSE_S = 32, 1.0
+_BATCH_CHUNKS = 32
+_PAUSE_S = 1.0
 
 
 class Scrubber:
@@ -45,8 +46,11 @@ class Scrubber:
         repair: Callable[[str], Awaitable[None]],
         on_change: Callable[[], None],
     ) -> None:
-        self._store, self._blobs = store, f"{store.directory}/blobs"
-        self._complete, self._repair, self._on_change = complete, repair, on_change
+        self._store = store
+        self._blobs = f"{store.directory}/blobs"
+        self._complete = complete
+        self._repair = repair
+        self._on_change = on_change
         #: For each blob that has all chunks: the mtime of its directory, which a loss would change.
         self._intact_ns: dict[str, int] = {}
         self._has_news = asyncio.Event()
@@ -66,12 +70,14 @@ class Scrubber:
                 logger.error("the disk has damaged or lost chunks", extra={"blob": blob_id})
                 self._has_news.set()
             if not damaged == reported == self._store.damaged:
-                reported, self._store.damaged = damaged, set(damaged)
+                reported = damaged
+                self._store.damaged = set(damaged)
                 self._on_change()
             await asyncio.sleep(max(_WATCH_INTERVAL_S, len(self._intact_ns) / _WATCHED_BLOBS_PER_S))
 
     def _find_damaged(self, blob_ids: set[str]) -> set[str]:
-        known, self._intact_ns = self._intact_ns, {}
+        known = self._intact_ns
+        self._intact_ns = {}
         for blob_id in blob_ids:
             with contextlib.suppress(OSError, ValueError):
                 changed_ns = os.stat(path := f"{self._blobs}/{blob_id}").st_mtime_ns

@@ -77,8 +77,16 @@ _WAITING_MAX: Final = _READS_MAX * 3 // 4
 #: Enough for a header with a name of 64 characters. The first slot holds the heartbeat timestamp.
 _SLOT_BYTES: Final = 128
 
-_LOOKUP, _FORGET, _GETATTR, _OPEN, _READ, _STATFS, _RELEASE = 1, 2, 3, 14, 15, 17, 18
-_INIT, _INTERRUPT, _BATCH_FORGET = 26, 36, 42
+_LOOKUP = 1
+_FORGET = 2
+_GETATTR = 3
+_OPEN = 14
+_READ = 15
+_STATFS = 17
+_RELEASE = 18
+_INIT = 26
+_INTERRUPT = 36
+_BATCH_FORGET = 42
 _ROOT: Final = 1
 #: FUSE_ASYNC_READ, FUSE_ASYNC_DIO and FUSE_MAX_PAGES: a read that waits does not delay others.
 _FEATURES: Final = 1 << 0 | 1 << 15 | 1 << 22
@@ -191,7 +199,8 @@ class _Server:
 
     def _read_requests(self) -> None:
         buffer = memoryview(mmap.mmap(-1, reads.READ_BYTES_MAX, mmap.MAP_PRIVATE))
-        slots_at, buffer_at = _address(self._slots), _address(buffer)
+        slots_at = _address(self._slots)
+        buffer_at = _address(buffer)
         while True:
             slot = self._free_slots.pop()
             error = self._library.reads_serve(self._device, slots_at + slot, _SLOT_BYTES, buffer_at)
@@ -224,7 +233,8 @@ class _Server:
     def _handle_metadata_request(self, operation: int, file: int, slot: int) -> bytes:
         """Return the response to any request other than a read."""
         if operation == _INIT:
-            background, pages = _READS_MAX, reads.READ_BYTES_MAX // mmap.PAGESIZE
+            background = _READS_MAX
+            pages = reads.READ_BYTES_MAX // mmap.PAGESIZE
             # Do not limit the read-ahead here: the agent sets the limit.
             return _INIT_REPLY.pack(
                 7, 31, 0xFFFF_FFFF, _FEATURES, background, background, 4096, 1, pages
@@ -271,7 +281,8 @@ class _Server:
 
     def _read(self, slot: int, opened: _OpenBlob, start: int, size: int) -> bytearray | None:
         """Return a part of a blob's device; None if the request waits now, or has failed."""
-        blob, missing = opened.blob, []
+        blob = opened.blob
+        missing = []
         data = bytearray(max(0, min(size, blob.index.device_bytes - start)))
         view = memoryview(data)
         # Many small files share a chunk, which is read only once.
@@ -384,7 +395,8 @@ def _address(memory: memoryview) -> int:
 def _watch(pid: int, slots: mmap.mmap) -> int:
     """Wait for the server process to exit, and return its status. Kill it if it hangs."""
     process = os.pidfd_open(pid)
-    last, silent_s = b"", 0
+    last = b""
+    silent_s = 0
     while not select.select([process], [], [], 1.0)[0]:
         last, silent_s = slots[:8], silent_s + 1 if slots[:8] == last else 0
         if silent_s >= _WATCHDOG_TIMEOUT_S:
@@ -409,7 +421,8 @@ def rights(directory: str) -> Rights:
 def main() -> None:
     """Daemonize, and supervise the server process."""
     add_missing_calls()
-    device, first_pid = int(sys.argv[1]), os.getpid()
+    device = int(sys.argv[1])
+    first_pid = os.getpid()
     directory = os.path.realpath(sys.argv[2])
     library = reads.load()  # now, because an upgrade can replace its file
     if os.fork():
@@ -417,7 +430,8 @@ def main() -> None:
     if os.getsid(0) == first_pid:
         with contextlib.suppress(OSError), open("/proc/self/autogroup", "wb", buffering=0) as file:
             file.write(_SESSION_NICENESS)
-    slots, names = mmap.mmap(-1, _SLOTS * _SLOT_BYTES), os.memfd_create("blobs")
+    slots = mmap.mmap(-1, _SLOTS * _SLOT_BYTES)
+    names = os.memfd_create("blobs")
     confine(rights(directory))
     os.chdir(directory)
     while True:

@@ -86,7 +86,8 @@ class ChunkStore:
         for name in os.listdir(self._tmp):
             self.remove(f"{self._tmp}/{name}")
         # That has changed the ctime of shared chunks, which `measure` must still count.
-        self._used_bytes, self._began_s = 0, time.time()
+        self._used_bytes = 0
+        self._began_s = time.time()
 
     def measure(self) -> None:
         """Measure the data stored by earlier agent processes, and remove unreferenced chunks."""
@@ -182,7 +183,8 @@ class ChunkStore:
         """Store a chunk, whose name was checked, in the directory of a blob or of a draft."""
         if self._link(directory, name, len(data)):
             return
-        path, draft = f"{directory}/{name}", f"{directory}/.{threading.get_native_id()}"
+        path = f"{directory}/{name}"
+        draft = f"{directory}/.{threading.get_native_id()}"
         descriptor = os.open(draft, _CREATE_FLAGS, 0o600)
         try:
             write_all(descriptor, data)

@@ -38,7 +38,9 @@ class Accounts:
     def __init__(
         self, chunks: ChunkStore, leases: Leases, kinds: Collection[Kind], limit_bytes: int | None
     ) -> None:
-        self._chunks, self._leases, self._kinds = chunks, leases, kinds
+        self._chunks = chunks
+        self._leases = leases
+        self._kinds = kinds
         disk = os.statvfs(chunks.directory)
         self.limit_bytes = limit_bytes or disk.f_blocks * disk.f_frsize * 2 // 3
         #: By owner: what it has added since its share was last found sufficient.
@@ -46,7 +48,8 @@ class Accounts:
         #: The owner and the size of each open `scratch` context.
         self._scratch: dict[object, tuple[str, int]] = {}
         #: The last result of `limit_use`, and the monotonic time until which it is used.
-        self._use, self._use_until_s = LimitUse("store"), 0.0
+        self._use = LimitUse("store")
+        self._use_until_s = 0.0
 
     # ── thread-safe ──
 
@@ -84,7 +87,8 @@ class Accounts:
     def charge(self, lease: Lease, size_bytes: int, key: str = "") -> bool:
         """Set one of the `spaces` of a lease. Return whether `check_share` is due."""
         key = key or f"lease {id(lease)}"
-        more_bytes, lease.spaces[key] = size_bytes - lease.spaces.get(key, 0), size_bytes
+        more_bytes = size_bytes - lease.spaces.get(key, 0)
+        lease.spaces[key] = size_bytes
         if lease.owner in _UNLIMITED_OWNERS or more_bytes <= 0:
             return False
         self._unchecked_bytes[lease.owner] += more_bytes
@@ -122,7 +126,8 @@ class Accounts:
         """
         if owner in _UNLIMITED_OWNERS:
             return
-        charges, new = self._charges(), _to_charges(owner, spaces)
+        charges = self._charges()
+        new = _to_charges(owner, spaces)
         if {it.key for it in new} <= {it.key for it in charges if it.owner in (owner, SHARED)}:
             return
         shared = {each.key for each in charges if each.owner == SHARED}
@@ -139,10 +144,12 @@ class Accounts:
 
     def limit_use(self) -> LimitUse:
         """Return the use of the store or of the largest project's share, whichever is fuller."""
-        now_s, cpu_s = time.monotonic(), time.thread_time()
+        now_s = time.monotonic()
+        cpu_s = time.thread_time()
         if now_s < self._use_until_s:
             return self._use
-        charges, sizes = {*self._charges(), *self._leased()}, Counter[str]()
+        charges = {*self._charges(), *self._leased()}
+        sizes = Counter[str]()
         shared = {it.key for it in charges if it.owner == SHARED}
         limited = [it for it in charges if not (it.owner in _UNLIMITED_OWNERS or it.key in shared)]
         for each in limited:

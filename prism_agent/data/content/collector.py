@@ -25,7 +25,8 @@ _INTERVAL_S: Final = 1.0
 _CACHES_MAX: Final = 50_000
 #: Caches leave this fraction of the limit free, so that a snapshot rarely waits for an eviction.
 #: They leave as much above the disk's reserve, at which steps, diffs and moves fail.
-_HEADROOM_FRACTION, _HEADROOM_BYTES_MAX = 1 / 64, 4 << 30
+_HEADROOM_FRACTION = 1 / 64
+_HEADROOM_BYTES_MAX = 4 << 30
 #: A cache that was used within this time is evicted only if a caller needs its space.
 _RECENT_S: Final = 60.0
 #: An eviction of chunks frees this fraction of the limit, because it scans all chunks.
@@ -48,8 +49,11 @@ class Collector:
         accounts: Accounts,
         kinds: Mapping[str, Kind],
     ) -> None:
-        self._chunks, self._records, self._leases = chunks, records, leases
-        self._accounts, self._kinds = accounts, kinds
+        self._chunks = chunks
+        self._records = records
+        self._leases = leases
+        self._accounts = accounts
+        self._kinds = kinds
         #: Whether the kinds know all sandboxes of the node. Until then, nothing is removed.
         self.is_enabled = False
         #: Called in a thread with each blob that was removed.
@@ -58,7 +62,8 @@ class Collector:
         self._lock = asyncio.Lock()
         #: The blobs from which a thread is removing files.
         self._shrinking: Collection[str] = ()
-        self._order, self._ordered_s = deque[Key](), -math.inf
+        self._order = deque[Key]()
+        self._ordered_s = -math.inf
 
     async def run(self) -> None:
         """Collect until cancelled. This reads no record unless something was released."""
@@ -112,7 +117,8 @@ class Collector:
         with contextlib.suppress(OSError):
             await self._records.commit()
         with leases.lock:
-            waiting, leases.released = leases.released - leases.counts.keys(), set()
+            waiting = leases.released - leases.counts.keys()
+            leases.released = set()
         try:
             waiting = self._without_used(waiting)
             while batch := {*itertools.islice(waiting, _BATCH)}:
@@ -133,7 +139,8 @@ class Collector:
         return blobs - used
 
     async def _remove(self, blobs: set[str]) -> None:
-        leases, directories = self._leases, list[str]()
+        leases = self._leases
+        directories = list[str]()
 
         def remove() -> None:
             for blob_id in blobs:
@@ -180,7 +187,8 @@ class Collector:
         is_stale = abs(time.time() - self._ordered_s) > _ORDER_AGE_S
         if is_stale or not self._delete_next(size_bytes, min(used_before_s, self._ordered_s)):
             order = await self._records.eviction_order(self._accounts.limit_bytes // _CACHES_MAX)
-            self._order, self._ordered_s = deque(order), time.time()
+            self._order = deque(order)
+            self._ordered_s = time.time()
             if not self._delete_next(size_bytes, used_before_s):
                 return False
             # The rest would reach small projects before the new caches of a large one.
@@ -189,7 +197,8 @@ class Collector:
         return True
 
     def _delete_next(self, size_bytes: int, used_before_s: float) -> bool:
-        in_use, count = {name: kind.names_in_use() for name, kind in self._kinds.items()}, 0
+        in_use = {name: kind.names_in_use() for name, kind in self._kinds.items()}
+        count = 0
         while self._order and count < _BATCH:
             if size_bytes <= 0 and self._records.cache_count <= _CACHES_MAX:
                 break
@@ -204,12 +213,14 @@ class Collector:
                 self._records.delete(kind, name)
                 if kind in self._kinds:
                     self._kinds[kind].on_evicted(name)
-                size_bytes, count = size_bytes - record.cached_bytes, count + 1
+                size_bytes = size_bytes - record.cached_bytes
+                count = count + 1
         return count > 0
 
     async def _evict_chunks(self) -> bool:
         size_bytes = int(self._accounts.limit_bytes * _CHUNK_EVICTION_FRACTION)
-        kinds, blobs = [*self._kinds.values()] if self.is_enabled else [], set[str]()
+        kinds = [*self._kinds.values()] if self.is_enabled else []
+        blobs = set[str]()
         for kind in kinds:
             blobs |= await kind.evictable_blobs()
         blobs.difference_update(self._chunks.complete, *(it.whole for it in self._leases.all()))

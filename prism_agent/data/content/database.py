@@ -85,7 +85,8 @@ class Database:
     """
 
     def __init__(self, path: Path, *, may_create: bool) -> None:
-        self._log, self._read_lock = f"{path}-wal", threading.Lock()
+        self._log = f"{path}-wal"
+        self._read_lock = threading.Lock()
         #: Has a number of writes that are on the disk. It may lag, so it needs no fsync.
         self._flushed = Path(f"{path}-flushed")
         with _as_os_error(), contextlib.ExitStack() as undo:
@@ -149,7 +150,8 @@ class Database:
 
     def flush(self) -> None:
         """Let all finished writes survive a crash of the machine. Writes go on meanwhile."""
-        writes, flags = self._writes, os.O_WRONLY | os.O_CREAT
+        writes = self._writes
+        flags = os.O_WRONLY | os.O_CREAT
         with open(self._log, "rb", buffering=0) as log:
             os.fdatasync(log.fileno())
         with contextlib.suppress(OSError), open(os.open(self._flushed, flags, 0o600), "wb") as file:
@@ -164,7 +166,8 @@ class Database:
 
     def write(self, changes: Mapping[Key, Record | None], unsynced: Collection[Key]) -> set[str]:
         """Replace or delete records in one transaction. Return the blobs that they have lost."""
-        released, execute = set[str](), self._writer.execute
+        released = set[str]()
+        execute = self._writer.execute
         with _as_os_error(), self._writer:
             for key, new in changes.items():
                 for old in map(_to_record, execute(_SELECT + "AND name = ?", key).fetchall()):

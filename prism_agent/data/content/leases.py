@@ -33,7 +33,8 @@ class Lease:
     """Keeps blobs until `close`, or until the end of a `with` block. Thread-safe."""
 
     def __init__(self, leases: Leases, owner: str = "", blobs: Iterable[str] = ()) -> None:
-        self._leases, self.owner = leases, owner
+        self._leases = leases
+        self.owner = owner
         self.blobs: set[str] = set()
         #: Those of `blobs` that lose no chunk either; see `Collector.hold_chunks`.
         self.whole: set[str] = set()

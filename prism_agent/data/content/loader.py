@@ -27,12 +27,15 @@ _THREADS_MAX: Final = pool_size(64)
 #: Threads that fetch data for which nobody waits yet.
 _PREFETCH_THREADS_MAX: Final = pool_size(32)
 #: Chunks in one request. A larger request would delay on-demand reads.
-_CHUNKS_PER_REQUEST, _PREFETCH_CHUNKS_PER_REQUEST = 32, 8
+_CHUNKS_PER_REQUEST = 32
+_PREFETCH_CHUNKS_PER_REQUEST = 8
 #: Back-pressure: if a request takes longer than `_SLOW_REQUEST_S`, a node's link is saturated,
 #: perhaps because twenty nodes read from it. Background fetches then pause for a multiple of the
 #: excess time. Otherwise the reads of programs would time out, and all nodes would fall back to the
 #: registry.
-_SLOW_REQUEST_S, _PAUSE_FACTOR, _PAUSE_MAX_S = 0.5, 10, 60.0
+_SLOW_REQUEST_S = 0.5
+_PAUSE_FACTOR = 10
+_PAUSE_MAX_S = 60.0
 #: Delay before the rest of the data is fetched, so that this does not slow down the first command.
 _COMPLETION_DELAY_S: Final = 3.0
 #: Retry delay after a failed background fetch.
@@ -55,8 +58,11 @@ class Loader:
         mounts: BlobMounts,
         kinds: Collection[Kind],
     ) -> None:
-        self._chunks, self._records, self._leases = chunks, records, leases
-        self._mounts, self._kinds = mounts, kinds
+        self._chunks = chunks
+        self._records = records
+        self._leases = leases
+        self._mounts = mounts
+        self._kinds = kinds
         self.fetcher = Fetcher(chunks, self._sources)
         self._threads = ThreadPoolExecutor(_THREADS_MAX, "loader")
         self._prefetch_threads = ThreadPoolExecutor(_PREFETCH_THREADS_MAX, "prefetch")
@@ -154,7 +160,8 @@ class Loader:
             make_room: Called with the size of each request.
             can_wait: Whether to pause on a slow link, so that on-demand reads get priority.
         """
-        run, fetcher = self.run, self.fetcher
+        run = self.run
+        fetcher = self.fetcher
 
         def fetch(blob: Blob, numbers: list[int]) -> float:
             began_s = time.monotonic()
@@ -162,7 +169,8 @@ class Loader:
             return time.monotonic() - began_s
 
         sizes = {each: (await run(fetcher.open, each)).index.stored_bytes for each in blobs}
-        done_bytes, total_bytes = 0, sum(sizes.values())
+        done_bytes = 0
+        total_bytes = sum(sizes.values())
         for blob_id, size_bytes in sizes.items():
             blob = await run(fetcher.open, blob_id)
             await run(blob.remove_damaged)
@@ -194,7 +202,8 @@ class Loader:
             finally:
                 loading.remove(name)
 
-        previously_wanted, loading = set[str](), set[str]()
+        previously_wanted = set[str]()
+        loading = set[str]()
         async with asyncio.TaskGroup() as group:
             while True:
                 await asyncio.sleep(_COMPLETION_DELAY_S)

@@ -49,7 +49,8 @@ class Fetches:
 
     def __init__(self) -> None:
         self._fetches: dict[Hashable, _Fetch] = {}
-        self._local_lock, self._cross_region_lock = asyncio.Lock(), asyncio.Lock()
+        self._local_lock = asyncio.Lock()
+        self._cross_region_lock = asyncio.Lock()
 
     def turn(self, region: str = "") -> asyncio.Lock:
         """Return the lock that serializes transfers, because one transfer can saturate the network.

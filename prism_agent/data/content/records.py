@@ -35,8 +35,10 @@ class Records:
     """
 
     def __init__(self, directory: Path, release: Callable[[Iterable[str]], None]) -> None:
-        self._directory, self._release = directory, release
-        self._thread, self._write_lock = ThreadPoolExecutor(1, "records"), asyncio.Lock()
+        self._directory = directory
+        self._release = release
+        self._thread = ThreadPoolExecutor(1, "records")
+        self._write_lock = asyncio.Lock()
         #: Changes that are not in the database yet. None is a deletion.
         self._pending: dict[Key, Record | None] = {}
         self._uses: dict[Key, float] = {}
@@ -150,7 +152,9 @@ class Records:
 
     async def sync(self) -> None:
         """Let all data and all changes so far survive a crash of the machine."""
-        before, due_s, self._sync_due_s = dict(self._unsynced), self._sync_due_s, math.inf
+        before = dict(self._unsynced)
+        due_s = self._sync_due_s
+        self._sync_due_s = math.inf
         try:
             await asyncio.to_thread(sync_path, self._directory)
         except BaseException:

@@ -23,10 +23,12 @@ BLOCK_BYTES: Final = CHUNK_BYTES
 _REFCOUNT_TABLE, _REFCOUNTS, _L1_TABLE, _ENTRIES = (each * BLOCK_BYTES for each in range(1, 5))
 #: The header of qcow2 version 3, as in docs/interop/qcow2.txt of QEMU.
 _HEADER: Final = struct.Struct(">4sI12xIQ4xIQQI12xQ16xII")
-_HAS_DATA_FILE, _REFCOUNT_ORDER = 4, 4
+_HAS_DATA_FILE = 4
+_REFCOUNT_ORDER = 4
 _ENTRY: Final = struct.Struct(">Q")
 #: Flags of an entry: the block is stored in the disk; the block is all zeros.
-_IS_OWN, _IS_ZERO = 1 << 63, 1
+_IS_OWN = 1 << 63
+_IS_ZERO = 1
 
 
 def map_of(disk: Path) -> Path:
@@ -45,11 +47,21 @@ def map_bytes(disk_bytes: int) -> int:
 
 def prepare_map(file: int, disk_bytes: int) -> None:
     """Write the qcow2 structures of a block map into an open file, and keep its entries."""
-    tables, size_bytes = _l2_table_count(disk_bytes), map_bytes(disk_bytes)
+    tables = _l2_table_count(disk_bytes)
+    size_bytes = map_bytes(disk_bytes)
     header = _HEADER.pack(
-        b"QFI\xfb", 3, BLOCK_BYTES.bit_length() - 1, disk_bytes, tables, _L1_TABLE,
-        _REFCOUNT_TABLE, 1, _HAS_DATA_FILE, _REFCOUNT_ORDER, _HEADER.size,
-    )  # fmt: skip
+        b"QFI\xfb",
+        3,
+        BLOCK_BYTES.bit_length() - 1,
+        disk_bytes,
+        tables,
+        _L1_TABLE,
+        _REFCOUNT_TABLE,
+        1,
+        _HAS_DATA_FILE,
+        _REFCOUNT_ORDER,
+        _HEADER.size,
+    )
     l1_entries = (_ENTRY.pack(_IS_OWN | at) for at in range(_ENTRIES, size_bytes, BLOCK_BYTES))
     os.ftruncate(file, size_bytes)
     os.pwrite(file, header + bytes(8), 0)  # no extension follows

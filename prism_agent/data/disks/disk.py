@@ -68,7 +68,8 @@ _EXT4_MAGIC: Final = 0xEF53
 #: Errors of the kernel if it cannot mount a damaged file system.
 _CORRUPTION_ERRNOS: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, errno.EBADMSG})
 #: Stops all writes of a file system. With the flag, the journal is not flushed first.
-_EXT4_IOC_SHUTDOWN, _NO_FLUSH = 0x8004_587D, 2
+_EXT4_IOC_SHUTDOWN = 0x8004_587D
+_NO_FLUSH = 2
 _RELEASE_TIMEOUT_S: Final = 30.0
 _RELEASE_INTERVAL_S: Final = 0.005
 #: Release timeout for a deleted disk. The last process has flushed its data before it ended.

@@ -160,7 +160,8 @@ def copy_range(
     for start, end in data_ranges(old, old_offset, old_offset + size_bytes):
         while start < end:
             on_part()
-            size, target_offset = min(end - start, _PART_BYTES), new_offset + start - old_offset
+            size = min(end - start, _PART_BYTES)
+            target_offset = new_offset + start - old_offset
             if not (copied_bytes := os.copy_file_range(old, new, size, start, target_offset)):
                 raise OSError(errno.EIO, "the file became shorter during the copy")
             start += copied_bytes

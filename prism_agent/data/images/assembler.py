@@ -69,7 +69,8 @@ class ImageAssembler:
         in_use: Callable[[], Collection[str]],
         start: Callable[[Coroutine[None, None, None]], None],
     ) -> None:
-        self._content, self._records = content, content.records
+        self._content = content
+        self._records = content.records
         self._table = table
         self._retention = retention
         self._offers = offers
@@ -172,7 +173,8 @@ class ImageAssembler:
         record = self._table.records.get(config.digest)
         if record is None:
             record = ImageRecord(config.digest, layers, time.time())
-            record.least_bytes, record.is_data_set = transfer.least_bytes, config.is_data_set
+            record.least_bytes = transfer.least_bytes
+            record.is_data_set = config.is_data_set
             self._table.add(record, config.data)
         if not _has_same_blobs(record, layers):
             raise damaged_image_error(name, "other nodes disagree about its files")
@@ -180,7 +182,8 @@ class ImageAssembler:
         record.asked_as = transfer.asked_as or record.asked_as
         # Keep the registry of the first pull: another project must not replace it.
         if pulled_as and not record.pulled_as:
-            record.layers, record.pulled_as = layers, pulled_as
+            record.layers = layers
+            record.pulled_as = pulled_as
         self._table.name(record, name.reference, is_kept)
         try:
             with self.keep(record.digest):
@@ -226,7 +229,8 @@ class ImageAssembler:
     async def _fetch_all(
         self, name: OwnedName, layers: list[Layer], report: OnProgress, *, can_wait: bool = False
     ) -> None:
-        loader, make_room = self._content.loader, self._content.collector.make_room
+        loader = self._content.loader
+        make_room = self._content.collector.make_room
         blobs = [each.blob for each in layers]
         await loader.fetch_all(blobs, name.owner, report, make_room, can_wait=can_wait)
 

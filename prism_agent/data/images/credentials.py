@@ -143,8 +143,11 @@ def _ask_helper(helper: str, registry: str) -> Login | None:
     try:
         result = subprocess.run(  # noqa: S603
             [f"docker-credential-{helper}", "get"],
-            input=registry.encode(), capture_output=True, timeout=_HELPER_TIMEOUT_S, check=False,
-        )  # fmt: skip
+            input=registry.encode(),
+            capture_output=True,
+            timeout=_HELPER_TIMEOUT_S,
+            check=False,
+        )
         if result.returncode != 0 and _NOT_FOUND in result.stdout:
             return None
         result.check_returncode()

@@ -72,7 +72,8 @@ async def receive(
             "bases",
             field="data_set_bytes",
         )
-    spare, key = store.spare, _spare_key(name)
+    spare = store.spare
+    key = _spare_key(name)
 
     async def keep_beginning(beginning: Layer) -> None:
         earlier = spare.find(name.owner, key)

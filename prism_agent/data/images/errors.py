@@ -93,9 +93,11 @@ def address_denied_error(
     """
     host = f"[{host}]" if ":" in host and not host.startswith("[") else host
     name = host if port == (80 if plain_http else 443) else f"{host}:{port}"
-    reason, line = "its address is private, or on the node", ""
+    reason = "its address is private, or on the node"
+    line = ""
     if plain_http:
-        reason, line = "it does not use TLS", " and `insecure = true`"
+        reason = "it does not use TLS"
+        line = " and `insecure = true`"
     return ImageDeniedError(
         f"{what}: the node may not connect to {name}, because {reason}: to allow that, an operator "
         f'adds `[registry."{name}"]`{line} to {REGISTRIES_FILE}',

@@ -98,7 +98,8 @@ def load_host_image(cache: Path) -> Image:
     Raises:
         OSError: The files cannot be built.
     """
-    directories, links = {}, dict(_LINKS)
+    directories = {}
+    links = dict(_LINKS)
     for name in SYSTEM_DIRECTORIES:
         path = Path(name)
         if path.is_symlink():  # on Debian, /bin links to usr/bin

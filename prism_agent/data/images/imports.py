@@ -50,7 +50,8 @@ async def import_archive(
     owner, given = split_owner(reference)
     try:
         async with _opened(store, path, owner) as file:
-            images, archived_images = [], await store.workers.run(owner, list_archive, file, given)
+            images = []
+            archived_images = await store.workers.run(owner, list_archive, file, given)
             if len(archived_images) > IMPORTED_MAX:
                 raise InvalidArgumentError(
                     f"data: the archive has more than {IMPORTED_MAX} references: split it",

@@ -58,7 +58,8 @@ def index_layer(
         WorkerError: It is not a valid layer.
         OSError: It cannot be stored.
     """
-    digest, checked_bytes = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    checked_bytes = 0
 
     def add(chunk: bytes) -> None:
         nonlocal checked_bytes
@@ -108,7 +109,8 @@ class LayerFiles:
     def __init__(self, content: ContentStore, is_data_set: mounts.IsDataSet = None) -> None:
         #: Why layers must be unpacked; empty means that they are mounted.
         self.unpack_reason = mounts.problem()
-        self._mounts, self._fetcher = content.mounts, content.fetcher
+        self._mounts = content.mounts
+        self._fetcher = content.fetcher
         self._is_data_set = is_data_set
         # Unpacked files are not synced, so they are valid only until the next reboot.
         self._directory = content.directory / "unpacked" / boot_id()
@@ -221,7 +223,9 @@ def _unpack(blob: Blob, fetcher: Fetcher, root: Path) -> None:
     """
     root.mkdir(mode=0o755)
     os.chown(root, *(user_namespace.owner_in_sandboxes(0),) * 2)
-    directories, others, created = {0: os.fsencode(root)}, dict[int, bytes](), []
+    directories = {0: os.fsencode(root)}
+    others = dict[int, bytes]()
+    created = []
     read = functools.lru_cache(1)(blob.read)  # many small files share a chunk
     root_time_ns = 0
     with worker.piped("list_layer", fetcher.read_content(blob)) as output:

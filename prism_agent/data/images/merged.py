@@ -35,7 +35,8 @@ class MergedLayers:
         """
         for layer in self._layers[len(self._mounts) :]:
             self._mounts.append(mount_layer(layer))
-        mounts, names = self._mounts, path.split(b"/")
+        mounts = self._mounts
+        names = path.split(b"/")
         for depth, name in enumerate(names):
             if depth == len(self._path_cache) or self._path_cache[depth][0] != name:
                 self._path_cache[depth:] = [

@@ -50,7 +50,9 @@ class Offers:
     def __init__(
         self, content: ContentStore, table: ImageTable, retention: Retention, remote: RegistryReader
     ) -> None:
-        self._content, self._table, self._retention = content, table, retention
+        self._content = content
+        self._table = table
+        self._retention = retention
         #: Returns the clients for the mirrors and the registry of an image.
         self.registries = remote.clients
         #: By the id of a blob: its last offers, the latest first, as digests of images and sources.
@@ -130,7 +132,8 @@ class Offers:
         """
         if len(offer.blobs) != len(config.layers) or not all(map(ID.fullmatch, offer.blobs)):
             raise damaged_image_error(transfer.name, "another node has described it wrongly")
-        content, blobs = self._content, list(dict.fromkeys(offer.blobs))
+        content = self._content
+        blobs = list(dict.fromkeys(offer.blobs))
         # Wait for a running removal, which would otherwise delete the new sources.
         await content.collector.hold(transfer.lease, blobs)
         for blob_id in blobs:

@@ -98,11 +98,9 @@ class Pull:
         Args:
             sizes: The size of each layer.
         """
-        loop, done, total_bytes = (
-            asyncio.get_running_loop(),
-            dict.fromkeys(sizes, 0),
-            sum(sizes.values()),
-        )
+        loop = asyncio.get_running_loop()
+        done = dict.fromkeys(sizes, 0)
+        total_bytes = sum(sizes.values())
         due_s = 0.0
 
         def count(layer: str, done_bytes: int) -> None:
@@ -140,8 +138,13 @@ class Puller:
         begin: Callable[[OwnedName, int, Configuration], AbstractAsyncContextManager[Transfer]],
         image_of: Callable[[ImageRecord, str], Image],
     ) -> None:
-        self._remote, self._transfers, self._assembler = remote, transfers, assembler
-        self._fetcher, self._group, self._begin, self._image = fetcher, group, begin, image_of
+        self._remote = remote
+        self._transfers = transfers
+        self._assembler = assembler
+        self._fetcher = fetcher
+        self._group = group
+        self._begin = begin
+        self._image = image_of
         self._lookups = FairWorkerPool(_LOOKUPS_MAX)
         #: Running pulls, by reference. An image stays here until each caller has received it.
         self.running: dict[OwnedName, Pull] = {}

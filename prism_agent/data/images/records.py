@@ -18,7 +18,8 @@ from prism_daemon_base.objects import is_object
 logger = logging.getLogger(__name__)
 
 #: The kinds of an image's two records in the content store. Their name is its digest.
-IMAGE, _CONFIG = "image", "image-config"
+IMAGE = "image"
+_CONFIG = "image-config"
 #: Delay before a pulled image is synced, so that this does not slow down the first command.
 _SYNC_DELAY_S: Final = 3.0
 
@@ -153,7 +154,8 @@ class ImageTable:
     """
 
     def __init__(self, stored: Records, on_remove: Callable[[str], None]) -> None:
-        self._stored, self._on_remove = stored, on_remove
+        self._stored = stored
+        self._on_remove = on_remove
         #: The records by image digest.
         self.records: dict[str, ImageRecord] = {}
         self._by_name: dict[str, ImageRecord] = {}
@@ -170,7 +172,8 @@ class ImageTable:
             except msgspec.MsgspecError as error:
                 logger.warning("cannot read an image", extra={"at": each.name, "why": str(error)})
                 continue
-            self.records[each.name], self._used_s[each.name] = record, each.used_s
+            self.records[each.name] = record
+            self._used_s[each.name] = each.used_s
             self._by_name |= dict.fromkeys(record.names, record)
         self.records = dict(sorted(self.records.items(), key=lambda each: each[1].created_s))
         self.nameless = {digest for digest, each in self.records.items() if not each.names}
@@ -198,7 +201,8 @@ class ImageTable:
         older = self._by_name.get(reference)
         if older is not None and older is not record:
             self.remove_names(older, [reference])
-        self._by_name[reference], record.names[reference] = record, is_kept
+        self._by_name[reference] = record
+        record.names[reference] = is_kept
         self.nameless.discard(record.digest)
         self._used_s[record.digest] = time.time()
         self.write(record)

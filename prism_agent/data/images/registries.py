@@ -145,7 +145,8 @@ def split_registry(registry: str) -> tuple[str, int]:
     """Return the host and the port of a registry. `localhost` becomes 127.0.0.1."""
     host, _, port = registry.rpartition(":")
     if not port.isdecimal() or (":" in host and not host.endswith("]")):
-        host, port = registry, str(_HTTPS_PORT)
+        host = registry
+        port = str(_HTTPS_PORT)
     host = normalize_host(host)
     return _DOCKER_HUB.get(host, host), int(port)
 

@@ -67,9 +67,14 @@ class RegistryReader:
         for place in (*mirrors, parsed.registry):
             address, _, path = f"{place.rstrip('/')}/{parsed.repository}".partition("/")
             yield RegistryClient(
-                address, path, self._credentials, self._registries,
-                owner=name.owner, error_prefix=f"image {name}", timeout_s=_IDLE_TIMEOUT_S,
-            )  # fmt: skip
+                address,
+                path,
+                self._credentials,
+                self._registries,
+                owner=name.owner,
+                error_prefix=f"image {name}",
+                timeout_s=_IDLE_TIMEOUT_S,
+            )
 
     def find(self, name: OwnedName) -> RemoteImage:
         """Return the variant of an image for this machine.
@@ -133,7 +138,8 @@ class RegistrySource:
     """
 
     # The name omits the address, because the layer can belong to another project's image.
-    name, kind = "the registry", "registry"
+    name = "the registry"
+    kind = "registry"
     is_sequential = True
     has_failed = False
 

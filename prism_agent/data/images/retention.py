@@ -32,7 +32,8 @@ class SpareLayers(Kind):
     """Layers of running or interrupted pulls and imports. They are caches for the next attempt."""
 
     def __init__(self, content: ContentStore) -> None:
-        self._records, content.kinds[_SPARE] = content.records, self
+        self._records = content.records
+        content.kinds[_SPARE] = self
         #: By the names of their records.
         self.layers: dict[str, Layer] = {}
 
@@ -48,7 +49,8 @@ class SpareLayers(Kind):
 
     async def add(self, owner: str, layer: Layer) -> None:
         """Keep a leased layer. It is evicted before the other caches of its project."""
-        name, body = f"{owner} {layer.digest}", msgspec.json.encode(layer)
+        name = f"{owner} {layer.digest}"
+        body = msgspec.json.encode(layer)
         record = Record(_SPARE, name, body, (layer.blob,), owner, layer.disk_bytes)
         self._records.put(record, sync_in_s=math.inf)
         self.layers[name] = layer
@@ -79,7 +81,9 @@ class Retention:
     """
 
     def __init__(self, table: ImageTable, spare: SpareLayers, unpacks: Callable[[], bool]) -> None:
-        self._table, self.spare, self._unpacks = table, spare, unpacks
+        self._table = table
+        self.spare = spare
+        self._unpacks = unpacks
         #: Returns the digest of the image of each sandbox and snapshot, with a reference that has
         #: its owner.
         self.uses: Callable[[], Iterable[tuple[str, str]]] = tuple
@@ -129,7 +133,8 @@ class Retention:
         on_demand = [each for each in self._table.records.values() if each.is_on_demand]
         answers = await asyncio.gather(*map(self._is_replicated, on_demand))
         replicated = {each.digest for each, has in zip(on_demand, answers, strict=True) if has}
-        blobs, needed = set[str](), {each.blob for each in self.spare.layers.values()}
+        blobs = set[str]()
+        needed = {each.blob for each in self.spare.layers.values()}
         for record in self._table.records.values():
             # Check `is_on_demand` again: the image may have become complete meanwhile.
             is_evictable = record.digest in replicated and record.is_on_demand

@@ -43,7 +43,8 @@ async def export(store: ImageStore, reference: str, tag: str = "") -> AsyncGener
         NotFoundError: The image is not on this node.
         ImageError: The image cannot be read.
     """
-    image, loop = _require_image(store, reference), asyncio.get_running_loop()
+    image = _require_image(store, reference)
+    loop = asyncio.get_running_loop()
     image = replace(image, reference=tag or image.reference)
     with store.keep(image), storing(image.reference):
         await store.complete(image)
@@ -63,7 +64,8 @@ def _archive(store: ImageStore, record: ImageRecord, image: Image) -> Iterator[b
     for path, layer in dict(zip(paths, record.layers, strict=True)).items():
         size_bytes = store.fetcher.open(layer.blob).index.content_bytes
         yield from file(path, size_bytes, _read_layer(store, layer, image))
-    path, config = f"{image.digest.removeprefix('sha256:')}.json", store.read_config(image)
+    path = f"{image.digest.removeprefix('sha256:')}.json"
+    config = store.read_config(image)
     tags = [] if "@" in image.reference or image.reference == image.digest else [image.reference]
     manifest = json.dumps([{"Config": path, "RepoTags": tags, "Layers": paths}]).encode()
     for name, data in ((path, config), ("manifest.json", manifest)):
@@ -131,10 +133,15 @@ async def _push(
     project_logins_only: bool,
 ) -> None:
     client = RegistryClient(
-        name.registry, name.repository, store.credentials, store.settings.registries,
-        owner=owner, project_only=project_logins_only, error_prefix=f"image {name}",
+        name.registry,
+        name.repository,
+        store.credentials,
+        store.settings.registries,
+        owner=owner,
+        project_only=project_logins_only,
+        error_prefix=f"image {name}",
         timeout_s=_PUSH_TIMEOUT_S,
-    )  # fmt: skip
+    )
 
     def send_layer(layer: Layer) -> Descriptor:
         packed = layer.packed
@@ -158,7 +165,8 @@ async def _push(
         client.write_manifest(name.tag, msgspec.to_builtins(manifest))
 
     with store.keep(image), storing(image.reference):
-        layers, config = store.record(image).layers, store.read_config(image)
+        layers = store.record(image).layers
+        config = store.read_config(image)
         await store.transfers.workers.run(owner, send, layers, config)
 
 

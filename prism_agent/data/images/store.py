@@ -76,13 +76,16 @@ class ImageStore(Kind):
         self._in_use = in_use
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[None]] = set()
-        self.content, content.kinds[IMAGE] = content, self
+        self.content = content
+        content.kinds[IMAGE] = self
         #: For files that are removed soon. It is emptied at the start.
         self.scratch = content.directory / "tmp"
         #: The credentials for registries, to which the session adds those of the cluster.
         self.credentials = Credentials(settings.credentials)
         self._remote = RegistryReader(self.credentials, settings.registries)
-        self.chunks, self.fetcher, self.loader = content.chunks, content.fetcher, content.loader
+        self.chunks = content.chunks
+        self.fetcher = content.fetcher
+        self.loader = content.loader
         self._table = table = ImageTable(content.records, self._record_removal)
         self.files = files = LayerFiles(content, self._is_data_set)
         self.spare = SpareLayers(content)
@@ -94,12 +97,18 @@ class ImageStore(Kind):
         self._assembler = ImageAssembler(
             content, table, self.retention, self.offers, files, in_use, self._start
         )
-        self.forgeries, self.suspect = self._assembler.forgeries, self._assembler.suspect
+        self.forgeries = self._assembler.forgeries
+        self.suspect = self._assembler.suspect
         self.is_intact = self._assembler.is_intact
         self.puller = Puller(
-            self._remote, self.transfers, self._assembler, self.fetcher, self._group, self.begin,
+            self._remote,
+            self.transfers,
+            self._assembler,
+            self.fetcher,
+            self._group,
+            self.begin,
             self._image,
-        )  # fmt: skip
+        )
         #: By the digest: the last image that `find` has returned. Most starts need the same ones.
         self._loaded: dict[str, Image] = {}
 
@@ -209,7 +218,8 @@ class ImageStore(Kind):
         image = self._loaded.get(record.digest)
         if image is None or image.reference != reference:
             config = parse_config(reference, self._read_config(record.digest, reference))
-            layers, content = self.files.stack(record.layers), record.content_digest
+            layers = self.files.stack(record.layers)
+            content = record.content_digest
             image = Image(
                 reference,
                 record.digest,
@@ -241,7 +251,8 @@ class ImageStore(Kind):
 
     def list(self) -> _StoredImages:
         """Return all container images of this node, the most recently used first."""
-        found, used = [], self._in_use()
+        found = []
+        used = self._in_use()
         for record in self._table.records.values():
             with contextlib.suppress(ImageError):
                 found.append(self._describe(record, used))
@@ -416,7 +427,8 @@ class ImageStore(Kind):
             ImageError: The image cannot be removed.
         """
         name = OwnedName.parse(reference)
-        record, names = self._table.find(name), [name]
+        record = self._table.find(name)
+        names = [name]
         if record is not None and name.is_digest:
             names = record.tags_of(name.owner)
         if record is None or not names:

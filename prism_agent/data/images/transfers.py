@@ -96,9 +96,11 @@ class Transfers:
     """
 
     def __init__(self, content: ContentStore, table: ImageTable, retention: Retention) -> None:
-        self._content, self._chunks = content, content.chunks
+        self._content = content
+        self._chunks = content.chunks
         self._table = table
-        self._retention, self._spare = retention, retention.spare
+        self._retention = retention
+        self._spare = retention.spare
         #: For code that reads or writes a whole layer.
         self.workers = FairWorkerPool(_CONCURRENT_LAYERS_MAX)
         self._workers_for_clients = FairWorkerPool(_CONCURRENT_DATA_SETS_MAX)
@@ -114,7 +116,8 @@ class Transfers:
         Raises:
             ImageError: Instead of an OSError of the block.
         """
-        lease, is_final = self._content.lease(owner=name.owner), True
+        lease = self._content.lease(owner=name.owner)
+        is_final = True
         transfer = Transfer(name, size_bytes_max, lease)
         try:
             with lease, storing(name):
@@ -134,7 +137,8 @@ class Transfers:
 
         Only complete images count. Otherwise a forged layer could spread to other images.
         """
-        wanted, layers = set(digests), self._table.layers_of(owner)
+        wanted = set(digests)
+        layers = self._table.layers_of(owner)
         matching = (each for each in layers if each[1].digest in wanted and each[0].is_complete)
         return {
             each[1].digest: each for each in matching if each[1].blob not in self._chunks.damaged
@@ -199,11 +203,14 @@ class Transfers:
         Raises:
             ImageError: It cannot be read or stored.
         """
-        name, loop = transfer.name, asyncio.get_running_loop()
-        key, draft = digest or object(), Draft(self._chunks)
+        name = transfer.name
+        loop = asyncio.get_running_loop()
+        key = digest or object()
+        draft = Draft(self._chunks)
         transfer.sizes[key] = 0
         workers = self._workers_for_clients if transfer.on_break else self.workers
-        lease, accounts = transfer.lease, self._content.accounts
+        lease = transfer.lease
+        accounts = self._content.accounts
         if transfer.spare_bytes:
             lease.spaces[draft.directory] = transfer.spare_bytes
 

@@ -26,7 +26,8 @@ from prism_daemon_base.bitmaps import has_bit
 from prism_daemon_base.objects import stream_position
 
 #: The only stream of a part's log, and its maximum number of records.
-_PART, _PART_RECORDS_MAX = "part", 3
+_PART = "part"
+_PART_RECORDS_MAX = 3
 #: Number of chunks that a copy remembers, so that it stores each of them once.
 _COPIED_MAX: Final = 1_000_000
 #: Stands in a copy for a record, a delta or a chunk that was given up. It is invalid MessagePack.

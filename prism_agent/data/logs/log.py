@@ -25,7 +25,8 @@ from prism_daemon_base.files import sync_directory, write_all
 #: Most footers are in this many bytes at the end of their segment.
 _TAIL_BYTES: Final = 64 * KIB
 #: Maximum entries in one footer, and maximum size of a log's index (3.6 million steps).
-_FOOTER_ENTRIES_MAX, INDEX_BYTES_MAX = 4096, 256 * MIB
+_FOOTER_ENTRIES_MAX = 4096
+INDEX_BYTES_MAX = 256 * MIB
 #: Number of chunks that a writer remembers, so that other sandboxes need not store them again.
 _KNOWN_CHUNKS_MAX: Final = 50_000
 #: The suffix of an empty file whose name is the writer's number of durable segments. Without it, a
@@ -40,7 +41,9 @@ class LogReader:
     """
 
     def __init__(self, log_id: str, key: bytes, replica: Replica) -> None:
-        self.id, self.key, self.replica = log_id, key, replica
+        self.id = log_id
+        self.key = key
+        self.replica = replica
         #: The size of each durable segment.
         self.sizes: list[int] = []
         #: As in `Footer`.
@@ -117,7 +120,9 @@ class LogReader:
                 raise damaged(f"a replica has lost {segment.name_of(number)}")
 
     def _read_footers(self, sizes: list[int]) -> list[Footer]:
-        footers, number, index_bytes = list[Footer](), len(sizes) - 1, 0
+        footers = list[Footer]()
+        number = len(sizes) - 1
+        index_bytes = 0
         while number >= 0:
             footers.append(footer := self._read_footer(number, sizes[number]))
             index_bytes += sum(len(key) + len(it) + 200 for key, it in footer.index.items())
@@ -201,7 +206,9 @@ class LogWriter(LogReader):
 
     def __init__(self, log_id: str, key: Ed25519PrivateKey, replica: LocalReplica) -> None:
         super().__init__(log_id, key.public_key().public_bytes_raw(), replica)
-        self._private_key, self._commit_lock, self._is_removed = key, threading.Lock(), False
+        self._private_key = key
+        self._commit_lock = threading.Lock()
+        self._is_removed = False
         #: By digest: chunks that the log has.
         self.known_chunks: dict[bytes, Place] = {}
         #: Whether a step has not fitted on the disk since files were last freed.
@@ -223,8 +230,10 @@ class LogWriter(LogReader):
         self._sent_segments_max = len(sizes)
         self.index_bytes = sum(map(len, self._index.values()))
         #: The open segment: its number, size, entries and digest.
-        self._number, self._open_bytes = len(sizes), 0
-        self._open_entries, self._hash = list[dict[str, bytes]](), blake3()
+        self._number = len(sizes)
+        self._open_bytes = 0
+        self._open_entries = list[dict[str, bytes]]()
+        self._hash = blake3()
         self._recover_open_segment()
         self.packs = self._recover_packs(found)
         self._pack_lock = threading.Lock()
@@ -398,7 +407,8 @@ class LogWriter(LogReader):
 
     def append_step(self, stream: str, entry: Entry, record: bytes) -> None:
         """Append a step. Its `entry` lacks the place and the digest. Raises an OSError."""
-        compressed, digest = segment.compress(record), blake3(record).digest(16)
+        compressed = segment.compress(record)
+        digest = blake3(record).digest(16)
         if self.index_bytes > INDEX_BYTES_MAX or len(record) > TEXT_BYTES_MAX:
             raise OSError(errno.EFBIG, "the history is too large")
         with self._lock:
@@ -444,7 +454,9 @@ class LogWriter(LogReader):
 
     def _seal(self) -> None:
         """End the open segment. Footers are merged like the digits of a binary counter."""
-        first, parts, earlier = self._number, [*self._open_entries], [*self._footers]
+        first = self._number
+        parts = [*self._open_entries]
+        earlier = [*self._footers]
         events, confirmed = self.packs.events(self._number)
         count = len(parts) + len(events)
         while earlier and earlier[-1].number - earlier[-1].first <= self._number - first:
@@ -453,13 +465,15 @@ class LogWriter(LogReader):
             if count > _FOOTER_ENTRIES_MAX:
                 break
             events[:0] = earlier[-1].packs
-            first, parts = earlier[-1].first, [earlier.pop().index, *parts]
+            first = earlier[-1].first
+            parts = [earlier.pop().index, *parts]
         index = {key: bytes(entries) for key, entries in _join(parts).items()}
         footer = Footer(self.id, self._number, first, index, self._hash.digest(), tuple(events))
         footer.held = self.packs.held(confirmed)
         footer.losses = self.losses
         self._append(segment.encode_footer(footer, self._private_key))
-        self._footers, self._number = [*earlier, footer], self._number + 1
+        self._footers = [*earlier, footer]
+        self._number = self._number + 1
         self.packs.sealed(footer.number, confirmed)
         self._open_bytes, self._open_entries, self._hash = 0, [], blake3()
 

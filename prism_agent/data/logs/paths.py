@@ -25,12 +25,14 @@ LIST_BYTES_MAX: Final = 16 * MIB
 #: Each path counts with at least this size, because it is an object in memory.
 PATH_BYTES_MIN: Final = 32
 #: Maximum size of a cover, and the least that an item counts. So a cover has up to 128 items.
-COVER_BYTES_MAX, _ITEM_BYTES_MIN = 8 * KIB, 64
+COVER_BYTES_MAX = 8 * KIB
+_ITEM_BYTES_MIN = 64
 
 
 def append_paths(log: LogWriter, data: bytes) -> tuple[bytes, int]:
     """Append a list. Return `StepRecord.path_chunks`, and the added bytes. Raises an OSError."""
-    places, added_bytes = [], 0
+    places = []
+    added_bytes = 0
     for start in range(0, len(data), CHUNK_BYTES):
         digest = blake3(part := data[start : start + CHUNK_BYTES]).digest()
         if (place := log.known_place(digest)) is None:
@@ -114,7 +116,8 @@ def _cover(item: bytes, paths: list[bytes], room: int) -> list[bytes]:
         first += 1
     common = os.path.commonprefix((paths[first], paths[-1])) or b""  # noqa: RUF071 - cut at a "/"
     top = common[: common.rfind(b"/") + 1]
-    children, spare = dict[bytes, list[bytes]](), room
+    children = dict[bytes, list[bytes]]()
+    spare = room
     for child, below in _children(top, paths[first:]):
         if child.endswith(b"/") and children.pop(child[:-1], None) is not None:
             spare += _cost(child[:-1])
@@ -133,7 +136,8 @@ def _children(top: bytes, paths: list[bytes]) -> Iterator[tuple[bytes, list[byte
     """Yield the item of each entry of a directory, with the paths that it covers."""
     start = 0
     while start < len(paths):
-        child, end = paths[start], start + 1
+        child = paths[start]
+        end = start + 1
         if (slash := child.find(b"/", len(top))) >= 0:  # "0" is the character after "/"
             child, end = child[: slash + 1], bisect_left(paths, child[:slash] + b"0", start)
         yield child, paths[start:end]

@@ -30,7 +30,9 @@ _RUN_BYTES: Final = 1 * MIB
 #: It includes unwanted bytes up to this number between two places. They cost less than a request.
 _SKIPPED_BYTES_MAX: Final = 16 * KIB
 #: Limits of one read from another node, and the timeout of a call, for which it may sync its disk.
-READ_BYTES_MAX, READ_PLACES_MAX, TIMEOUT_S = 3 * MIB, 256, 20.0
+READ_BYTES_MAX = 3 * MIB
+READ_PLACES_MAX = 256
+TIMEOUT_S = 20.0
 #: The suffix of the writer's segments that may not survive a crash of the machine yet.
 UNSYNCED: Final = ".open"
 #: The suffix of a pack whose step is still being read.
@@ -184,7 +186,8 @@ class StoredReplica:
     """A `Replica` in the object store, in a folder that is named after the log."""
 
     def __init__(self, bucket: Bucket, log_id: str) -> None:
-        self._bucket, self._folder = bucket, log_id
+        self._bucket = bucket
+        self._folder = log_id
 
     def sizes(self) -> dict[int, int]:
         """Return the size of each file, by its number."""
@@ -228,7 +231,9 @@ class RemoteReplica:
     """The `Replica` of another node, which has given out a ticket for it."""
 
     def __init__(self, channels: Channels, wanted: steps_pb2.Log) -> None:
-        self._channels, self._node, self._ticket = channels, wanted.node, wanted.ticket
+        self._channels = channels
+        self._node = wanted.node
+        self._ticket = wanted.ticket
 
     def sizes(self) -> dict[int, int]:
         """Return the size of each file, by its number."""
@@ -236,11 +241,13 @@ class RemoteReplica:
 
     def read(self, places: Sequence[Place]) -> Iterator[bytes]:
         """Yield the data at each place."""
-        batch, size = list[Place](), 0
+        batch = list[Place]()
+        size = 0
         for place in places:
             if batch and (size + place.size > READ_BYTES_MAX or len(batch) == READ_PLACES_MAX):
                 yield from self._call(batch).parts
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append(place)
             size += place.size
         yield from self._call(batch).parts if batch else ()

@@ -26,7 +26,8 @@ from prism_agent.data.chunks.fetcher import SourceError
 from prism_contract.limits import MIB
 
 #: A segment ends after the frame that passes the first size. It then fits into one gRPC message.
-SEGMENT_BYTES, SEGMENT_BYTES_MAX = 5 * MIB // 2, 4 * MIB
+SEGMENT_BYTES = 5 * MIB // 2
+SEGMENT_BYTES_MAX = 4 * MIB
 #: Segments have the numbers from 0, without a hole. Packs have some of the numbers from this one.
 FIRST_PACK: Final = 1 << 31
 #: Maximum size of a decompressed footer or record.
@@ -149,7 +150,8 @@ def scan_entries(data: bytes) -> Iterator[tuple[int, str, bytes]]:
     end = 0
     while end + FRAME.size < len(data):
         is_entry, size, checksum = FRAME.unpack_from(data, end)
-        body, end = data[end + FRAME.size : end + FRAME.size + size], end + FRAME.size + size
+        body = data[end + FRAME.size : end + FRAME.size + size]
+        end = end + FRAME.size + size
         if not size or len(body) != size or zlib.crc32(body) != checksum:
             return
         if is_entry:

@@ -38,7 +38,8 @@ _CHUNK: Final = struct.Struct("<32sIII")
 #: A `Place` in the table of a layer. A size of 0 means that the log does not have the chunk.
 _PLACE: Final = struct.Struct("<III")
 #: Maximum size of an encoded `Delta`, and maximum chunks that the steps of a checkpoint name.
-DELTA_BYTES_MAX, _CHUNKS_MAX = 2 * MANIFEST_BYTES_MAX, 8_000_000
+DELTA_BYTES_MAX = 2 * MANIFEST_BYTES_MAX
+_CHUNKS_MAX = 8_000_000
 #: Chunks that a reader keeps decompressed. Many small files share one.
 _CACHED_CHUNKS_MAX: Final = 16
 #: How many trees of steps a process caches. The next step is then one delta.
@@ -215,7 +216,9 @@ def replay(log: LogReader, earlier: StepFiles, steps: Sequence[Entry]) -> StepFi
     Raises:
         OSError, ObjectStoreError: The log cannot be read, or no sandbox can have these files.
     """
-    tree, places, unchecked_bytes = earlier.tree, dict(earlier.places), 0
+    tree = earlier.tree
+    places = dict(earlier.places)
+    unchecked_bytes = 0
     for record in read_records(log, steps[len(earlier.steps) :]):
         delta = read_delta(log, record)
         places.update(decode_places(delta.chunks))

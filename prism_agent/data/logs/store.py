@@ -149,13 +149,15 @@ class LogStore:
     """
 
     def __init__(self, directory: Path, bucket: Bucket | None) -> None:
-        self.directory, self._bucket = directory, bucket
+        self.directory = directory
+        self._bucket = bucket
         directory.mkdir(mode=0o700, exist_ok=True)
         if not (path := directory / "key").exists():
             write_atomically(path, Ed25519PrivateKey.generate().private_bytes_raw(), durable=True)
         self._key = Ed25519PrivateKey.from_private_bytes(path.read_bytes())
         self.public_key = self._key.public_key().public_bytes_raw()
-        self._channels, self._blocking_channels = ChannelPool(PeerRole.AGENT), Channels()
+        self._channels = ChannelPool(PeerRole.AGENT)
+        self._blocking_channels = Channels()
         #: The replicas that other nodes may read, by the tickets of the leader.
         self._tickets: dict[str, LocalReplica | StoredReplica] = {}
         #: By the id of the log and the name of the object store, if any. The latest used is last.
@@ -454,13 +456,15 @@ class LogStore:
         """Return how far a log was sent. Without an order, the epoch is 0."""
         if (found := self._open.get((log_id, ""))) is None or found.order is None:
             return steps_pb2.LogStatus()
-        log, is_complete = found.log, found.is_sent and not (found.users or found.failure)
+        log = found.log
+        is_complete = found.is_sent and not (found.users or found.failure)
         status = steps_pb2.LogStatus(
             epoch=found.order.epoch, is_complete=is_complete, size_bytes=log.size_bytes
         )
         for place, sender in found.senders.items():
             target = status.targets[place]
-            target.segments, target.problem = sender.segments, sender.problem or ""
+            target.segments = sender.segments
+            target.problem = sender.problem or ""
             is_usable = sender in found.required or sender.keeps_up
             target.has_caught_up = sender.has_caught_up and is_usable
         status.is_awaited = found.is_awaited
@@ -503,7 +507,8 @@ class LogStore:
             if self._removals.get(key) is done:
                 self._removals.pop(key).exception()
 
-        loop, threads = asyncio.get_running_loop(), STORE_THREADS if store else None
+        loop = asyncio.get_running_loop()
+        threads = STORE_THREADS if store else None
         self._removals[key] = removal = loop.run_in_executor(threads, remove)
         removal.add_done_callback(lambda done: loop.call_later(_RESULT_KEPT_S, forget, done))
         return False

@@ -18,7 +18,8 @@ from prism_contract.limits import AMOUNT_MAX, MIB
 #: The covers of one response share this size, so that it fits into a gRPC message.
 _COVERS_BYTES_MAX: Final = 3 * MIB
 #: Limits of the work for one stream: steps with changes, and the size of their lists of paths.
-_STEPS_MAX, _LISTS_BYTES_MAX = 20_000, 4 * paths.LIST_BYTES_MAX
+_STEPS_MAX = 20_000
+_LISTS_BYTES_MAX = 4 * paths.LIST_BYTES_MAX
 
 
 def entries_in(log: LogReader, stream: steps_pb2.StreamRange) -> list[Entry]:
@@ -40,7 +41,8 @@ def summarize(
         request: Names the streams and the fields.
         first_unsent: On the writer of an open log, by stream: the first step that a replica lacks.
     """
-    response, changing = steps_pb2.SummarizeLogResponse(size_bytes=log.size_bytes), []
+    response = steps_pb2.SummarizeLogResponse(size_bytes=log.size_bytes)
+    changing = []
     for stream in request.streams:
         entries = entries_in(log, stream)
         summary = _count(entries, _unfit_for_recovery(log, stream.id, entries))
@@ -59,7 +61,8 @@ def summarize(
         response.streams.append(summary)
     # One read for all streams, because the requests to an object store then run in parallel.
     records = read_records(log, [*itertools.chain(*changing)])
-    reader, room = paths.PathReader(log), _COVERS_BYTES_MAX
+    reader = paths.PathReader(log)
+    room = _COVERS_BYTES_MAX
     for done, (summary, own) in enumerate(zip(response.streams, changing, strict=False)):
         changed, is_whole = _join_paths(reader, itertools.islice(records, len(own)))
         summary.has_unknown_changes |= not is_whole
@@ -81,7 +84,8 @@ def _join_paths(
     reader: paths.PathReader, records: Iterable[StepRecord]
 ) -> tuple[Iterable[bytes], bool]:
     """Return the distinct paths of some steps, and whether these are all."""
-    joined, size_bytes = list[bytes](), 0
+    joined = list[bytes]()
+    size_bytes = 0
     for record in records:
         if size_bytes <= _LISTS_BYTES_MAX:
             joined += (own := reader.read(record, parse_step(record)))
@@ -113,10 +117,15 @@ def _count(entries: Sequence[Entry], unfit: set[int]) -> steps_pb2.StreamSummary
     commands = (it for it in entries if it.flags & segment.COMMAND)
     codes = [it.exit_code if it.flags & segment.HAS_EXIT_CODE else None for it in commands]
     return steps_pb2.StreamSummary(
-        steps=len(entries), first_step=entries[0].number, last_step=entries[-1].number,
-        files_step=files_step, steps_with_files=len(with_files),
-        commands=len(codes), failed_commands=len(codes) - codes.count(0),
-        last_exit_code=codes[-1] if codes else None, update_ms=min(entries[-1].time_ms, AMOUNT_MAX),
+        steps=len(entries),
+        first_step=entries[0].number,
+        last_step=entries[-1].number,
+        files_step=files_step,
+        steps_with_files=len(with_files),
+        commands=len(codes),
+        failed_commands=len(codes) - codes.count(0),
+        last_exit_code=codes[-1] if codes else None,
+        update_ms=min(entries[-1].time_ms, AMOUNT_MAX),
         size_bytes=min(sum(it.added_bytes for it in entries), AMOUNT_MAX),
         cpu_us=min(sum(it.cpu_us for it in entries), AMOUNT_MAX),
         peak_memory_bytes=min(max(it.peak_memory_bytes for it in entries), AMOUNT_MAX),
@@ -124,4 +133,4 @@ def _count(entries: Sequence[Entry], unfit: set[int]) -> steps_pb2.StreamSummary
         has_notice=any(it.flags & segment.NOTICE for it in entries),
         origin_step=max((it.number for it in entries if it.flags & segment.IS_ORIGIN), default=0),
         has_ended=bool(entries[-1].flags & segment.END),
-    )  # fmt: skip
+    )

@@ -86,7 +86,9 @@ class FileTracker:
 
     def __init__(self, layers: Levels, log: LogReader, sink: ChunkSink, stream: str) -> None:
         self._sink = sink
-        self._layers, self._log, self._stream = layers, log, stream
+        self._layers = layers
+        self._log = log
+        self._stream = stream
         #: The disk, by its `SourceDisk.key`, and the layers below it.
         self._disk_key = ""
         self._reader: DiskReader | None = None
@@ -208,7 +210,8 @@ class FileTracker:
             manifest = encode_manifest(changes)
         except ValueError as error:
             raise OSError(errno.EFBIG, str(error)) from None
-        sizes, blobs = data_chunk_sizes(changes), [it.blob for it in self._levels]
+        sizes = data_chunk_sizes(changes)
+        blobs = [it.blob for it in self._levels]
         named = {} if checkpoint else self._places
         new = [it for it in sizes if it not in named and not draft.is_kept(it)]
         for digest in draft.chunks.missing(new):
@@ -221,7 +224,9 @@ class FileTracker:
         record = draft.record_of(checkpoint, delta)
         trees = self._trees(tree, below, places)
         named.update(places)
-        self._tree, self._places, self._below = tree, named, below
+        self._tree = tree
+        self._places = named
+        self._below = below
         self._deltas_left = _DELTAS_MAX if checkpoint else self._deltas_left - 1
         self._delta_bytes_left = len(delta) if checkpoint else self._delta_bytes_left - len(delta)
         return record, trees

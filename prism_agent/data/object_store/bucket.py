@@ -14,8 +14,10 @@ from prism_contract.errors import InvalidArgumentError, StartupError, WrongState
 from prism_contract.limits import KIB
 
 #: Timeouts. Reads have a shorter timeout, because programs wait for them.
-_READ_TIMEOUT_S, _WRITE_TIMEOUT_S = 5.0, 30.0
-_READ_ATTEMPTS, _WRITE_ATTEMPTS = 2, 4
+_READ_TIMEOUT_S = 5.0
+_WRITE_TIMEOUT_S = 30.0
+_READ_ATTEMPTS = 2
+_WRITE_ATTEMPTS = 4
 #: Minimum throughput of a read, after a grace period of `_READ_TIMEOUT_S`.
 _BYTES_PER_S_MIN: Final = 64 * KIB
 #: Connections that stay open. Further requests at the same time each need a new one.
@@ -113,7 +115,8 @@ class Bucket:
         part = {} if start is None else {"Range": f"bytes={start}-{start + size_max - 1}"}
         with self._translating_errors():
             body = self._reader.get_object(Bucket=self._bucket, Key=self._prefix + key, **part)
-            data, began_s = bytearray(), time.monotonic()
+            data = bytearray()
+            began_s = time.monotonic()
             with contextlib.closing(body["Body"]) as stream:
                 while piece := stream.read(_BYTES_PER_S_MIN):
                     data += piece

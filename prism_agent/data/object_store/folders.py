@@ -113,7 +113,9 @@ def read_table(bucket: Bucket, folder: str, blob_id: str) -> Table:
 class StoreSource:
     """A `Source` with the blobs of one folder."""
 
-    name, kind, is_sequential = "the object store", "object_store", False
+    name = "the object store"
+    kind = "object_store"
+    is_sequential = False
 
     def __init__(self, bucket: Bucket, folder: str) -> None:
         self._bucket = bucket
@@ -152,7 +154,8 @@ class StoreSource:
             for run in _contiguous_runs(
                 sorted((table.place(number), number) for number in numbers)
             ):
-                first, last = run[0][0], run[-1][0]
+                first = run[0][0]
+                last = run[-1][0]
                 size = last.offset + last.size - first.offset
                 data = self._bucket.read(f"{first.folder}/{first.pack}", size, first.offset)
                 for place, number in run:

@@ -129,7 +129,8 @@ class _Packs:
         self._folder = folder
         self._threads = threads
         self._compressor = zstandard.ZstdCompressor(_ZSTD_LEVEL)
-        self._number, self._data = 0, bytearray()
+        self._number = 0
+        self._data = bytearray()
         self._sending: deque[Future[None]] = deque()
 
     def add(self, chunk: bytes) -> Place:
@@ -154,4 +155,5 @@ class _Packs:
 
     def _send_pack(self) -> None:
         self.send(str(self._number), bytes(self._data))
-        self._number, self._data = self._number + 1, bytearray()
+        self._number = self._number + 1
+        self._data = bytearray()

@@ -162,7 +162,8 @@ class ClusterImages:
                 raise
         if digest not in ("", image.digest):
             raise replaced_mount(name)
-        request.digest, request.has_pulled = image.digest, True
+        request.digest = image.digest
+        request.has_pulled = True
         with self._store.keep(image):
             await self._ask_for_pin(request)
 
@@ -238,7 +239,8 @@ class ClusterImages:
         self, reference: str, found: image_pb2.FindImageResponse, on_progress: OnProgress
     ) -> Image:
         """Store an image that the leader has found. Most of its data is fetched on demand."""
-        name, is_kept = OwnedName.parse(reference), is_object(reference) and not found.is_cache
+        name = OwnedName.parse(reference)
+        is_kept = is_object(reference) and not found.is_cache
         offer, leader = self._offer(reference, found)
         try:
             return await self._store.adopt(name, found.config, offer, is_kept, on_progress)
@@ -331,9 +333,11 @@ class ClusterImages:
 
     async def _report_forgery(self, record: ImageRecord) -> None:
         request = image_pb2.ReportForgeryRequest(
-            image=record.asked_as, digest=record.digest, content_digest=record.content_digest,
+            image=record.asked_as,
+            digest=record.digest,
+            content_digest=record.content_digest,
             node_id=self._node_id,
-        )  # fmt: skip
+        )
         # The image of a move has no reference. The error of the move says what has happened.
         for _ in range(_ATTEMPTS if record.asked_as else 0):
             with contextlib.suppress(PrismError):  # this node has also logged the forgery
@@ -369,7 +373,8 @@ class ClusterImages:
             node = each.name if each.is_certified else ""
             channel = partial(self._channels.get, each.address, PeerRole.AGENT, node)
             sources.append(NodeSource(f"node {each.name}", "neighbour", channel, request))
-        bucket, stored = self._bucket, found.stored
+        bucket = self._bucket
+        stored = found.stored
         if bucket is not None and bucket.name == stored.store and FOLDER.fullmatch(stored.folder):
             sources.append(StoreSource(bucket, stored.folder))
         return sources

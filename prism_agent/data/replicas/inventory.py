@@ -57,7 +57,8 @@ def build_sizes(
     sizes = {reference: (size, "") for reference, size in snapshot_sizes.items()}
     aliases = set[str]()
     for record in images.records():
-        size_bytes, owners = record.size_bytes, set[str]()
+        size_bytes = record.size_bytes
+        owners = set[str]()
         for name in record.names:
             if is_object(name):
                 sizes[name] = size_bytes, ""

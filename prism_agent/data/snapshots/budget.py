@@ -15,7 +15,8 @@ MEMORY_BYTES_MAX: Final = 512 * MIB
 _LARGE_BYTES: Final = 64 * MIB
 _POLL_INTERVAL_S: Final = 0.1
 #: Machines have their own turn, because a guest can keep it for as long as its report may take.
-_large_save_lock, _large_report_lock = threading.Lock(), threading.Lock()
+_large_save_lock = threading.Lock()
+_large_report_lock = threading.Lock()
 #: A save is long if it reads more than this.
 _LONG_READ_BYTES: Final = 32 * MIB
 #: Opening a file takes about as long as storing this much data.

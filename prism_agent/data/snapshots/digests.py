@@ -20,7 +20,8 @@ def digest_of(
     size: int, extents: Iterable[tuple[int, int]], read: Callable[[int, int], bytes]
 ) -> bytes:
     """Return a digest of a file's data. It is the same for zeros and for holes."""
-    digest, end = blake3(), 0
+    digest = blake3()
+    end = 0
     for offset, length in extents:
         for start in range(max(end, offset - offset % _BLOCK_BYTES), offset + length, _BLOCK_BYTES):
             end = min(size, start + _BLOCK_BYTES)
@@ -40,7 +41,8 @@ class Digester:
 
     def __init__(self, needed: Iterable[bytes] | None, on_part: Callable[[], None]) -> None:
         self._prefixes = None if needed is None else tuple(each + b"/" for each in needed)
-        self._on_part, self._spare_bytes = on_part, _SPARE_BYTES
+        self._on_part = on_part
+        self._spare_bytes = _SPARE_BYTES
 
     def is_needed(self, directory: bytes, name: bytes) -> bool:
         """Return whether the data of a file must be stored."""

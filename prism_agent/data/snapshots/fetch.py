@@ -84,7 +84,8 @@ class SnapshotFetcher:
         offers = {each.name: (each.blobs, ()) for each in having}
         offers |= self._open_offers()
         # Ask first for the snapshots of sandboxes: the others may have been removed.
-        used, failed = {*self._store.users().values()}, list[Source]()
+        used = {*self._store.users().values()}
+        failed = list[Source]()
         in_use = {it.name for it in having if it.blobs in used}
         names = [name for name in reversed(offers) if blob_id in offers[name][0]]
         names.sort(key=lambda name: name not in self._arriving and name not in in_use)
@@ -157,7 +158,8 @@ class SnapshotFetcher:
 
     def _admit(self, snapshot: Snapshot, lease: Lease) -> None:
         """Charge a project for the layers that it does not have here. Raises an OSError."""
-        known, accounts = self._store.paid_layers(snapshot.owner), self._store.content.accounts
+        known = self._store.paid_layers(snapshot.owner)
+        accounts = self._store.content.accounts
         if accounts.charge(lease, sum(size for it, size in snapshot.layers if it not in known)):
             accounts.check_share(snapshot.owner, lease.spaces)
 

@@ -165,7 +165,8 @@ def create_files(
     on_part: Callable[[], None] = lambda: None,
 ) -> list[Placed]:
     """Create the files of `fill`, and return each once. Without `read`, no data is written."""
-    linked, placed = dict[int, Placed](), list[Placed]()
+    linked = dict[int, Placed]()
+    placed = list[Placed]()
     for path in tree:
         parent_path, _, name = path.rpartition(b"/")
         if path not in UPPERS and path != VOLUME:
@@ -179,9 +180,12 @@ def create_files(
                 if (first := linked.get(file.link)) is not None:
                     with _opened(disk, first.path) as other:
                         os.link(
-                            first.name, name, src_dir_fd=other, dst_dir_fd=directory,
+                            first.name,
+                            name,
+                            src_dir_fd=other,
+                            dst_dir_fd=directory,
                             follow_symlinks=False,
-                        )  # fmt: skip
+                        )
                     continue
                 if stat.S_ISLNK(file.mode):
                     add_symlink(path, name, file.target)

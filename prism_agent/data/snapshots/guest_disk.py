@@ -29,17 +29,22 @@ from prism_contract.limits import MIB
 
 #: STREAM_FOR_DISK in `guest/supervisor/src/vm/agent.h`.
 _DISK_STREAM_TYPE: Final = 65_536
-_FREEZE, _THAW = 0xC004_5877, 0xC004_5878
+_FREEZE = 0xC004_5877
+_THAW = 0xC004_5878
 #: Timeout for one answer, which may need a scan or a sync of the whole disk.
 _SILENCE_S: Final = 120.0
 #: Total timeout: this time plus a second for each MiB that the disk takes, up to the maximum.
-_TIMEOUT_S, _TIMEOUT_S_MAX = 300.0, 3600.0
+_TIMEOUT_S = 300.0
+_TIMEOUT_S_MAX = 3600.0
 #: How often a wait checks for a stop request or a timeout.
 _POLL_INTERVAL_S: Final = 0.2
 #: Limits of one scan. The first is FILES_MAX in `scan/scan.c`.
-_FILES_MAX, _LISTING_BYTES_MAX = 1_500_000, 256 * MIB
+_FILES_MAX = 1_500_000
+_LISTING_BYTES_MAX = 256 * MIB
 #: ext4 has one block for the target of a link. Attributes have a block too, but ACLs are packed.
-_TARGET_BYTES_MAX, _ATTRIBUTES_BYTES_MAX, _ATTRIBUTE_NAME_BYTES_MAX = 4095, 16_384, 255
+_TARGET_BYTES_MAX = 4095
+_ATTRIBUTES_BYTES_MAX = 16_384
+_ATTRIBUTE_NAME_BYTES_MAX = 255
 
 
 class ChangesRefusedError(WrongStateError):
@@ -60,7 +65,8 @@ class _LimitedSystem(GuestSystem):
     ) -> None:
         super().__init__(connection, self._check_time)
         connection.settimeout(_POLL_INTERVAL_S)
-        self._check_stop, self._heard_s = check_stop, time.monotonic()
+        self._check_stop = check_stop
+        self._heard_s = time.monotonic()
         self._end_s = self._heard_s + timeout_s
         #: How much more data of files the guest may send.
         self.left_bytes = 0
@@ -96,7 +102,9 @@ class GuestDisk(OpenDisk):
 
     def __init__(self, guest: _LimitedSystem, size_bytes: int, may_omit: bool) -> None:
         super().__init__(guest.open(".", os.O_RDONLY | os.O_DIRECTORY), self._frozen)
-        self._guest, self._size_bytes, self._may_omit = guest, size_bytes, may_omit
+        self._guest = guest
+        self._size_bytes = size_bytes
+        self._may_omit = may_omit
 
     def time_ns(self, clock: int = time.CLOCK_REALTIME) -> int:
         """Read a clock of the guest."""
@@ -108,8 +116,10 @@ class GuestDisk(OpenDisk):
 
     def list_all(self, budget: Budget, option: str) -> tuple[list[Listing], int]:
         """Run the scanner in the guest. Each pass begins with this, and may read the disk once."""
-        guest, data = self._guest, bytearray()
-        guest.left_bytes, guest.budget = self._size_bytes, budget
+        guest = self._guest
+        data = bytearray()
+        guest.left_bytes = self._size_bytes
+        guest.budget = budget
         output, status = guest.scan(self.top, option)
         if status & ~CUT not in (0, CHANGED):
             raise _refused("it has too many files, or too little memory to list them")
@@ -119,7 +129,8 @@ class GuestDisk(OpenDisk):
             if len(data) > _LISTING_BYTES_MAX:
                 raise _refused("its list of files is too long")
         guest.close(output)
-        listings, count = list[Listing](), 0
+        listings = list[Listing]()
+        count = 0
         for each in parse_listings(bytes(data), budget):
             if max(count := count + each.length, len(listings)) > _FILES_MAX:
                 raise _refused("it lists too many files")

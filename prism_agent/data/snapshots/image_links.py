@@ -54,7 +54,8 @@ class ImageLinks:
                 raise OSError(errno.ENOENT, "its image was removed from the node")
             overlays = image.layers, *((it,) for it in image.directories.values())
             self._paths |= self._search(overlays[self._number], unknown, budget)
-        upper, copied = UPPERS[self._number], set[bytes]()
+        upper = UPPERS[self._number]
+        copied = set[bytes]()
         shown_at = {it.origin: path for path, it in tree.items() if path.startswith(upper)}
         shown_at[b""] = upper  # a hostile node can have given the root another origin
         for origin, file in ((it, entries[key]) for key in entries for it in self._paths[key]):
@@ -68,8 +69,10 @@ class ImageLinks:
                 continue  # the sandbox has replaced or removed the file, or a directory above it
             for name in names[:-1]:
                 tree[path] = replace(tree[path], directories=tree[path].directories | {name})
-                path, origin = join(path, name), join(origin, name)
-                tree[path], shown_at[origin] = Directory(self._parents[origin], origin, {}), path
+                path = join(path, name)
+                origin = join(origin, name)
+                tree[path] = Directory(self._parents[origin], origin, {})
+                shown_at[origin] = path
                 budget.charge(len(path) + tree[path].memory_bytes)
             if path not in copied:  # other trees share the directory
                 tree[path] = replace(tree[path], files=dict(tree[path].files))
@@ -98,7 +101,8 @@ def _originals(
     layer: _Layer, entries: Collection[bytes]
 ) -> Iterator[tuple[bytes, bytes, os.stat_result]]:
     """Yield the index entry, the path and the status for each name of an original in a layer."""
-    uuid, wanted = b"", dict[int, bytes]()
+    uuid = b""
+    wanted = dict[int, bytes]()
     if not isinstance(layer, Path):  # a directory of the node is the only layer of its overlay
         with _closing(layer.open_device()) as device:
             uuid = os.pread(device, 16, _EROFS_UUID_OFFSET)
@@ -143,7 +147,8 @@ def _is_visible(merged: MergedLayers, path: bytes, status: os.stat_result) -> bo
 def _properties(directory: int) -> File:
     """Describe and close a directory. No id is shifted: only nodes with root have an index."""
     with _closing(directory):
-        it, attributes = os.fstat(directory), sorted(read_attributes(directory, int).items())
+        it = os.fstat(directory)
+        attributes = sorted(read_attributes(directory, int).items())
     return File(it.st_mode, it.st_uid, it.st_gid, it.st_mtime_ns, tuple(attributes))
 
 

@@ -19,13 +19,20 @@ from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
 #: Superblock fields: all inodes, log2 of the block size, inodes of a group, the magic number, bytes
 #: of an inode, two sets of features, and bytes of a group descriptor.
 _SUPERBLOCK: Final = struct.Struct("<I20xI12xI12xH30xH6xII150xH")
-_SUPERBLOCK_OFFSET, _BLOCK_BYTES, _INODE_BYTES = 1024, 4096, 256
+_SUPERBLOCK_OFFSET = 1024
+_BLOCK_BYTES = 4096
+_INODE_BYTES = 256
 #: Group descriptor fields: the low and high halves of the inode table's block number, and of the
 #: number of unused inodes.
 _GROUP: Final = struct.Struct("<8xI16xH10xI6xH12x")
-_MAGIC, _META_BG, _64BIT, _METADATA_CSUM = 0xEF53, 0x10, 0x80, 0x400
+_MAGIC = 0xEF53
+_META_BG = 0x10
+_64BIT = 0x80
+_METADATA_CSUM = 0x400
 #: Positions of i_ctime and i_ctime_extra in an inode, in words of 32 bits.
-_SECONDS_AT, _EXTRA_AT, _WORDS = 3, 33, _INODE_BYTES // 4
+_SECONDS_AT = 3
+_EXTRA_AT = 33
+_WORDS = _INODE_BYTES // 4
 #: Times are compared in parts of this size first.
 _SPAN_BYTES: Final = 1024
 #: Tables are read in parts that fit into the cache of a CPU.
@@ -131,7 +138,8 @@ def changed_inodes(old: Tables, new: Tables) -> dict[int, int]:
         earlier = old.get(first, ChangeTimes(b"", b""))
         for start in range(0, len(times.seconds) if times != earlier else 0, _SPAN_BYTES):
             span = slice(start, start + _SPAN_BYTES)
-            now, before = [it[span] for it in times], [it[span] for it in earlier]
+            now = [it[span] for it in times]
+            before = [it[span] for it in earlier]
             if now != before:
                 need()
                 changed.update(_differences(first + start // 4, now, before))

@@ -44,7 +44,8 @@ MANIFEST_BYTES_MAX: Final = 160 * 1024 * 1024
 #: Enough for a directory with the longest path and origin, and one file.
 _FRAME_BYTES_MAX: Final = 2 * 1024 * 1024
 #: Limits of the databases that a start copies. The number is DATABASES_MAX in launcher/root.c.
-_DATABASES_MAX, _DATABASE_BYTES_MAX = 64, 256 * 1024 * 1024
+_DATABASES_MAX = 64
+_DATABASE_BYTES_MAX = 256 * 1024 * 1024
 _PATH_BYTES_MAX: Final = 4095
 _REDIRECT: Final = b"trusted.overlay.redirect"
 _DEFAULT_DIRECTORY: Final = File(stat.S_IFDIR | 0o755)
@@ -107,10 +108,13 @@ def encode(changes: Sequence[Change], tree: Tree) -> Encoded:
     Raises:
         ValueError: Its files are too many or too large.
     """
-    first, data = _manifest(changes), data_chunk_sizes(changes)
-    positions, end = dict[bytes, int](), sum(map(len, first))
+    first = _manifest(changes)
+    data = data_chunk_sizes(changes)
+    positions = dict[bytes, int]()
+    end = sum(map(len, first))
     for chunk, size in data.items():
-        positions[chunk], end = end, end + size
+        positions[chunk] = end
+        end = end + size
     digests = [*map(_digest, first), *data]
     try:
         built = erofs.build(_nodes(changes, tree, positions), end, salt=b"".join(digests))
@@ -148,7 +152,8 @@ def _frames(changes: Sequence[Change]) -> Iterator[bytes]:
         yield from [frame] if changes else ()
         return
     del frame
-    (path, directory, is_new), half = changes[0], len(changes) // 2
+    (path, directory, is_new) = changes[0]
+    half = len(changes) // 2
     if not half:
         files = [*directory.files.items()]
         if len(files) == 1 and (middle := len(pieces := files[0][1].pieces) // 2):
@@ -157,10 +162,8 @@ def _frames(changes: Sequence[Change]) -> Iterator[bytes]:
         if not (middle := len(files) // 2):
             raise ValueError("a path is too long")
         parts = files[:middle], files[middle:]
-        changes, half = (
-            [Change(path, replace(directory, files=dict(it)), is_new) for it in parts],
-            1,
-        )
+        changes = [Change(path, replace(directory, files=dict(it)), is_new) for it in parts]
+        half = 1
     yield from _frames(changes[:half])
     yield from _frames(changes[half:])
 
@@ -187,7 +190,8 @@ def _index(
 
 
 def _nodes(changes: Sequence[Change], tree: Tree, positions: dict[bytes, int]) -> nodes.Tree:
-    result, linked = nodes.Tree(), dict[int, _Node]()
+    result = nodes.Tree()
+    linked = dict[int, _Node]()
     directories: dict[bytes, nodes.Node] = {b"": result.root}
 
     def add(path: bytes, node: nodes.Node) -> nodes.Node:
@@ -270,7 +274,8 @@ def _decode(read: Callable[[int, int], bytes]) -> list[Change]:
 
 
 def _read_frames(read: Callable[[int, int], bytes]) -> Iterator[list[Change]]:
-    at, memory_bytes = _SIZE.size, 0
+    at = _SIZE.size
+    memory_bytes = 0
     end = at + _SIZE.unpack(read(0, _SIZE.size))[0]
     need(2 * end)
     while at < end:
@@ -289,7 +294,8 @@ def _read_frames(read: Callable[[int, int], bytes]) -> Iterator[list[Change]]:
 
 def _join(frames: Iterator[list[Change]]) -> list[Change]:
     """Reassemble the directories and files that `_frames` has split."""
-    changes, pieces = list[Change](), dict[tuple[int, bytes], list[Piece]]()
+    changes = list[Change]()
+    pieces = dict[tuple[int, bytes], list[Piece]]()
     for frame in frames:
         if changes and changes[-1].path == frame[0].path:
             # A new object, because the earlier object has cached its size.

@@ -64,10 +64,13 @@ class SnapshotLayers:
     """
 
     def __init__(self, content: ContentStore, templates: Path, marker_directory: Path) -> None:
-        self.content, self.chunks, self.loader = content, content.chunks, content.loader
+        self.content = content
+        self.chunks = content.chunks
+        self.loader = content.loader
         self.levels = Levels(self.chunks)
         self.files = LayerFiles(content)
-        self.disks, self.marker_directory = Disks(templates), marker_directory
+        self.disks = Disks(templates)
+        self.marker_directory = marker_directory
         self._readers = ThreadPoolExecutor(_SAVES_MAX, "layer-saver")
         self._save_threads = SharedSlots(_SAVES_MAX)
         self._save_turns = SharedSlots(TURNS_MAX, PROJECT_TURNS_MAX)
@@ -89,11 +92,14 @@ class SnapshotLayers:
 
     def expire(self, users: Callable[[], Mapping[str, Sequence[str]]]) -> None:
         """Forget the savers that are idle or too many. `users` is that of `SnapshotStore`."""
-        disks, size, now_s = users() if self._savers else {}, 0, time.monotonic()
+        disks = users() if self._savers else {}
+        size = 0
+        now_s = time.monotonic()
         for key, saver in reversed([*self._savers.items()]):
             costs_space = False
             if now_s - saver.used_s > _SAVER_IDLE_TIMEOUT_S:
-                costs_space, saver.used_s = self._costs_space(key, disks), now_s
+                costs_space = self._costs_space(key, disks)
+                saver.used_s = now_s
             if key not in disks or costs_space or size > _CACHE_BYTES_MAX:
                 del self._savers[key]
             else:
@@ -221,7 +227,8 @@ class SnapshotLayers:
         finally:
             self._savers.pop(source.key, None)
             if saver.memory_bytes:
-                self._savers[source.key], saver.used_s = saver, time.monotonic()
+                self._savers[source.key] = saver
+                saver.used_s = time.monotonic()
         self.chunks.complete.update(blob_id for blob_id, _ in saved.layers)
         return saved
 

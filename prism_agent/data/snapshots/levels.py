@@ -88,7 +88,8 @@ class Levels:
                     del self._cached[key]
                 # Trees with the same lowest layer share most of their memory.
                 if (more_bytes := size_bytes - sizes.get(key[0], 0)) > 0:
-                    sizes[key[0]], total_bytes = size_bytes, total_bytes + more_bytes
+                    sizes[key[0]] = size_bytes
+                    total_bytes = total_bytes + more_bytes
         return level
 
     def _cache_all(self, levels: Sequence[Level]) -> None:
@@ -119,14 +120,16 @@ class Levels:
         """Write files to a new disk."""
         tree = self.tree(blobs) if needs_all else files_needed_on_disk(self.tree(blobs))
         stay(sum(each.data_bytes for each in tree.values()) // DATA_DISCOUNT)
-        done_bytes, is_writing = 0, True
+        done_bytes = 0
+        is_writing = True
 
         def read(piece: Piece) -> bytes:
             nonlocal done_bytes, is_writing
             is_writing = False
             if (done_bytes := done_bytes + piece.size) % MIB <= piece.size:
                 progress.report(done_bytes)
-            data, is_writing = self.read(blobs, piece), True
+            data = self.read(blobs, piece)
+            is_writing = True
             return data
 
         try:

@@ -33,7 +33,8 @@ _ZEROS: Final = bytes(BLOCK_BYTES)
 #: How much of a saved machine a start may write before it yields to other starts.
 _YIELD_AFTER_BYTES: Final = 64 * MIB
 #: Number of memory chunks to prefetch for a guest, and chunks per request.
-_PREFETCH_CHUNKS, _CHUNKS_PER_REQUEST = 1024, 32
+_PREFETCH_CHUNKS = 1024
+_CHUNKS_PER_REQUEST = 32
 
 
 class SavedBlob(NamedTuple):
@@ -66,7 +67,8 @@ def save_machine(
     """
     with contextlib.ExitStack() as stack:
         stack.callback(chunks.remove, directory := chunks.new_directory())
-        draft, guest = _Draft(chunks, directory, source, earlier, check), source.guest
+        draft = _Draft(chunks, directory, source, earlier, check)
+        guest = source.guest
         if with_memory and guest and guest.memory and not guest.memory.obstacle:
             return draft.finish(guest.memory.save_copy(draft, draft.check_stop), hold)
         file = stack.enter_context(source.path.open("rb", buffering=0)).fileno()
@@ -95,8 +97,11 @@ class _Draft:
         earlier: Sequence[str],
         check: Callable[[int], None],
     ) -> None:
-        self._chunks, self._directory, self._source = chunks, directory, source
-        self._earlier, self._check = tuple(earlier), check
+        self._chunks = chunks
+        self._directory = directory
+        self._source = source
+        self._earlier = tuple(earlier)
+        self._check = check
         self._base = chunks.open(source.layers[0]) if source.layers else None
         #: For each chunk that need not be stored again: a blob that has it. Empty: this draft.
         self._blob_by_chunk: dict[str, str] = {}
@@ -140,7 +145,8 @@ class _Draft:
             self.put(at, os.pread(file, min(BLOCK_BYTES, end - at), at))
 
     def add_disk(self, size_bytes: int, release: Callable[[], None]) -> None:
-        path, changed = self._source.path, dict[int, bool]()
+        path = self._source.path
+        changed = dict[int, bool]()
         self._disk_bytes = size_bytes = max(size_bytes, len(GUEST_HEADER))
         with (
             path.open("rb", buffering=0) as disk,
@@ -164,7 +170,8 @@ class _Draft:
         if not is_cloned:
             release()
         if self._base is not None:
-            changed_chunks, self._blocks = self._blocks, {}
+            changed_chunks = self._blocks
+            self._blocks = {}
             self.keep(0, _round_up_to_block(min(size_bytes, _read_header(self._base)[0])))
             self._blocks = {
                 at: it for at, it in self._blocks.items() if at not in changed
@@ -175,7 +182,8 @@ class _Draft:
         self.put(0, saved_machine.encode_header(machine) + self._first_block_data)
         end = _round_up_to_block(machine.end if machine else self._disk_bytes)
         index_data = _encode(self._blocks, machine.state_offset if machine else end, end)
-        names, blob_id = set(self._blocks.values()), blake3_digest(index_data)
+        names = set(self._blocks.values())
+        blob_id = blake3_digest(index_data)
         for name in names:
             self.check_stop()
             if source_blob := self._blob_by_chunk[name]:
@@ -228,7 +236,8 @@ def make_disk(
     blob = fetcher.open_for_mount(blob_id)
     metadata = range(blob.index.content_chunks, blob.index.count)
     fetcher.fetch(blob, [it for it in metadata if blob.read(it) is None])  # damaged on this disk
-    (disk_bytes, machine), ticket = _read_header(blob), saved_machine.ticket_of(path)
+    (disk_bytes, machine) = _read_header(blob)
+    ticket = saved_machine.ticket_of(path)
     memory_bytes = machine.memory_bytes if machine else 0
     if not len(GUEST_HEADER) <= disk_bytes <= size_bytes or memory_bytes > DISK_BYTES_MAX:
         raise _damaged()

@@ -157,7 +157,8 @@ def _lower_path(path: bytes, redirect: bytes | None, above: bytes | None) -> byt
         return None
     old = redirect or path.rpartition(b"/")[2]
     if old.startswith(b"/"):
-        above, old = path[: len(UPPERS[0])], old[1:]
+        above = path[: len(UPPERS[0])]
+        old = old[1:]
     if 0 in old or not {b"", b".", b".."}.isdisjoint(old.split(b"/")):
         raise OSError(errno.EINVAL, "a directory was renamed from an invalid path")
     return None if above is None else above + b"/" + old
@@ -179,7 +180,8 @@ def _origin_in_image(base: Tree, path: bytes | None) -> bytes | None:
 
 
 def _merge(read: ScannedDirectory, origin: bytes | None, lower: Directory | None) -> Directory:
-    files, directories = read.files, frozenset(read.directories)
+    files = read.files
+    directories = frozenset(read.directories)
     if lower is not None:
         lower_files = {name: it for name, it in lower.files.items() if name not in directories}
         files, directories = lower_files | files, directories | (lower.directories - files.keys())

@@ -14,7 +14,8 @@ from prism_contract.names import generate_id
 def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
     """Convert a snapshot to its protobuf message. The list of replicas stays empty."""
     spec = sandbox_pb2.SandboxSpec.FromString(snapshot.spec)
-    spec.image, spec.without_memory = snapshot.reference, False
+    spec.image = snapshot.reference
+    spec.without_memory = False
     # A disk cannot shrink, so no copy may ask for less.
     spec.limits.disk_bytes = max(spec.limits.disk_bytes, snapshot.disk_bytes)
     return snapshot_pb2.Snapshot(

@@ -24,7 +24,8 @@ from prism_contract.image_names import SNAPSHOT, add_owner
 logger = logging.getLogger(__name__)
 
 #: The shortest time between two measurements, and the share of a core that they may take.
-_INTERVAL_S, _CPU_SHARE = 0.5, 0.05
+_INTERVAL_S = 0.5
+_CPU_SHARE = 0.05
 #: The ids of the layers below a disk.
 _Stack: TypeAlias = tuple[str, ...]
 
@@ -60,8 +61,10 @@ class SnapshotMeter:
     def __init__(
         self, store: SnapshotStore, used: Callable[[], Iterable[tuple[str, _Stack]]]
     ) -> None:
-        self._store, self._used = store, used
-        store.sizes, store.stacks = self._sizes_with_paused, used
+        self._store = store
+        self._used = used
+        store.sizes = self._sizes_with_paused
+        store.stacks = used
         self._by_owner = defaultdict[str, _Measurement](_Measurement)
 
     def sizes(self) -> dict[str, int]:
@@ -71,13 +74,15 @@ class SnapshotMeter:
         size, because later snapshots may have its chunks.
         """
         for snapshot in self._snapshots():
-            known, is_paused = self._by_owner[snapshot.owner], snapshot.kind == SNAPSHOT_KIND_PAUSED
+            known = self._by_owner[snapshot.owner]
+            is_paused = snapshot.kind == SNAPSHOT_KIND_PAUSED
             if snapshot.reference not in (sizes := known.paused if is_paused else known.sizes):
                 has_base = snapshot.added_to in known.contents and not snapshot.is_copy
                 # Many sandboxes can pause at once. High estimates would refuse the last ones.
                 has_base |= is_paused and bool(snapshot.added_to)
                 size_bytes = snapshot.added_bytes if has_base else snapshot.data_bytes
-                known.data, sizes[snapshot.reference] = None, size_bytes
+                known.data = None
+                sizes[snapshot.reference] = size_bytes
                 if not is_paused:
                     known.contents.add(layers_digest(snapshot.blobs))
         return {key: size for it in self._by_owner.values() for key, size in it.sizes.items()}
@@ -96,7 +101,8 @@ class SnapshotMeter:
 
     async def measure(self) -> float:
         """Measure the owners whose data has changed. Return the CPU time that this took."""
-        current, cpu_s = defaultdict[str, _Data](_Data), 0.0
+        current = defaultdict[str, _Data](_Data)
+        cpu_s = 0.0
         for snapshot in self._snapshots():
             current[snapshot.owner].snapshots.append(snapshot)
         for owner, stack in self._used():
@@ -115,7 +121,8 @@ class SnapshotMeter:
                     logger.warning("cannot measure snapshots", extra={"error": str(error)})
                     continue
                 new.data = data
-                self._by_owner[owner], cpu_s = new, cpu_s + took_s
+                self._by_owner[owner] = new
+                cpu_s = cpu_s + took_s
                 if new.sizes != old.sizes:
                     self._store.content.on_change()
         return cpu_s
@@ -126,7 +133,8 @@ class SnapshotMeter:
 
 @job()
 def _measure(chunks: ChunkStore, owner: str, data: _Data) -> tuple[_Measurement, float]:
-    began_s, counted = time.thread_time(), set[str]()
+    began_s = time.thread_time()
+    counted = set[str]()
 
     def count(snapshot: Snapshot) -> int:
         size_bytes = _new_bytes(chunks, snapshot.blobs, counted)

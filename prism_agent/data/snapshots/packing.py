@@ -12,7 +12,8 @@ from prism_contract.limits import KIB
 _OWN_CHUNK_BYTES: Final = 64 * KIB
 #: The minimum size of a content-defined pack, and how much it has beyond that on average. Smaller
 #: packs lose less to a file that differs, but compress worse.
-_PACK_BYTES_MIN, _PACK_EXTRA_BYTES = 32 * KIB, 64 * KIB
+_PACK_BYTES_MIN = 32 * KIB
+_PACK_EXTRA_BYTES = 64 * KIB
 
 
 class Packer:
@@ -25,7 +26,8 @@ class Packer:
     """
 
     def __init__(self, store: Callable[[bytes], bytes], *, is_content_defined: bool) -> None:
-        self._store, self._is_content_defined = store, is_content_defined
+        self._store = store
+        self._is_content_defined = is_content_defined
         #: The open pack. For each of its pieces: the file's list, the offset, size and start.
         self._pack = bytearray()
         self._packed: list[tuple[list[Piece], int, int, int]] = []
@@ -49,4 +51,5 @@ class Packer:
             chunk = self._store(bytes(self._pack))
             for pieces, offset, size, start in self._packed:
                 pieces.append(Piece(offset, size, chunk, len(self._pack), start))
-            self._pack, self._packed = bytearray(), []
+            self._pack = bytearray()
+            self._packed = []

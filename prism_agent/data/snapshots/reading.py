@@ -60,7 +60,8 @@ _NO_ATTRIBUTE: Final = "trusted.prism.none"
 #: the same for each installation.
 _PYC_HEADER_BYTES: Final = 16
 #: The headers of SQLite and LMDB, and their smallest page size.
-_DATABASE, _PAGE_BYTES = re.compile(rb"SQLite format 3\0|.{16}\xde\xc0\xef\xbe", re.DOTALL), 512
+_DATABASE = re.compile(rb"SQLite format 3\0|.{16}\xde\xc0\xef\xbe", re.DOTALL)
+_PAGE_BYTES = 512
 #: A file with a ctime further in the future was written before the clock was set back.
 _FUTURE_TOLERANCE_NS: Final = 10**9
 #: Where overlayfs keeps its copy of each file of a layer that has hard links, and was changed.
@@ -81,12 +82,14 @@ _CHANGED_ERRNOS: Final = frozenset(
         errno.EINVAL,
     }
 )
-_OFFSET, _PATH = operator.attrgetter("offset"), operator.attrgetter("path")
+_OFFSET = operator.attrgetter("offset")
+_PATH = operator.attrgetter("path")
 _INODE: Final = operator.attrgetter("listing.inode")
 #: `PlainFiles` reads a file once for each name. Installers often link a file from their cache.
 _PLAIN_LINKS_MAX: Final = 2
 #: Times of files, which must fit into 64 bits.
-_TIME_NS_MIN, _TIME_NS_MAX = -(2**63), 2**64 - 1
+_TIME_NS_MIN = -(2**63)
+_TIME_NS_MAX = 2**64 - 1
 
 
 class ScannedDirectory(msgspec.Struct, array_like=True, gc=False):
@@ -166,12 +169,16 @@ class ScanPass:
         deduplicates: bool = False,
         needed: tuple[bytes, ...] | None = None,
     ) -> None:
-        self._is_kept, self._digester = is_kept, Digester(needed and (*needed, *INDEXES), on_part)
+        self._is_kept = is_kept
+        self._digester = Digester(needed and (*needed, *INDEXES), on_part)
         self._saved = (b"",) if is_volume else _SAVED_PREFIXES
         # A machine has no index. The node would open the file handles that a made-up one names.
         self._indexes = INDEXES if disk.is_on_node and not is_volume else frozenset[bytes]()
-        self._budget, self._is_frozen = budget, is_frozen
-        self._disk, self._salt, self._on_part = disk, salt, on_part
+        self._budget = budget
+        self._is_frozen = is_frozen
+        self._disk = disk
+        self._salt = salt
+        self._on_part = on_part
         self._uid_offset = owner_in_sandboxes(0)
         self._began_ns = self._unread_bytes = 0
         self._unread_count = 0

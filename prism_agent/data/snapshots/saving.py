@@ -56,11 +56,13 @@ _PASSES: Final = 3
 #: Another unfrozen pass follows only if the last pass took at least this long.
 _LONG_PASS_S: Final = 0.1
 #: Without root, the disk cannot be frozen. So passes repeat until one sees no concurrent write.
-_QUIET_WAIT_S, _QUIET_PASSES = 5.0, 5
+_QUIET_WAIT_S = 5.0
+_QUIET_PASSES = 5
 #: A new layer is merged with the layer below, unless that layer has `_GROWTH` times more files and
 #: chunks, and more than `_WEIGHT_MIN`. So a snapshot has few layers, and files are rarely
 #: rewritten.
-_GROWTH, _WEIGHT_MIN = 4, 64
+_GROWTH = 4
+_WEIGHT_MIN = 64
 #: All layers are merged if their data exceeds twice the size of the files plus this amount.
 _GARBAGE_BYTES: Final = 16 * MIB
 #: A layer has 16 TiB, including holes. The rest is for its metadata and for padding.
@@ -112,7 +114,9 @@ class DiskAccess(Grant):
     """Opens and freezes a disk. `marker_directory` is for `recording_freeze`. Methods block."""
 
     def __init__(self, source: SourceDisk, marker_directory: Path) -> None:
-        self._path, self._guest, self._markers = source.path, source.guest, marker_directory
+        self._path = source.path
+        self._guest = source.guest
+        self._markers = marker_directory
 
     @request
     def open(self) -> Descriptor:
@@ -178,7 +182,8 @@ def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
     need(len(blob.index.data))
     try:
         changes = layer_format.read_manifest(blob)
-        tree, sizes = apply(lower, changes), layer_format.check_chunks(changes, blob.index)
+        tree = apply(lower, changes)
+        sizes = layer_format.check_chunks(changes, blob.index)
     except ValueError as error:
         raise OSError(errno.EIO, f"a layer is damaged: {error}") from None
     need(memory_bytes := memory_bytes_of(tree))
@@ -201,7 +206,8 @@ class Saver:
     def __init__(
         self, chunks: ChunkStore, key: str, base: Sequence[Level], last: Sequence[Level]
     ) -> None:
-        self._chunks, self._base = chunks, base
+        self._chunks = chunks
+        self._base = base
         #: The layers of the last save. They have the chunks of all files that `reader` knows.
         self.levels = [*last]
         self.reader = DiskReader(key, base[-1].tree if base else {})
@@ -237,7 +243,8 @@ class Saver:
                 levels, changes = _plan(self.levels, tree)
                 if changes:
                     levels.append(draft.finish(changes, tree, hold))
-            earlier, self.levels = self.levels, levels
+            earlier = self.levels
+            self.levels = levels
         return describe(levels, earlier)
 
 
@@ -392,15 +399,22 @@ class DiskReader:
         budget: Budget,
     ) -> ScannedDisk:
         """Repeat scan passes until one is a consistent point-in-time view of the disk."""
-        known, wait_s = self._merged.known, 0.0
+        known = self._merged.known
+        wait_s = 0.0
 
         def is_consistent(*, is_frozen: bool = False) -> bool:
             nonlocal known, wait_s
             check_stop()
             scan_pass = ScanPass(
-                disk, self._key, store, check_stop, budget,
-                is_frozen=is_frozen, deduplicates=self._deduplicates, needed=source.needed,
-            )  # fmt: skip
+                disk,
+                self._key,
+                store,
+                check_stop,
+                budget,
+                is_frozen=is_frozen,
+                deduplicates=self._deduplicates,
+                needed=source.needed,
+            )
             known = scan_pass.read(known, self._scanner)
             budget.reset()
             wait_s = scan_pass.wait_s
@@ -423,7 +437,8 @@ class DiskReader:
                 time.sleep(wait_s)
         if not disk.is_on_node:
             raise ValueError("its files change although its disk is frozen")
-        passes, end_s = 0, time.monotonic() + _QUIET_WAIT_S
+        passes = 0
+        end_s = time.monotonic() + _QUIET_WAIT_S
         while (passes := passes + 1) <= _QUIET_PASSES or time.monotonic() < end_s:
             if is_consistent():
                 return known
@@ -440,7 +455,9 @@ class _Draft:
     def __init__(
         self, chunks: ChunkStore, path: str, earlier: Sequence[Level], check: Callable[[int], None]
     ) -> None:
-        self._chunks, self._earlier, self._check = chunks, earlier, check
+        self._chunks = chunks
+        self._earlier = earlier
+        self._check = check
         self.directory = path
         self._names = set[str]()
         self._size_bytes = 0
@@ -485,7 +502,8 @@ class _Draft:
 def _plan(levels: Sequence[Level], tree: Tree) -> tuple[list[Level], list[Change]]:
     """Return the layers that a new snapshot keeps, and the changes of its own layer, if any."""
     # Layers with digests stay on top of the others, whose chunks the next snapshot can then reuse.
-    exact, is_exact = [*levels], _is_exact(tree)
+    exact = [*levels]
+    is_exact = _is_exact(tree)
     while exact and not _is_exact(exact[-1].tree):
         exact.pop()
     kept_levels, fixed = (exact, 0) if is_exact else ([*levels], len(exact))

@@ -35,22 +35,27 @@ _FILE: Final = struct.Struct("=QqqqIIIIII")
 _DIRECTORY: Final = struct.Struct("=IIIIQ")
 _SELF_AT: Final = 16
 #: Exit statuses of the C scanner.
-CHANGED, _TOO_LARGE, CUT = 3, 4, 8
+CHANGED = 3
+_TOO_LARGE = 4
+CUT = 8
 #: A disk with the most files takes a minute if none of them is in memory.
 _TIMEOUT_S: Final = 600
 #: Limit for the inodes read from the tables: per file, and the minimum. Removed files leave unused
 #: inodes.
-_INODES_PER_FILE, _INODES_MIN = 8, 200_000
+_INODES_PER_FILE = 8
+_INODES_MIN = 200_000
 #: A full scan in C is faster if more entries than this, and more than a quarter of all, are stale.
 _RELISTED_MIN: Final = 500
 #: The files of a directory mostly have adjacent inodes, so an index of such ranges is small.
 _RANGE_INODES: Final = 64
 #: Deeper directories are left to the scan in C, which enforces the limits.
-_DEPTH_MAX, _PATH_BYTES_MAX = 64, 4095
+_DEPTH_MAX = 64
+_PATH_BYTES_MAX = 4095
 #: Smaller listings are below WEIGHT_MAX of the C scanner, unless they have long symbolic links.
 _LIGHT_BYTES: Final = (400 << 20) // 10
 #: Maximum wait for a loop device to become idle. After it, the disk is frozen for a moment.
-_DEVICE_WAIT_S, _LOOP_MAJOR = 1.0, 7
+_DEVICE_WAIT_S = 1.0
+_LOOP_MAJOR = 7
 #: The clock with which the kernel stamps files.
 _CLOCK_REALTIME_COARSE: Final = 5
 #: DEPTH_MAX of the C scanner.
@@ -299,7 +304,8 @@ class Scanner:
             if self.is_cut or not (tables and is_whole):
                 return found, is_whole
             listings = _Listings(found.values())
-        self._listings, self._tables = listings, tables
+        self._listings = listings
+        self._tables = tables
         self._recently_changed = {
             inode for inode, time_ns in changed.items() if time_ns >= began_ns
         }
@@ -327,7 +333,8 @@ def is_unchanged(path: Path, fingerprint: Fingerprint | None) -> bool:
 
 def _wait_for_device(disk: int) -> bool:
     """Wait for asynchronous writes, which hold no lock. Return whether all have ended."""
-    device, end_s = os.fstat(disk).st_dev, time.monotonic() + _DEVICE_WAIT_S
+    device = os.fstat(disk).st_dev
+    end_s = time.monotonic() + _DEVICE_WAIT_S
     if os.major(device) == _LOOP_MAJOR:
         in_flight = Path(f"/sys/dev/block/{_LOOP_MAJOR}:{os.minor(device)}/inflight")
         with contextlib.suppress(FileNotFoundError):
@@ -351,7 +358,8 @@ def _update(disk: int, listings: _Listings, stale: set[int], entries_max: int) -
                 return False
             old = listings.by_path.get(path)
             listings.put(new)
-            before, after = set() if old is None else old.children(), new.children()
+            before = set() if old is None else old.children()
+            after = new.children()
             unchanged = before & after if old is not None and old.inode == new.inode else set()
             listings.remove_trees(before - unchanged)
             waiting += after - unchanged
@@ -361,7 +369,8 @@ def _update(disk: int, listings: _Listings, stale: set[int], entries_max: int) -
 
 def _list(disk: int, path: bytes, entries_max: int) -> Listing | None:
     """List one directory as the scan in C does; None if it is changing, or has too many entries."""
-    files, names = list[bytes](), list[bytes]()
+    files = list[bytes]()
+    names = list[bytes]()
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
         directory = open_deep(disk, path or b".", os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, directory)
@@ -382,9 +391,16 @@ def _encode_status(found: os.stat_result) -> bytes:
     if stat.S_ISCHR(found.st_mode) and not found.st_rdev:
         return _WHITEOUT
     return _FILE.pack(
-        found.st_ino, found.st_size, found.st_ctime_ns, *divmod(found.st_mtime_ns, 10**9),
-        found.st_mode, found.st_uid, found.st_gid, found.st_nlink, bool(found.st_rdev),
-    )  # fmt: skip
+        found.st_ino,
+        found.st_size,
+        found.st_ctime_ns,
+        *divmod(found.st_mtime_ns, 10**9),
+        found.st_mode,
+        found.st_uid,
+        found.st_gid,
+        found.st_nlink,
+        bool(found.st_rdev),
+    )
 
 
 def _run_scan(disk: int, budget: Budget, option: str) -> tuple[list[Listing], int]:
@@ -392,9 +408,14 @@ def _run_scan(disk: int, budget: Budget, option: str) -> tuple[list[Listing], in
     with open(os.memfd_create("scan", os.MFD_CLOEXEC), "rb", buffering=0) as output:
         try:
             result = subprocess.run(  # noqa: S603
-                command, stdin=disk, stdout=output, stderr=subprocess.PIPE, env={},
-                timeout=_TIMEOUT_S, check=False,
-            )  # fmt: skip
+                command,
+                stdin=disk,
+                stdout=output,
+                stderr=subprocess.PIPE,
+                env={},
+                timeout=_TIMEOUT_S,
+                check=False,
+            )
         except subprocess.TimeoutExpired:
             raise OSError(errno.ETIMEDOUT, "its files cannot be listed in time") from None
         if result.returncode & ~CUT not in (0, CHANGED):
@@ -408,7 +429,8 @@ def _run_scan(disk: int, budget: Budget, option: str) -> tuple[list[Listing], in
 
 def parse_listings(data: bytes, budget: Budget) -> Iterator[Listing]:
     """Parse the output of the scanner. Raises a ValueError or a struct.error if it is invalid."""
-    ancestors, at = list[bytes](), 0
+    ancestors = list[bytes]()
+    at = 0
     while at < len(data):
         depth, name_bytes, count, names_bytes, inode = _DIRECTORY.unpack_from(data, at)
         name_at = at + _SELF_AT + _FILE.size

@@ -62,7 +62,8 @@ class ImagesAndSnapshots:
             if (found := self._images.find(reference)) is not None:
                 self._data.check_use(found, split_owner(reference)[0])
             return found
-        found, snapshot = self._find_snapshot(reference), self._snapshots.find(key_of(reference))
+        found = self._find_snapshot(reference)
+        snapshot = self._snapshots.find(key_of(reference))
         return None if found and _needs_all(found) and snapshot and snapshot.is_partial else found
 
     def _find_snapshot(self, reference: str) -> Image | None:
@@ -84,7 +85,8 @@ class ImagesAndSnapshots:
                 f"{without_owner(snapshot.image)} than the node that created the snapshot: remove "
                 "the image here with `prismctl image rm --node`, and tell an operator"
             )
-        layers, blobs = self._snapshots.layers, snapshot.blobs
+        layers = self._snapshots.layers
+        blobs = snapshot.blobs
         image = replace(image, reference=reference, disk_bytes=snapshot.disk_bytes)
         if snapshot.is_machine:
             make_disk = partial(machines.make_disk, layers.loader.fetcher, blobs[0])

@@ -47,8 +47,10 @@ class SnapshotStore(Kind):
     """
 
     def __init__(self, layers: SnapshotLayers) -> None:
-        self.layers, self.content = layers, layers.content
-        self._records, self.content.kinds[_KIND] = self.content.records, self
+        self.layers = layers
+        self.content = layers.content
+        self._records = self.content.records
+        self.content.kinds[_KIND] = self
         #: Returns the layers of each sandbox by its `SourceDisk.key`. Thread-safe.
         self.users: Callable[[], Mapping[str, Sequence[str]]] = dict
         #: Returns the sources of a layer. A `SnapshotFetcher` sets this.
@@ -156,7 +158,8 @@ class SnapshotStore(Kind):
                     source, earlier, lease.hold, check, with_memory=with_memory
                 )
                 memory = source.guest.memory if source.guest and with_memory else None
-                saved, snapshot = blob.saved, _with_machine_fields(snapshot, blob, memory)
+                saved = blob.saved
+                snapshot = _with_machine_fields(snapshot, blob, memory)
             else:
                 saved = await self.layers.save(source, snapshot.owner, lease.hold, check)
                 size_bytes = source.path.stat().st_size if source.path.is_file() else 0
@@ -179,7 +182,8 @@ class SnapshotStore(Kind):
         """Check the share for data that a diff, a commit or a refused save has stored earlier."""
         if not lease.owner or saved.added_to == source.layers:
             return
-        paid, accounts = self.paid_layers(lease.owner), self.content.accounts
+        paid = self.paid_layers(lease.owner)
+        accounts = self.content.accounts
         size_bytes = sum(size for it, size in saved.layers if it not in paid)
         if not paid.issuperset(saved.added_to) and accounts.charge(lease, size_bytes):
             accounts.check_share(lease.owner, lease.spaces)

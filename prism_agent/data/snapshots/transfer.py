@@ -88,7 +88,9 @@ class FilesBlob(Blob):
     """
 
     def __init__(self, disk: Path, index: bytes, parts: Sequence[bytes]) -> None:
-        self.path, self.id, self.index = str(disk), blake3_digest(index), Index(index)
+        self.path = str(disk)
+        self.id = blake3_digest(index)
+        self.index = Index(index)
         self._parts = parts
 
     @property
@@ -177,9 +179,15 @@ def _read(
     for _ in range(_PASSES):
         budget.reset()
         scan_pass = ScanPass(
-            OpenDisk(top), "", lambda data: bytes.fromhex(blake3_digest(data)), check_stop, budget,
-            is_frozen=True, is_volume=is_volume, is_kept=is_user_settable,
-        )  # fmt: skip
+            OpenDisk(top),
+            "",
+            lambda data: bytes.fromhex(blake3_digest(data)),
+            check_stop,
+            budget,
+            is_frozen=True,
+            is_volume=is_volume,
+            is_kept=is_user_settable,
+        )
         known = scan_pass.read({}, Scanner(is_volume=is_volume))
         if scan_pass.is_consistent:
             budget.reset()
@@ -211,7 +219,8 @@ def _own_tree(known: ScannedDisk, base: _Base, budget: Budget) -> Tree:
     merged_tree = build_tree(known, Levels.tree(*base[:2]), budget) if copied else {}
     merged_tree = with_image_links(merged_tree, known, base[2], budget, {})
     for path in (it for it in merged_tree if not copied.isdisjoint(merged_tree[it].links)):
-        missing, parent_path = list[bytes](), path
+        missing = list[bytes]()
+        parent_path = path
         while parent_path not in own and not is_root(parent_path):
             missing.insert(0, parent_path)
             parent_path = parent_path.rpartition(b"/")[0]
@@ -229,7 +238,8 @@ def _own_tree(known: ScannedDisk, base: _Base, budget: Budget) -> Tree:
 
 def _locate(top: int, placed: Iterable[Placed], on_part: Callable[[], None]) -> dict[bytes, bytes]:
     """Return the places of the chunks of the given synced files, by the digests of the chunks."""
-    places, seen = defaultdict[bytes, bytearray](bytearray), set[tuple[bytes, int, int]]()
+    places = defaultdict[bytes, bytearray](bytearray)
+    seen = set[tuple[bytes, int, int]]()
     for path, name, file in placed:
         if not file.pieces:
             continue
@@ -294,7 +304,8 @@ def receive_files(
         return [found[it] for it in numbers]
 
     def fetch(numbers: Sequence[int]) -> Iterator[bytes]:
-        blob, ahead = FilesBlob(disk, index, ()), deque[Future[list[bytes]]]()
+        blob = FilesBlob(disk, index, ())
+        ahead = deque[Future[list[bytes]]]()
         for at in range(0, len(numbers), _CHUNKS_PER_REQUEST):
             ahead.append(lanes.submit(fetch_some, blob, numbers[at : at + _CHUNKS_PER_REQUEST]))
             yield from ahead.popleft().result() if len(ahead) > LANES else ()
@@ -384,7 +395,8 @@ def _receive(index: bytes, is_volume: bool, disk: ArrivingDisk, stop: threading.
     files = {it.link or -id(it): it for each in tree.values() for it in each.files.values()}
     total_bytes = sum(piece.size for file in files.values() for piece in file.pieces)
     stay(total_bytes // DATA_DISCOUNT)
-    check_stop, done_bytes = partial(_check_stop, stop), 0
+    check_stop = partial(_check_stop, stop)
+    done_bytes = 0
     with _top_of(disk.create(total_bytes, len(tree) + len(files))) as top:
         if is_volume:
             os.rmdir(LOST_AND_FOUND, dir_fd=top)

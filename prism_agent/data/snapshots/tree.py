@@ -19,7 +19,8 @@ import msgspec
 from prism_formats.archive.attributes import is_copied
 
 #: Approximate memory for a name, and for a piece or an attribute.
-NAME_BYTES, PART_BYTES = 350, 150
+NAME_BYTES = 350
+PART_BYTES = 150
 #: The upper directories of the overlays, and the directory with the sandbox's own mounts.
 UPPERS: Final = tuple(b"%d/upper" % number for number in range(8))
 MOUNTS: Final = b"mounts"
@@ -29,7 +30,8 @@ _KINDS: Final = frozenset({stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSO
 #: No entry of a directory has one of these names.
 _RESERVED_NAMES: Final = frozenset({b"", b".", b".."})
 _ID_MAX: Final = 2**32 - 2
-_DIGEST_BYTES, _NAME_BYTES_MAX = 32, 255
+_DIGEST_BYTES = 32
+_NAME_BYTES_MAX = 255
 
 Attributes: TypeAlias = tuple[tuple[bytes, bytes], ...]
 
@@ -208,7 +210,8 @@ def memory_bytes_of(tree: Tree) -> int:
 
 def file_bytes_of(tree: Tree) -> int:
     """Return the size of all files without their holes. A file with hard links counts once."""
-    size_bytes, linked = 0, dict[int, int]()
+    size_bytes = 0
+    linked = dict[int, int]()
     for each in tree.values():
         size_bytes += each.data_bytes - each.linked_bytes[0]
         linked |= each.linked_bytes[1]
@@ -243,7 +246,8 @@ def changes_between(old: Tree, new: Tree) -> list[Change] | None:
     record a rename.
     """
     changed: dict[bytes, dict[bytes, File]] = {}
-    fresh, links = set[bytes](), set[int]()
+    fresh = set[bytes]()
+    links = set[int]()
     waiting = unshared_paths(old, new)[::-1]
     while waiting:
         if (path := waiting.pop()) in fresh:
@@ -314,7 +318,8 @@ def apply(
     Raises:
         ValueError: No sandbox can have these files.
     """
-    tree, children = dict(old), dict[bytes, set[bytes]]()
+    tree = dict(old)
+    children = dict[bytes, set[bytes]]()
 
     def remove(top: bytes) -> None:
         for each in [*below(tree, top)] if top in tree else ():

@@ -19,7 +19,8 @@ from prism_formats.archive.reader import EXTENTS_MAX
 SANDBOX_SPECIFIC_PATHS: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
 #: Other file systems are mounted there.
 MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
-_WHITEOUT_PREFIX, _OPAQUE_MARKER = b".wh.", b".wh..wh..opq"
+_WHITEOUT_PREFIX = b".wh."
+_OPAQUE_MARKER = b".wh..wh..opq"
 _KINDS: Final = {stat.S_IFREG: Kind.FILE, stat.S_IFDIR: Kind.DIRECTORY, stat.S_IFLNK: Kind.SYMLINK}
 _SECOND_NS: Final = 10**9
 #: Readers limit the extents of a file, so its smallest holes may have to be written as zeros. This
@@ -36,7 +37,8 @@ class _Writer:
     """
 
     def __init__(self, view: View, *, is_layer: bool) -> None:
-        self._view, self._is_layer = view, is_layer
+        self._view = view
+        self._is_layer = is_layer
         #: By `File.link`: the first path of the file in the archive.
         self._hard_links: dict[int, bytes] = {}
         self._zeros_bytes = 0
@@ -76,7 +78,8 @@ class _Writer:
 
 def _merge_extents(extents: Iterable[tuple[int, int]], size_bytes: int) -> list[tuple[int, int]]:
     """Return the extents of a sparse file as GNU tar expects them: the last ends with the file."""
-    joined, parts = list[tuple[int, int]](), [*extents, (size_bytes, 0)]
+    joined = list[tuple[int, int]]()
+    parts = [*extents, (size_bytes, 0)]
     holes = {at: parts[at][0] - sum(parts[at - 1]) for at in range(1, len(parts))}
     largest = {*heapq.nlargest(EXTENTS_MAX - 1, holes, key=holes.__getitem__)}
     for at, (offset, size) in enumerate(parts):
@@ -102,7 +105,8 @@ def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
 
     An archive cannot express a rename, so it gets all files of a renamed directory.
     """
-    writer, excluded = _Writer(view, is_layer=True), {*exclude, *SANDBOX_SPECIFIC_PATHS}
+    writer = _Writer(view, is_layer=True)
+    excluded = {*exclude, *SANDBOX_SPECIFIC_PATHS}
     #: Each directory, and whether the layer hides all that the image has at its path.
     waiting = [(view.root, False)]
     while waiting:

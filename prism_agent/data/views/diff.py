@@ -54,7 +54,8 @@ class Comparison:
         *,
         may_be_cut: bool = True,
     ) -> None:
-        self.old, self.new = old, new
+        self.old = old
+        self.new = new
         self._ignored = frozenset(ignored)
         self._prepared = _with_parents((*ignored, *prepared))
         #: The directories of the trees in which, or below which, the trees differ.
@@ -102,7 +103,8 @@ class Comparison:
                     stack.append(self._child_pairs(pair, skipped))
 
     def _child_pairs(self, pair: Difference, skipped: bytes) -> Iterator[Difference]:
-        old, new = _directory(pair.old), _directory(pair.new)
+        old = _directory(pair.old)
+        new = _directory(pair.new)
         if any(it and it.is_omitted for it in (old, new)) and not self.is_required(pair.path):
             self.has_omitted = True
             return
@@ -120,7 +122,8 @@ class Comparison:
         if old is None or new is None or (old.place, old.overlay) != (new.place, new.overlay):
             return (self.old.names(old) if old else set()) | (self.new.names(new) if new else set())
         names = self.old.saved_names(old) | self.new.saved_names(new)
-        before, after = self.old.saved(old), self.new.saved(new)
+        before = self.old.saved(old)
+        after = self.new.saved(new)
         if before is not None and after is not None:
             files = after.files
             names -= {name for name, file in before.files.items() if files.get(name) == file}

@@ -13,7 +13,9 @@ from prism_agent.data.workers.allowance import need
 from prism_contract.limits import MIB
 
 #: A longer pattern or file is an error. Such an index has about a million files.
-_PATTERN_BYTES_MAX, _RULES_BYTES_MAX, _INDEX_BYTES_MAX = 1024, MIB, 128 * MIB
+_PATTERN_BYTES_MAX = 1024
+_RULES_BYTES_MAX = MIB
+_INDEX_BYTES_MAX = 128 * MIB
 #: The CPU time for all paths of a view. Hostile rules could otherwise hold a worker for an hour.
 _CPU_S: Final = 30.0
 _CLASSES: Final = {
@@ -54,11 +56,14 @@ class IgnoredFiles:
     """
 
     def __init__(self, view: View, top: bytes) -> None:
-        self._view, self._top = view, top
+        self._view = view
+        self._top = top
         #: The directories above the last path.
         self._stack = [_Directory(b"")]
         #: The remaining CPU time, and when it ends: by `thread_time`, and by the cheaper clock.
-        self._left_s, self._end_s, self._earliest_s = _CPU_S, 0.0, 0.0
+        self._left_s = _CPU_S
+        self._end_s = 0.0
+        self._earliest_s = 0.0
 
     def __contains__(self, path: bytes) -> bool:
         self._end_s = time.thread_time() + self._left_s
@@ -95,7 +100,9 @@ class IgnoredFiles:
         return False
 
     def _open(self, path: bytes) -> _Directory:
-        root, tracked, text = self._stack[-1].root, self._stack[-1].tracked, b""
+        root = self._stack[-1].root
+        tracked = self._stack[-1].tracked
+        text = b""
         is_ignored = self._matches(path, is_directory=True)
         if is_ignored and hash(path[len(root) : -1]) not in (tracked or ()):  # not a submodule
             return _Directory(path, root, tracked, is_ignored=True)
@@ -103,7 +110,8 @@ class IgnoredFiles:
         named = self._read(path + b".git").removeprefix(b"gitdir: ").strip()
         git = posixpath.join(path, named or b".git")
         if self._read(git + b"/HEAD"):
-            root, tracked = path, parse_index(self._read(git + b"/index", _INDEX_BYTES_MAX))
+            root = path
+            tracked = parse_index(self._read(git + b"/index", _INDEX_BYTES_MAX))
             common = posixpath.join(git, self._read(git + b"/commondir").strip())
             text = self._read(common + b"/info/exclude", _RULES_BYTES_MAX)
         if tracked is None:
@@ -142,7 +150,9 @@ def parse_index(data: bytes, id_bytes: int = 20) -> set[int] | None:
     """
     if data[:7] != b"DIRC\0\0\0" or data[7:8] not in (b"\2", b"\3", b"\4"):
         return None
-    found, at, name = set[int](), 12, b""
+    found = set[int]()
+    at = 12
+    name = b""
     try:
         for _ in range(int.from_bytes(data[8:12])):
             need()
@@ -151,9 +161,11 @@ def parse_index(data: bytes, id_bytes: int = 20) -> set[int] | None:
             start += 2 * bool(flags & 0x4000)
             dropped = len(name)
             if data[7] == 4:  # the path begins like the one before it
-                dropped, start = data[start], start + 1
+                dropped = data[start]
+                start = start + 1
                 if dropped > 127:
-                    dropped, start = (dropped - 127 << 7) + data[start], start + 1
+                    dropped = (dropped - 127 << 7) + data[start]
+                    start = start + 1
             end = data.index(0, start)
             name = name[: len(name) - dropped] + data[start:end]
             if not 0 < len(name) == flags & 0xFFF:
@@ -182,7 +194,9 @@ def parse_rules(text: bytes) -> Iterator[Rule]:
 
 def _translate(path: bytes) -> bytes:
     #: The expressions between the `**` of the path, and between the stars of the current name.
-    runs, parts, start = [b""], [b""], 0
+    runs = [b""]
+    parts = [b""]
+    start = 0
     for token in _TOKEN.finditer(path + (b"/*/" if path.endswith(b"/**") else b"/")):
         if token[0].startswith(b"*"):
             parts.append(b"")
@@ -193,7 +207,8 @@ def _translate(path: bytes) -> bytes:
                 runs.append(b"")
             else:
                 runs[-1] += b"(?>%s/)" % _join(parts, b"[^/]")
-            parts, start = [b""], token.end()
+            parts = [b""]
+            start = token.end()
     # A backslash at the end makes a pattern invalid.
     return _join(runs, b"(?:[^/]*+/)") if parts == [b""] else b"(?!)"
 

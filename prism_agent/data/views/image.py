@@ -57,7 +57,9 @@ class ImageFiles:
 
         The file has neither attributes nor pieces. Its `link` is not positive, unlike in a tree.
         """
-        path, top, merged = join(directory.path, name), None, list[Layer]()
+        path = join(directory.path, name)
+        top = None
+        merged = list[Layer]()
         for layer in directory.layers:
             try:
                 found = self._open(layer, path, os.O_PATH | os.O_NOFOLLOW)

@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 
 #: The step budget of a comparison: a base amount, and an amount per line. The base amount is
 #: enough for about 600 changed lines in one part, and takes about 0.1 s.
-_STEPS, _STEPS_PER_LINE = 200_000, 4
+_STEPS = 200_000
+_STEPS_PER_LINE = 4
 #: Equal lines around each change.
 _CONTEXT: Final = 3
 
@@ -54,11 +55,14 @@ def _hunk(old: _Lines, new: _Lines, edits: Sequence[_Edit]) -> bytes:
             if not lines[-1].endswith(b"\n"):
                 parts.append(b"\n\\ No newline at end of file\n")
 
-    first, last = edits[0], edits[-1]
-    before, after = min(_CONTEXT, first.old_start), min(_CONTEXT, len(old) - last.old_end)
+    first = edits[0]
+    last = edits[-1]
+    before = min(_CONTEXT, first.old_start)
+    after = min(_CONTEXT, len(old) - last.old_end)
     old_range = _range(first.old_start - before, last.old_end + after)
     new_range = _range(first.new_start - before, last.new_end + after)
-    parts, position = [b"@@ -%s +%s @@\n" % (old_range, new_range)], first.old_start - before
+    parts = [b"@@ -%s +%s @@\n" % (old_range, new_range)]
+    position = first.old_start - before
     for edit in edits:
         add(b" ", old[position : edit.old_start])
         add(b"-", old[edit.old_start : edit.old_end])
@@ -75,7 +79,8 @@ def _range(start: int, end: int) -> bytes:
 def _edits(old: _Lines, new: _Lines) -> Iterator[_Edit]:
     whole = _trimmed(old, new, _Edit(0, len(old), 0, len(new)))
     search = _Search(_STEPS + _STEPS_PER_LINE * (len(old) + len(new)))
-    x, y = whole.old_start, whole.new_start
+    x = whole.old_start
+    y = whole.new_start
     for old_end, new_end in (*_anchors(old, new, whole), (whole.old_end, whole.new_end)):
         if x < old_end or y < new_end:
             x, old_stop, y, new_stop = _trimmed(old, new, _Edit(x, old_end, y, new_end))
@@ -83,17 +88,21 @@ def _edits(old: _Lines, new: _Lines) -> Iterator[_Edit]:
             for i, j in (*[(x + i, y + j) for i, j in pairs], (old_stop, new_stop)):
                 if x < i or y < j:
                     yield _Edit(x, i, y, j)
-                x, y = i + 1, j + 1
-        x, y = old_end + 1, new_end + 1
+                x = i + 1
+                y = j + 1
+        x = old_end + 1
+        y = new_end + 1
 
 
 def _trimmed(old: _Lines, new: _Lines, part: _Edit) -> _Edit:
     """Return a part without the equal lines at its ends."""
     x, old_end, y, new_end = part
     while x < old_end and y < new_end and old[x] == new[y]:
-        x, y = x + 1, y + 1
+        x = x + 1
+        y = y + 1
     while x < old_end and y < new_end and old[old_end - 1] == new[new_end - 1]:
-        old_end, new_end = old_end - 1, new_end - 1
+        old_end = old_end - 1
+        new_end = new_end - 1
     return _Edit(x, old_end, y, new_end)
 
 
@@ -101,12 +110,15 @@ def _anchors(old: _Lines, new: _Lines, part: _Edit) -> list[tuple[int, int]]:
     """Return the positions of the longest common subsequence of lines unique on both sides."""
     if part.old_start == part.old_end:
         return []
-    before, after = old[part.old_start : part.old_end], new[part.new_start : part.new_end]
-    in_old, in_new = Counter(before), Counter(after)
+    before = old[part.old_start : part.old_end]
+    after = new[part.new_start : part.new_end]
+    in_old = Counter(before)
+    in_new = Counter(after)
     places = {it: j for j, it in enumerate(after, part.new_start) if in_new[it] == 1 == in_old[it]}
     pairs = [(i, places[it]) for i, it in enumerate(before, part.old_start) if it in places]
     #: `ends[k]` is the last pair of the best increasing subsequence of length k + 1.
-    ends, previous = list[tuple[int, int]](), dict[int, tuple[int, int] | None]()
+    ends = list[tuple[int, int]]()
+    previous = dict[int, tuple[int, int] | None]()
     for pair in pairs:
         length = bisect.bisect(ends, pair[1], key=lambda each: each[1])
         previous[pair[0]] = ends[length - 1] if length else None
@@ -128,12 +140,14 @@ class _Search:
         #: For each number of edits, a row with the furthest position in `old` on each diagonal.
         rows: list[list[int]] = [[-1]]
         while old and new:
-            row, edits = list[int](), len(rows) - 1
+            row = list[int]()
+            edits = len(rows) - 1
             for number in range(edits + 1):
                 x = start = _step(rows[-1], edits, number)[0]
                 y = x + edits - 2 * number
                 while x < len(old) and y < len(new) and old[x] == new[y]:
-                    x, y = x + 1, y + 1
+                    x = x + 1
+                    y = y + 1
                 row.append(x)
                 if x >= len(old) and y >= len(new):
                     return _backtrack([*rows, row], number)

@@ -19,7 +19,8 @@ from prism_agent.data.workers.allowance import need
 from prism_contract.limits import MIB
 
 #: Larger files are treated as binary, because a text diff holds both versions in memory.
-_TEXT_BYTES_MAX, _LINES_MAX = 8 * MIB, 250_000
+_TEXT_BYTES_MAX = 8 * MIB
+_LINES_MAX = 250_000
 _LINE_MEMORY_BYTES: Final = 50
 #: Maximum size of a file in a patch. Holes in sparse files take as long to encode as data, and git
 #: rejects patches of 1 GiB or more.
@@ -50,7 +51,8 @@ class _Version:
     """A regular file or a link, on one side of a patch."""
 
     def __init__(self, view: View, node: Node) -> None:
-        self._view, self.node = view, node
+        self._view = view
+        self.node = node
         self.is_link = stat.S_ISLNK(node.file.mode)
         self.size = len(node.file.target) if self.is_link else node.file.size
         is_executable = node.file.mode & stat.S_IXUSR
@@ -100,7 +102,8 @@ def write_patch(
     new_ignored = IgnoredFiles(comparison.new, new_top)
     for relative, before, after in comparison.below(path, _GIT):
         name = relative or path.rstrip(b"/").rpartition(b"/")[2]
-        old, new = _version(comparison.old, before), _version(comparison.new, after)
+        old = _version(comparison.old, before)
+        new = _version(comparison.new, after)
         if relative and not with_ignored and binaries is not Binaries.NAMED:
             if old and posixpath.join(old_top, relative) in old_ignored:
                 old = None
@@ -160,7 +163,8 @@ def _write_file(
 
 def _literal(file: _Version | None) -> Iterator[bytes]:
     yield b"literal %d\n" % (file.size if file else 0)
-    compressor, rest = zlib.compressobj(1), b""
+    compressor = zlib.compressobj(1)
+    rest = b""
     for block in file.blocks() if file else ():
         rest += compressor.compress(block)
         end = len(rest) - len(rest) % _LINE_BYTES

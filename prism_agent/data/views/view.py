@@ -121,7 +121,10 @@ class View:
         layout: Layout,
         on_part: Callable[[], None] = lambda: None,
     ) -> None:
-        self._files, self._read, self._layout, self._check = files, read, layout, on_part
+        self._files = files
+        self._read = read
+        self._layout = layout
+        self._check = on_part
         self.tree = tree
         self.root = self._overlay(b"", UPPERS[0], Place(b"", image.layers))
         #: The further overlays of the image `host`, by their paths.
@@ -225,7 +228,9 @@ class View:
         Raises:
             OSError: As a system call: ENOENT, ENOTDIR or ELOOP.
         """
-        ancestors, waiting, links = [self.root], path.split(b"/")[::-1], 0
+        ancestors = [self.root]
+        waiting = path.split(b"/")[::-1]
+        links = 0
         while waiting:
             name = waiting.pop()
             if not ancestors[-1].is_directory:
@@ -247,7 +252,8 @@ class View:
 
     def real_path(self, path: bytes) -> bytes:
         """Return the `Node.path` that a directory has, or would get if it were created."""
-        path, missing = path.strip(b"/"), b""
+        path = path.strip(b"/")
+        missing = b""
         while path:
             with contextlib.suppress(OSError):
                 return (self.resolve(path).path + missing).lstrip(b"/")
@@ -295,10 +301,12 @@ class View:
 
     def _read_saved(self, file: File, offset: int, size: int) -> bytes:
         self.on_part()
-        data, pieces = bytearray(size), file.pieces
+        data = bytearray(size)
+        pieces = file.pieces
         number = bisect.bisect(pieces, offset, key=lambda each: each.offset + each.size)
         while number < len(pieces) and (piece := pieces[number]).offset < offset + size:
-            start, end = max(offset, piece.offset), min(offset + size, piece.offset + piece.size)
+            start = max(offset, piece.offset)
+            end = min(offset + size, piece.offset + piece.size)
             part = replace(piece, start=piece.start + start - piece.offset, size=end - start)
             if len(read := self._read(part)) != part.size:
                 raise OSError(errno.EIO, "a chunk of the snapshot is damaged")

@@ -11,7 +11,8 @@ from prism_agent.linux.node_size import cache_bytes
 from prism_contract.limits import GIB, MIB
 
 #: In the agent: the size of a list of files (about 2,000 files), and the CPU time of a call.
-SMALL_BYTES, SMALL_CPU_S = 1 * MIB, 0.1
+SMALL_BYTES = 1 * MIB
+SMALL_CPU_S = 0.1
 #: The data of files counts this many times less than a list, because no Python code loops over it.
 DATA_DISCOUNT: Final = 16
 #: The memory of a worker, which keeps the lists of many sandboxes. It grows with its caches.

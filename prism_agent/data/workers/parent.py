@@ -75,7 +75,8 @@ class Parent:
     """The agent's side. When a worker is needed, it starts a module that calls `make_workers`."""
 
     def __init__(self, module: str) -> None:
-        self._module, self._lock = module, threading.Lock()
+        self._module = module
+        self._lock = threading.Lock()
         self._socket: socket.socket | None = None
         #: The monotonic time before which `prepare` has nothing to do.
         self._prepared_until_s = 0.0

@@ -34,7 +34,8 @@ PROJECT_TURNS_MAX: Final = min(max(CORES, 4), TURNS_MAX // 2)
 _SEATS_PER_WORKER: Final = 32
 #: A worker without seats ends after the first time. One that is silent in a call for the second
 #: time is killed: the longest silent part of a call is a scan, which has ten minutes.
-_IDLE_S, _SILENT_S = 60.0, 900.0
+_IDLE_S = 60.0
+_SILENT_S = 900.0
 _WATCH_INTERVAL_MS: Final = 1000
 #: A stream from the agent itself is in memory as a whole. It counts this many times less.
 _STREAM_DISCOUNT: Final = 4
@@ -46,7 +47,8 @@ _Part = TypeVar("_Part", bound=bytes | Message)
 
 _parent: Final = Parent(serving.__name__)
 #: By project: guards its entries in `_workers`, and their seats. `_locks_lock` guards the table.
-_locks, _locks_lock = weakref.WeakValueDictionary[str, threading.Lock](), threading.Lock()
+_locks = weakref.WeakValueDictionary[str, threading.Lock]()
+_locks_lock = threading.Lock()
 _workers: Final[list["_Worker"]] = []
 #: The modules of all jobs that were called. The parent imports them once for all workers.
 _modules: Final = set[str]()
@@ -102,7 +104,8 @@ class Seat:
         """Like `call`, for a generator. A worker is at most one part ahead. `close` blocks too."""
 
         def collect() -> list[_Part]:
-            parts, size_bytes = list[_Part](), 0
+            parts = list[_Part]()
+            size_bytes = 0
             for part in work(*arguments):
                 size_bytes += len(part) if isinstance(part, bytes) else part.ByteSize()
                 need(size_bytes // _STREAM_DISCOUNT)
@@ -177,7 +180,9 @@ class _Worker:
 
     def __init__(self, project: str) -> None:
         #: The keys of its seats, those of the seats that were dropped, and its running calls.
-        self.seats, self.left, self.calls = set[int](), deque[int](), set[object]()
+        self.seats = set[int]()
+        self.left = deque[int]()
+        self.calls = set[object]()
         self._monitors: set[Monitor] = set()
         self._why_lost: str | None = None
         self._socket, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -106,7 +106,8 @@ class DirectPorts:
                     greeting = await client.read(GREETING_BYTES)
             except OSError:  # includes TimeoutError
                 return
-            grant, task = self._grants.find(greeting), asyncio.current_task()
+            grant = self._grants.find(greeting)
+            task = asyncio.current_task()
             if grant is None or grant.caller.only_port is None or task is None:
                 return
             grant.uses[task] = task.cancel

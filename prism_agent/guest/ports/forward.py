@@ -199,7 +199,8 @@ class PortForward(ABC):
 
     def close(self) -> None:
         """Close the connection, as the end of the context does."""
-        writer, self._writer = self._writer, None
+        writer = self._writer
+        self._writer = None
         if writer is not None and self._sent_eof and self._received_eof:
             writer.close()
         elif writer is not None:

@@ -129,7 +129,8 @@ class SupervisorClient:
 
     def close(self) -> None:
         """Close the connection. The supervisor and its execs continue."""
-        connection, self._socket = self._socket, None
+        connection = self._socket
+        self._socket = None
         if connection is None:
             return
         if self._pause is not None:

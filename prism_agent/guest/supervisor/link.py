@@ -37,7 +37,8 @@ class SupervisorLink:
 
     def complete_connect(self, client: SupervisorClient) -> None:
         """Allow this client to start execs."""
-        self.client, self._pending = client, None
+        self.client = client
+        self._pending = None
         self.disconnected.clear()
 
     def mark_disconnected(self) -> None:

@@ -154,11 +154,23 @@ def decode_header(content: bytes) -> RingHeader | None:
     reason = _REASONS.get(fields.reason, Reason.NONE)
     try:
         return RingHeader(
-            _STATES[fields.state], fields.capacity, fields.head, fields.tail, fields.sequence,
-            fields.drained_head, fields.start_ns / 1e9, fields.exit_ns / 1e9, fields.exit_code,
-            fields.signal, reason, fields.error, bool(fields.killed), bool(fields.waits_for_space),
-            fields.pid, bool(fields.has_orphans),
-        )  # fmt: skip
+            _STATES[fields.state],
+            fields.capacity,
+            fields.head,
+            fields.tail,
+            fields.sequence,
+            fields.drained_head,
+            fields.start_ns / 1e9,
+            fields.exit_ns / 1e9,
+            fields.exit_code,
+            fields.signal,
+            reason,
+            fields.error,
+            bool(fields.killed),
+            bool(fields.waits_for_space),
+            fields.pid,
+            bool(fields.has_orphans),
+        )
     except KeyError:
         raise ProtocolError(f"{fields.state} is not a valid state") from None
 

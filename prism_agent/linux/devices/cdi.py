@@ -150,7 +150,8 @@ def find_devices(directories: Iterable[Path]) -> dict[str, Edits]:
     devices: dict[str, Edits] = {}
     known: defaultdict[str, list[Edits]] = defaultdict(list)
     for name, (device, common) in found.items():
-        own, of_kind = device.container_edits, known[name.partition("=")[0]]
+        own = device.container_edits
+        of_kind = known[name.partition("=")[0]]
         if not any(_is_same(own, other) for other in of_kind) and _is_usable(name, common + own):
             of_kind.append(own)
             devices[name] = common + own

@@ -105,7 +105,8 @@ def read_list(
         if info.name != _LIST or not 0 < info.size <= min(list_bytes_max, size_bytes - _BLOCK):
             raise _damaged()
         listed = msgspec.json.decode(read(_BLOCK, info.size), type=list[tuple[_Key, msgspec.Raw]])
-        answers, end = {}, _BLOCK + info.size
+        answers = {}
+        end = _BLOCK + info.size
         for key, text in listed:
             if len(text) > _HEAD_BYTES_MAX:
                 raise _damaged()

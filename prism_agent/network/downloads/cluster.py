@@ -48,9 +48,12 @@ class Cluster:
     ) -> pb.FindAnswerResponse:
         """Call FindAnswer. Raises a PrismError."""
         request = pb.FindAnswerRequest(
-            node_id=self._node_id, sandbox_id=sandbox_id, key=key, ticket=ticket,
+            node_id=self._node_id,
+            sandbox_id=sandbox_id,
+            key=key,
+            ticket=ticket,
             failed_ticket=failed_ticket,
-        )  # fmt: skip
+        )
         try:
             return await (await self._leader()).FindAnswer(request, timeout=_FIND_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
@@ -104,7 +107,8 @@ class Cluster:
         key = (address, role, node)
         if (certificate := tls.current_certificate()) is not self._certificate:
             self._old_channels.update(self._channels.values())
-            self._certificate, self._channels = certificate, {}
+            self._certificate = certificate
+            self._channels = {}
         cached = self._channels.pop(key, None)
         # A failed channel would back off before it reconnects, although the peer may be back.
         is_broken = cached and cached.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE

@@ -149,7 +149,8 @@ class DownloadManager:
         """Stop serving a sandbox. Return when all of its downloads are saved in its recording."""
         if (user := self._users.get(sandbox_id)) is None:
             return
-        scope, recording = user.downloads.scope, user.recording
+        scope = user.downloads.scope
+        recording = user.recording
         if user.downloads.mode is Mode.RECORD and recording is not None and self._is_running:
             # Log unfinished requests now. The proxy is another process, and may close their links
             # only after the save.
@@ -171,7 +172,8 @@ class DownloadManager:
 
     async def _add_other_ports(self, user: DownloadingSandbox) -> None:
         """Add gaps for the connections of a sandbox that have not passed the proxy."""
-        tcp, udp = sandbox_pb2.CONNECTION_PROTOCOL_TCP, sandbox_pb2.CONNECTION_PROTOCOL_UDP
+        tcp = sandbox_pb2.CONNECTION_PROTOCOL_TCP
+        udp = sandbox_pb2.CONNECTION_PROTOCOL_UDP
         with contextlib.suppress(OSError):
             for it in (await self._shared.logs.read(user.sandbox_id)).connections:
                 is_other = it.protocol == tcp and it.port not in (HTTP_PORT, HTTPS_PORT)
@@ -180,7 +182,8 @@ class DownloadManager:
                     self._add_gap(user, Gap(f"{it.name or it.address}:{it.port}: {why}"))
 
     async def _wait_until_saved(self, scope: str, recording: Recording) -> None:
-        keys, gaps = set(recording.unsaved), set(recording.unsaved_gaps)
+        keys = set(recording.unsaved)
+        gaps = set(recording.unsaved_gaps)
         while (saving := self._saving.get(scope)) is not None and (
             not recording.versions
             or not keys.isdisjoint(recording.unsaved)
@@ -216,7 +219,8 @@ class DownloadManager:
             entry = user.entry(note.host, note.port)
             entry.detail = _UNTRUSTED_PROXY_HINT
             if note.is_refused:
-                entry.result, entry.rule = sandbox_pb2.CONNECTION_RESULT_REFUSED, ""
+                entry.result = sandbox_pb2.CONNECTION_RESULT_REFUSED
+                entry.rule = ""
                 entry.allow_option = "--downloads direct"
         self._shared.logs.add(note.sandbox_id, entry)
 
@@ -245,7 +249,8 @@ class DownloadManager:
         Raises:
             NotFoundError: No sandbox of this node has the recording.
         """
-        owner, name = split_owner(request.reference)[0], request.recording
+        owner = split_owner(request.reference)[0]
+        name = request.recording
         recording = self._recordings.get(Downloads(Mode.RECORD, name, owner).scope)
         if recording is None:
             raise NotFoundError(f"this node does not record {name}")
@@ -292,7 +297,8 @@ class DownloadManager:
 
     async def _save(self, scope: str) -> None:
         """Save a recording repeatedly, until it has all responses of this node."""
-        recording, saving = self._recordings[scope], self._saving[scope]
+        recording = self._recordings[scope]
+        saving = self._saving[scope]
         try:
             while recording.unsaved or recording.unsaved_gaps or not recording.versions:
                 with contextlib.suppress(TimeoutError):

@@ -97,7 +97,8 @@ class Recording:
 
         Return the stored form of the gap, or None if it is a duplicate or there are too many.
         """
-        gap, count = gap.cleaned(), len(self._gaps) + len(self.unsaved_gaps)
+        gap = gap.cleaned()
+        count = len(self._gaps) + len(self.unsaved_gaps)
         if count >= GAPS_MAX // 2:  # one host that fails must not hide the others
             gap = Gap(gap.text)
         if count >= GAPS_MAX or gap in self._gaps or gap in self.unsaved_gaps:
@@ -165,7 +166,9 @@ class Recording:
     async def _read_lists(
         self, versions: Sequence[pb.RecordingVersion]
     ) -> tuple[list[Image], dict[str, Listing], set[Gap]]:
-        images, listings, gaps = [], dict[str, Listing](), set[Gap]()
+        images = []
+        listings = dict[str, Listing]()
+        gaps = set[Gap]()
         for version in versions:
             owner = split_owner(version.reference)[0]
             image = self._images.load(version.digest, owner) or await self._fetch(version)
@@ -218,7 +221,8 @@ class Recording:
             self.unsaved_gaps &= gaps
             if len(request.bases) == 1 and not self.unsaved and not self.unsaved_gaps:
                 return None
-            name, store = OwnedName.parse(request.reference), self._images
+            name = OwnedName.parse(request.reference)
+            store = self._images
             async with store.begin(name, request.size_bytes_max) as transfer:
                 layers: list[Layer] = []
                 if self.versions:

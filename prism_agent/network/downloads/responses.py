@@ -26,7 +26,8 @@ from prism_daemon_base.cancellation import join_thread
 logger = logging.getLogger(__name__)
 
 #: The kinds of records: a response that may be evicted, and one that its recording still lacks.
-_CACHED, _UNSAVED = "download", "unsaved download"
+_CACHED = "download"
+_UNSAVED = "unsaved download"
 #: The part of the store that the open responses of a project can take. Programs in sandboxes decide
 #: how long a response stays open, and must not take the space for their project's snapshots.
 _OPEN_FRACTION: Final = 1 / 8
@@ -165,7 +166,8 @@ class CachedResponse:
 
     def _read_chunk(self, number: int) -> bytes | None:
         # The draft can become the blob at any moment.
-        draft, names = self.draft, self.chunk_names
+        draft = self.draft
+        names = self.chunk_names
         if draft is not None and number < len(names):
             data = read_chunk(f"{draft.directory}/{names[number]}")
             if data is not None:
@@ -182,7 +184,8 @@ class ResponseCache:
     """
 
     def __init__(self, content: ContentStore) -> None:
-        self._content, self._records = content, content.records
+        self._content = content
+        self._records = content.records
         #: The open responses and their leases, by ticket.
         self._open: dict[str, tuple[CachedResponse, Lease]] = {}
         #: By name: the result of the last `begin`, while it is open. It hides an older record.
@@ -260,7 +263,8 @@ class ResponseCache:
         self._count(answer, 0)
         self._open.pop(answer.label.ticket)[1].close()
         if answer.draft is not None:
-            remove, directory = self._content.chunks.remove, answer.draft.directory
+            remove = self._content.chunks.remove
+            directory = answer.draft.directory
             asyncio.get_running_loop().run_in_executor(None, remove, directory)
 
     @contextlib.contextmanager
@@ -341,7 +345,10 @@ class ResponseCache:
             with _as_no_room():
                 self._records.put(record, sync_in_s=None)
                 await self._records.commit()
-        answer.head, answer.draft, answer.chunk_names, answer.tail = head, None, [], bytearray()
+        answer.head = head
+        answer.draft = None
+        answer.chunk_names = []
+        answer.tail = bytearray()
         answer.is_complete = True
         answer.notify()
 
@@ -353,7 +360,8 @@ class ResponseCache:
             self.drop(answer)
 
     async def _store(self, answer: CachedResponse, data: bytes, *, is_last: bool) -> None:
-        chunks, lease = self._content.chunks, self._open[answer.label.ticket][1]
+        chunks = self._content.chunks
+        lease = self._open[answer.label.ticket][1]
         salt = bytes.fromhex(blake3_digest(self._secret + answer.owner.encode()))[:_SALT_BYTES]
 
         def write() -> None:

@@ -41,9 +41,11 @@ from prism_daemon_base.recording_gaps import Gap
 IDLE_TIMEOUT_S: Final = 8.0
 #: If a response could not be stored, its request goes directly to the host for this time. The
 #: second value is the maximum number of such requests that are remembered.
-_BYPASS_S, _BYPASSED_MAX = 60.0, 10_000
+_BYPASS_S = 60.0
+_BYPASSED_MAX = 10_000
 #: How long to wait for the leader to list the versions of a recording, and the retry interval.
-_LEADER_TIMEOUT_S, _RETRY_S = 30.0, 0.5
+_LEADER_TIMEOUT_S = 30.0
+_RETRY_S = 0.5
 #: The number of attempts to read a response from other nodes before this node downloads it.
 _PEER_ATTEMPTS_MAX: Final = 2
 #: Maximum retries of one request. Each follows a download on this node that failed before its
@@ -83,21 +85,25 @@ class DownloadingSandbox:
     def entry(self, host: str, port: int) -> pb.Connection:
         """Return an entry for the sandbox's connection log, for an allowed request."""
         return pb.Connection(
-            name=host, port=port, protocol=pb.CONNECTION_PROTOCOL_HTTP,
+            name=host,
+            port=port,
+            protocol=pb.CONNECTION_PROTOCOL_HTTP,
             result=pb.CONNECTION_RESULT_ALLOWED,
             rule=f"--downloads {without_owner(self.spec.downloads)}",
-        )  # fmt: skip
+        )
 
     def missing(self, secrets: SecretStore, note: Note) -> pb.Connection:
         """Return the log entry for a request that the recording does not have."""
-        entry, (path, has_query, _) = self.entry(note.host, note.port), note.target.partition(b"?")
+        entry = self.entry(note.host, note.port)
+        (path, has_query, _) = note.target.partition(b"?")
         # Omit the query, because it often contains a token.
         shown = "/..." if self.finder(secrets).is_in(path) else path.decode("latin-1")
         scheme = "https" if note.port == HTTPS_PORT else "http"
         entry.url = f"{scheme}://{note.host}{shown}{'?...' if has_query else ''}"
         entry.detail = f"not recorded: {note.why}"
         if self.downloads.mode is Mode.REPLAY:
-            entry.result, entry.rule = pb.CONNECTION_RESULT_REFUSED, ""
+            entry.result = pb.CONNECTION_RESULT_REFUSED
+            entry.rule = ""
         return entry
 
 
@@ -147,10 +153,15 @@ class Request:
         port: int,
         proxy: Link,
     ) -> None:
-        self._shared, self._answers = shared, shared.answers
-        self._user, self._policy, self._proxy = user, policy, proxy
-        self._host, self._port = host, port
-        self._mode, self._scope = user.downloads.mode, user.downloads.scope
+        self._shared = shared
+        self._answers = shared.answers
+        self._user = user
+        self._policy = policy
+        self._proxy = proxy
+        self._host = host
+        self._port = port
+        self._mode = user.downloads.mode
+        self._scope = user.downloads.scope
         self._lookup = Lookup(b"", b"", [])
         self._key = ""
         self._stale: _StaleResponse | None = None
@@ -178,7 +189,8 @@ class Request:
             await self._proxy.send(store_link.Refuse(error.status, error.text))
 
     async def _serve(self) -> None:
-        lookup, recording = self._lookup, self._user.recording
+        lookup = self._lookup
+        recording = self._user.recording
         if lookup.ticket:
             own = self._answers.by_ticket(lookup.ticket)
             if own is not None and (own.label.scope, own.label.key) == (self._scope, self._key):
@@ -197,13 +209,15 @@ class Request:
             await self._shared.secrets.wait(user.spec)
         except PrismError as error:
             raise RefusedError(503, error.message) from None
-        self._finder, lookup = user.finder(self._shared.secrets), self._lookup
+        self._finder = user.finder(self._shared.secrets)
+        lookup = self._lookup
         if self._finder.is_in(lookup.target, lookup.body, *(value for _, value in lookup.headers)):
             raise _BypassError("the request has a secret")
 
     async def _load(self, found: downloads_pb2.FindAnswerResponse | None = None) -> None:
         """Use the versions that the leader has named. If that fails, ask it again for a while."""
-        recording, deadline_s = self._user.recording, time.monotonic() + _LEADER_TIMEOUT_S
+        recording = self._user.recording
+        deadline_s = time.monotonic() + _LEADER_TIMEOUT_S
         while recording is not None:
             try:
                 found = found or await self._shared.cluster.find(self._user.sandbox_id)
@@ -254,7 +268,8 @@ class Request:
     async def _follow(self, answer: CachedResponse, *, is_own: bool = False) -> bool:
         """Send a response as it arrives. Return False if it failed before its head arrived."""
         is_patient = self._lookup.is_patient or answer.label.sandbox_id == self._user.sandbox_id
-        idle_timeout_s, head = None if is_patient else IDLE_TIMEOUT_S, None
+        idle_timeout_s = None if is_patient else IDLE_TIMEOUT_S
+        head = None
         with self._answers.holding(answer):
             try:
                 head = await answer.wait_for_head(idle_timeout_s)
@@ -291,7 +306,8 @@ class Request:
         if not self._may_receive(head):
             raise _BypassError(f"the sandbox may not reach {head.address}, which has answered")
         await self._proxy.send(store_link.Found(head))
-        wanted, sent_bytes = await self._proxy.receive(), 0
+        wanted = await self._proxy.receive()
+        sent_bytes = 0
         if not isinstance(wanted, store_link.Read) or wanted.start < 0:
             return
         async with contextlib.aclosing(read(wanted.start, wanted.end)) as body:
@@ -348,7 +364,8 @@ class Request:
             return await self._follow(answer)
 
     async def _check_for_new_versions(self) -> None:
-        user, cluster = self._user, self._shared.cluster
+        user = self._user
+        cluster = self._shared.cluster
         if (
             user.versions_checked_s is None
             or time.monotonic() > user.versions_checked_s + _VERSION_CHECK_INTERVAL_S
@@ -368,7 +385,8 @@ class Request:
             failed: The ticket of this node's stale response, or empty if there is none.
             stack: Later closes the body of a stale response, which the host may still revalidate.
         """
-        cluster, recording = self._shared.cluster, self._user.recording
+        cluster = self._shared.cluster
+        recording = self._user.recording
         ticket = answer.label.ticket
         for attempt in range(_PEER_ATTEMPTS_MAX):
             try:
@@ -379,7 +397,8 @@ class Request:
             if not found.ticket or (recording is not None and recording.find(self._key)):
                 return False
             # The other node waits only `IDLE_TIMEOUT_S` for the head, so it fails first.
-            body, failed = cluster.read(found, 2 * IDLE_TIMEOUT_S), found.ticket
+            body = cluster.read(found, 2 * IDLE_TIMEOUT_S)
+            failed = found.ticket
             with contextlib.suppress(ResponseFailedError, msgspec.MsgspecError, NoRoomError):
                 head = msgspec.json.decode(await anext(body, b""), type=Head)
                 if not rules.is_plausible(head):
@@ -420,7 +439,8 @@ class Request:
         await self._proxy.send(
             store_link.Download([] if known is None else rules.conditions(known.head))
         )
-        head, start = await self._proxy.receive(), await self._proxy.receive()
+        head = await self._proxy.receive()
+        start = await self._proxy.receive()
         if not isinstance(head, Head) or not isinstance(start, bytes):
             raise EOFError
         body = self._receive(start)

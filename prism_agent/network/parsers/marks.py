@@ -52,7 +52,9 @@ def parse_claim(body: bytes) -> list[str]:
 
 def _read_body(request: socket.socket) -> bytes:
     """Return the beginning of the body of a POST request. Raises h11.RemoteProtocolError."""
-    parser, body, size_bytes = h11.Connection(h11.SERVER), bytearray(), 0
+    parser = h11.Connection(h11.SERVER)
+    body = bytearray()
+    size_bytes = 0
     for _ in range(PIECES_MAX):
         event = parser.next_event()
         if event is h11.NEED_DATA:

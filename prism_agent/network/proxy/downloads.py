@@ -25,7 +25,8 @@ _ATTEMPTS: Final = 5
 _ATTEMPTS_BEFORE_WAITING: Final = 2
 #: The agent inspects this much of a body, or as much as arrives in this time, before it accepts a
 #: response.
-_PREVIEW_BYTES, _PREVIEW_TIMEOUT_S = 256 * 1024, 0.2
+_PREVIEW_BYTES = 256 * 1024
+_PREVIEW_TIMEOUT_S = 0.2
 _REASONS: Final = {each.value: each.phrase for each in http.HTTPStatus}
 
 _Body = AsyncGenerator[bytes, None]
@@ -83,7 +84,8 @@ class DownloadExchange(Exchange):
             self._drop_shared()
 
     async def _answer(self, request: h11.Request) -> bool:
-        mode, headers = self._site.mode, list(request.headers)
+        mode = self._site.mode
+        headers = list(request.headers)
         why = sharing.why_private(
             request.method, request.target, headers, records=mode is not Mode.CACHE
         )
@@ -218,7 +220,8 @@ class DownloadExchange(Exchange):
 
     async def _read_start(self) -> bytes:
         """Return the beginning of the body that the host is sending."""
-        server, start = self._shared, bytearray()
+        server = self._shared
+        start = bytearray()
         try:
             async with asyncio.timeout(_PREVIEW_TIMEOUT_S):
                 while (
@@ -271,7 +274,8 @@ class DownloadExchange(Exchange):
         Raises:
             EOFError: The beginning differs. The program must not get parts of two responses.
         """
-        earlier, prefix_digest = delivery.fitted, blake3()
+        earlier = delivery.fitted
+        prefix_digest = blake3()
         skip_bytes = delivery.sent_bytes
         if earlier is not None:
             is_same_size = earlier.end == fitted.end or earlier.end < 0

@@ -84,7 +84,8 @@ class Redaction:
 
     def flush(self) -> bytes:
         """Return the data that is held back. Call this when the stream ends or pauses."""
-        rest, self._held = self._held, b""
+        rest = self._held
+        self._held = b""
         return rest
 
 
@@ -219,7 +220,8 @@ class Exchange:
         await server.send(
             h11.Request(method=request.method, target=request.target, headers=headers)
         )
-        redaction, is_sent = Redaction(hidden), asyncio.Event()
+        redaction = Redaction(hidden)
+        is_sent = asyncio.Event()
         async with asyncio.TaskGroup() as both:
             sender = both.create_task(self._send_rest(server, is_sent))
             is_upgraded = await self._forward_response(server, redaction)

@@ -49,7 +49,8 @@ _VALUE_BYTES_MAX: Final = 64 * 1024
 #: The status for a request that is not in the recording. Programs retry after a 5xx, and some would
 #: take a 404 for the host's real response.
 NOT_RECORDED: Final = 424
-HTTP_PORT, HTTPS_PORT = 80, 443
+HTTP_PORT = 80
+HTTPS_PORT = 443
 
 
 class RefusedError(Exception):

@@ -15,7 +15,8 @@ from prism_agent.network.proxy.control_channel import wait_until_ready
 #: bytes.
 _BYTES_MAX: Final = 5 + 16 * 1024
 _HANDSHAKE: Final = b"\x16"
-_SERVER_NAME, _PROTOCOLS = 0, 16
+_SERVER_NAME = 0
+_PROTOCOLS = 16
 _NAME: Final = re.compile(rb"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 _NAME_BYTES_MAX: Final = 253
 _LINE_START: Final = re.compile(rb"[A-Z]{0,20}|[A-Z]{1,20} (/[ -~\x80-\xff]*\r?)?")
@@ -39,9 +40,11 @@ def host_in_tls(data: bytes) -> str | None:
     rest = data[5 + 4 + 2 + 32 : end]
     for length_bytes in (1, 2, 1):  # the session, the ciphers, the compression
         _, rest = _take(rest, length_bytes)
-    rest, name = _take(rest, 2)[0], b""
+    rest = _take(rest, 2)[0]
+    name = b""
     while rest:
-        kind, (content, rest) = int.from_bytes(rest[:2]), _take(rest[2:], 2)
+        kind = int.from_bytes(rest[:2])
+        (content, rest) = _take(rest[2:], 2)
         if kind == _SERVER_NAME:
             name = _take(content[3:], 2)[0]
         elif kind == _PROTOCOLS and b"\x08http/1." not in content:
@@ -77,7 +80,8 @@ def _name(text: bytes) -> str:
 
 async def peek_host(program: socket.socket, *, is_tls: bool) -> str:
     """Return the host that a program wants; empty if it names none, or speaks another protocol."""
-    loop, seen = asyncio.get_running_loop(), 0
+    loop = asyncio.get_running_loop()
+    seen = 0
     while True:
         await wait_until_ready(program, loop.add_reader, loop.remove_reader)
         data = program.recv(_BYTES_MAX, socket.MSG_PEEK)

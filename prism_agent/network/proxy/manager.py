@@ -324,7 +324,8 @@ class _ProjectProxy:
             try:
                 if not request.only_downloads:
                     await self._before_sending(request.sandbox_id)
-                connection, error = await served.dial(request.host, request.port), None
+                connection = await served.dial(request.host, request.port)
+                error = None
             except PrismError as failure:
                 error = failure.message
             except (OSError, RuntimeError) as failure:  # also: no new thread can start
@@ -360,9 +361,11 @@ class _ProjectProxy:
 
 async def _send_listeners(channel: Channel, sandbox_id: str, served: ProxiedSandbox) -> None:
     hosts = {host: list(names) for host, names in served.hosts.items()}
-    mode, listeners = Mode.DIRECT, {HTTPS_PORT: served.listener}
+    mode = Mode.DIRECT
+    listeners = {HTTPS_PORT: served.listener}
     if served.downloads is not None:
-        mode, listeners[HTTP_PORT] = served.downloads.mode, served.downloads.listener
+        mode = served.downloads.mode
+        listeners[HTTP_PORT] = served.downloads.listener
     with contextlib.ExitStack() as stack:
         # Duplicate the sockets, because the sandbox can end before the process reads the messages.
         copies = {port: stack.enter_context(each.dup()) for port, each in listeners.items()}

@@ -212,7 +212,8 @@ class Proxy:
         has_secrets = sandbox.hosts and sandbox.port == HTTPS_PORT
         context = server_context(sandbox.certificate, sandbox.hosts) if has_secrets else None
         port = _Listener(sandbox, context, {})
-        own, has_ended = set[asyncio.Task[None]](), asyncio.Event()
+        own = set[asyncio.Task[None]]()
+        has_ended = asyncio.Event()
         share_turns()
         with listener:
             async with asyncio.TaskGroup() as connections:
@@ -285,7 +286,8 @@ class Proxy:
         self, sandbox: Serve, program: socket.socket, context: ssl.SSLContext | None, host: str
     ) -> None:
         """Serve the requests on a connection. `host` is empty if it is not known yet."""
-        is_used, writer = False, None
+        is_used = False
+        writer = None
         with contextlib.suppress(ssl.SSLError, ConnectionError):
             reader, writer = await _accept(socket.socket(fileno=program.detach()), context)
             try:

@@ -127,7 +127,8 @@ def make_head(
 def fit(head: Head, method: bytes, conditions: RequestConditions) -> FittedResponse:
     """Apply the range and conditional headers of a request to a shared response."""
     headers = [(name.encode(), value.encode("latin-1")) for name, value in head.headers]
-    tag, modified = head.get("etag"), head.get("last-modified")
+    tag = head.get("etag")
+    modified = head.get("last-modified")
     if head.status == 200 and method != b"POST":
         if conditions.if_none_match:
             is_unmodified = conditions.if_none_match == tag
@@ -139,7 +140,9 @@ def fit(head: Head, method: bytes, conditions: RequestConditions) -> FittedRespo
         return FittedResponse(head.status, headers, 0, 0)
     if head.size < 0:
         return FittedResponse(head.status, headers, 0, -1)
-    status, start, end = head.status, 0, head.size
+    status = head.status
+    start = 0
+    end = head.size
     range_match = (
         _RANGE.fullmatch(conditions.range) if conditions.if_range in ("", tag, modified) else None
     )
@@ -147,9 +150,13 @@ def fit(head: Head, method: bytes, conditions: RequestConditions) -> FittedRespo
         first, last = range_match.groups()
         start = int(first) if first else max(0, end - int(last))
         end = min(end, int(last) + 1) if first and last else end
-        status, part = 206, f"{start}-{end - 1}"
+        status = 206
+        part = f"{start}-{end - 1}"
         if start >= end:
-            status, part, start, end = 416, "*", 0, 0
+            status = 416
+            part = "*"
+            start = 0
+            end = 0
         headers.append((b"content-range", f"bytes {part}/{head.size}".encode()))
     return FittedResponse(
         status, [*headers, (b"content-length", b"%d" % (end - start))], start, end

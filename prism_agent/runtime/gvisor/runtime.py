@@ -301,7 +301,8 @@ class GvisorRuntime(CgroupRuntime):
         try:
             async with asyncio.timeout(timeout_s):
                 await _wait_for_exit(launcher)
-                runtime_state.pid, runtime_state.start_ticks = self._read_pid(record), 0
+                runtime_state.pid = self._read_pid(record)
+                runtime_state.start_ticks = 0
                 guest = self._find(record)
                 if guest is None:
                     raise StartError(

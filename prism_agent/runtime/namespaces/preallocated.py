@@ -139,8 +139,10 @@ class PreallocatedResources:
             and self._directory_lock.acquire(blocking=False)
         ):
             try:
-                listener, self._listener = self._listener, -1
-                disk, self._disk = self._disk, -1
+                listener = self._listener
+                self._listener = -1
+                disk = self._disk
+                self._disk = -1
                 if listener >= 0:
                     self._directory.rename(directory)
                     return listener, disk

@@ -186,7 +186,8 @@ class NamespaceRuntime(CgroupRuntime):
             log = self.read_start_log(record)
             raise StartError(f"the sandbox ended during its start: {log}") from None
         runtime_state = RuntimeState(record)
-        runtime_state.pid, runtime_state.start_ticks = pid, process.start_ticks
+        runtime_state.pid = pid
+        runtime_state.start_ticks = process.start_ticks
         self._reap_soon(self._tag(record))
         return self._guest(record, process)
 
@@ -240,7 +241,8 @@ class NamespaceRuntime(CgroupRuntime):
         Returns:
             A pipe from which to read the pid of the sandbox's first process.
         """
-        record, limits = start.record, start.limits
+        record = start.record
+        limits = start.limits
         directory = self._journal.directory(record.sandbox_id)
         with LaunchDescriptors() as descriptors:
             listener, disk = self._preallocated.take_directory(directory)
@@ -288,7 +290,8 @@ class NamespaceRuntime(CgroupRuntime):
 
     def _settings(self, start: Start) -> Iterator[str]:
         """Yield the launcher's settings that only this runtime needs."""
-        record, limits = start.record, start.limits
+        record = start.record
+        limits = start.limits
         yield f"open-files={open_files_max()}"
         yield f"shm={shared_memory_bytes(limits)}"
         for name, path in self._system_view.mounts(RuntimeState(record).cgroup).items():
@@ -352,7 +355,8 @@ class NamespaceRuntime(CgroupRuntime):
 
     def final_usage(self, record: Record) -> Usage:
         """Return the usage of the sandbox's cgroup and disk, and its limit of open files."""
-        open_files, disk_bytes = 0, None
+        open_files = 0
+        disk_bytes = None
         if process := RuntimeState(record).find_process():
             process.close()
             with contextlib.suppress(OSError):
@@ -476,7 +480,8 @@ async def _read_answer(pipe: io.FileIO, timeout_s: float) -> bytes:
     """Return the launcher's single message; empty if the launcher ends or times out."""
     if (answer := pipe.read(4096)) is not None:
         return answer
-    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
     loop.add_reader(pipe, is_readable.set)
     try:
         with contextlib.suppress(TimeoutError):

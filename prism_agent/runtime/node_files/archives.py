@@ -86,7 +86,9 @@ class Editor(Unpacker):
     def _create(self, entry: Entry, names: list[bytes]) -> None:
         self._inherited = None
         self._go_to(names[:-1])
-        directory, name, ids = self._walk.descriptor, b"".join(names[-1:]), self._ids
+        directory = self._walk.descriptor
+        name = b"".join(names[-1:])
+        ids = self._ids
         if entry.uid and ids.owns(parent := system.fstat(directory)):
             # A new directory gets its owner only when it is complete.
             owner = self._directories[-1].owner or (parent.st_uid, parent.st_gid)

@@ -38,7 +38,8 @@ _KERNEL_FILE_SYSTEMS: Final = frozenset(
 _KERNEL_DIRECTORIES: Final = ("/proc/", "/sys/", f"{SHARED}/", f"{SUPERVISOR_INSIDE}/")
 _TMPFS: Final = 0x01021994
 #: Range of a protobuf Timestamp, the years 1 to 9999. A file's time may be outside.
-_TIME_MIN_NS, _TIME_MAX_NS = -62_135_596_800 * 10**9, 253_402_300_799 * 10**9
+_TIME_MIN_NS = -62_135_596_800 * 10**9
+_TIME_MAX_NS = 253_402_300_799 * 10**9
 
 
 def valid_text(name: str) -> str:

@@ -84,7 +84,9 @@ class NodeFiles(FileCall, Files):
         self, request: sandbox_pb2.ReadArchiveRequest
     ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
         """Yield an archive of a file or a directory."""
-        path, name, with_privileges = request.path, request.name, request.with_privileges
+        path = request.path
+        name = request.name
+        with_privileges = request.with_privileges
         parts = await self.run(archives.start_reading, path, name, self.ids, with_privileges)
         while (part := await self.run(archives.next_part, parts, path)) is not None:
             yield sandbox_pb2.ReadArchiveResponse(

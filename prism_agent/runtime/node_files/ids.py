@@ -28,7 +28,8 @@ class SandboxIds:
 
     def owns(self, status: os.stat_result) -> bool:
         """Return whether both the user and the group of a file are mapped into the sandbox."""
-        user, group = status.st_uid, status.st_gid
+        user = status.st_uid
+        group = status.st_gid
         if user in self._on_host[0] and group in self._on_host[0]:  # nearly all files
             return True
         return all(any(each in ids for ids in self._on_host) for each in (user, group))

@@ -100,7 +100,8 @@ class FilePermissions:
         """
         # The descriptors from the root to the current file.
         stack = [system.dup(root)]
-        names, links = path.split("/")[::-1], 0
+        names = path.split("/")[::-1]
+        links = 0
         try:
             for _ in range(_NAMES_MAX):
                 status = system.fstat(stack[-1])

@@ -59,11 +59,15 @@ def find_user(root: int, text: str, field: str = "start.user") -> User:
     strict_field = "" if _is_id(name) else field
     user = _find_by_name_or_id(_read_entries(root, "etc/passwd", _PASSWD, strict_field), name)
     if user is not None:
-        uid, gid, home = int(user[2]), int(user[3]), user[5] or "/"
+        uid = int(user[2])
+        gid = int(user[3])
+        home = user[5] or "/"
         name = user[0]
     elif _is_id(name):
         # A number needs no entry. Such a user has the group 0, as in Docker.
-        uid, gid, home = int(name), 0, "/"
+        uid = int(name)
+        gid = 0
+        home = "/"
     else:
         raise _not_found(root, "user", name, "/etc/passwd", field)
     groups = _read_entries(root, "etc/group", _GROUP, strict_field)

@@ -105,7 +105,8 @@ class DirectoryWatch:
     def _restart(self) -> EventBatch:
         """Replace all watches after events were lost; return the event that says so."""
         batch = EventBatch()
-        old, self._tree = self._tree, self._new_tree()
+        old = self._tree
+        self._tree = self._new_tree()
         old.close()
         try:
             self._tree.start()
@@ -138,7 +139,8 @@ class DirectoryWatch:
         arrivals = _moved_to_cookies(events)
         # The first events of moves whose second event follows, by cookie.
         sources: dict[int, tuple[Directory, str, bool]] = {}
-        last_move, self._last_move = self._last_move, None
+        last_move = self._last_move
+        self._last_move = None
         for event in events:
             if event.mask & inotify.OVERFLOW:
                 return False

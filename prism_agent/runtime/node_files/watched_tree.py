@@ -193,7 +193,8 @@ class WatchedTree:
         self._forget(old, old_name)
         self.disappear(new, name)
         if child is not None:
-            child.parent, child.name = new, name
+            child.parent = new
+            child.name = name
             new.children[name] = child
             self._unchecked.append(child)
         elif is_directory and self._is_recursive:

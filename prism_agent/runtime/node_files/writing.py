@@ -102,7 +102,8 @@ def _copy(source: int, target: int, check_running: Callable[[], None]) -> None:
         check_running: Called after each part. An error in it ends the copy.
     """
     system.ftruncate(target, 0)
-    done, size = 0, system.fstat(source).st_size
+    done = 0
+    size = system.fstat(source).st_size
     while done < size:
         copied = system.sendfile(target, source, done, min(size - done, _COPY_BYTES))
         if not copied:

@@ -241,7 +241,8 @@ class VmGuest(ProcessGuest):
 
         A copy of the disk is then consistent, because ext4 replays its journal.
         """
-        cgroups, name = self._location.cgroups, self._location.cgroup
+        cgroups = self._location.cgroups
+        name = self._location.cgroup
         with contextlib.ExitStack() as stack:
             if cgroups is not None and not self._runtime_state.is_frozen:
                 sync_guest(self._directory)

@@ -28,14 +28,16 @@ from prism_contract.limits import MIB
 from prism_contract.names import SECRETS_DIRECTORY
 
 #: The two kinds of directories that the node serves. Each has a server of its own.
-_IMAGE, _VOLUMES = "image", "volumes"
+_IMAGE = "image"
+_VOLUMES = "volumes"
 #: Maximum new streams that can wait until the bridge accepts them.
 _BACKLOG: Final = 1024
 #: A resumed VM has its kernel in its memory, so QEMU needs only the header of the kernel image.
 _KERNEL_START_BYTES: Final = 64 * 1024
 #: Saved memory is mapped in a limited number of parts, each a multiple of this size: a process can
 #: have only 65,530 mappings.
-_PART_BYTES, _PARTS_MAX = 2 * MIB, 16_384
+_PART_BYTES = 2 * MIB
+_PARTS_MAX = 16_384
 
 
 class SavedMemory(NamedTuple):
@@ -93,7 +95,8 @@ class Launch:
 
     def add_own_disk(self, path: Path, base: MountedLayer | None) -> None:
         """Add the guest's writable disk, and the base snapshot that backs it."""
-        hardware, add = self._hardware, self._descriptors.add
+        hardware = self._hardware
+        add = self._descriptors.add
         hardware.own_disk = add(os.open(path, os.O_RDWR | os.O_CLOEXEC))
         if base is not None:
             hardware.block_map = add(blocks := os.open(map_of(path), os.O_RDWR | os.O_CLOEXEC))
@@ -140,7 +143,8 @@ class Launch:
     def add_secrets(self, secrets: Sequence[tuple[str, str]]) -> None:
         """Add files that stay in the guest's memory."""
         for path, content in secrets:
-            name, data = posixpath.basename(path), content.encode()
+            name = posixpath.basename(path)
+            data = content.encode()
             self._files.add_file(f"secrets/{name}", data)
             self._secrets += b"secret=%d %s\0%s" % (len(data), name.encode(), data)
         if secrets:
@@ -181,14 +185,19 @@ class Launch:
 
     def enable_saving(self, library: Path, directory: Path, saved: SavedMemory | None) -> None:
         """Add the sockets and the preload library for saving. With `saved`, the VM resumes."""
-        hardware, add = self._hardware, self._descriptors.add
+        hardware = self._hardware
+        add = self._descriptors.add
         hardware.monitor = add(listen(directory / MONITOR_SOCKET, socket.SOCK_STREAM))
         hardware.is_resumed = saved is not None
         preloaded = add(os.open(library, os.O_RDONLY | os.O_CLOEXEC))
         copies = add(listen(directory / COPIES_SOCKET))
-        size_bytes, file, offset, parts = hardware.memory_bytes // MIB * MIB, -1, 0, -1
+        size_bytes = hardware.memory_bytes // MIB * MIB
+        file = -1
+        offset = 0
+        parts = -1
         if saved is not None:
-            file, offset = add(saved.open()), saved.offset
+            file = add(saved.open())
+            offset = saved.offset
             parts = self._descriptors.add_data(_mapped_parts(saved.blocks, size_bytes))
         hardware.preloaded = [preloaded, copies, file, parts]
         self._variables.append(f"LD_PRELOAD=/proc/self/fd/{preloaded}")
@@ -210,7 +219,8 @@ class Launch:
             directory: The sandbox's directory.
             tag: Identifies the bridge in the node's list of processes.
         """
-        hardware, descriptors = self._hardware, self._descriptors
+        hardware = self._hardware
+        descriptors = self._descriptors
         hardware.modules = descriptors.add(os.open(kernel.modules_disk, os.O_RDONLY | os.O_CLOEXEC))
         if hardware.is_resumed:
             with kernel.image.open("rb") as image:
@@ -284,7 +294,8 @@ class Launch:
 
 def _mapped_parts(blocks: Sequence[int], memory_bytes: int) -> bytes:
     """Return the memory ranges to map, in the format of the file PARTS of `preload/memory.c`."""
-    part_bytes, parts = (memory_bytes // _PART_BYTES // _PARTS_MAX + 1) * _PART_BYTES, array("q")
+    part_bytes = (memory_bytes // _PART_BYTES // _PARTS_MAX + 1) * _PART_BYTES
+    parts = array("q")
     for start in dict.fromkeys(each - each % part_bytes for each in blocks if each < memory_bytes):
         if not parts or parts[-2] + parts[-1] != start:
             parts.extend((start, 0))

@@ -58,7 +58,8 @@ class MemoryCopy:
             # The kernel reports the sender's pid. Check its user too, because the sender may have
             # ended, and its pid may have been reused.
             process = open_file(f"/proc/{_UCRED.unpack(parts[0][2])[0]}")
-            self._memory, self._pages = open_file("mem", process), open_file("pagemap", process)
+            self._memory = open_file("mem", process)
+            self._pages = open_file("pagemap", process)
             if b"\nUid:\t%d\t" % uid not in os.read(open_file("status", process), 4096):
                 raise OSError(errno.ESRCH, "the copy of the memory has ended")
             self._stack = stack.pop_all()

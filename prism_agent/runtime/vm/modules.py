@@ -66,7 +66,8 @@ def _write_indexes(base: str, version: str) -> None:
 
 
 def _write_file_system(root: Path, target: Path) -> None:
-    files, tree = sorted(each for each in root.rglob("*") if each.is_file()), Tree()
+    files = sorted(each for each in root.rglob("*") if each.is_file())
+    tree = Tree()
     for number, path in enumerate(files):
         entry = Entry(bytes(path.relative_to(root)), Kind.FILE, 0o644, size=path.stat().st_size)
         tree.add(entry, number)  # the index replaces the offset in an archive

@@ -33,7 +33,8 @@ OVERHEAD_BYTES: Final = {KVM: MACHINE_OVERHEAD_BYTES, EMULATION: (128 + _TRANSLA
 _FIRST_DISK_SLOT: Final = 8
 DISKS_MAX: Final = 8 * (31 - _FIRST_DISK_SLOT)
 #: Each disk uses the QEMU fdset with its own number. These two fdsets come after those of disks.
-_MAP_SET, _BASE_SET = DISKS_MAX, DISKS_MAX + 1
+_MAP_SET = DISKS_MAX
+_BASE_SET = DISKS_MAX + 1
 _KERNEL_ARGUMENTS: Final = (
     # Otherwise a pause or a busy node would look like a fault of the processor or its clock.
     "console=ttyS0 quiet panic=-1 nowatchdog no_timer_check tsc=reliable "
@@ -152,7 +153,8 @@ def disk_device(number: int) -> str:
 
 def arguments(machine: Hardware) -> list[str]:
     """Return the command line of QEMU."""
-    is_kvm, size = machine.accelerator == KVM, f"{machine.memory_bytes // MIB}M"
+    is_kvm = machine.accelerator == KVM
+    size = f"{machine.memory_bytes // MIB}M"
     options = [
         ("-sandbox", _FILTER),
         ("-machine", "q35,memory-backend=ram,sata=off,smbus=off,usb=off,vmport=off,smm=off"),

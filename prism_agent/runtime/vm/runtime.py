@@ -263,7 +263,8 @@ class VmRuntime(CgroupRuntime):
             raise self._ended_early(record) from None
         except OSError as error:
             raise StartError(str(error)) from None
-        runtime_state.pid, runtime_state.start_ticks = pid, bridge.start_ticks
+        runtime_state.pid = pid
+        runtime_state.start_ticks = bridge.start_ticks
         try:
             await self._wait_for_boot(record, bridge)
         except BaseException:
@@ -299,7 +300,8 @@ class VmRuntime(CgroupRuntime):
         """
         if self._kernel is None or self._cgroups is None:
             raise StartError("runtime vm does not work on this node")
-        runtime_state, directory = RuntimeState(record), self._journal.directory(record.sandbox_id)
+        runtime_state = RuntimeState(record)
+        directory = self._journal.directory(record.sandbox_id)
         processors = saved.processors if saved else sizes.processors(limits)
         hardware = qemu.Hardware(self._accelerator, runtime_state.memory_bytes, processors)
         cgroup_limits = sizes.cgroup_limits(hardware, limits.cpu_millicores)
@@ -323,7 +325,8 @@ class VmRuntime(CgroupRuntime):
                 # The limit must also cover the VM's memory, which is a file too.
                 settings.append(f"file-bytes={max(disk_bytes, limits.memory_bytes)}")
                 settings += self._process_settings(record, descriptors)
-                supervisor, tag = self._program.read_bytes(), self._tag(record)
+                supervisor = self._program.read_bytes()
+                tag = self._tag(record)
                 settings += launch.finish(self._kernel, supervisor, directory, tag)
                 # A new launcher sees the mounts that were made until now.
                 launcher = self._children[tag] = Launcher(self._program, runtime_state.uid)
@@ -347,7 +350,8 @@ class VmRuntime(CgroupRuntime):
 
     def _prepare_disk(self, disks: SandboxDisks, size_bytes: int) -> int:
         """Create a disk or grow its file, and return its size. The guest grows the file system."""
-        path, size_bytes = disks.writable_disk, size_bytes - size_bytes % BLOCK_BYTES
+        path = disks.writable_disk
+        size_bytes = size_bytes - size_bytes % BLOCK_BYTES
         if not (path.exists() or disks.image.saved):
             self._disks.create(path, size_bytes)
         if not path.is_file() or not is_guest_disk(path):
@@ -403,7 +407,8 @@ class VmRuntime(CgroupRuntime):
         return launch
 
     async def _wait_for_boot(self, record: Record, bridge: Process) -> None:
-        directory, timeout_s = self._start_log(record).parent, _BOOT_TIMEOUT_S[self._accelerator]
+        directory = self._start_log(record).parent
+        timeout_s = _BOOT_TIMEOUT_S[self._accelerator]
         try:
             async with asyncio.timeout(timeout_s):
                 while read_status(directory) is None:
@@ -442,7 +447,8 @@ class VmRuntime(CgroupRuntime):
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
         """Change the CPU limit. All other limits apply at the next start."""
         self.limit_cpu(record, spec)
-        limits, runtime_state = limits_with_defaults(spec), RuntimeState(record)
+        limits = limits_with_defaults(spec)
+        runtime_state = RuntimeState(record)
         if (limits.memory_bytes, sizes.shape(limits)) != (
             runtime_state.memory_bytes,
             runtime_state.shape,
@@ -460,7 +466,8 @@ class VmRuntime(CgroupRuntime):
         if self._cgroups is None or not runtime_state.cgroup:
             return Usage()
         measured = self._cgroups.usage(runtime_state.cgroup)
-        directory, size_bytes = self._journal.directory(record.sandbox_id), 0
+        directory = self._journal.directory(record.sandbox_id)
+        size_bytes = 0
         status = read_status(directory)
         with contextlib.suppress(OSError):
             size_bytes = stored_bytes(directory / DISK)
@@ -479,7 +486,8 @@ class VmRuntime(CgroupRuntime):
 
     async def kill(self, record: Record) -> None:
         """Let the guest kill its programs and write its disk, then kill the VM."""
-        runtime_state, directory = RuntimeState(record), self._journal.directory(record.sandbox_id)
+        runtime_state = RuntimeState(record)
+        directory = self._journal.directory(record.sandbox_id)
         # A saved VM is stopped, and cannot respond. It still exists if the agent died during
         # the save.
         can_answer = read_status(directory) is not None and not find_saved(directory / DISK)
@@ -493,10 +501,8 @@ class VmRuntime(CgroupRuntime):
         await super().kill(record)
 
     def _kill(self, record: Record, *, remove: bool) -> None:
-        runtime_state, disk = (
-            RuntimeState(record),
-            self._journal.directory(record.sandbox_id) / DISK,
-        )
+        runtime_state = RuntimeState(record)
+        disk = self._journal.directory(record.sandbox_id) / DISK
         super()._kill(record, remove=remove)
         runtime_state.is_frozen = 0
         if runtime_state.has_guest_disk and not remove:
@@ -513,10 +519,8 @@ class VmRuntime(CgroupRuntime):
 
     async def check_and_mark_guest_disk(self, record: Record) -> bool:
         """Restore the disk's header if `kill` has failed to, and return True."""
-        runtime_state, disk = (
-            RuntimeState(record),
-            self._journal.directory(record.sandbox_id) / DISK,
-        )
+        runtime_state = RuntimeState(record)
+        disk = self._journal.directory(record.sandbox_id) / DISK
         if runtime_state.has_guest_disk and record.phase is Phase.STOPPED:
             if runtime_state.pid:
                 await asyncio.to_thread(self._kill, record, remove=False)

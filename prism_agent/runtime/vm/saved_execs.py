@@ -40,7 +40,8 @@ def _decode(entry: bytes) -> tuple[int, wire.RingHeaderFields]:
 
 def hold_execs(execs: Path, entries: bytes) -> list[HeldExec]:
     """Return the execs that the bridge has listed, with their records from `execs`."""
-    held, read = [], functools.cache(_last_records)
+    held = []
+    read = functools.cache(_last_records)
     for offset in range(0, len(entries) - ENTRY_BYTES + 1, ENTRY_BYTES):
         entry = entries[offset : offset + ENTRY_BYTES]
         number = _decode(entry)[0]
@@ -60,7 +61,8 @@ def write_execs(execs: Path, held: list[HeldExec], file: int, offset: int) -> in
     for entry, record in held:
         number, header = _decode(entry)
         start = position + ENTRY_BYTES + _SIZES.size + len(record)
-        size, tail = min(header.head, header.capacity, limits.RING_BYTES), header.head
+        size = min(header.head, header.capacity, limits.RING_BYTES)
+        tail = header.head
         with (
             contextlib.suppress(FileNotFoundError, ProtocolError),
             contextlib.closing(Ring.open(execs / f"{number}.ring")) as ring,
@@ -84,17 +86,17 @@ def read_execs(execs: Path, file: int, offset: int, size_bytes: int) -> Iterator
         Each exec's entry for the bridge, and its ring, which stays open until the next iteration.
     """
     execs.mkdir(mode=0o700, exist_ok=True)
-    position, end, read = offset, offset + size_bytes, functools.cache(_last_records)
+    position = offset
+    end = offset + size_bytes
+    read = functools.cache(_last_records)
     for _ in range(protocol.EXECS_MAX):
         if position == end:
             return
         prefix = os.pread(file, ENTRY_BYTES + _SIZES.size, position)
         if len(prefix) != ENTRY_BYTES + _SIZES.size:
             break
-        (number, header), (record_bytes, size) = (
-            _decode(prefix),
-            _SIZES.unpack_from(prefix, ENTRY_BYTES),
-        )
+        (number, header) = _decode(prefix)
+        (record_bytes, size) = _SIZES.unpack_from(prefix, ENTRY_BYTES)
         data_offset = position + len(prefix) + record_bytes
         is_valid = size <= header.capacity <= limits.RING_BYTES and 0 < number < 2**62
         if not is_valid or record_bytes > _RECORD_BYTES_MAX or data_offset + size > end:

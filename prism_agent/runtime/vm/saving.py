@@ -84,7 +84,8 @@ def _send_request(bridge: socket.socket, request: bytes, *descriptors: int) -> N
 def _read_answer(
     bridge: socket.socket, step: str, on_part: Callable[[], None] = lambda: None
 ) -> bytes:
-    deadline_s, poll = time.monotonic() + STEP_TIMEOUT_S, select.poll()
+    deadline_s = time.monotonic() + STEP_TIMEOUT_S
+    poll = select.poll()
     poll.register(bridge, select.POLLIN)
     while not poll.poll(_CHECK_INTERVAL_MS):
         on_part()
@@ -220,7 +221,8 @@ class VmMemory:
             (self.directory / DISK).open("r+b", buffering=0) as disk,
             self._capture(on_part, resumes_at_once=False) as checkpoint,
         ):
-            file, machine = disk.fileno(), self._description()
+            file = disk.fileno()
+            machine = self._description()
             # The size that the file must keep if the save fails and the VM continues.
             kept_bytes = (
                 machine.state_offset if self.runtime_state.base == DISK else machine.disk_bytes
@@ -245,7 +247,8 @@ class VmMemory:
 
     def _saved_blocks(self) -> list[int]:
         """Return the blocks that have data in the saved memory from which the VM resumed."""
-        base, machine = self.runtime_state.base, self._description()
+        base = self.runtime_state.base
+        machine = self._description()
         return saved_machine.saved_blocks(self.directory / base, machine, is_ticket=base != DISK)
 
     def _write_state_and_execs(self, checkpoint: _Checkpoint, file: int) -> SavedMachine:
@@ -265,7 +268,8 @@ class VmMemory:
 
         With `resumes_at_once` the VM continues immediately, otherwise after the `with` block.
         """
-        runtime_state, directory = self.runtime_state, self.directory
+        runtime_state = self.runtime_state
+        directory = self.directory
         if not runtime_state.is_frozen:
             self.sync()  # so that the freeze of the disk is shorter
         with _translate_timeout(), contextlib.ExitStack() as stack:

@@ -120,7 +120,8 @@ class ExecControl(NextChange):
 
     async def _open_input(self, exec_: Exec) -> int:
         """Return a descriptor for an exec's stdin, or -1 if it has none or closed it."""
-        client, channel = self.link.client, self._channel
+        client = self.link.client
+        channel = self._channel
         if not exec_.running or not exec_.record.stdin or client is None or channel is None:
             return -1
         return await channel.open_input(client, exec_.record.number)

@@ -19,10 +19,12 @@ from prism_contract.errors import NotServedError
 OVERLOAD_SHARE: Final = 1 / 3
 #: The mean time between samples is at least this, and this part of the age of the newest exec.
 #: A second then has 25 samples, and an hour 150.
-_INTERVAL_MIN_S, _INTERVAL_SHARE = 0.04, 1 / 16
+_INTERVAL_MIN_S = 0.04
+_INTERVAL_SHARE = 1 / 16
 #: A sample reads at most this many threads, and each thread delays the next sample by this time. So
 #: a sandbox with many threads takes about a hundredth of the agent's time.
-THREADS_MAX, _THREAD_DELAY_S = 256, 0.002
+THREADS_MAX = 256
+_THREAD_DELAY_S = 0.002
 #: An exec without a time limit needs no verdict. It is measured only from this age on, so that
 #: short execs cost no samples.
 _LONG_S: Final = 1.0
@@ -66,7 +68,8 @@ class CpuWait:
             self.was_runnable = runnable
         else:
             self.was_runnable = False
-        self.node, self.cpu_ns = node, cpu_ns
+        self.node = node
+        self.cpu_ns = cpu_ns
 
 
 class CpuWatcher:
@@ -107,7 +110,8 @@ class CpuWatcher:
             self._watch(exec_)
 
     def _watch(self, exec_: Exec) -> None:
-        record, footprint = exec_.record, self.footprint
+        record = exec_.record
+        footprint = self.footprint
         if footprint is None or (cpu_ns := footprint.cpu_ns()) is None:
             return
         if self._running:
@@ -125,7 +129,9 @@ class CpuWatcher:
 
     def end(self, exec_: Exec, header: RingHeader) -> float:
         """Add the verdicts to the record of an exec that has ended. Return its wait in seconds."""
-        record, footprint, before_s = exec_.record, self.footprint, self._running.get(exec_)
+        record = exec_.record
+        footprint = self.footprint
+        before_s = self._running.get(exec_)
         self.forget(exec_)
         if footprint is None:
             return 0.0
@@ -147,7 +153,8 @@ class CpuWatcher:
 
     def was_at_limit(self, exec_: Exec, run_s: float) -> bool:
         """Return whether a long exec that has ended has run at the CPU limit of its sandbox."""
-        usage, footprint = exec_.record.usage, self.footprint
+        usage = exec_.record.usage
+        footprint = self.footprint
         if run_s < _LONG_S or usage is None or footprint is None:
             return False
         return usage.cpu_ns / 1e9 >= _AT_LIMIT_SHARE * run_s * footprint.cpu_limit_cores()

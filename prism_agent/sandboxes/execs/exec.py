@@ -266,7 +266,8 @@ class Exec(NextChange):
             exit_code=header.exit_code, signal=header.signal, reason=reason, step=self.record.step
         )
         if self.record.cpu_time_exceeded:  # the same status if it has ended just before the kill
-            status.exit_code, status.signal = 128 + signal.SIGKILL, signal.SIGKILL
+            status.exit_code = 128 + signal.SIGKILL
+            status.signal = signal.SIGKILL
         if (used := self.record.usage) is not None:
             usage = status.usage
             usage.cpu_time.seconds, usage.cpu_time.nanos = divmod(used.cpu_ns, 10**9)

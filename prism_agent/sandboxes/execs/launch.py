@@ -50,7 +50,8 @@ def launch(
         DiskFullError: The node's disk is full. The exec was not sent.
         OSError: The agent has no descriptors left. The exec was not sent.
     """
-    record, spec = exec_.record, _encode_spec(exec_, start, context)
+    record = exec_.record
+    spec = _encode_spec(exec_, start, context)
     flags = _flags(record, start)
     if start.inline_result and client.version >= protocol.EXEC_FLAG_SINCE[protocol.EXEC_QUIET]:
         flags |= protocol.EXEC_QUIET

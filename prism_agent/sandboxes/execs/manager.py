@@ -164,7 +164,8 @@ class ExecManager(ExecTracker):
                 f"{limits.EXECS_RUNNING_MAX} execs already run in this sandbox, the maximum",
                 retry_after_s=1.0,
             )
-        digest, has_variables = request_digest(start), self._remember_variables(start)
+        digest = request_digest(start)
+        has_variables = self._remember_variables(start)
         session = None
         if start.image_command:
             start = with_image_command(start, self._spec.image, self._image_config())

@@ -13,7 +13,8 @@ from prism_agent.sandboxes.execs.exec import Exec, ExecUsage
 
 #: The peak memory is sampled while execs run, so that new page cache does not accumulate in it.
 #: The sampling interval starts at the first value, and doubles up to the second value.
-_FIRST_INTERVAL_S, _INTERVAL_MAX_S = 0.1, 1.0
+_FIRST_INTERVAL_S = 0.1
+_INTERVAL_MAX_S = 1.0
 #: After this many samples without a new exec, `_RARE_INTERVAL_S` is used, because a server can run
 #: for days.
 _FREQUENT_READINGS: Final = 600
@@ -66,7 +67,8 @@ class Meter:
             exec_: The exec.
             oom_kills: The OOM kills since its start.
         """
-        footprint, measurement = self.footprint, self._running.get(exec_)
+        footprint = self.footprint
+        measurement = self._running.get(exec_)
         if footprint is None or measurement is None:
             return None
         self._read_peak(footprint)
@@ -101,7 +103,8 @@ class Meter:
     def _read_later(self, readings: int) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._readings, delay_s = readings, _RARE_INTERVAL_S
+        self._readings = readings
+        delay_s = _RARE_INTERVAL_S
         if readings < _FREQUENT_READINGS:
             delay_s = min(_FIRST_INTERVAL_S * 2**readings, _INTERVAL_MAX_S)
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)

@@ -210,7 +210,8 @@ def _join_names(names: Iterable[str]) -> str:
 
 def _read_secrets(secrets: Sequence[sandbox_pb2.SecretUse]) -> tuple[str, list[str]]:
     """Return the code that defines `__prism_secrets`, and the variables that it sets."""
-    copies, calls = dict[str, str](), [":"]
+    copies = dict[str, str]()
+    calls = [":"]
     for use in secrets:
         key = hashlib.blake2b((use.env or use.path).encode(), digest_size=3).hexdigest()
         if use.env:  # the command can unset it

@@ -72,7 +72,8 @@ async def find_last_lines(ring: Ring, count: int) -> tuple[LogPosition, int]:
     length = _FIRST_READ_BYTES
     while True:
         begin = ring.find_record(max(end - length, 0))
-        newlines, is_complete = 0, True
+        newlines = 0
+        is_complete = True
         offset = begin
         while offset < end:
             outputs, offset = ring.read(offset)
@@ -93,7 +94,8 @@ async def find_last_lines(ring: Ring, count: int) -> tuple[LogPosition, int]:
 
 def add_result(exec_: Exec, started: sandbox_pb2.ExecStarted) -> bool:
     """Add the output and the exit status of a short exec. Return False if it needs `follow`."""
-    header, status = exec_.header, exec_.exit()
+    header = exec_.header
+    status = exec_.exit()
     if header is None or status is None or exec_.record.interrupted or not exec_.record.settled:
         return False
     if header.state is not State.DRAINED or header.drained_head > _INLINE_BYTES_MAX:

@@ -168,7 +168,8 @@ class ExecTable:
 
     def save(self, *changed: Exec) -> None:
         """Write changed records. Those that cannot be written are tried again by the next call."""
-        unsaved, self._unsaved = [*self._unsaved, *changed], []
+        unsaved = [*self._unsaved, *changed]
+        self._unsaved = []
         for exec_ in unsaved:
             if self.find_number(exec_.record.number) is not exec_:
                 continue

@@ -119,7 +119,8 @@ class ExecTracker(ExecControl):
         if since_s is not None:
             self.activity.reset(since_s)
             self._last_client = None
-        self._running, self._default_context = running, None
+        self._running = running
+        self._default_context = None
         self._meter.footprint = running.guest.footprint
         self._cpu.footprint = running.guest.cpu_footprint
         channel = running.guest.execs
@@ -139,7 +140,8 @@ class ExecTracker(ExecControl):
     def reload(self) -> None:
         """Reload all execs from their files, after a saved sandbox was resumed."""
         self.detach()
-        earlier, self._table = self._table, ExecTable(self._ring_store)
+        earlier = self._table
+        self._table = ExecTable(self._ring_store)
         self._table.removals = earlier.removals
         self.stop_reason = ""
 
@@ -362,10 +364,12 @@ class ExecTracker(ExecControl):
         The exec ran out of memory if it got a SIGKILL that nobody requested, and the guest counts
         more such kills than at its start.
         """
-        header, record = exec_.header, exec_.record
+        header = exec_.header
+        record = exec_.record
         if record.settled or header is None:
             return
-        record.settled, self.has_orphans = True, header.has_orphans
+        record.settled = True
+        self.has_orphans = header.has_orphans
         self._overdue.forget(exec_)
         killed = header.signal == SIGKILL or header.exit_code == 128 + SIGKILL
         oom_kills = self._oom_kills()

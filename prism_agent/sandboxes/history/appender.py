@@ -57,11 +57,16 @@ class PendingStep:
 
 def step_of_exec(exec_: Exec) -> pb.Step:
     """Return the step for a finished or lost exec, without its output."""
-    record, header, status = exec_.record, exec_.header, exec_.exit()
+    record = exec_.record
+    header = exec_.header
+    status = exec_.exit()
     step = pb.Step(
-        kind=pb.STEP_KIND_COMMAND, argv=record.argv, exec_id=record.exec_id, exit=status,
+        kind=pb.STEP_KIND_COMMAND,
+        argv=record.argv,
+        exec_id=record.exec_id,
+        exit=status,
         output_bytes=header.sequence if header else 0,
-    )  # fmt: skip
+    )
     set_time(step.start_time, record.start_time_s)
     if header is not None and status is not None:
         step.exit.step = 0
@@ -80,7 +85,8 @@ class StepAppender:
     """
 
     def __init__(self, sandbox_id: str, spec: sandbox_pb2.SandboxSpec) -> None:
-        self._sandbox_id, is_set = sandbox_id, spec.HasField("history_output_bytes")
+        self._sandbox_id = sandbox_id
+        is_set = spec.HasField("history_output_bytes")
         self._output_bytes = spec.history_output_bytes if is_set else HISTORY_OUTPUT_BYTES_DEFAULT
         self.redactor = texts.Redactor()
         #: The programs for the next steps.
@@ -120,7 +126,9 @@ class StepAppender:
                 del self.unstored[0]
                 self._last_programs = None
             for each in steps:
-                step, record, flags = each.step, StepRecord(), 0
+                step = each.step
+                record = StepRecord()
+                flags = 0
                 if not gap:
                     self._name_files(step)
                 step.gap = CUT if changes.is_cut else gap or ""
@@ -143,7 +151,8 @@ class StepAppender:
                     record = self._for_recovery(each, record)
                 _append(log, stream, step, record, flags | self._origin_flag(step), each.call)
                 self._note_change(step, record)
-                self.files_number, done = self.files_number if gap else step.number, done + 1
+                self.files_number = self.files_number if gap else step.number
+                done = done + 1
         except OSError as error:
             self.keep(steps[done:], gap := f"it could not be stored: {error.strerror or error}")
         return gap or (CUT if changes.is_cut else None)
@@ -198,7 +207,8 @@ class StepAppender:
             self.unstored[0].gap += "; the steps before it are missing for the same reason"
 
     def _read_texts(self, pending: PendingStep, changed: ChangedPaths | None) -> texts.RawTexts:
-        output, is_whole = b"", not pending.step.output_bytes
+        output = b""
+        is_whole = not pending.step.output_bytes
         if pending.exec_ is not None and pending.step.output_bytes and self._output_bytes:
             output, is_whole = texts.read_output(pending.exec_, self._output_bytes)
         return texts.RawTexts(output, is_whole, changed.paths if changed else (), self.programs)
@@ -256,11 +266,17 @@ def _append(
     )
     if step.kind == pb.STEP_KIND_NOTICE:
         flags |= segment.NOTICE
-    now_ms, usage = time.time_ns() // 1_000_000, step.exit.usage
+    now_ms = time.time_ns() // 1_000_000
+    usage = step.exit.usage
     entry = segment.Entry(
-        step.number, flags, step.exit.exit_code, now_ms, step.added_bytes,
+        step.number,
+        flags,
+        step.exit.exit_code,
+        now_ms,
+        step.added_bytes,
         cpu_us=max(0, usage.cpu_time.ToMicroseconds()),
-        peak_memory_bytes=max(0, usage.peak_memory_bytes), call=call,
-    )  # fmt: skip
+        peak_memory_bytes=max(0, usage.peak_memory_bytes),
+        call=call,
+    )
     record = msgspec.structs.replace(record, message=step.SerializeToString())
     log.append_step(stream, entry, msgspec.msgpack.encode(record))

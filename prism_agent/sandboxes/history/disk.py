@@ -50,7 +50,10 @@ class RecordedDisk:
         stopped: StoppedFiles,
     ) -> None:
         self._stopped = stopped
-        self._handle, self._state, self._layers, self._images = handle, state, layers, images
+        self._handle = handle
+        self._state = state
+        self._layers = layers
+        self._images = images
         self._directory = state.journal.directory(handle.record.sandbox_id)
         self._path = self._directory / DISK
         #: A `Record.disk_key`, and the result of `below` for that disk.
@@ -94,7 +97,9 @@ class RecordedDisk:
         Raises:
             PrismError: The sandbox has another disk by now, or it cannot be read.
         """
-        state, handle, record = self._state, self._handle, self._handle.record
+        state = self._state
+        handle = self._handle
+        record = self._handle.record
         key = step.disk_key
         while True:
             await self._load_layers()
@@ -102,7 +107,8 @@ class RecordedDisk:
                 yield SourceDisk(self._directory, None, threading.Event(), False, step.layers, key)
                 return
             async with handle.disk:
-                path, sandbox = self._path, state.reconciler.sandboxes[record.sandbox_id]
+                path = self._path
+                sandbox = state.reconciler.sandboxes[record.sandbox_id]
                 if record.disk_key != key or not (handle.running or path.exists()):
                     raise WrongStateError("the sandbox has lost these files before they were read")
                 if step.gap:
@@ -150,7 +156,8 @@ class RecordedDisk:
     async def _machine(self, guest: Guest | None, stop: threading.Event) -> AsyncIterator[Guest]:
         """Yield a running machine. One that has ended is booted without its programs."""
         async with contextlib.AsyncExitStack() as stack:
-            loop, end_s = asyncio.get_running_loop(), math.inf
+            loop = asyncio.get_running_loop()
+            end_s = math.inf
             if guest is None:
                 # The timer fires a little after the deadline, because the loop may round it down.
                 end_s = loop.time() + _BOOTED_S

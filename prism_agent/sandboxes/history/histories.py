@@ -71,11 +71,17 @@ class Histories:
         secrets: SecretStore,
         stopped: StoppedFiles,
     ) -> None:
-        self.state, self.layers, self.logs = state, layers, logs
-        self.images, self.secrets, self.stopped = images, secrets, stopped
+        self.state = state
+        self.layers = layers
+        self.logs = logs
+        self.images = images
+        self.secrets = secrets
+        self.stopped = stopped
         self.quota_left: dict[str, int] = {}
         self.is_shutting_down = False
-        self.steps, self.gaps, self.files_wait_s = 0, 0, 0.0
+        self.steps = 0
+        self.gaps = 0
+        self.files_wait_s = 0.0
         #: The remaining quotas after the last message of the leader.
         self._reported_quota_left: dict[str, int] = {}
         #: By sandbox ID.

@@ -21,9 +21,11 @@ from prism_contract.errors import PrismError, SandboxGoneError
 logger = logging.getLogger(__name__)
 
 #: The shortest pause between two requests of a sandbox, and the longest.
-_PAUSE_MIN_S, _PAUSE_MAX_S = 0.1, 10.0
+_PAUSE_MIN_S = 0.1
+_PAUSE_MAX_S = 10.0
 #: Time to send a request, and to close the connection after the response.
-_REQUEST_S, _CLOSE_S = 10.0, 1.0
+_REQUEST_S = 10.0
+_CLOSE_S = 1.0
 #: Marks of one sandbox. Its programs must not use up the storage of their project.
 _MARKS_MAX: Final = 10_000
 
@@ -32,7 +34,8 @@ class MarkServer:
     """Serves the requests of one sandbox, one at a time."""
 
     def __init__(self, recorder: Recorder) -> None:
-        self._recorder, spec = recorder, recorder.handle.spec
+        self._recorder = recorder
+        spec = recorder.handle.spec
         self._listener = Listener(recorder.handle, spec.mark_port)
         self._count = self._stored_bytes = 0
 

@@ -32,8 +32,11 @@ def read_page(
     """Return a page of the steps of a stream. Blocks, and raises like `LogReader`."""
     entries = [it for it in entries_in(log, stream) if it.number >= page.first_step]
     response = pb.ListStepsResponse(warning=_why_incomplete(entries, page))
-    reader, size, end_s = PathReader(log), 0, time.monotonic() + _SEARCH_S
-    text, wants_all = page.search.encode(), page.all_paths and not page.brief
+    reader = PathReader(log)
+    size = 0
+    end_s = time.monotonic() + _SEARCH_S
+    text = page.search.encode()
+    wants_all = page.all_paths and not page.brief
     for entry, record in zip(entries, read_records(log, entries), strict=True):
         if len(response.steps) >= page.page_size or time.monotonic() > end_s:
             response.next_page_token = str(entry.number)

@@ -115,7 +115,8 @@ def _orphans(handle: SandboxHandle, processes: list[_Process]) -> list[list[str]
     children: dict[int, list[_Process]] = {}
     for each in processes:
         children.setdefault(max(1, each.parent), []).append(each)
-    found, queue = [], [it for it in children.pop(1, ()) if it.session not in known]
+    found = []
+    queue = [it for it in children.pop(1, ()) if it.session not in known]
     for each in queue:
         # A subshell has the text of the whole command, so its children say more.
         if is_script(each.argv) and each.pid in children:

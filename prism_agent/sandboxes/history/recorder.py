@@ -103,7 +103,8 @@ class Recorder:
     """The history of one sandbox on this node. All methods run on the event loop."""
 
     def __init__(self, node: RecorderHost, handle: SandboxHandle) -> None:
-        self._node, self.handle = node, handle
+        self._node = node
+        self.handle = handle
         self._directory = node.state.journal.directory(handle.record.sandbox_id)
         #: None until the sandbox starts on this node.
         self._head = read_head(self._directory)
@@ -130,7 +131,8 @@ class Recorder:
         if handle.record.boot_id:
             self._continue_stream()
         #: The number of the last step that was processed, and a notifier for its changes.
-        self._processed_number, self._progress = self.next_number - 1, Notifier()
+        self._processed_number = self.next_number - 1
+        self._progress = Notifier()
         #: The last step that answers wait for, and the last one that has its second copy.
         self._required_number = self.next_number - 1
         self._copied_number = -1
@@ -154,7 +156,8 @@ class Recorder:
             self.gap = f"its log cannot be read: {error}"
             return
         for entry in entries:
-            self.next_number, self._has_ended = entry.number + 1, bool(entry.flags & segment.END)
+            self.next_number = entry.number + 1
+            self._has_ended = bool(entry.flags & segment.END)
             self.gap = None if entry.flags & segment.HAS_FILES else "its files were not recorded"
             if not self.gap:
                 self._appender.files_number = entry.number
@@ -450,7 +453,8 @@ class Recorder:
         key even without a response, so that a retry does not run on the call's own changes. Only
         an atomic call may run again.
         """
-        step, key = _new_step(pb.STEP_KIND_FILE_CALL), object()
+        step = _new_step(pb.STEP_KIND_FILE_CALL)
+        key = object()
         responses: list[bytes] = []
         step.argv.extend(argv)
         self._begin(key)
@@ -465,10 +469,12 @@ class Recorder:
             is_step = False
             raise
         except PrismError as error:
-            step.reason, step.message = error.reason, error.message
+            step.reason = error.reason
+            step.message = error.message
             raise
         except BaseException:
-            step.reason, step.message = "CANCELLED", "it was cancelled"
+            step.reason = "CANCELLED"
+            step.message = "it was cancelled"
             raise
         finally:
             self._running.end(key, step)
@@ -502,8 +508,10 @@ class Recorder:
             if each.record.interrupted or each.lost:  # the sandbox has stayed on this node
                 self.calls.drop(key_of(each.record.exec_id))
         self.calls.set_connections(exist=False)
-        record, step = self.handle.record, _new_step(pb.STEP_KIND_START)
-        image, recovery = without_owner(self.handle.spec.image), record.wanted.recovery
+        record = self.handle.record
+        step = _new_step(pb.STEP_KIND_START)
+        image = without_owner(self.handle.spec.image)
+        recovery = record.wanted.recovery
         is_recovery = recovery is not None and record.is_first_start and not record.wanted.resumes
         if self._head is None:
             self._head = Head(began_s=time.time())
@@ -558,7 +566,8 @@ class Recorder:
         if step.kind != pb.STEP_KIND_START and self.is_abandoned:
             return 0
         self._has_ended = step.kind == pb.STEP_KIND_END
-        step.number, self.next_number = self.next_number, self.next_number + 1
+        step.number = self.next_number
+        self.next_number = self.next_number + 1
         self._unread.append(PendingStep(step, self.handle.record.disk_key, exec_, layers))
         if self._head and (start := self._head.start) and step.number >= start.number:
             self._unread[-1].restored_epoch = start.restored_epoch
@@ -637,13 +646,15 @@ class Recorder:
 
     async def _store(self) -> list[PendingStep]:
         """Append the next steps that share their files, and return them."""
-        node, appender = self._node, self._appender
+        node = self._node
+        appender = self._appender
         await self._learn_secrets()
         await self._find_programs()
         for each in self._unread:
             if each.exec_ is not None and self.handle.record.phase is Phase.READY:
                 await self.handle.execs.save_session_status(each.exec_)
-        ended, log = self._unread[:1], None
+        ended = self._unread[:1]
+        log = None
         try:
             log = self._open_log()
             if last := log.last_entry(self.stream.id):
@@ -670,9 +681,14 @@ class Recorder:
                 appender.keep(ended, self.gap)
                 return ended
             append = partial(
-                appender.append, log, self.stream.id, ended, Changes(), self.gap,
+                appender.append,
+                log,
+                self.stream.id,
+                ended,
+                Changes(),
+                self.gap,
                 is_over_quota=isinstance(error, SnapshotQuotaError),
-            )  # fmt: skip
+            )
             self.gap = await join_thread(asyncio.get_running_loop().run_in_executor(None, append))
         if appender.unstored:  # the next changes would build on a step that the log lacks
             self.tracker = None
@@ -698,13 +714,16 @@ class Recorder:
     async def _store_with_files(
         self, log: LogWriter, ended: list[PendingStep], source: SourceDisk
     ) -> str | None:
-        node, project, stream = self._node, self.handle.record.wanted.project, self.stream.id
+        node = self._node
+        project = self.handle.record.wanted.project
+        stream = self.stream.id
         log.begin_step(stream)
         if self.may_lack_data(ended[0].step.number):
             self.tracker = None
         tracker = self.tracker = self.tracker or Tracking(node.layers, log, stream, project)
         below = self._disk.below(source, self.stream)
-        is_new, spec = ended[0].layers is not None, self.handle.spec
+        is_new = ended[0].layers is not None
+        spec = self.handle.spec
 
         # One function does both, because handing work to a thread costs as much as a small step.
         def store() -> str | None:

@@ -26,10 +26,12 @@ from prism_contract.limits import KIB, MIB
 from prism_daemon_base.programs import limit_programs
 
 #: The changed paths in the message of a step. The log has the whole list elsewhere.
-PATHS_MAX, PATH_LENGTH_MAX = 100, 300
+PATHS_MAX = 100
+PATH_LENGTH_MAX = 300
 _ARGV_LENGTH_MAX: Final = 16 * KIB
 #: Shorter limits, for lists on a screen and for a project whose quota is full.
-_BRIEF_ARGV_LENGTH, _BRIEF_PATHS = 300, 5
+_BRIEF_ARGV_LENGTH = 300
+_BRIEF_PATHS = 5
 #: The most that is read from the end of a ring. Each write has a header there, so the default size
 #: of the output needs this much if a program writes single bytes.
 _READ_BYTES_MAX: Final = 4 * MIB
@@ -181,7 +183,8 @@ class Redactor:
     def _hide(self, data: bytes) -> bytes:
         """Replace the secret values, which may overlap."""
         matches = (re.finditer(re.escape(value), data) for value in self._values if value in data)
-        parts, end = list[bytes](), 0
+        parts = list[bytes]()
+        end = 0
         for first, last in sorted(match.span() for each in matches for match in each):
             if first >= end:
                 parts += data[end:first], _REDACTED

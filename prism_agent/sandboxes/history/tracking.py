@@ -42,7 +42,8 @@ class Tracking:
     """Runs the `FileTracker` of one sandbox, and has the same rules for its caller."""
 
     def __init__(self, layers: SnapshotLayers, log: LogWriter, stream: str, project: str) -> None:
-        self._markers, self._sink = layers.marker_directory, ChunkSink(log, stream)
+        self._markers = layers.marker_directory
+        self._sink = ChunkSink(log, stream)
         self._arguments = layers.levels, log, self._sink, stream
         self.seat = Seat(project)
         self.cache = _Cache("", None)
@@ -88,7 +89,8 @@ class Tracking:
                 Progress(check),
             )
             self._list_file = None
-            added_bytes, self._sink.added_bytes = self._sink.added_bytes, 0
+            added_bytes = self._sink.added_bytes
+            self._sink.added_bytes = 0
             return Changes(record, added_bytes, self.cache.is_cut), paths
 
         with self._lock, contextlib.ExitStack() as stack:

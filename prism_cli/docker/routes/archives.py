@@ -42,7 +42,8 @@ async def _stat(box: Box, path: str, container: str, *, follows: bool = False) -
 @route("GET HEAD", "/containers/{}/archive")
 async def read_archive(engine: Engine, call: Call, name: str) -> None:
     """Send a file or a directory, or only its description."""
-    container, path = engine.container(name), _path_of(call)
+    container = engine.container(name)
+    path = _path_of(call)
     async with container.files() as box:
         info = await _stat(box, path, name, follows=path.endswith(("/", "/.")))
         base = posixpath.basename(path.rstrip("/")) or "."
@@ -96,7 +97,8 @@ async def _send_archive(call: Call, parts: AsyncIterator[bytes], headers: dict[s
 @route("PUT", "/containers/{}/archive")
 async def write_archive(engine: Engine, call: Call, name: str) -> None:
     """Write the files of an archive into a directory, with the owners that they have in it."""
-    container, path = engine.container(name), _path_of(call)
+    container = engine.container(name)
+    path = _path_of(call)
     owner = container.settings.config["User"] if call.flag("copyUIDGID") else ""
     async with spooled(call.body()) as file:
         if path != "/" or not container.postpone(file, owner):

@@ -25,7 +25,8 @@ async def changes(engine: Engine, call: Call, name: str) -> None:
         file_changes = await list_changes(
             box.connection, pb.ListChangesRequest(sandbox=box.sandbox.id)
         )
-    excluded, kinds = tuple(f"{each}/" for each in (MARK, *box.targets)), dict[str, int]()
+    excluded = tuple(f"{each}/" for each in (MARK, *box.targets))
+    kinds = dict[str, int]()
     for change in file_changes.changes:
         parent = posixpath.dirname(change.path)
         if change.path == "/" or f"{change.path}/".startswith(excluded):

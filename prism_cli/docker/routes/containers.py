@@ -52,7 +52,8 @@ def _check_name(engine: Engine, name: str) -> None:
 @route("POST", "/containers/create")
 async def create(engine: Engine, call: Call) -> None:
     """Check the settings of a new container. Its sandbox is created when it is needed."""
-    body, name = Fields(await call.json()), call.text("name").removeprefix("/")
+    body = Fields(await call.json())
+    name = call.text("name").removeprefix("/")
     reference, image = await engine.images.find(body.get("Image", ""))
     configuration = configuration_of(image)
     if not allows_platform(call, architecture := configuration.get("architecture", "")):
@@ -94,7 +95,8 @@ async def create(engine: Engine, call: Call) -> None:
 @route("GET", "/containers/json")
 async def list_containers(engine: Engine, call: Call) -> Any:
     """Return the containers, the newest first."""
-    filters, limit = Filters(call, _FILTERS), int(call.number("limit", 0))
+    filters = Filters(call, _FILTERS)
+    limit = int(call.number("limit", 0))
     takes_all = call.flag("all") or limit > 0 or filters.values("status")
     for status in set(filters.values("status")).difference(_STATES):
         raise DockerError(400, f"invalid filter 'status={status}'")
@@ -123,14 +125,16 @@ def _has_port(container: Container, field: str, text: str) -> bool:
     match = re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(\w+))?", text)
     if match is None:
         raise DockerError(400, f"invalid port specification: {text!r}")
-    numbers, kind = range(int(match[1]), int(match[2] or match[1]) + 1), match[3] or "tcp"
+    numbers = range(int(match[1]), int(match[2] or match[1]) + 1)
+    kind = match[3] or "tcp"
     return any(
         it.get(field, -1) in numbers and it["Type"] == kind for it in views.ports_of(container)
     )
 
 
 def _matches(engine: Engine, container: Container, filters: Filters) -> bool:
-    settings, created_ns = container.settings, container.create_ns
+    settings = container.settings
+    created_ns = container.create_ns
     image = settings.config["Image"]
     return (
         filters.allow_labels(settings.config["Labels"])
@@ -161,7 +165,9 @@ def _matches(engine: Engine, container: Container, filters: Filters) -> bool:
 @route("POST", "/containers/prune")
 async def prune(engine: Engine, call: Call) -> Any:
     """Remove the containers that do not run."""
-    filters, removed, size_bytes = Filters(call, ("label", "label!", "until")), [], 0
+    filters = Filters(call, ("label", "label!", "until"))
+    removed = []
+    size_bytes = 0
     for each in list(engine.containers.values()):
         has_labels = filters.allow_labels(each.settings.config["Labels"])
         if not each.is_running and has_labels and filters.allow_until(each.create_ns):
@@ -224,9 +230,11 @@ async def pause(engine: Engine, _: Call, name: str, verb: str) -> None:
 @route("POST", "/containers/{}/rename")
 async def rename(engine: Engine, call: Call, name: str) -> None:
     """Rename a container. On its network, it keeps the name that it had at its first start."""
-    container, new = engine.container(name), call.text("name").removeprefix("/")
+    container = engine.container(name)
+    new = call.text("name").removeprefix("/")
     _check_name(engine, new)
-    old, container.name = container.name, new
+    old = container.name
+    container.name = new
     engine.names[new] = engine.names.pop(old)
     container.emit_event("rename", oldName=f"/{old}")
 
@@ -234,8 +242,11 @@ async def rename(engine: Engine, call: Call, name: str) -> None:
 @route("POST", "/containers/{}/update")
 async def update(engine: Engine, call: Call, name: str) -> Any:
     """Change the limits or the restart policy of a container."""
-    container, body = engine.container(name), Fields(await call.json())
-    settings, limits, policy = container.settings, read_limits(body), read_restart_policy(body)
+    container = engine.container(name)
+    body = Fields(await call.json())
+    settings = container.settings
+    limits = read_limits(body)
+    policy = read_restart_policy(body)
     warnings = check_unread(body)
     if settings.is_auto_removed and policy[0] != "no":
         raise DockerError(409, "Restart policy cannot be updated because AutoRemove is enabled")

@@ -101,10 +101,8 @@ def _digests(image: pb.Image) -> list[str]:
 @route("GET", "/images/json")
 async def list_all(engine: Engine, call: Call) -> Any:
     """Return the images that any node has."""
-    filters, summaries = (
-        Filters(call, ("before", "dangling", "label", "reference", "since", "until")),
-        [],
-    )
+    filters = Filters(call, ("before", "dangling", "label", "reference", "since", "until"))
+    summaries = []
     before_ns, since_ns = [
         [_create_ns((await _find_on_all_nodes(engine, it))[1]) for it in filters.values(name)]
         for name in ("before", "since")
@@ -231,7 +229,8 @@ def _changes(call: Call) -> list[str]:
 
 async def _pull(engine: Engine, call: Call, name: str) -> None:
     reference = new_reference(engine, name)
-    parts, shown = parse_image(reference), short_name(reference)
+    parts = parse_image(reference)
+    shown = short_name(reference)
     try:
         async for each in pull_image(engine.connection, pb.PullImageRequest(image=reference)):
             # Until the registry has responded, an error must be reported as an HTTP status.
@@ -309,7 +308,9 @@ async def load(engine: Engine, call: Call) -> None:
 @route("POST", "/images/prune")
 async def prune(engine: Engine, call: Call) -> Any:
     """Remove the untagged images that this engine has created. Other users may need the rest."""
-    filters, removed, size_bytes = Filters(call, ("dangling", "label", "label!", "until")), [], 0
+    filters = Filters(call, ("dangling", "label", "label!", "until"))
+    removed = []
+    size_bytes = 0
     used = {each.image_id for each in engine.containers.values()}
     for image in await engine.images.all():
         is_unused = engine.created.issuperset(image.references) and image.digest not in used
@@ -326,7 +327,8 @@ async def prune(engine: Engine, call: Call) -> Any:
 async def remove(engine: Engine, call: Call, name: str) -> Any:
     """Remove an image's name from the whole cluster. Removing the last name removes the image."""
     engine.images.forget()
-    (reference, image), force = await _find_on_all_nodes(engine, name), call.flag("force")
+    (reference, image) = await _find_on_all_nodes(engine, name)
+    force = call.flag("force")
     is_id = (
         re.fullmatch("(sha256:)?[0-9a-f]+", name) and name.removeprefix("sha256:") in image.digest
     )
@@ -358,7 +360,8 @@ async def _delete(engine: Engine, image: pb.Image, references: list[str]) -> lis
 @route("POST", "/commit")
 async def commit(engine: Engine, call: Call) -> None:
     """Make an image of the files and the settings of a container, without its mounts."""
-    given, container = await call.json(), engine.container(call.text("container"))
+    given = await call.json()
+    container = engine.container(call.text("container"))
     engine.warn_ignored_parameters(call, "a commit", "author comment")
     config = container.settings.config | {key: value for key, value in given.items() if value}
     repository = call.text("repo")

@@ -99,7 +99,8 @@ def _is_unused(engine: Engine, network: Network) -> bool:
 @route("POST", "/networks/prune")
 async def prune(engine: Engine, call: Call) -> Any:
     """Remove the networks on which no container runs."""
-    filters, removed = Filters(call, ("label", "label!", "until")), []
+    filters = Filters(call, ("label", "label!", "until"))
+    removed = []
     for network in list(engine.networks.by_id.values()):
         matches_filters = filters.allow_labels(network.labels) and filters.allow_until(
             network.create_ns
@@ -134,7 +135,8 @@ async def remove(engine: Engine, _: Call, name: str) -> None:
 @route("POST", "/networks/{}/connect")
 async def connect(engine: Engine, call: Call, name: str) -> None:
     """Put a container on a network, before its first start."""
-    body, network = Fields(await call.json()), engine.networks.find(name)
+    body = Fields(await call.json())
+    network = engine.networks.find(name)
     container = engine.container(body.get("Container", ""))
     container.join(network, read_aliases(body.part("EndpointConfig")))
     call.respond(200)
@@ -143,7 +145,8 @@ async def connect(engine: Engine, call: Call, name: str) -> None:
 @route("POST", "/networks/{}/disconnect")
 async def disconnect(engine: Engine, call: Call, name: str) -> None:
     """Take a container off a network, before its first start."""
-    body, network = Fields(await call.json()), engine.networks.find(name)
+    body = Fields(await call.json())
+    network = engine.networks.find(name)
     container = engine.container(body.get("Container", ""))
     if network not in container.networks:
         raise DockerError(403, f"container {container.id} is not connected to network {name}")

@@ -31,7 +31,8 @@ from prism_contract.errors import PrismError, SandboxRestoredError
 
 #: The keys with which a person detaches from a terminal. The command keeps running.
 _DETACH_KEYS: Final = "ctrl-p,ctrl-q"
-_EXIT_NOT_STARTED, _EXIT_KILLED = 126, 137
+_EXIT_NOT_STARTED = 126
+_EXIT_KILLED = 137
 #: Number of log lines that are sent before yielding to the event loop.
 _YIELD_AFTER_LINES: Final = 256
 
@@ -77,13 +78,16 @@ async def _in_background(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]
 @route("GET", "/containers/{}/logs")
 async def logs(engine: Engine, call: Call, name: str) -> None:
     """Send the output of a container, line by line."""
-    container, streams = engine.container(name), _wanted_streams(call)
+    container = engine.container(name)
+    streams = _wanted_streams(call)
     if not streams:
         raise DockerError(400, "Bad parameters: you must choose at least one stream")
     if container.settings.log_config["Type"] == "none":
         raise DockerError(501, "configured logging driver does not support reading")
-    since_ns, until_ns = time_parameter(call, "since"), time_parameter(call, "until")
-    has_terminal, has_times = container.settings.config["Tty"], call.flag("timestamps")
+    since_ns = time_parameter(call, "since")
+    until_ns = time_parameter(call, "until")
+    has_terminal = container.settings.config["Tty"]
+    has_times = call.flag("timestamps")
 
     async def send(lines: Iterable[Piece]) -> None:
         for number, (stream, data, time_ns) in enumerate(lines, 1):
@@ -116,10 +120,12 @@ async def logs(engine: Engine, call: Call, name: str) -> None:
 @route("POST", "/containers/{}/attach")
 async def attach(engine: Engine, call: Call, name: str) -> None:
     """Connect a client to the command of a container, usually before its start."""
-    container, streams = engine.container(name), _wanted_streams(call)
+    container = engine.container(name)
+    streams = _wanted_streams(call)
     if container.status == "paused":
         raise DockerError(409, f"container {name} is paused, unpause the container before attach")
-    has_terminal, keys = container.settings.config["Tty"], _parse_keys(call.text("detachKeys"))
+    has_terminal = container.settings.config["Tty"]
+    keys = _parse_keys(call.text("detachKeys"))
     with container.output.reading() as reader:
         past = list(container.output.log) if call.flag("logs") else []
         if not call.flag("stream"):
@@ -177,12 +183,15 @@ def _find(engine: Engine, key: str) -> Exec:
 @route("POST", "/containers/{}/exec")
 async def create_exec(engine: Engine, call: Call, name: str) -> None:
     """Define a command for a container."""
-    body, container = Fields(await call.json()), engine.container(name)
+    body = Fields(await call.json())
+    container = engine.container(name)
     container.running_box()
-    config, argv = container.settings.config, body.texts("Cmd")
+    config = container.settings.config
+    argv = body.texts("Cmd")
     if not argv:
         raise DockerError(400, "No exec command specified")
-    has_input, has_terminal = body.get("AttachStdin", False), body.get("Tty", False)
+    has_input = body.get("AttachStdin", False)
+    has_terminal = body.get("Tty", False)
     size = window(body.get("ConsoleSize", [0, 0]))
     start = pb.ExecStart(
         argv=argv,
@@ -214,14 +223,17 @@ async def create_exec(engine: Engine, call: Call, name: str) -> None:
 @route("POST", "/exec/{}/start")
 async def start_exec(engine: Engine, call: Call, key: str) -> None:
     """Run a command. Its stream ends after its changes in bind mounts are copied back."""
-    body, execution = Fields(await call.json()), _find(engine, key)
-    box, start = execution.container.running_box(), execution.start
+    body = Fields(await call.json())
+    execution = _find(engine, key)
+    box = execution.container.running_box()
+    start = execution.start
     if execution.is_started:
         raise DockerError(409, f"exec command {key} has already run")
     execution.is_started = True
     if start.HasField("terminal") and body.has("ConsoleSize"):
         start.terminal.CopyFrom(window(body.get("ConsoleSize", [0, 0])))
-    has_terminal, is_detached = body.get("Tty", False), body.get("Detach", False)
+    has_terminal = body.get("Tty", False)
+    is_detached = body.get("Detach", False)
 
     async def send(number: int, data: bytes) -> None:
         with suppress(ConnectionError):  # as in Docker, the command continues
@@ -307,7 +319,8 @@ async def _finish(
 
 
 def _end(execution: Exec, exit_code: int) -> None:
-    execution.stream, execution.exit_code = None, exit_code
+    execution.stream = None
+    execution.exit_code = exit_code
     execution.container.emit_event("exec_die", execID=execution.id, exitCode=str(exit_code))
 
 

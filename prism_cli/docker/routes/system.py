@@ -45,7 +45,8 @@ async def version(engine: Engine, _: Call) -> Any:
 @route("GET", "/info")
 async def info(engine: Engine, _: Call) -> Any:
     """Describe the cluster as one large machine."""
-    nodes, architecture = await engine.nodes(), await engine.architecture()
+    nodes = await engine.nodes()
+    architecture = await engine.architecture()
     counts = Counter(each.status for each in engine.containers.values())
     return {
         **blanks.INFO,
@@ -85,10 +86,12 @@ async def events(engine: Engine, call: Call) -> None:
     """Send the events from `since` to `until`."""
     kinds = ("container", "image", "network", "volume")
     filters = Filters(call, (*kinds, "type", "event", "label", "scope"))
-    since_ns, until_ns = time_parameter(call, "since"), time_parameter(call, "until")
+    since_ns = time_parameter(call, "since")
+    until_ns = time_parameter(call, "until")
 
     async def send(event: dict[str, Any]) -> None:
-        actor, attributes = event["Actor"]["ID"], event["Actor"]["Attributes"]
+        actor = event["Actor"]["ID"]
+        attributes = event["Actor"]["Attributes"]
 
         def is_about(value: str) -> bool:
             return bool(actor.startswith(value) or value == attributes.get("name"))
@@ -111,7 +114,8 @@ async def events(engine: Engine, call: Call) -> None:
                 async for event in engine.events.follow(seen):
                     await send(event)
 
-    seen, past = engine.events.count, engine.events.after(0) if since_ns or until_ns else []
+    seen = engine.events.count
+    past = engine.events.after(0) if since_ns or until_ns else []
     call.begin()
     for event in past:
         await send(event)

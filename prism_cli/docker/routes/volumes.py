@@ -90,7 +90,8 @@ async def _delete(engine: Engine, volume: pb.Volume) -> str:
 async def create(engine: Engine, call: Call) -> None:
     """Create a volume, or return the one with this name."""
     body = Fields(await call.json())
-    name, labels = body.get("Name", ""), body.labels()
+    name = body.get("Name", "")
+    labels = body.labels()
     if body.get("Driver", "") not in ("", "local"):
         raise DockerError(404, f"plugin {body.get('Driver', '')!r} not found: Prism has only local")
     for field in body.unread():
@@ -104,7 +105,8 @@ async def create(engine: Engine, call: Call) -> None:
 @route("GET", "/volumes")
 async def list_all(engine: Engine, call: Call) -> Any:
     """Return the volumes."""
-    filters, volumes = Filters(call, ("dangling", "driver", "label", "name")), []
+    filters = Filters(call, ("dangling", "driver", "label", "name"))
+    volumes = []
     named = await list_volumes(engine.connection)
     for volume in (*named, *(_anonymous(engine, name) for name in engine.anonymous)):
         each = _describe(engine, volume)
@@ -122,7 +124,9 @@ async def list_all(engine: Engine, call: Call) -> Any:
 @route("POST", "/volumes/prune")
 async def prune(engine: Engine, call: Call) -> Any:
     """Remove the unused volumes that this engine has created. Other users may need the rest."""
-    filters, removed, size_bytes = Filters(call, ("all", "label", "label!")), [], 0
+    filters = Filters(call, ("all", "label", "label!"))
+    removed = []
+    size_bytes = 0
     takes_all = call.version < (1, 42) or not filters.allow_truth("all", False)
     for volume in await list_volumes(engine.connection):
         labels = engine.volumes.get(volume.name, ("", {}))[1]

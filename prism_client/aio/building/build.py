@@ -210,7 +210,8 @@ class _Build:
             if cached:
                 builder.skip(step, known, build_args)
                 continue
-            begin_s, outcome = time.monotonic(), "failed after"
+            begin_s = time.monotonic()
+            outcome = "failed after"
             try:
                 await self._set_network(builder, step)
                 await builder.perform(step, known, build_args)
@@ -337,7 +338,8 @@ class _Build:
         connection = self._connection
         all_options = self._with_defaults(options)
         request = make_request(HOST_IMAGE, all_options)
-        may_wait, request.wait_for_quota = request.wait_for_quota, False
+        may_wait = request.wait_for_quota
+        request.wait_for_quota = False
         try:
             batch = fork_sandbox(connection, source.sandbox.id, request, 1, only_disk=True)
             (fork,) = await start_all(connection, batch, start_timeout_s(all_options))

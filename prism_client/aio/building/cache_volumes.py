@@ -159,8 +159,14 @@ async def _lock(sandbox: AsyncSandbox, path: str, stack: AsyncExitStack) -> None
 async def _empty_if_full(sandbox: AsyncSandbox, path: str) -> None:
     """Empty a cache that is almost full. Otherwise it would stay full, and commands would fail."""
     usage = await sandbox.exec(["df", "-P", path], cwd="/", user="0")
-    percent = next((word[:-1] for word in usage.stdout.split() if word[:-1].isdecimal()
-                    and word.endswith("%")), "0")  # fmt: skip
+    percent = next(
+        (
+            word[:-1]
+            for word in usage.stdout.split()
+            if word[:-1].isdecimal() and word.endswith("%")
+        ),
+        "0",
+    )
     if int(percent) >= _FULL_PERCENT:
         for each in await sandbox.files.list(path):
             await sandbox.files.remove(each.path, recursive=True)

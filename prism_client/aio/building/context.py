@@ -99,7 +99,9 @@ class Context:
 
     def _resolve(self, relative: str) -> Path | None:
         """Return the file that a path resolves to; None if it is missing or ignored."""
-        path, names, links = self._root, relative.split("/")[::-1], 0
+        path = self._root
+        names = relative.split("/")[::-1]
+        links = 0
         while names:
             name = names.pop()
             if name == "..":

@@ -62,7 +62,8 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
     end_s = time.monotonic() + TIME_MAX_S
     try:
         response = _open(url, network)
-        digest, size = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        size = 0
         with response, target.open("wb") as file:
             while data := response.read(_READ_BYTES):
                 size += len(data)
@@ -111,10 +112,15 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
     host = f"[{address}]" if ":" in address else address
     # Ignore the user's Git configuration, such as credentials and filter programs. Use no proxy: a
     # proxy would connect to any address, and this machine must check the address.
-    environment = {name: text for name, text in os.environ.items()
-                   if not name.lower().endswith("_proxy")}  # fmt: skip
-    environment |= {"GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_NOSYSTEM": "1",
-                   "GIT_TERMINAL_PROMPT": "0", "GIT_ALLOW_PROTOCOL": "https"}  # fmt: skip
+    environment = {
+        name: text for name, text in os.environ.items() if not name.lower().endswith("_proxy")
+    }
+    environment |= {
+        "GIT_CONFIG_GLOBAL": os.devnull,
+        "GIT_CONFIG_NOSYSTEM": "1",
+        "GIT_TERMINAL_PROMPT": "0",
+        "GIT_ALLOW_PROTOCOL": "https",
+    }
     resolve = f"http.curloptResolve={parts.hostname}:{_port(parts)}:{host}"
     clean = parts._replace(fragment="").geturl()
     fetch = (
@@ -137,9 +143,14 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
         try:
             result = subprocess.run(  # noqa: S603  # no shell; the address is checked
                 ("git", *command),  # noqa: S607
-                cwd=target, env=environment, timeout=TIME_MAX_S,
-                capture_output=True, text=True, errors="replace", check=False,
-            )  # fmt: skip
+                cwd=target,
+                env=environment,
+                timeout=TIME_MAX_S,
+                capture_output=True,
+                text=True,
+                errors="replace",
+                check=False,
+            )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise ClientError(f"{shorten(url)}: git: {error}") from None
         if result.returncode:
@@ -185,7 +196,8 @@ def _port(parts: SplitResult) -> int:
 
 def _find_address(parts: SplitResult, network: pb.Network) -> str:
     """Resolve a server's name, and return an address that the network rules allow."""
-    name, port = (parts.hostname or "").rstrip("."), _port(parts)
+    name = (parts.hostname or "").rstrip(".")
+    port = _port(parts)
     is_named = any(
         egress.matches(rule.name, name) and _has_port(rule.ports, port)
         for rule in network.allow_dns

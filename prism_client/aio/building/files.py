@@ -108,13 +108,15 @@ class StageFiles:
                         place = posixpath.join(target, path_with_parents(source, path))
                     await self.send_source(each, place, owner, exclude)
             return
-        sandbox, run = await self._find_source(other), runner()
+        sandbox = await self._find_source(other)
+        run = runner()
         for source in sources:
             paths = await _find_in(sandbox, source)
             if paths is None:
                 raise step.error(f"{source} is not in {other}")
             for found_path in paths:
-                place, name = target, ""
+                place = target
+                name = ""
                 if parents:
                     place = posixpath.join(target, path_with_parents(source, found_path))
                 if (await resolve(sandbox, found_path)).type == "directory":
@@ -159,7 +161,8 @@ class StageFiles:
         resolved = await resolve(self.sandbox, target)
         directory, name = posixpath.split(resolved.path)
         if target.endswith("/") or resolved.type == "directory":
-            directory, name = resolved.path, ""
+            directory = resolved.path
+            name = ""
         return await self.make_directories(directory, Owner(*owner[:2])), name
 
     async def send(
@@ -241,7 +244,9 @@ class Resolved(NamedTuple):
 
 async def resolve(sandbox: AsyncSandbox, path: str) -> Resolved:
     """Follow the links in a path, also those whose target does not exist yet."""
-    current, kind, links = "/", "directory", 0
+    current = "/"
+    kind = "directory"
+    links = 0
     names = [name for name in reversed(path.split("/")) if name]
     while names:
         following = posixpath.normpath(posixpath.join(current, names.pop()))
@@ -254,7 +259,8 @@ async def resolve(sandbox: AsyncSandbox, path: str) -> Resolved:
                 posixpath.normpath(posixpath.join(following, *names[::-1])), "", current
             )
         if info.type != "symlink":
-            current, kind = following, info.type
+            current = following
+            kind = info.type
         elif (links := links + 1) > LINKS_MAX:
             raise ClientError(f"{shorten(path)} has more than {LINKS_MAX} links")
         else:
@@ -271,10 +277,8 @@ async def _find_in(sandbox: AsyncSandbox, pattern: str) -> list[str] | None:
         return None
     types_by_path = {f"/{before}": start.type}
     for part in parts:
-        directories, types_by_path = (
-            [path for path in types_by_path if types_by_path[path] == "directory"],
-            {},
-        )
+        directories = [path for path in types_by_path if types_by_path[path] == "directory"]
+        types_by_path = {}
         for directory in directories:
             types = {each.name: each.type for each in await sandbox.files.list(directory)}
             for name in match_names(sorted(types), part):

@@ -144,7 +144,8 @@ class _Rewriter:
         if self._is_left_out:
             return
         if self._owner is not None:
-            entry.uid, entry.gid = self._owner.uid, self._owner.gid
+            entry.uid = self._owner.uid
+            entry.gid = self._owner.gid
         self._data_bytes = entry.data_bytes
         self.buffer += _encode(entry, self._mode)
 
@@ -168,7 +169,8 @@ def _pack(source: Source, owner: Owner, names: dict[tuple[int, int], bytes]) -> 
     name = os.fsencode(source.name)
     entry = Entry(name, Kind.FILE, 0o644, *owner[:2])
     if isinstance(source.content, bytes):
-        entry.size, entry.modified_ns = len(source.content), time.time_ns()
+        entry.size = len(source.content)
+        entry.modified_ns = time.time_ns()
         yield _encode(entry, owner.mode) + source.content + padding(entry.size)
         return
     status = source.content.lstat()

@@ -100,7 +100,8 @@ class Pattern:
         """Return a bit mask: bit N is set if the pattern matches the first N + 1 components."""
         if self._cached_transitions > _CACHED_TRANSITIONS_MAX:
             self._reset_cache()
-        state, matched_depths = self._start, 0
+        state = self._start
+        matched_depths = 0
         for depth, name in enumerate(path.split("/")):
             for character in name:
                 state = state[character]
@@ -113,7 +114,8 @@ class Pattern:
     def move(self, state: _State, character: str) -> _State:
         """Return the state after one more character."""
         self._cached_transitions += 1
-        matching, stays = self._characters.get(character, 0), state.places & self._texts
+        matching = self._characters.get(character, 0)
+        stays = state.places & self._texts
         for place, ranges, is_negated in self._sets:
             if state.places & place:
                 is_inside = any(first <= character <= last for first, last in ranges)
@@ -175,7 +177,8 @@ def _end_of_set(text: str, position: int) -> int:
 
 def _parse_set(text: str) -> tuple[list[tuple[str, str]], bool]:
     """Return the ranges of a character class such as `^a-z_`, and whether it is negated."""
-    is_negated, ranges = text.startswith("^"), []
+    is_negated = text.startswith("^")
+    ranges = []
     rest = iter(text[is_negated:])
     #: In this list, None stands for the `-` of a range.
     parts = [next(rest) if each == _ESCAPE else None if each == "-" else each for each in rest]
@@ -222,7 +225,8 @@ class Patterns:
             return bool(matches)
         # As in Docker, a pattern applies to the files in a directory only if it has changed the
         # result for the directory. So `!src` does not undo an earlier `**/.env`.
-        excluded, applied = False, set()
+        excluded = False
+        applied = set()
         for depth in range(path.count("/") + 1):
             excluded = False
             for number, (excludes, depths) in enumerate(matches):

@@ -28,8 +28,12 @@ _MOUNT_KEYS: Final = (
     "target", "type", "uid",
 )  # fmt: skip
 _MOUNT_ALIASES: Final = {
-    "destination": "target", "dst": "target", "readonly": "ro", "readwrite": "rw", "src": "source",
-}  # fmt: skip
+    "destination": "target",
+    "dst": "target",
+    "readonly": "ro",
+    "readwrite": "rw",
+    "src": "source",
+}
 
 
 @dataclass(slots=True)
@@ -102,7 +106,8 @@ def make_plan(
     last = by_name.get(target.lower()) if target else stages[-1]
     if last is None:
         raise DockerfileError(f"target: there is no stage {shorten(target)}")
-    needed, numbers = {id(last)}, {id(stage): number for number, stage in enumerate(stages)}
+    needed = {id(last)}
+    numbers = {id(stage): number for number, stage in enumerate(stages)}
     for stage in reversed(stages):
         if id(stage) in needed:
             for step, other in _needed_by(stage, by_name):

@@ -225,7 +225,9 @@ class StageBuilder:
                 why += "; this build has no network"
                 metadata["missing"] = "network"
             error = BuildError(f"line {step.line}: RUN: {why}", metadata=metadata)
-            error.output, error.command, error.exit_code = output, command, result.exit_code
+            error.output = output
+            error.command = command
+            error.exit_code = result.exit_code
             raise error
 
     async def _command(self, step: Instruction, stack: AsyncExitStack) -> list[str]:
@@ -289,7 +291,8 @@ class StageBuilder:
         if source_paths and step.name == "ADD":
             await self._add(step, source_paths, target, owner, exclude)
         elif source_paths:
-            other, parents = step.flag("from"), step.has_flag("parents")
+            other = step.flag("from")
+            parents = step.has_flag("parents")
             if other and parents and any("**" in word for word in source_paths):
                 raise step.error("--parents cannot find ** in another stage: name the directories")
             await self.files.copy_to(

@@ -20,7 +20,8 @@ async def copy_files(sandbox: AsyncSandbox, service: Service) -> None:
     paths = [parse_mount(each).path for each in service.options.get("mounts", ())]
     paths += (each.partition(":")[0] for each in service.options.get("volumes", {}).values())
     for file in service.files:
-        source, target = file.source, file.target
+        source = file.source
+        target = file.target
         try:
             if isinstance(source, str) or file.is_public:
                 data = (

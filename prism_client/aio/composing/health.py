@@ -74,7 +74,8 @@ async def wait_until_healthy(
         ClientError: No health check succeeded in the allowed time, or the command has failed.
     """
     loop = asyncio.get_running_loop()
-    start_s, delay_s = loop.time(), _FIRST_CHECK_DELAY_S
+    start_s = loop.time()
+    delay_s = _FIRST_CHECK_DELAY_S
     limit_s = check.start_period_s + max(1, check.retries) * check.interval_s
     while True:
         try:
@@ -126,7 +127,8 @@ async def wait_until_quiet(
     used_s = await measure_s()
     while loop.time() < end_s:
         await asyncio.sleep(_QUIET_S)
-        before_s, used_s = used_s, await measure_s()
+        before_s = used_s
+        used_s = await measure_s()
         if abs(used_s - before_s) < _QUIET_CORES * _QUIET_S:
             return
 

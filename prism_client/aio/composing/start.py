@@ -121,7 +121,8 @@ def _reserved_memory(limits: pb.Limits) -> int:
 
 def _command_of(service: Service, settings: dict[str, Any]) -> list[str]:
     """Return the command of a service, as Docker combines it with the settings of the image."""
-    command, entrypoint = service.command, service.entrypoint
+    command = service.command
+    entrypoint = service.entrypoint
     if entrypoint is None:
         entrypoint = settings.get("Entrypoint") or []
         if command is None:

@@ -146,7 +146,8 @@ async def send(
 
     try:
         opening = RequestStream.open(connection, lambda stubs: stubs.sandboxes.WriteArchive, first)
-        call, is_open = await wait_for(opening, timeout_s), True
+        call = await wait_for(opening, timeout_s)
+        is_open = True
         while is_open and (part := await asyncio.to_thread(next, parts, None)) is not None:
             request = pb.WriteArchiveRequest(data=part.data, is_damaged=part.is_damaged)
             is_open = await in_time(call.write(request))

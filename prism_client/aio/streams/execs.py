@@ -106,7 +106,8 @@ class ExecStream:
         self._skips_unread = skips_unread
         self._is_reading = is_reading or not skips_unread
         if start is not None:
-            start.skip_unread_output, start.inline_result = skips_unread, only_receives
+            start.skip_unread_output = skips_unread
+            start.inline_result = only_receives
         #: What the first response has brought and `receive` has not returned yet, the last first.
         self._inlined: list[pb.ExecOutput | pb.ExecExit] = []
         #: Number of bytes of output that were received.
@@ -298,12 +299,14 @@ class ExecStream:
             call.cancel()
             raise
         started = response.started
-        self.exec_id, self.pid = started.exec_id or self.exec_id, started.pid
+        self.exec_id = started.exec_id or self.exec_id
+        self.pid = started.pid
         if started.run:
             self._follow_run(started)
         if started.HasField("exit"):
             self._inlined = [started.exit, *started.output[::-1]]
-        self._call, self.is_connected = call, not self._inlined
+        self._call = call
+        self.is_connected = not self._inlined
         if lost or self._is_input_at_end:
             # Do not send the input in this task: a command that is blocked until its output is read
             # does not read its input.
@@ -360,7 +363,8 @@ class ExecStream:
 
     async def _watch_start(self, reader: asyncio.Task[Any], link: Link) -> None:
         """Wait while a late command can still start. Then cancel `reader`, and raise the reason."""
-        timeout_s, had_more_time = self._connection.timeout_s, False
+        timeout_s = self._connection.timeout_s
+        had_more_time = False
 
         began_s = time.monotonic() - timeout_s
         checked_s = 0.0

@@ -59,7 +59,8 @@ class RequestStream:
         self._link = link
         self._call = call
         #: gRPC allows one write and one read at a time.
-        self._writing, self._reading = asyncio.Lock(), asyncio.Lock()
+        self._writing = asyncio.Lock()
+        self._reading = asyncio.Lock()
         self._end = CallEnd(call)
         self.has_answered = False
 
@@ -229,7 +230,9 @@ class SingleRequest(RequestStream):
     """A call that has sent its only request with its start, which is cheaper for both sides."""
 
     def __init__(self, connection: Connection, link: Link, call: Any) -> None:
-        self._connection, self._link, self._call = connection, link, call
+        self._connection = connection
+        self._link = link
+        self._call = call
         self.has_answered = False
         # This keeps the call alive until its status arrives. gRPC cancels a call that is dropped.
         call.add_done_callback(id)

@@ -60,7 +60,8 @@ async def run_command(
 
 async def _read(process: AsyncExec, on_output: OutputCallback | None) -> str:
     """Return the end of the output, and forward each line when it is complete."""
-    tail, line = bytearray(), ""
+    tail = bytearray()
+    line = ""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     with nullcontext() if on_output else collecting(process, tail.clear):
         async for output in process:

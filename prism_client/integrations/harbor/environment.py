@@ -432,9 +432,12 @@ class PrismEnvironment(BaseEnvironment):
         self._faults.raise_earlier()
 
     async def _release(self, delete: bool) -> None:
-        sandboxes, self._sandboxes = self._sandboxes, {}
-        created, self._created = self._created, []
-        volumes, self._volumes = self._volumes, []
+        sandboxes = self._sandboxes
+        self._sandboxes = {}
+        created = self._created
+        self._created = []
+        volumes = self._volumes
+        self._volumes = []
         for each in created:
             _leases.remove(each)
         if parse_downloads(self.options.downloads).recording:
@@ -500,7 +503,8 @@ class PrismEnvironment(BaseEnvironment):
             RuntimeError: The command takes longer than `timeout_sec`.
         """
         cwd = cwd or self.task_env_config.workdir
-        env, user = self._merge_env(env), self._resolve_user(user)
+        env = self._merge_env(env)
+        user = self._resolve_user(user)
         return await self._run(MAIN, ["bash", "-c", command], cwd, env, timeout_sec, user)
 
     async def service_exec(
@@ -527,7 +531,8 @@ class PrismEnvironment(BaseEnvironment):
         timeout_s: int | None,
         user: str | int | None,
     ) -> ExecResult:
-        sandbox, defaults = self._sandbox_of(service), self._services[service]
+        sandbox = self._sandbox_of(service)
+        defaults = self._services[service]
         try:
             async with self._faults.guard():
                 return await run_command(

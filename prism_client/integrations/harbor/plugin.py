@@ -41,7 +41,8 @@ async def _on_trial_started(event: "TrialHookEvent") -> None:
 
 
 async def _on_trial_ended(event: "TrialHookEvent") -> None:
-    sandboxes, result = _trials.pop(event.trial_id, []), event.result
+    sandboxes = _trials.pop(event.trial_id, [])
+    result = event.result
     if not (sandboxes and sandboxes[0].has_history):
         return
     error = result.exception_info and result.exception_info.exception_type

@@ -86,7 +86,8 @@ async def read_summary(process: AsyncExec, seconds: float) -> Page:
             _add(page, output.data)
         await _finish(process, page)
     if not page.omitted:
-        page.beginning, page.end = page.beginning + page.end, b""
+        page.beginning = page.beginning + page.end
+        page.end = b""
     return page
 
 
@@ -104,7 +105,9 @@ def _add(page: Page, data: bytes) -> None:
 
 async def _finish(process: AsyncExec, page: Page) -> None:
     result = await process.wait(output_limit=0)
-    page.exit_code, page.reason, page.usage = result.exit_code, result.reason, result.usage
+    page.exit_code = result.exit_code
+    page.reason = result.reason
+    page.usage = result.usage
 
 
 def _whole_characters(data: bytes) -> bytes:

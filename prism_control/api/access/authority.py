@@ -239,7 +239,8 @@ class Authority:
 
     def _check_token(self, table: TokenTable, token: str, project: str, method: str) -> _Proof:
         """Authenticate a caller by a token."""
-        row, now_s = table.with_digest(tokens.digest(token)), time.time()
+        row = table.with_digest(tokens.digest(token))
+        now_s = time.time()
         if row is None:
             if not tokens.is_token(token):
                 raise _refused("the token is incomplete or misspelled: its checksum is wrong")
@@ -314,7 +315,9 @@ class Authority:
         A call that has rotated its own token must still return the new secret. So a call whose
         token has changed is aborted only at the next check.
         """
-        now_s, ending, self._calls_to_end = time.time(), self._calls_to_end, []
+        now_s = time.time()
+        ending = self._calls_to_end
+        self._calls_to_end = []
         # Many thousand calls share a few tokens.
         digests = {proof.row.digest for proof in self._calls.values()}
         invalid_digests = {digest for digest in digests if table.with_digest(digest) is None}
@@ -399,7 +402,8 @@ def _identity_of(row: TokenRow, project: str) -> Caller:
     Raises:
         PermissionDeniedError: The token is for another project.
     """
-    name, credential = row.holder, tokens.credential(row.id, row.digest)
+    name = row.holder
+    credential = tokens.credential(row.id, row.digest)
     if row.role >= Role.OPERATOR:
         return Caller(name, Role(row.role), project, token_id=row.id, credential=credential)
     if project not in ("", row.project):

@@ -7,7 +7,10 @@ from typing import Final
 
 from prism_daemon_base.caller import Role
 
-_VIEWER, _USER, _ADMIN, _OPERATOR = Role.VIEWER, Role.USER, Role.ADMIN, Role.OPERATOR
+_VIEWER = Role.VIEWER
+_USER = Role.USER
+_ADMIN = Role.ADMIN
+_OPERATOR = Role.OPERATOR
 
 _ROLES: Final[dict[str, dict[str, Role]]] = {
     "prism.access.v1.AccessService": {

@@ -109,7 +109,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         async def create(request: pb.CreateTokenRequest, left_s: float) -> pb.CreateTokenResponse:
             check_project(self._api.machine(), project)
             self._check_new(request.name, project)
-            key, project_id = generate_id("tk"), self._api.machine().project_id(project)
+            key = generate_id("tk")
+            project_id = self._api.machine().project_id(project)
             row, secret = new_token(key, request.name, request.role, project, project_id, ttl_ms)
             return await self._put(PutToken(row), secret)
 
@@ -187,13 +188,15 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         response = pb.ListTokensResponse()
         for row, region in visible:
             token = to_proto(row, used_s.get(row.id, 0.0))
-            token.region, token.suspended = region, row.id in suspended
+            token.region = region
+            token.suspended = row.id in suspended
             response.tokens.append(token)
         return response
 
     def _tokens_of_all_regions(self) -> list[tuple[TokenRow, str]]:
         """Return the tokens of all regions, each with the name of its region."""
-        machine, here = self._api.machine(), self._api.region()
+        machine = self._api.machine()
+        here = self._api.region()
         found = [(row, here) for row in machine.tokens.rows.values()]
         for region in machine.regions():
             found += ((row, region.name) for row in machine.tokens.of_region(region.cluster_id))
@@ -323,7 +326,8 @@ def new_token(
     key: str, name: str, role: int, project: str, project_id: str, valid_ms: int
 ) -> tuple[TokenRow, str]:
     """Return a token with a new secret, and the secret. With `valid_ms` 0, it never expires."""
-    secret, now_ms = tokens.create_token(), time.time_ns() // 1_000_000
+    secret = tokens.create_token()
+    now_ms = time.time_ns() // 1_000_000
     name = f"{project}/{name}" if project else name
     expire_ms = now_ms + valid_ms if valid_ms else 0
     secret = with_fingerprint(secret, tls.fingerprint())

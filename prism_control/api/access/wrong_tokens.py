@@ -88,7 +88,8 @@ class AuthFailureLimiter:
             peer: The connection, as `ServicerContext.peer` returns it.
             error: Says what is wrong with the token.
         """
-        address, now_s = address_of(peer), self._now_s()
+        address = address_of(peer)
+        now_s = self._now_s()
         allowance = self._allowances.pop(address, None) or _TokenBucket(now_s)
         self._allowances[address] = allowance
         if len(self._allowances) > _ADDRESSES_MAX:

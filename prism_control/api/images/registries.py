@@ -68,7 +68,8 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
         self, request: image_pb2.ListLoginsRequest, context: Context
     ) -> image_pb2.ListLoginsResponse:
         """List the registries with their users: those of the project, then those of the cluster."""
-        machine, project = await latest_machine(self._api, context), current_project()
+        machine = await latest_machine(self._api, context)
+        project = current_project()
         check_project(machine, project)
         own = machine.registry_logins(project) if project else []
         logins = [*own, *machine.registry_logins()]
@@ -105,7 +106,8 @@ def _project_to_change() -> str:
 
 def _parse(request: image_pb2.LoginRequest, project: str) -> RegistryLogin:
     registry = parse_registry(request.registry, "registry")
-    username, password = request.username, request.password
+    username = request.username
+    password = request.password
     # HTTP sends both as one text, with a colon between them.
     if not username or ":" in username or not username.isprintable():
         raise InvalidArgumentError(

@@ -228,7 +228,8 @@ class Provider:
                     f"its issuer is {str(found.get('issuer'))[:200]!r}, and not "
                     f"{self.config.issuer!r} as in --login-config"
                 )
-            self._discovery_document, self._discovered_s = found, time.monotonic()
+            self._discovery_document = found
+            self._discovered_s = time.monotonic()
         return self._discovery_document
 
     async def _endpoint(self, name: str) -> str:

@@ -210,7 +210,8 @@ def _check_no_snapshots(machine: Machine, project: str) -> None:
         WrongStateError: The project has snapshots.
     """
     owner = image_owner(machine, project)
-    prefix, rows = add_owner(owner, SNAPSHOT), machine.catalogue.of_owner(owner)
+    prefix = add_owner(owner, SNAPSHOT)
+    rows = machine.catalogue.of_owner(owner)
     snapshots = {row.name for row in rows if row.kind is Kind.SNAPSHOT and row.is_named}
     if snapshots := snapshots | set(map(unknown_name, unknown_snapshots(machine, owner))):
         names = ", ".join(sorted(key.removeprefix(prefix) for key in snapshots)[:_NAMED_MAX])

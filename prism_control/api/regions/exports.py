@@ -94,7 +94,8 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         if not (digest or snapshot_name(name)):
             parse_image(name)
         machine, reader = await self._admit(context)
-        catalogue, owner = machine.catalogue, SHARED if shared else image_owner(machine)
+        catalogue = machine.catalogue
+        owner = SHARED if shared else image_owner(machine)
         if digest:
             rows = catalogue.with_digest(owner, digest, for_copy=True)
             row = next((row for row in rows if not row.is_snapshot), None)

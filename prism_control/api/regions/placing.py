@@ -95,9 +95,13 @@ class RegionPlacer:
                 field="request_id",
             )
         return await self._calls.spread(
-            self._api.machine(), _BATCH, request, regions, left_s,
+            self._api.machine(),
+            _BATCH,
+            request,
+            regions,
+            left_s,
             lambda part: create_here(part, left_s),
-        )  # fmt: skip
+        )
 
     async def _decide(
         self, requests: Sequence[pb.CreateSandboxRequest], *, is_gang: bool = False
@@ -112,7 +116,9 @@ class RegionPlacer:
             RequestIdReusedError: The call names this region, but was forwarded to another region
                 before.
         """
-        machine, here, project = self._api.machine(), self._api.region(), current_project()
+        machine = self._api.machine()
+        here = self._api.region()
+        project = current_project()
         requested = caller.metadata_text(caller.metadata.get(), REGION)
         row = machine.project(project)
         placement = Placement.HERE if row is None else row.placement
@@ -144,7 +150,8 @@ class RegionPlacer:
             elif earlier_answer is None and candidates:
                 count = len(requests) if is_gang else 1
                 if choice := self._choose(request, candidates, placement, count):
-                    choices[position], regions[position] = choice, choice.region
+                    choices[position] = choice
+                    regions[position] = choice.region
             elif not regions[position]:
                 # Check a known request too: its request id may expire before the command is
                 # applied.
@@ -163,7 +170,9 @@ class RegionPlacer:
 
     def _candidates(self, patterns: str) -> list[Candidate]:
         """Return the regions that fit some patterns, and that the project may use."""
-        machine, exchange, project = self._api.machine(), self._exchange(), current_project()
+        machine = self._api.machine()
+        exchange = self._exchange()
+        project = current_project()
         matching = [row for row in machine.regions() if matches(row.name, patterns)]
         if not matching:
             text = f"no region is called {patterns}: see `prismctl region ls`"
@@ -198,7 +207,9 @@ class RegionPlacer:
         count: int,
     ) -> PassOn | None:
         """Return the command that forwards a request; None if this region serves it."""
-        machine, here, project = self._api.machine(), self._api.region(), current_project()
+        machine = self._api.machine()
+        here = self._api.region()
+        project = current_project()
         try:
             command = _parse(request)
         except PrismError:

@@ -81,7 +81,8 @@ class RegionRouter:
         """
         if path not in ROLES or path.startswith(_EXCHANGE):
             return request, serve_here
-        metadata, here = caller.metadata.get(), self._here()
+        metadata = caller.metadata.get()
+        here = self._here()
         name = caller.metadata_text(metadata, REGION)
         if name == HERE or is_region_pattern(name):
             name = ""
@@ -159,9 +160,13 @@ class RegionRouter:
         regions = [None if name == here else name for name in names]
         _set_region(here)
         return await self._calls.spread(
-            self._machine(), _BATCH_DELETE, request, regions, time_left_s(context),
+            self._machine(),
+            _BATCH_DELETE,
+            request,
+            regions,
+            time_left_s(context),
             lambda part: serve_here(part, context),
-        )  # fmt: skip
+        )
 
 
 def check_may_be_here(machine: Machine, here: str) -> None:

@@ -128,7 +128,8 @@ class RegionServicer(
     def _proto(self, row: RegionRow, contact: RegionContact | None) -> pb.Region:
         machine = self._api.machine()
         region = pb.Region(name=row.name, api_addresses=row.api, authority=row.authority.decode())
-        summary, access = Summary(), machine.region_access(row.cluster_id)
+        summary = Summary()
+        access = machine.region_access(row.cluster_id)
         if row.cluster_id == self._cluster_id():
             region.is_here, summary = True, self._own.summary()[0]
             region.tokens = len(machine.tokens.rows)
@@ -136,16 +137,19 @@ class RegionServicer(
                 bool(each.name and not each.region) for each in machine.projects()
             )
         elif contact is not None:
-            region.problem, summary = contact.problem or "", contact.summary
+            region.problem = contact.problem or ""
+            summary = contact.summary
             if contact.seen_ms:
                 region.last_contact_time.FromMilliseconds(contact.seen_ms)
             if contact.round_trip_s:
                 region.round_trip.FromMicroseconds(int(contact.round_trip_s * 1e6))
         if access is not None:
-            region.tokens, region.projects = len(access.tokens), len(access.projects)
+            region.tokens = len(access.tokens)
+            region.projects = len(access.projects)
             if region.problem:
                 region.lease_end_time.FromMilliseconds(access.confirm_ms + LEASE_MS)
-        region.nodes, region.sandboxes = summary.nodes, summary.sandboxes
+        region.nodes = summary.nodes
+        region.sandboxes = summary.sandboxes
         region.room = min(count_room(summary.offers, _DEFAULT_SANDBOX), _ROOM_MAX)
         return region
 
@@ -174,9 +178,11 @@ class RegionServicer(
             await self._register_own_region(request.here)
             rows = encode_regions(self._api.machine().all_regions())
             hello = pb.ExchangeRegionRequest(
-                regions=rows, name=request.name, wants_regions=True,
+                regions=rows,
+                name=request.name,
+                wants_regions=True,
                 directory=self._own.directory().content,
-            )  # fmt: skip
+            )
             metadata = (tokens.to_metadata(request.token),) if request.token else ()
             try:
                 answer = await self._call_first(addresses, hello, metadata, authority)

@@ -338,7 +338,8 @@ def resolve_batch_retry(outcome: bytes | PrismError) -> bytes:
     )
     for result in response.results:
         if result.reason in NOT_PROPOSED:
-            result.code, result.reason = to_status(unknown).code, unknown.reason
+            result.code = to_status(unknown).code
+            result.reason = unknown.reason
             result.message = f"{unknown.message}; the second attempt failed: {result.message}"
     return response.SerializeToString()
 

@@ -86,7 +86,8 @@ def _agent_method(name: str, states: frozenset[SandboxState]) -> Any:
         if rest is not None:
             request = await read_first(rest, context)
         target = getattr(request, "start", request)
-        me, port = caller.identity.get(), getattr(target, "port", 0)
+        me = caller.identity.get()
+        port = getattr(target, "port", 0)
         # Check before the lookup: a ticket must not reveal whether other sandboxes exist.
         me.check_port(target.sandbox, port)
         needed = states | STARTING if name == "Exec" and target.wait_ready else states

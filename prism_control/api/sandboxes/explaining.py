@@ -146,7 +146,8 @@ def _count_ahead(machine: Machine, row: SandboxRow) -> int:
 
 
 def _explain_node(machine: Machine, row: SandboxRow) -> Iterator[str]:
-    spec, shape = row.spec, shape_of(row.spec, row.project)
+    spec = row.spec
+    shape = shape_of(row.spec, row.project)
     if spec.volumes and any(not mount.directory for mount in spec.volumes):
         names = ", ".join(plain_name(mount.name) for mount in spec.volumes)
         yield f"Its volumes are on {row.node_name}: {names}."

@@ -144,7 +144,8 @@ class ForkHandler:
                 "forks in a call",
                 field="count",
             )
-        create_request, creates = pb.CreateSandboxRequest(spec=spec, near=request.near), []
+        create_request = pb.CreateSandboxRequest(spec=spec, near=request.near)
+        creates = []
         for number, (request_id, fingerprint) in enumerate(_identities(request), 1):
             is_numbered = request.name and request.count > 1
             create_request.name = f"{request.name}-{number}" if is_numbered else request.name
@@ -154,7 +155,8 @@ class ForkHandler:
 
     def _check_quota(self, creates: Sequence[CreateSandbox]) -> None:
         """Raise QuotaExceededError early if the commit would, to avoid saving the disk in vain."""
-        machine, (*others, last) = self._api.machine(), creates
+        machine = self._api.machine()
+        (*others, last) = creates
         if machine.is_answered(last.request_id, last.project):
             # A concurrent attempt of the same request has just created the forks.
             return

@@ -35,7 +35,8 @@ from prism_daemon_base.direct_ports import SECRET_BYTES
 
 _PORT_MAX: Final = 65_535
 #: Limits for the error that a client reports. It is read on the event loop, and kept during a wait.
-_DETAILS_MAX, _STATUS_BYTES_MAX = 8, 16_384
+_DETAILS_MAX = 8
+_STATUS_BYTES_MAX = 16_384
 #: The states in which a sandbox runs on its node, or will run there in a moment.
 _GRANTED: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY})
 
@@ -80,7 +81,8 @@ class GrantServicer(direct_pb2_grpc.GrantServiceServicer):
         added = await call_agent(agent.AddGrant(wanted, **call_options(AGENT_TIMEOUT_S)), node.name)
         grant = pb.Grant(node_id=node.id, node_name=node.name, epoch=row.epoch)
         if len(added.secret) == SECRET_BYTES and 0 < added.direct_port <= _PORT_MAX:
-            grant.secret, grant.address = added.secret, node.address
+            grant.secret = added.secret
+            grant.address = node.address
             if request.port:
                 host = parse_address(node.address, "address").host
                 grant.address = str(Address(host, added.direct_port))

@@ -57,7 +57,8 @@ async def free_names(
         DeadlineError: The deadline passed. The sandboxes will be deleted.
     """
     machine = api.machine()
-    failed, deleting = [], []
+    failed = []
+    deleting = []
     for create in creates:
         row = machine.sandbox(create.name, create.project)
         if row is None or row.name != create.name:

@@ -70,7 +70,8 @@ def parse_private_network(network: sandbox_pb2.Network, field: str) -> PrivateNe
     """
     if not network.HasField("private"):
         return None
-    private, field = network.private, f"{field}.private"
+    private = network.private
+    field = f"{field}.private"
     _check_count(len(private.hostnames), egress.HOSTNAMES_MAX, f"{field}.hostnames")
     _check_count(len(private.segments), egress.SEGMENTS_MAX, f"{field}.segments")
     needed = (private.cpu_millicores, private.memory_bytes, private.disk_bytes, private.sandboxes)

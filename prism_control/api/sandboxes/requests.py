@@ -84,7 +84,8 @@ def create_command(
     if region:
         sandbox_id = add_tag(sandbox_id, region)
     name = name or names.generate_name()
-    project, known = current_project(), {} if known is None else known
+    project = current_project()
+    known = {} if known is None else known
     if fingerprint not in known:
         known[fingerprint] = _complete_spec(spec, request, project, machine)
     command = commands.CreateSandbox(

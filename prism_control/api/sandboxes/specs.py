@@ -184,9 +184,7 @@ def _convert_spec(proto: sandbox_pb2.SandboxSpec) -> Spec:
         on_node_loss=OnNodeLoss(proto.on_node_loss or OnNodeLoss.LOST),
         priority=proto.priority,
         on_preemption=OnPreemption(proto.on_preemption or OnPreemption.KEEP),
-        node_selector=pairs(
-            names.validate_labels(dict(proto.node_selector), "spec.node_selector")
-        ),
+        node_selector=pairs(names.validate_labels(dict(proto.node_selector), "spec.node_selector")),
         egress=parse_network(proto.network, "spec.network"),
         private=parse_private_network(proto.network, "spec.network"),
         secrets=parse_secrets(proto.secrets, proto.env, "spec.secrets"),
@@ -196,7 +194,7 @@ def _convert_spec(proto: sandbox_pb2.SandboxSpec) -> Spec:
         privileged=proto.privileged,
         history_ms=_history_ms(proto),
         image_mounts=_parse_image_mounts(proto, "spec.mounts"),
-    )  # fmt: skip
+    )
 
 
 def _history_ms(proto: sandbox_pb2.SandboxSpec) -> int:
@@ -276,7 +274,8 @@ def _check_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> list[sandbox_pb
 def _parse_image_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> tuple[ImageMount, ...]:
     mounts: list[ImageMount] = []
     for each in (it for it in proto.mounts if it.image):
-        path, problem = _parse_path(each.path, field), ""
+        path = _parse_path(each.path, field)
+        problem = ""
         if not snapshot_name(each.image, field):
             parse_image(each.image, field)
         if each.image == names.HOST_IMAGE:
@@ -368,10 +367,12 @@ def _check_start_command(
 
 def _check_readiness(start: sandbox_pb2.StartCommand) -> dict[str, Any]:
     """Return the fields of the readiness check, with their defaults."""
-    kind, field = start.WhichOneof("ready_check"), "spec.start_command.ready_check"
+    kind = start.WhichOneof("ready_check")
+    field = "spec.start_command.ready_check"
     if kind is None and not start.HasField("ready_timeout"):
         return {}
-    size_max, command = limits.READY_COMMAND_BYTES_MAX, start.ready_command.encode()
+    size_max = limits.READY_COMMAND_BYTES_MAX
+    command = start.ready_command.encode()
     if not (0 < start.ready_port < 2**16 or 0 < len(command) <= size_max) or 0 in command:
         text = f"{field}: use a port from 1 to 65535, or a command of up to {size_max} bytes"
         raise InvalidArgumentError(text, field=field)

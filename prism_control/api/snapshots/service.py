@@ -159,7 +159,9 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
 def _as_unknown(snapshot: pb.Snapshot) -> pb.Snapshot:
     """Return a snapshot that only a node knows, as clients see it. This changes the message."""
     name = unknown_name(SNAPSHOT + snapshot.name)
-    snapshot.name, snapshot.parent, snapshot.spec.image = name.removeprefix(SNAPSHOT), "", name
+    snapshot.name = name.removeprefix(SNAPSHOT)
+    snapshot.parent = ""
+    snapshot.spec.image = name
     snapshot.ClearField("redundancy")
     snapshot.ClearField("labels")
     snapshot.spec.ClearField("parent")  # the node has stored that of the original

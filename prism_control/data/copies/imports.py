@@ -108,7 +108,8 @@ class RegionImports:
         search = await self._search(name, "", waits_for_slow_regions=waits_for_slow_regions)
         if search.found is None:
             return search.note
-        found, region = search.found[0], search.found[1].region
+        found = search.found[0]
+        region = search.found[1].region
         async with self._name_locks.setdefault(name, asyncio.Lock()):
             existing = self._api.machine().catalogue.named(name)
             if existing is not None and (
@@ -148,10 +149,12 @@ class RegionImports:
         return FinishSave(lease, (replace(row, copies=1, origin=region),))
 
     async def _search(self, name: str, digest: str, *, waits_for_slow_regions: bool) -> Search:
-        (owner, plain), machine = split_owner(name), self._api.machine()
+        (owner, plain) = split_owner(name)
+        machine = self._api.machine()
         request: pb.FindImageRequest | snapshot_pb2.GetSnapshotRequest
         if plain.startswith(SNAPSHOT):
-            method, plain = "GetSnapshot", plain.removeprefix(SNAPSHOT)
+            method = "GetSnapshot"
+            plain = plain.removeprefix(SNAPSHOT)
             request = snapshot_pb2.GetSnapshotRequest(name=plain, for_copy=True)
         else:
             method = "FindImage"
@@ -218,7 +221,8 @@ class RegionImports:
             if row.is_snapshot
             else sources.without_leader_fields(found)
         )
-        answer.sender, answer.is_cache = sender.region, row.kind is Kind.BUILD_CACHE
+        answer.sender = sender.region
+        answer.is_cache = row.kind is Kind.BUILD_CACHE
         return answer
 
     def read(self, row: SavedRow, request: pb.ReadChunksRequest) -> AsyncIterator[bytes] | None:

@@ -86,7 +86,8 @@ class OtherRegions:
 
     def to_ask(self, machine: Machine, owner: str) -> list[RegionRow]:
         """Return the other regions where an owner may have data. Only these may learn its names."""
-        here, project = self._api.region(), project_of(owner)
+        here = self._api.region()
+        project = project_of(owner)
         if not here or (owner != SHARED and machine.image_owner(project) != owner):
             # The owner may be a deleted project that had the same name.
             return []
@@ -121,7 +122,8 @@ class OtherRegions:
             PrismError: Another region has the object, but the project's data may not be stored in
                 this region.
         """
-        project, began_s = project_of(owner), time.monotonic()
+        project = project_of(owner)
+        began_s = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
             calls = {
                 row.name: tasks.create_task(self._ask(row, project, method, request))

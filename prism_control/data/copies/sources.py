@@ -92,7 +92,8 @@ async def check_node_has_object(
         found.is_cache = row.kind is Kind.BUILD_CACHE
     found.is_from_store = bool(folder)
     if (copy := api.machine().catalogue.stored.copies.get(row.reference)) is not None:
-        found.stored.store, found.stored.folder = copy.folder.store, copy.folder.name
+        found.stored.store = copy.folder.store
+        found.stored.folder = copy.folder.name
     return found, node
 
 
@@ -100,7 +101,8 @@ def describe_snapshot(row: SavedRow) -> pb.FindImageResponse:
     """Describe a snapshot for the receiving node, with references instead of names."""
     snapshot = snapshot_pb2.Snapshot.FromString(row.details)
     snapshot.name = row.reference.removeprefix(SNAPSHOT)
-    snapshot.parent, snapshot.spec.image = row.previous.removeprefix(SNAPSHOT), row.reference
+    snapshot.parent = row.previous.removeprefix(SNAPSHOT)
+    snapshot.spec.image = row.reference
     return pb.FindImageResponse(
         config=snapshot.SerializeToString(),
         content_digest=row.content_digest,
@@ -208,7 +210,8 @@ class ChunkRelay:
                 if node.id == request.node_id and not source_request.stored_folder:
                     continue
                 call = open_call(self._api.channel_to(node), READ_CHUNKS, source_request, context)
-                responses, first = pass_on(call, node.name), None
+                responses = pass_on(call, node.name)
+                first = None
                 try:
                     is_slow_source = source_request.stored_folder or source_request.fetch_missing
                     async with asyncio.timeout(None if is_slow_source else AGENT_TIMEOUT_S):
@@ -227,8 +230,10 @@ class ChunkRelay:
     async def _senders(
         self, owner: str, row: SavedRow | None, wanted: pb.ReadChunksRequest
     ) -> AsyncGenerator[_Sender, None]:
-        machine, key = self._api.machine(), (owner, wanted.digest)
-        holder_ids, senders = {self._last_holders.get(key, "")}, list[_Sender]()
+        machine = self._api.machine()
+        key = (owner, wanted.digest)
+        holder_ids = {self._last_holders.get(key, "")}
+        senders = list[_Sender]()
         if row is not None:
             holder_ids.update(machine.catalogue.holders(row))
             senders += _store_readers(machine, row)
@@ -274,7 +279,8 @@ class ChunkRelay:
 
 def unreachable(machine: Machine, row: SavedRow) -> PrismError:
     """Return the error for an object that no reachable node has."""
-    name, why = shorten(row.plain_name), records.why_unreachable(machine, row)
+    name = shorten(row.plain_name)
+    why = records.why_unreachable(machine, row)
     nodes = records.expected_holders(machine, row)
     retry_after_s = 1.0 if any(it.state is not NodeState.LOST for it in nodes) else None
     if row.is_snapshot:

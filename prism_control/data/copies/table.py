@@ -31,7 +31,8 @@ class CopyTable:
 
     def __init__(self, api: ApiContext, quota: StoredQuota, regions: OtherRegions) -> None:
         self._api = api
-        self.quota, self.regions = quota, regions
+        self.quota = quota
+        self.regions = regions
         self.imports = RegionImports(api, quota, regions, self._waits)
         self.first_pulls = FirstPulls(api, lambda node_id: self.needs(api.machine(), node_id))
         #: By a random id: the id of the node, and the reference with its owner.

@@ -33,9 +33,11 @@ from prism_daemon_base.fairness import SharedSlots
 logger = logging.getLogger(__name__)
 
 #: Interval between two looks at the finished rows, and the longest between two looks at all logs.
-_INTERVAL_S, _CLEANUP_INTERVAL_S = 0.5, 30.0
+_INTERVAL_S = 0.5
+_CLEANUP_INTERVAL_S = 30.0
 #: Pause after a failed job. It doubles up to the second value.
-_RETRY_MIN_S, _RETRY_MAX_S = 1.0, 60.0
+_RETRY_MIN_S = 1.0
+_RETRY_MAX_S = 60.0
 #: Maximum memory of the rows of a part. The leader writes a part when rows for two are waiting, so
 #: most rewards arrive while their history still has a row.
 _ROWS_BYTES_MAX: Final = 8 * MIB
@@ -45,7 +47,8 @@ _STREAMS_MAX: Final = 2 * PART_HISTORIES_MAX
 #: Age is not enough: a late score brings an old history back, and a new leader finds old parts.
 _READS_MIN: Final = 10
 #: Jobs of each kind that run at the same time, of which an owner gets half; and that may wait.
-_JOBS_MAX, _WAITING_MAX = 8, 256
+_JOBS_MAX = 8
+_WAITING_MAX = 256
 #: Maximum items in a command that removes histories or logs.
 _ITEMS_MAX: Final = 256
 _NO_SPEC: Final = Spec("", 0, 0, 0, 0)
@@ -64,12 +67,15 @@ class Archiver:
     def __init__(
         self, api: ApiContext, short_nodes: Callable[[], Collection[str]], delays: ArchiveDelays
     ) -> None:
-        self._api, self._drafts = api, Drafts(api, short_nodes)
-        self._delays, self._cleanup_ms = delays, int(1000 * delays.cleanup_s)
+        self._api = api
+        self._drafts = Drafts(api, short_nodes)
+        self._delays = delays
+        self._cleanup_ms = int(1000 * delays.cleanup_s)
         self._group = asyncio.TaskGroup()
         self._turns = {it: SharedSlots(_JOBS_MAX) for it in ("archive", "expire", "compact")}
         #: The kind and the subject of each job that runs, and the last pause of each that fails.
-        self._jobs, self._pauses_s = set[tuple[str, str]](), dict[tuple[str, str], float]()
+        self._jobs = set[tuple[str, str]]()
+        self._pauses_s = dict[tuple[str, str], float]()
         #: By owner: the loop time since which it has finished rows.
         self._waiting_since_s: dict[str, float] = {}
         #: By id: the loop time until which a history stays, because its steps cannot be read.
@@ -79,7 +85,8 @@ class Archiver:
 
     async def run(self) -> None:
         """Work until cancelled."""
-        loop, cleanup_at_s = asyncio.get_running_loop(), 0.0
+        loop = asyncio.get_running_loop()
+        cleanup_at_s = 0.0
         async with self._group:
             while True:
                 for owner in self._due_owners(loop.time()):
@@ -109,7 +116,8 @@ class Archiver:
     # ── from rows to parts ──
 
     def _due_owners(self, now_s: float) -> list[str]:
-        histories, since_s = self._api.machine().histories, self._waiting_since_s
+        histories = self._api.machine().histories
+        since_s = self._waiting_since_s
         self._waiting_since_s = {it: since_s.get(it, now_s) for it in histories.finished}
         self._postponed = {key: end_s for key, end_s in self._postponed.items() if end_s > now_s}
         share_bytes = HISTORIES_BYTES_MAX // 4 // max(1, len(histories.finished))
@@ -126,7 +134,8 @@ class Archiver:
         return due
 
     async def _archive(self, owner: str) -> None:
-        api, node = self._api, self._drafts.choose_writer()
+        api = self._api
+        node = self._drafts.choose_writer()
         finished = api.machine().histories.finished.get(owner, {}).values()
         rows = _rows_for_part(it for it in finished if it.id not in self._postponed)
         is_all = len(rows) + len(self._postponed) >= len(finished)
@@ -134,7 +143,8 @@ class Archiver:
             return
         data = await asyncio.to_thread(parts.encode_part, episodes)
         while len(data) > parts.PART_BYTES_MAX and len(episodes) > 1:
-            episodes, is_all = episodes[: len(episodes) // 2], False
+            episodes = episodes[: len(episodes) // 2]
+            is_all = False
             data = await asyncio.to_thread(parts.encode_part, episodes)
         digest = parts.digest_of(data)
         items = tuple((it.row.id, it.row.version, len(it.row.pins)) for it in episodes)
@@ -147,13 +157,16 @@ class Archiver:
     async def _read_episodes(self, rows: Sequence[HistoryRow]) -> list[parts.Episode]:
         """Return the episodes whose steps are known, or have been unreachable for too long."""
         found = await readers.summarize(self._api, streams_of(rows), with_paths=True)
-        machine, old_ms = self._api.machine(), time.time_ns() // 1_000_000 - self._cleanup_ms
-        again_s, ready = asyncio.get_running_loop().time() + self._delays.cleanup_s / 60, []
+        machine = self._api.machine()
+        old_ms = time.time_ns() // 1_000_000 - self._cleanup_ms
+        again_s = asyncio.get_running_loop().time() + self._delays.cleanup_s / 60
+        ready = []
         for row in rows:
             failures = self._failed_reads.get(row.id, 0)
             may_wait = row.end_ms > old_ms or failures < _READS_MIN
             if may_wait and any(found[it].problem for it in row.streams):
-                self._postponed[row.id], self._failed_reads[row.id] = again_s, failures + 1
+                self._postponed[row.id] = again_s
+                self._failed_reads[row.id] = failures + 1
             else:
                 ready.append(machine.histories.as_archived(row))
         for summary in found.values():
@@ -164,8 +177,10 @@ class Archiver:
     # ── freeing space ──
 
     def _clean_up(self, now_ms: int) -> None:
-        histories, before_ms = self._api.machine().histories, now_ms - self._cleanup_ms
-        logs, archive = histories.logs.rows, histories.archive
+        histories = self._api.machine().histories
+        before_ms = now_ms - self._cleanup_ms
+        logs = histories.logs.rows
+        archive = histories.archive
         self._pauses_s = {
             (kind, key): it
             for (kind, key), it in self._pauses_s.items()
@@ -182,7 +197,8 @@ class Archiver:
         )
         for part in sorted(due, key=lambda it: ("expire", it.id) in self._pauses_s)[:_WAITING_MAX]:
             self._start("expire", part.id, part.owner, partial(self._expire, part))
-        garbage, retired_bytes = [it for it in logs.values() if it.garbage_ms], Counter[str]()
+        garbage = [it for it in logs.values() if it.garbage_ms]
+        retired_bytes = Counter[str]()
         for log in garbage:
             retired_bytes[log.owner] += log.size_bytes * (not log.is_in_use)
         garbage = [it for it in garbage if self._may_compact(it, retired_bytes[it.owner], now_ms)]
@@ -247,10 +263,13 @@ class Archiver:
 
 
 def _rows_for_part(rows: Iterable[HistoryRow]) -> list[HistoryRow]:
-    chosen, size_bytes, streams = [], 0, 0
+    chosen = []
+    size_bytes = 0
+    streams = 0
     for row in islice(rows, PART_HISTORIES_MAX):
         chosen.append(row)
-        size_bytes, streams = size_bytes + row.row_bytes, streams + len(row.streams)
+        size_bytes = size_bytes + row.row_bytes
+        streams = streams + len(row.streams)
         if size_bytes > _ROWS_BYTES_MAX or streams > _STREAMS_MAX:
             break
     return chosen

@@ -21,7 +21,8 @@ from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 
 #: The time to write and replicate a draft: a minimum, and more for a copy of a large log.
 #: Small steps in an object store need a request each.
-_TIMEOUT_S, _BYTES_PER_S_MIN = 30.0, 10_000
+_TIMEOUT_S = 30.0
+_BYTES_PER_S_MIN = 10_000
 _TIMEOUT_MAX_S: Final = 6 * 3600.0
 _POLL_S: Final = 0.1
 
@@ -35,7 +36,8 @@ class Drafts:
     """
 
     def __init__(self, api: ApiContext, short_nodes: Callable[[], Collection[str]]) -> None:
-        self._api, self._short_nodes = api, short_nodes
+        self._api = api
+        self._short_nodes = short_nodes
         #: The ids of their logs.
         self.active: set[str] = set()
 
@@ -69,8 +71,10 @@ class Drafts:
         Raises:
             PrismError: It was not written, or has no second replica.
         """
-        api, key = self._api, f"log-{secrets.token_hex(12)}"
-        request, timeout_s = steps_pb2.WriteDraftRequest(log=key), _TIMEOUT_S
+        api = self._api
+        key = f"log-{secrets.token_hex(12)}"
+        request = steps_pb2.WriteDraftRequest(log=key)
+        timeout_s = _TIMEOUT_S
         if isinstance(content, bytes):
             request.part, begin = content, BeginDraft(key, owner, node.id)
         else:

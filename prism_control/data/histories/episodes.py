@@ -23,7 +23,8 @@ from prism_control.state.histories import HistoryRow, Stream
 from prism_control.state.machine import Machine
 
 #: Maximum size of the cached summaries, and what each takes besides its bytes.
-_CACHE_BYTES_MAX, _CACHE_ITEM_BYTES = 16 * MIB, 600
+_CACHE_BYTES_MAX = 16 * MIB
+_CACHE_ITEM_BYTES = 600
 #: How long a search waits for nodes. It then answers with a warning.
 _NODES_TIMEOUT_S: Final = 10.0
 #: Searches of one owner that run at the same time. Each has a copy of the owner's rows.
@@ -46,7 +47,8 @@ async def find_history(api: ApiContext, owner: str, reference: str) -> Found | N
     Raises:
         PrismError: The index has failed, or lacks a part that may have the history.
     """
-    histories, now_ms = api.machine().histories, time.time_ns() // 1_000_000
+    histories = api.machine().histories
+    now_ms = time.time_ns() // 1_000_000
     rows = histories.of_owner(owner)
     if reference in rows:
         return Found(rows[reference])
@@ -59,7 +61,8 @@ async def find_history(api: ApiContext, owner: str, reference: str) -> Found | N
             found.append(Found(row, Archived(part_id, position, row)))
             if row.id == reference:
                 return found[-1]
-        missing, since_ms = set(reply.parts), max((it.row.create_ms for it in found), default=0)
+        missing = set(reply.parts)
+        since_ms = max((it.row.create_ms for it in found), default=0)
         later = (it.id for it in parts if it.id in missing and it.create_ms >= since_ms)
         # Even a lost part may have the sandbox that a name means, so an older one must not answer.
         if missing and any(found or not _is_lost(api.machine(), it) for it in later):
@@ -85,7 +88,8 @@ def image_name(machine: Machine, history: HistoryRow) -> str:
 def episode_of(machine: Machine, row: HistoryRow, summaries: Mapping[Stream, bytes]) -> Episode:
     """Join a history with the encoded summaries of its streams. Thread-safe."""
     image = without_owner(image_name(machine, row))
-    own, size_bytes = [], 0
+    own = []
+    size_bytes = 0
     for data in (summaries[it] for it in row.streams):
         size_bytes += len(data)
         own.append(data if size_bytes <= _SUMMARIES_BYTES_MAX else _shortened(data))
@@ -114,7 +118,8 @@ class Searcher:
     def __init__(self, api: ApiContext) -> None:
         self._api = api
         #: The encoded summaries of streams that cannot change any more, and their size.
-        self._finished, self._finished_bytes = dict[Stream, bytes](), 0
+        self._finished = dict[Stream, bytes]()
+        self._finished_bytes = 0
         self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
 
     async def search(self, method: Method, owner: str, request: _Request) -> tuple[Reply, str]:
@@ -124,7 +129,8 @@ class Searcher:
 
     async def _search(self, method: Method, owner: str, request: _Request) -> tuple[Reply, str]:
         labels = set(validate_labels(dict(request.label_selector), "label_selector").items())
-        machine, now_ms = self._api.machine(), time.time_ns() // 1_000_000
+        machine = self._api.machine()
+        now_ms = time.time_ns() // 1_000_000
         # Both are read at one moment, so each history is in exactly one of them.
         rows = [*machine.histories.of_owner(owner).values()]
         parts = machine.histories.archive.of_owner(owner)
@@ -163,7 +169,8 @@ class Searcher:
         )
         summaries |= await asyncio.to_thread(encoded, final | others)
         if self._finished_bytes > _CACHE_BYTES_MAX:
-            self._finished, self._finished_bytes = {}, 0
+            self._finished = {}
+            self._finished_bytes = 0
         for stream, summary in final.items():
             if not (summary.problem or summary.unsent_steps):
                 self._finished[stream] = summaries[stream]
@@ -183,7 +190,9 @@ class Searcher:
         found = await readers.summarize(
             self._api, streams_of(rows), _NODES_TIMEOUT_S, changed=request.changed
         )
-        matches, unknown, warnings = [], [], []
+        matches = []
+        unknown = []
+        warnings = []
         for row in rows:
             own = [found[it] for it in row.streams]
             if any(it.has_match for it in own):

@@ -14,16 +14,20 @@ from prism_control.state.archive import PartRow
 logger = logging.getLogger(__name__)
 
 #: Interval between two looks at the state, and the pause before unreadable parts are tried again.
-_INTERVAL_S, _RETRY_S = 0.25, 2.0
+_INTERVAL_S = 0.25
+_RETRY_S = 2.0
 #: Parts that are added at once, and their size. Queries wait meanwhile, about a second.
-_PARTS_MAX, _CONTENT_BYTES_MAX = 8, 24 * MIB
+_PARTS_MAX = 8
+_CONTENT_BYTES_MAX = 24 * MIB
 
 
 class Indexer:
     """Fetches the parts that the index lacks, the latest first, and drops the removed ones."""
 
     def __init__(self, api: ApiContext) -> None:
-        self._api, self._index, self._problem = api, api.index, ""
+        self._api = api
+        self._index = api.index
+        self._problem = ""
         #: By the id of a missing part: how often the index has failed to add it.
         self._failures: dict[str, int] = {}
 
@@ -34,7 +38,8 @@ class Indexer:
             done: tuple[object, object] = None, None
             while True:
                 await asyncio.sleep(_INTERVAL_S)
-                version, parts = self._api.machine().histories.archive.version, self._index.parts
+                version = self._api.machine().histories.archive.version
+                parts = self._index.parts
                 if version is not done[0] or parts is not done[1]:
                     if await self._try_update(is_first=done[0] is None):
                         done = version, parts
@@ -43,14 +48,16 @@ class Indexer:
 
     async def _try_update(self, *, is_first: bool) -> bool:
         """Update the index. Return False if something has failed."""
-        index, has_all = self._index, True
+        index = self._index
+        has_all = True
         try:
             if is_first and not index.parts and index.directory.exists():
                 # A state that is still catching up lacks parts that the index should keep.
                 await self._api.read_barrier()
                 await index.update(Update())
             histories = self._api.machine().histories
-            wanted, version = histories.archive.parts, histories.archive.version
+            wanted = histories.archive.parts
+            version = histories.archive.version
             logs = histories.logs.rows
             missing = [it for it in reversed(wanted.values()) if it.id not in index.parts]
             index.unreadable &= {it.id for it in missing}

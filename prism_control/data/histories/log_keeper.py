@@ -41,13 +41,17 @@ from prism_daemon_base.objects import object_reference
 logger = logging.getLogger(__name__)
 
 #: The longest and the shortest time between two passes.
-_INTERVAL_S, _PAUSE_S = 0.5, 0.05
+_INTERVAL_S = 0.5
+_PAUSE_S = 0.05
 #: How often a node is asked about its open logs.
 _POLL_S: Final = 5.0
 #: A longer lag is shown to users, and a node that causes it is replaced and avoided for a while.
-_LAG_MS_MAX, _AVOIDED_S = 10_000, 30.0
+_LAG_MS_MAX = 10_000
+_AVOIDED_S = 30.0
 #: Maximum changes in one pass, removals in one call, and finished logs that are copied at a time.
-_CHANGES_MAX, _REMOVALS_MAX, _COPIES_MAX = 500, 100, 32
+_CHANGES_MAX = 500
+_REMOVALS_MAX = 100
+_COPIES_MAX = 32
 
 
 @dataclass(slots=True)
@@ -82,13 +86,14 @@ class LogKeeper:
     def __init__(
         self, api: ApiContext, short_nodes: Callable[[], Collection[str]], metrics: LeaderMetrics
     ) -> None:
-        self._api, self._short_nodes, self._metrics = api, short_nodes, metrics
-        self._wake, self._group = asyncio.Event(), asyncio.TaskGroup()
+        self._api = api
+        self._short_nodes = short_nodes
+        self._metrics = metrics
+        self._wake = asyncio.Event()
+        self._group = asyncio.TaskGroup()
         #: The ids of the logs for the next pass, and for one of the next passes.
-        self._watched, self._unchecked = (
-            set[str](),
-            dict.fromkeys(api.machine().histories.logs.rows),
-        )
+        self._watched = set[str]()
+        self._unchecked = dict.fromkeys(api.machine().histories.logs.rows)
         #: The ids of the logs that lack a replica until some node changes.
         self._stuck: set[str] = set()
         #: The role of each node at the last pass.
@@ -132,7 +137,8 @@ class LogKeeper:
 
     def _report_lag(self) -> None:
         """A node that gets no orders sends nothing, and reports no lag. So its silence counts."""
-        logs, now_s = self._api.machine().histories.logs, asyncio.get_running_loop().time()
+        logs = self._api.machine().histories.logs
+        now_s = asyncio.get_running_loop().time()
         ages_s = {key: now_s - it for key, it in self._unanswered.items()}
         silent = {key: it for key, it in ages_s.items() if 1000 * it > _LAG_MS_MAX}
         self._api.memory.silent_writers = set(silent)
@@ -172,8 +178,10 @@ class LogKeeper:
     # ── changes of the state ──
 
     async def _plan(self) -> None:
-        machine, now_s = self._api.machine(), asyncio.get_running_loop().time()
-        logs, now_ms = machine.histories.logs, time.time_ns() // 1_000_000
+        machine = self._api.machine()
+        now_s = asyncio.get_running_loop().time()
+        logs = machine.histories.logs
+        now_ms = time.time_ns() // 1_000_000
         planner = LogPlanner(machine, self._api.copies_wanted, self._short_nodes())
         self._watch_changed_nodes(planner)
         self._avoided = {
@@ -187,7 +195,8 @@ class LogKeeper:
             self._watched.add(self._unchecked.popitem()[0])
         self._checks.begin_routine(planner, logs.rows, now_ms)
         self._watched.update(self._checks.running)
-        watched, self._watched = sorted(self._watched | logs.busy), set()
+        watched = sorted(self._watched | logs.busy)
+        self._watched = set()
         for log in filter(None, map(logs.rows.get, watched)):
             known, progress = self._apply_news(planner, log, news.get(log.id), now_ms)
             avoided = self._avoided.get(log.id, ())
@@ -211,7 +220,8 @@ class LogKeeper:
                 await self._api.submit_all(changes[:_CHANGES_MAX])
 
     def _watch_changed_nodes(self, planner: LogPlanner) -> None:
-        machine, roles = self._api.machine(), planner.roles
+        machine = self._api.machine()
+        roles = planner.roles
         common = frozenset(roles.stores), roles.staying <= roles.grouped
         sets = roles.staying, roles.idle, {it.id for it in roles.receivers}
         latest: set[tuple[object, ...]] = {
@@ -261,7 +271,8 @@ class LogKeeper:
 
     def _send_orders(self) -> None:
         machine = self._api.machine()
-        planner, logs = LogPlanner(machine), machine.histories.logs
+        planner = LogPlanner(machine)
+        logs = machine.histories.logs
         orders = defaultdict(_Orders, {key: _Orders() for key in self._delivered})
         checked = self._checks.running
         for log in filter(None, map(logs.rows.get, sorted(logs.busy.union(checked)))):
@@ -300,7 +311,8 @@ class LogKeeper:
         return min(nodes, key=lambda it: rank_for(log.id, it)).id if nodes else ""
 
     def _deliver_if_due(self, node: NodeRow, orders: _Orders, rooms: dict[str, int]) -> None:
-        machine, now_s = self._api.machine(), asyncio.get_running_loop().time()
+        machine = self._api.machine()
+        now_s = asyncio.get_running_loop().time()
         written = [it for it in orders.sent if it.writer == node.id and not it.is_complete]
         room = {key: rooms[key] for it in written if (key := project_of_owner(it.owner)) in rooms}
         epochs = [[(it.id, it.epoch) for it in each] for each in (orders.received, orders.sent)]
@@ -352,7 +364,8 @@ class LogKeeper:
         self._delivered[node.id] = summary, asyncio.get_running_loop().time() + _POLL_S
         for log in (it for it in orders.sent if it.id in answer.logs):
             news = self._news_of(log)
-            news.status, news.is_final = answer.logs[log.id], log.id in final
+            news.status = answer.logs[log.id]
+            news.is_final = log.id in final
             self._open_bytes[log.id] = news.status.size_bytes
         for number, (log, place) in enumerate(removals):
             if number in answer.removed:
@@ -404,15 +417,22 @@ class LogKeeper:
             records.check_ids(node.name, image.content_digest)
             async with records.leased(api) as lease:
                 base = SavedRow(
-                    object_reference(log.owner, lease), pulled.name, Kind.BASE, pulled.digest,
-                    image.content_digest, min(sum(image.layer_sizes), 2**60),
-                    time.time_ns() // 1_000_000, node.id, is_named=False,
-                )  # fmt: skip
+                    object_reference(log.owner, lease),
+                    pulled.name,
+                    Kind.BASE,
+                    pulled.digest,
+                    image.content_digest,
+                    min(sum(image.layer_sizes), 2**60),
+                    time.time_ns() // 1_000_000,
+                    node.id,
+                    is_named=False,
+                )
                 await commit(api, PinLogImage(log.id, lease, base), base.row_bytes)
             api.memory.mark_for_replication([base.reference])
 
     def _count_bytes(self) -> None:
-        logs, reported = self._api.machine().histories.logs, self._open_bytes
+        logs = self._api.machine().histories.logs
+        reported = self._open_bytes
         self._open_bytes, totals = {}, logs.complete_bytes.copy()
         for log in map(logs.rows.__getitem__, logs.busy):
             if log.holders and log.counts_for_quota and not log.is_complete:

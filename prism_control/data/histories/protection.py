@@ -48,7 +48,8 @@ def has_second_copy(machine: Machine, row: SavedRow) -> bool:
 
 def _describe_single_copy(machine: Machine, history: HistoryRow) -> str | None:
     """Describe an object that steps need, and that has no second replica; or return None."""
-    catalogue, pins = machine.catalogue, [history.base, *history.pins]
+    catalogue = machine.catalogue
+    pins = [history.base, *history.pins]
     for stream in history.streams:
         for image in (it for it in log_of(machine, stream).images if it.digest == stream.pulled):
             if not image.pin and stream is history.streams[-1]:
@@ -70,9 +71,12 @@ def lag_of_history(
     machine: Machine, history: HistoryRow, summaries: Mapping[Stream, steps_pb2.StreamSummary]
 ) -> node_pb2.ProtectionLag | None:
     """Return which steps of a history would be lost with one node; None if all are safe."""
-    steps, since_ms, reasons = 0, list[int](), [_describe_single_copy(machine, history)]
+    steps = 0
+    since_ms = list[int]()
+    reasons = [_describe_single_copy(machine, history)]
     for stream in history.streams:
-        log, summary = log_of(machine, stream), summaries[stream]
+        log = log_of(machine, stream)
+        summary = summaries[stream]
         if not log.in_sync.store and _count_alive(machine, log.in_sync.holders) < 2:
             steps += summary.steps
             obstacle = LogPlanner(machine).obstacle(log)
@@ -107,7 +111,8 @@ def cluster_warnings(machine: Machine, now_ms: int) -> list[str]:
 
     All projects can read the warnings, so they name no sandbox.
     """
-    logs, warnings = machine.histories.logs, []
+    logs = machine.histories.logs
+    warnings = []
     lagging = [logs.rows[it] for it in logs.lagging if machine.node(logs.rows[it].writer)]
     if log := _worst(lagging):
         lag_s = max(0, now_ms - log.lag_since_ms) // 1000

@@ -29,7 +29,8 @@ _STORE_READERS_MAX: Final = 2
 #: Number of logs that one call reads at the same time.
 _LOGS_MAX: Final = 16
 #: Maximum streams in one call, and maximum size of a summary. An answer fits into one message.
-_STREAMS_MAX, _SUMMARY_BYTES_MAX = 256, 14_000
+_STREAMS_MAX = 256
+_SUMMARY_BYTES_MAX = 14_000
 #: The calls of a recovery go into the replicated state. A thousand calls fit into this size.
 _CALLS_BYTES_MAX: Final = 32_000
 #: Maximum changed paths in a summary.

@@ -42,7 +42,8 @@ _READS_PER_CORE: Final = 4
 #: The same limit for a small node.
 _READS_MIN: Final = 32
 #: Pause after a failure. It doubles up to the second value.
-_RETRY_MIN_S, _RETRY_MAX_S = 0.25, 4.0
+_RETRY_MIN_S = 0.25
+_RETRY_MAX_S = 4.0
 #: When the pause has grown to this, the sandbox leaves a node that cannot prepare its step.
 _REJECT_AT_S: Final = 2.0
 
@@ -55,7 +56,8 @@ class Recoveries:
     """Gives each sandbox that `awaits_history` its starting point. Each leader creates one."""
 
     def __init__(self, api: ApiContext, pulling: Pulling) -> None:
-        self._api, self._pulling = api, pulling
+        self._api = api
+        self._pulling = pulling
         #: By the id of a target node.
         self._turns = WeakValueDictionary[str, SharedSlots]()
 
@@ -79,7 +81,8 @@ class Recoveries:
         return self._turns.setdefault(node_id, SharedSlots(limit))
 
     async def _recover(self, row: SandboxRow) -> None:
-        pause_s, shown = _RETRY_MIN_S, row.message
+        pause_s = _RETRY_MIN_S
+        shown = row.message
         if row.transition is not None:
             await asyncio.sleep(row.transition.lease_left_ms / 1000)
         while True:
@@ -102,7 +105,8 @@ class Recoveries:
 
     async def _find_start(self, row: SandboxRow) -> ResumeHistory | DelayHistory:
         """Read the earlier streams, the latest first, up to one that has a step to start from."""
-        machine, ends = self._api.machine(), list[tuple[str, int]]()
+        machine = self._api.machine()
+        ends = list[tuple[str, int]]()
         history = machine.histories.rows.get(row.id)
         # A saved machine resumes from its copy, also if it has gone back to a step earlier.
         restores = row.recovery is not None and row.saved is None

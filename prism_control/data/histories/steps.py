@@ -88,9 +88,13 @@ class Step(NamedTuple):
         spec = _spec_of(self.history)
         spec = sandbox_pb2.SandboxSpec(mounts=spec.mounts, volumes=spec.volumes)
         files = steps_pb2.StepFiles(
-            log=log_proto(self.log, node.id), stream=self.stream.id, name=self.name,
-            base=self.history.base, earlier=self.earlier, spec=spec.SerializeToString(),
-        )  # fmt: skip
+            log=log_proto(self.log, node.id),
+            stream=self.stream.id,
+            name=self.name,
+            base=self.history.base,
+            earlier=self.earlier,
+            spec=spec.SerializeToString(),
+        )
         for row in self.needs(machine):
             if not row.is_snapshot:
                 files.images.add(digest=row.id, reference=row.reference)
@@ -137,7 +141,8 @@ async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> 
     owner, plain = split_owner(name)
     if (parsed := parse_step_name(plain.removeprefix(SNAPSHOT))) is None:
         return None
-    (sandbox_id, number), note = parsed, ""
+    (sandbox_id, number) = parsed
+    note = ""
     if sandbox_id in api.machine().histories.of_owner(owner):
         await SandboxWaiter(api).wait_if_deleting(sandbox_id)
         # A create returns before the node records step 0. Later starts can need that step.
@@ -163,13 +168,19 @@ def describe_step(machine: Machine, step: Step) -> snapshot_pb2.Snapshot:
     """Describe the snapshot of a step without its data. Names include the owner."""
     history = step.history
     snapshot = snapshot_pb2.Snapshot(
-        id=step_name(history.id, step.number), name=step.name.removeprefix(SNAPSHOT),
-        kind=snapshot_pb2.SNAPSHOT_KIND_STEP, image=image_name(machine, history),
-        disk_bytes=history.spec.disk_bytes, sandbox_id=history.id, sandbox_name=history.name,
-        create_time=timestamp(history.create_ms), spec=_spec_of(history),
-    )  # fmt: skip
+        id=step_name(history.id, step.number),
+        name=step.name.removeprefix(SNAPSHOT),
+        kind=snapshot_pb2.SNAPSHOT_KIND_STEP,
+        image=image_name(machine, history),
+        disk_bytes=history.spec.disk_bytes,
+        sandbox_id=history.id,
+        sandbox_name=history.name,
+        create_time=timestamp(history.create_ms),
+        spec=_spec_of(history),
+    )
     snapshot.spec.image = step.name
-    snapshot.spec.parent.sandbox_id, snapshot.spec.parent.step = history.id, step.number
+    snapshot.spec.parent.sandbox_id = history.id
+    snapshot.spec.parent.step = step.number
     return snapshot
 
 
@@ -233,7 +244,8 @@ async def _save(
     *,
     is_recovery: bool,
 ) -> None:
-    machine, history = api.machine(), step.history
+    machine = api.machine()
+    history = step.history
     async with records.leased(api) as lease:
         name = object_reference(history.owner, lease, is_snapshot=True).removeprefix(SNAPSHOT)
         request = steps_pb2.SaveStepRequest(step=files, name=name)
@@ -260,11 +272,16 @@ async def _save(
         snapshot.image = image.name if image else snapshot.image if content[0] else HOST_IMAGE
         command = records.snapshot_save(api, lease, step.name, snapshot, node)
         row = replace(
-            command.rows[0], kind=Kind.STEP, sandbox_id=history.id, stream=step.stream.id,
-            log_id=step.stream.log_id, base=step.earlier or history.base,
-            parent=image.reference if image else "", save_ms=saved.create_time.ToMilliseconds(),
+            command.rows[0],
+            kind=Kind.STEP,
+            sandbox_id=history.id,
+            stream=step.stream.id,
+            log_id=step.stream.log_id,
+            base=step.earlier or history.base,
+            parent=image.reference if image else "",
+            save_ms=saved.create_time.ToMilliseconds(),
             mounted=tuple(it.pin for it in history.spec.image_mounts if it.pin),
-        )  # fmt: skip
+        )
         command = replace(command, rows=(row,), base=None if image else command.base)
         # A concurrent call may have created the snapshot already.
         with contextlib.suppress(AlreadyExistsError):

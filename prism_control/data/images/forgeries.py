@@ -28,7 +28,8 @@ from prism_control.state.nodes import NodeRow
 logger = logging.getLogger(__name__)
 
 #: Rate limit for the reports of one node, because each report causes a call to every node.
-_WINDOW_S, _NODE_REPORTS_MAX = 60.0, 10
+_WINDOW_S = 60.0
+_NODE_REPORTS_MAX = 10
 _UNKNOWN: Final = "unknown to this leader"
 
 
@@ -54,7 +55,8 @@ class ForgeryHandler:
         self._reports[reporter.id] += 1
         if self._reports[reporter.id] > _NODE_REPORTS_MAX:
             return
-        machine, name = self._api.machine(), short_name(request.image)
+        machine = self._api.machine()
+        name = short_name(request.image)
         indexer_id = self._first_pulls.forget(name, request.digest, request.content_digest)
         row = machine.catalogue.rows.get(name)
         # If the image comes from another region, its node has not indexed it.

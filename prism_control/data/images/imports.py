@@ -110,7 +110,8 @@ class ImportHandler:
             requests: All requests, beginning with `first`.
             context: The call.
         """
-        machine, named_node = self._api.machine(), first.node
+        machine = self._api.machine()
+        named_node = first.node
         node = find_node(machine, named_node) if named_node else choose_node(machine)
         # An operator who names a node trusts it.
         witnesses = choose_witnesses(machine, node) if first.shared and not named_node else []
@@ -128,7 +129,8 @@ class ImportHandler:
             return list(map(as_saved, images, rows))
 
         async with records.leased(self._api) as lease:
-            first.node, first.lease = "", lease
+            first.node = ""
+            first.lease = lease
             answers, failures = (
                 ([await store(node)], []) if named_node else await ask_some([node], store)
             )
@@ -208,7 +210,8 @@ class ImportHandler:
         Raises:
             WrongAnswerError: The node has given them other names.
         """
-        (owner, requested_name), rows = split_owner(request.image), []
+        (owner, requested_name) = split_owner(request.image)
+        rows = []
         for number, image in enumerate(images):
             name = short_name(next(iter(image.references), ""))
             parse_new_name(split_owner(name)[1])

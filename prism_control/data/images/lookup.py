@@ -64,7 +64,8 @@ def merge_images(images: Iterable[image_pb2.Image], node_id: str = "") -> list[i
             nodes = {copy.node_id for copy in known.copies}
             known.copies.extend(copy for copy in image.copies if copy.node_id not in nodes)
             for field in ("references", "shared_references"):
-                names, others = getattr(known, field), getattr(image, field)
+                names = getattr(known, field)
+                others = getattr(image, field)
                 names[:] = sorted({*names, *others})
             if image.HasField("create_time") and not known.HasField("create_time"):
                 known.create_time.CopyFrom(image.create_time)

@@ -75,7 +75,8 @@ class MountPins:
         self, reader: NodeRow, name: str, digest: str, *, waits_for_slow_regions: bool
     ) -> None:
         """Create an object from a step, or import it from another region. Raises as `pin` does."""
-        api, note = self._api, ""
+        api = self._api
+        note = ""
         if is_snapshot := name.startswith(SNAPSHOT):
             await save_step(api, name, self._copies.pulling, reader)
         if not api.machine().catalogue.to_mount(name, digest):
@@ -95,7 +96,9 @@ class MountPins:
 
     async def _pin_pulled(self, reader: NodeRow, command: PinMounts) -> None:
         """Add an image that a node has pulled to the catalogue, unless it is there already."""
-        api, name, digest = self._api, command.name, command.digest
+        api = self._api
+        name = command.name
+        digest = command.digest
         check_digest(digest)
         size_bytes = 64 * len(command.sandbox_ids)
         async with self._name_locks.setdefault(name, asyncio.Lock()):
@@ -105,7 +108,8 @@ class MountPins:
             found = await sources.find_by_digest(api, split_owner(name)[0], digest, [reader])
             if name.startswith(SNAPSHOT) or not found:
                 raise sources.not_found(name)
-            content, layer_sizes = found[0][0].content_digest, found[0][0].layer_sizes
+            content = found[0][0].content_digest
+            layer_sizes = found[0][0].layer_sizes
             image = pb.Image(digest=digest, content_digest=content, size_bytes=sum(layer_sizes))
             async with records.leased(api) as lease:
                 row = records.image_row(api, lease, name, image, reader)

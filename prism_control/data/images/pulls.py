@@ -171,7 +171,8 @@ class PullHandler:
                 row = replace(records.image_row(api, lease, name, *pulled[0]), kind=Kind.PULLED)
                 existing = api.machine().catalogue.named(name)
                 if existing is not None and existing.content == row.content:
-                    row, witness = existing, node
+                    row = existing
+                    witness = node
                 else:
                     witness = await self._confirm(row, node, witnesses, context)
                     await commit(api, FinishSave(lease, (row,)), row.row_bytes)
@@ -212,7 +213,8 @@ class PullHandler:
     async def _pull_without_progress(
         self, node: NodeRow, reference: str, context: Context
     ) -> pb.Image:
-        request, image = pb.PullImageRequest(image=reference), pb.Image()
+        request = pb.PullImageRequest(image=reference)
+        image = pb.Image()
         options = call_options(context.time_remaining())
         with self._copies.pulling(node.id, reference):
             call = agent_of(self._api, node).PullImage(request, **options)

@@ -26,7 +26,8 @@ from prism_control.state.objects import SavedRow
 #: The leader compares a missing name with this number of neighbours on each side, sorted once by
 #: prefix and once by suffix. It compares only this number of characters. A comparison takes
 #: quadratic time.
-_NEIGHBOURS_MAX, _COMPARED_LENGTH_MAX = 8, 64
+_NEIGHBOURS_MAX = 8
+_COMPARED_LENGTH_MAX = 64
 #: Minimum similarity of two repository names, from 0 to 1.
 _SIMILARITY_MIN: Final = 0.6
 #: Prefix of the names of images that Prism creates for its own use.

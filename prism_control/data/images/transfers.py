@@ -70,7 +70,8 @@ class TransferHandler:
                 contain.
             NotFoundError: The name has no object, and no other node has pulled it.
         """
-        machine, note = self._api.machine(), ""
+        machine = self._api.machine()
+        note = ""
         waiting = [
             row
             for row in machine.sandboxes_on(reader.id)
@@ -128,7 +129,8 @@ class TransferHandler:
             PermissionDeniedError: No sandbox, pull or replica on the node refers to this data.
         """
         needs = self._copies.needs(machine, reader.id, with_started=True)
-        wanted, rows = short_name(request.image), machine.catalogue.rows
+        wanted = short_name(request.image)
+        rows = machine.catalogue.rows
         # A node may repair its replicas. A false report gains nothing without the ids of the blobs,
         # and other nodes would send the chunks to a node that knows these ids.
         reported = machine.catalogue.reported(reader.id)

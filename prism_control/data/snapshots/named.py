@@ -52,7 +52,8 @@ async def create_snapshot(
         if (first := _earlier_result(api, request)) is None:
             raise
         return first
-    saved.redundancy.wanted, saved.redundancy.reachable = save.rows[0].copies, 1
+    saved.redundancy.wanted = save.rows[0].copies
+    saved.redundancy.reachable = 1
     return without_owners(saved)
 
 

@@ -38,8 +38,10 @@ async def save_disk(
         snapshot_id: The id that clients see; empty means a new one.
     """
     machine = api.machine()
-    node, owner = machine.find_node(sandbox.node_id), machine.image_owner(sandbox.project)
-    name, catalogue = add_owner(owner, SNAPSHOT + request.name), machine.catalogue
+    node = machine.find_node(sandbox.node_id)
+    owner = machine.image_owner(sandbox.project)
+    name = add_owner(owner, SNAPSHOT + request.name)
+    catalogue = machine.catalogue
     agent_request = pb.CreateSnapshotRequest()
     agent_request.CopyFrom(request)
     agent_request.sandbox = sandbox.id
@@ -57,7 +59,8 @@ async def save_disk(
         )
 
     # Trust the node only to describe the data. The leader sets all other fields.
-    snapshot.id, snapshot.kind = snapshot_id or generate_id("snap"), request.kind
+    snapshot.id = snapshot_id or generate_id("snap")
+    snapshot.kind = request.kind
     _set_origin(machine, sandbox, snapshot)
     snapshot.labels.update(request.labels)
     if sandbox.spec.egress is not None:
@@ -68,13 +71,15 @@ async def save_disk(
     previous = sandbox.spec.image_object if snapshot.parent else ""
     for row in reversed(catalogue.of_owner(owner)):
         if row.sandbox_id == sandbox.id and row.is_durable and row.is_listed:
-            previous, snapshot.previous = row.reference, row.plain_name
+            previous = row.reference
+            snapshot.previous = row.plain_name
             break
     save = records.snapshot_save(api, lease, name, snapshot, node)
     row = replace(
         save.rows[0], request_id=request.request_id, sandbox_id=sandbox.id, previous=previous
     )
-    snapshot.name, snapshot.spec.image = name.removeprefix(SNAPSHOT), name
+    snapshot.name = name.removeprefix(SNAPSHOT)
+    snapshot.spec.image = name
     return snapshot, replace(save, rows=(row,))
 
 
@@ -85,7 +90,8 @@ def _set_origin(machine: Machine, sandbox: SandboxRow, snapshot: pb.Snapshot) ->
     step = min(max(0, snapshot.spec.parent.step), STEP_MAX)
     snapshot.spec.ClearField("parent")
     if sandbox.spec.history_ms:
-        snapshot.spec.parent.sandbox_id, snapshot.spec.parent.step = sandbox.id, step
+        snapshot.spec.parent.sandbox_id = sandbox.id
+        snapshot.spec.parent.step = step
     if sandbox.spec.image.startswith(SNAPSHOT):
         image = machine.catalogue.rows.get(machine.catalogue.image_of(sandbox.pin))
         snapshot.parent = sandbox.spec.image.removeprefix(SNAPSHOT)

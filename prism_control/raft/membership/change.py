@@ -47,7 +47,8 @@ def begin(configuration: Configuration, change: ConfigurationChange) -> Configur
     """
     _check(configuration, change)
     added = {member.id for member in change.add}
-    promoted, removed = set(change.promote), set(change.remove)
+    promoted = set(change.promote)
+    removed = set(change.remove)
     voters = tuple(sorted({*configuration.voters, *promoted} - removed))
     learners = tuple(sorted({*configuration.learners, *added} - promoted - removed))
     if not voters:

@@ -76,9 +76,11 @@ def recover(
     before = history.current
     if member not in before.ids():
         raise InvalidRequestError(f"member {member:016x} is not in the configuration on its disk")
-    last_term, last_index = snapshot.term, snapshot.index
+    last_term = snapshot.term
+    last_index = snapshot.index
     if entries and entries[-1].index > last_index:
-        last_term, last_index = entries[-1].term, entries[-1].index
+        last_term = entries[-1].term
+        last_index = entries[-1].index
     after = Configuration(
         voters=(member,), members=tuple(m for m in before.members if m.id == member)
     )

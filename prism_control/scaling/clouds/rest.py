@@ -20,7 +20,9 @@ class RefusedError(Exception):
 
     def __init__(self, code: str, message: str, status: int = 0) -> None:
         super().__init__(message)
-        self.code, self.message, self.status = code, message, status
+        self.code = code
+        self.message = message
+        self.status = status
 
 
 class Machines(Protocol):
@@ -97,5 +99,6 @@ class RestApi:
             message = error["message"]
         except (ValueError, KeyError, TypeError):
             # The response is not from the cloud's API, but for example from a proxy.
-            code, message = "", f"HTTP status {answer.status_code}"
+            code = ""
+            message = f"HTTP status {answer.status_code}"
         raise RefusedError(str(code), message, answer.status_code)

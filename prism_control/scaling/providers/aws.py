@@ -162,7 +162,8 @@ def _stop(ec2: Any, given: dict[str, Any]) -> None:
 
 def _explain(error: Any) -> str:
     """Return why EC2 refused a call, in one sentence."""
-    code, message = error.response["Error"]["Code"], error.response["Error"]["Message"]
+    code = error.response["Error"]["Code"]
+    message = error.response["Error"]["Message"]
     if code in _REASONS:
         return _REASONS[code].format(call=error.operation_name)
     return f"AWS refused {error.operation_name}: {message.split('. ')[0].rstrip('.')}"

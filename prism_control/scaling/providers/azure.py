@@ -53,7 +53,9 @@ class _ResourceGroup:
     """The machines of a node group in the resource group of its options."""
 
     def __init__(self, api: RestApi, given: dict[str, Any]) -> None:
-        self._api, self._given, self._options = api, given, given["options"]
+        self._api = api
+        self._given = given
+        self._options = given["options"]
         subscription, group = (
             name_option(self._options, key) for key in ("subscription", "resource_group")
         )
@@ -93,7 +95,8 @@ class _ResourceGroup:
             "tags": self._tags,
             "properties": self._properties(name, key),
         }
-        path, headers = f"{self._machines}/{name}", {"If-None-Match": "*"}
+        path = f"{self._machines}/{name}"
+        headers = {"If-None-Match": "*"}
         try:
             self._api.call("PUT", path, _VERSION, content, headers)
         except RefusedError as error:
@@ -104,7 +107,8 @@ class _ResourceGroup:
 
     def _properties(self, name: str, key: str) -> dict[str, Any]:
         options = self._options
-        image, subnet = options["image"], options["subnet"]
+        image = options["image"]
+        subnet = options["subnet"]
         if not image.startswith("/"):
             image = f"{self._path}/Microsoft.Compute/images/{image}"
         if not subnet.startswith("/"):

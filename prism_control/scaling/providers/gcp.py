@@ -37,7 +37,9 @@ class _Zone:
     """The machines of a group in the zone of its options."""
 
     def __init__(self, api: RestApi, given: dict[str, Any]) -> None:
-        self._api, self._given, self._options = api, given, given["options"]
+        self._api = api
+        self._given = given
+        self._options = given["options"]
         project, zone = (name_option(self._options, key) for key in ("project", "zone"))
         self._path = f"projects/{project}/zones/{zone}"
         self._labels = {"prism-cluster": given["cluster"], "prism-group": given["group"]}
@@ -101,7 +103,8 @@ class _Zone:
             disk = {"boot": True, "autoDelete": True, "initializeParams": {"sourceImage": source}}
             fields["disks"] = [disk]
         if "subnet" in options:
-            subnet, region = options["subnet"], options["zone"].rpartition("-")[0]
+            subnet = options["subnet"]
+            region = options["zone"].rpartition("-")[0]
             path = subnet if "/" in subnet else f"regions/{region}/subnetworks/{subnet}"
             fields["networkInterfaces"] = [{"subnetwork": path}]
         elif "template" not in options:

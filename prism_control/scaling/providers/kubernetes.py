@@ -38,7 +38,9 @@ class _Namespace:
     """
 
     def __init__(self, api: Any, name: str, given: dict[str, Any]) -> None:
-        self._api, self._name, self._given = api, name, given
+        self._api = api
+        self._name = name
+        self._given = given
         self._core = api.CoreV1Api()
         self._labels = {"prism-cluster": given["cluster"], "prism-group": given["group"]}
 
@@ -97,18 +99,20 @@ class _Namespace:
         # Kubernetes may still have the secret of an earlier pod with this name.
         secret = f"{name}-{token_hex(4)}"
         pod = self._core.create_namespaced_pod(
-            self._name, self._pod(template, name, secret if tls else ""),
+            self._name,
+            self._pod(template, name, secret if tls else ""),
             _request_timeout=_TIMEOUTS_S,
-        )  # fmt: skip
+        )
         if not tls:
             return
         files = {"ca.crt": tls["ca"], "tls.crt": tls["cert"], "tls.key": tls["key"]}
         metadata = self._metadata(secret, pod, "Pod", self._labels)
         try:
             self._core.create_namespaced_secret(
-                self._name, self._api.V1Secret(metadata=metadata, string_data=files),
+                self._name,
+                self._api.V1Secret(metadata=metadata, string_data=files),
                 _request_timeout=_TIMEOUTS_S,
-            )  # fmt: skip
+            )
         except Exception:
             # Without its secret, the pod would wait forever.
             self._delete([pod])
@@ -122,7 +126,8 @@ class _Namespace:
             name: Name of the node.
             secret: Name of the secret with its certificate; empty means that the template has one.
         """
-        api, base = self._api, template.template
+        api = self._api
+        base = template.template
         labels = {**((base.metadata and base.metadata.labels) or {}), **self._labels}
         # A DaemonSet would take over a pod without a controller, if the labels fit.
         metadata = self._metadata(name, template, "PodTemplate", labels)
@@ -142,9 +147,12 @@ class _Namespace:
     def _metadata(self, name: str, owner: Any, kind: str, labels: dict[str, str]) -> Any:
         """Return the metadata of an object that Kubernetes deletes together with its owner."""
         reference = self._api.V1OwnerReference(
-            api_version="v1", kind=kind, name=owner.metadata.name, uid=owner.metadata.uid,
+            api_version="v1",
+            kind=kind,
+            name=owner.metadata.name,
+            uid=owner.metadata.uid,
             controller=True,
-        )  # fmt: skip
+        )
         return self._api.V1ObjectMeta(name=name, labels=labels, owner_references=[reference])
 
     def stop(self) -> None:

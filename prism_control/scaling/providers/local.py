@@ -52,22 +52,28 @@ def _start(directory: Path, given: dict[str, Any]) -> None:
         (directory / f"{kind}.pem").write_text(text, encoding="ascii")
     agent = (
         *_AGENT,
-        f"--name={directory.name}", f"--data-dir={directory}",
+        f"--name={directory.name}",
+        f"--data-dir={directory}",
         f"--control={','.join(given['control'])}",
-        "--listen=127.0.0.1:0", "--metrics=127.0.0.1:0",
+        "--listen=127.0.0.1:0",
+        "--metrics=127.0.0.1:0",
         "--on-exit=delete",
         *(f"--tls-{kind}={directory}/{kind}.pem" for kind in files),
         *(f"--{key.replace('_', '-')}={value}" for key, value in options.items()),
-    )  # fmt: skip
+    )
     script = ("sh", "-c", 'sleep "$0"; exec "$@"', str(boot_s), *agent)
     flags = {name: value for name, value in os.environ.items() if name.startswith("PRISM_")}
     flags.pop("PRISM_TOKEN", None)
     environment = agent_environment(has_object_store="PRISM_OBJECT_STORE" in flags) | flags
     with (directory / "log").open("ab") as log:
         process = subprocess.Popen(  # noqa: S603
-            script, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment,
+            script,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            env=environment,
             start_new_session=True,
-        )  # fmt: skip
+        )
     (directory / "pid").write_text(str(process.pid), encoding="ascii")
 
 

@@ -116,7 +116,8 @@ def _resources(options: Mapping[str, str]) -> dict[str, Any]:
 
 def _bytes(text: str) -> int:
     """Return the number of bytes that a text such as 64Gi stands for."""
-    number, unit = text[:-2], text[-2:]
+    number = text[:-2]
+    unit = text[-2:]
     return int(number) << 10 * (("Ki", "Mi", "Gi", "Ti").index(unit) + 1)
 
 

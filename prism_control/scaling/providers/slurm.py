@@ -77,17 +77,25 @@ def _start(given: Mapping[str, Any]) -> None:
         if name in existing:
             continue
         _run(
-            "sbatch", "--parsable", *agent_job.flags(options, _SBATCH),
-            f"--job-name={name}", f"--comment={_comment(given['group'])}",
-            "--nodes=1", "--ntasks=1",
+            "sbatch",
+            "--parsable",
+            *agent_job.flags(options, _SBATCH),
+            f"--job-name={name}",
+            f"--comment={_comment(given['group'])}",
+            "--nodes=1",
+            "--ntasks=1",
             # The environment of the control node has its settings, and perhaps secrets.
-            "--export=NONE", "--chdir=/", "--no-requeue", "--open-mode=append",
+            "--export=NONE",
+            "--chdir=/",
+            "--no-requeue",
+            "--open-mode=append",
             f"--signal=B:TERM@{_GRACE_PERIOD_S}",
-            f"--output={os.path.join(options['logs'], name)}.log" if "logs" in options
+            f"--output={os.path.join(options['logs'], name)}.log"
+            if "logs" in options
             else "--output=/dev/null",
             # Slurm shows the script only to the owner of the job.
             text=agent_job.script(given, name, options, "$(hostname)"),
-        )  # fmt: skip
+        )
 
 
 def _stop(given: Mapping[str, Any]) -> None:

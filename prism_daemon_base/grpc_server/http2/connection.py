@@ -61,8 +61,11 @@ def load_library() -> Any:
             f"the HTTP/2 library cannot be loaded: {error}; on Debian and Ubuntu: "
             "apt install libnghttp2-14"
         ) from None
-    pointer, size, data = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p
-    call, number = ctypes.c_int32, ctypes.c_int
+    pointer = ctypes.c_void_p
+    size = ctypes.c_size_t
+    data = ctypes.c_char_p
+    call = ctypes.c_int32
+    number = ctypes.c_int
     into = ctypes.POINTER(ctypes.c_void_p)
     for name, result, arguments in (
         ("open", pointer, (ctypes.c_uint32, size, size, ctypes.POINTER(size), number)),
@@ -85,13 +88,15 @@ def load_library() -> Any:
         ("stop", number, (pointer,)),
     ):
         function = getattr(library, f"prism_http2_{name}")
-        function.restype, function.argtypes = result, arguments
+        function.restype = result
+        function.argtypes = arguments
     return library
 
 
 #: Returns memory as a memoryview, without a copy.
 _view: Final = ctypes.pythonapi.PyMemoryView_FromMemory
-_view.restype, _view.argtypes = ctypes.py_object, (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)
+_view.restype = ctypes.py_object
+_view.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)
 _READ_ONLY: Final = 0x100
 
 

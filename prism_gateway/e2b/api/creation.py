@@ -163,7 +163,8 @@ async def _start_from_prepared_snapshot(
     resuming = pb.CreateSandboxRequest()
     resuming.CopyFrom(request)
     resuming.request_id += "-prepared"
-    resuming.spec.image, resuming.spec.runtime = SNAPSHOT + name, snapshot.spec.runtime
+    resuming.spec.image = SNAPSHOT + name
+    resuming.spec.runtime = snapshot.spec.runtime
     try:
         return (await start_sandbox(connection, resuming))[1]
     except PrismError as error:
@@ -276,7 +277,8 @@ def _get_timeout(fields: Mapping[str, Any]) -> int:
 
 
 def _make_record(fields: Mapping[str, Any], headers: Mapping[str, str]) -> Record:
-    network, secure = get_object(fields, "network"), get_flag(fields, "secure")
+    network = get_object(fields, "network")
+    secure = get_flag(fields, "secure")
     pauses_at_timeout = get_flag(fields, "autoPause")
     wakes = bool(get_flag(get_object(fields, "autoResume"), "enabled"))
     if wakes and not pauses_at_timeout:

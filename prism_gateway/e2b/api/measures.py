@@ -25,7 +25,8 @@ async def measure(connection: Connection, sandbox_id: str) -> list[dict[str, Any
     second = await get_sandbox(connection, sandbox_id, with_usage=True)
     if not second.HasField("usage"):
         return []
-    usage, limits = second.usage, second.spec.limits
+    usage = second.usage
+    limits = second.spec.limits
     cpu_s = (usage.cpu_time.ToNanoseconds() - first.usage.cpu_time.ToNanoseconds()) / 1e9
     elapsed_s = (
         usage.measure_time.ToNanoseconds() - first.usage.measure_time.ToNanoseconds()

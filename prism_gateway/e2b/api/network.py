@@ -23,7 +23,8 @@ def make_network(network: Mapping[str, Any], *, has_internet: bool) -> pb.Networ
     Raises:
         InvalidArgumentError: A field is invalid, or asks for something that Prism does not have.
     """
-    denied, allowed = get_list(network, "denyOut"), get_list(network, "allowOut")
+    denied = get_list(network, "denyOut")
+    allowed = get_list(network, "allowOut")
     if get_flag(network, "allow_internet_access") is False:
         denied = [EVERYWHERE]
     if denied and EVERYWHERE not in denied:
@@ -43,7 +44,8 @@ def make_network(network: Mapping[str, Any], *, has_internet: bool) -> pb.Networ
     addresses = [each for each in allowed if each not in names]
     # Keep the given rules too, because EVERYWHERE does not include private addresses.
     if not denied:
-        addresses, names = [*addresses, EVERYWHERE], [*names, "*"]
+        addresses = [*addresses, EVERYWHERE]
+        names = [*names, "*"]
     # Without rules, the sandbox reaches nothing, but can get rules later.
     return parse_network(list(dict.fromkeys(addresses)), list(dict.fromkeys(names)))
 

@@ -150,7 +150,8 @@ class SandboxApi:
         connection = self._connect(request)
         fields = await read_fields(request)
         timeout_s = get_number(fields, "timeout", 0, TTL_S_MAX) or TIMEOUT_DEFAULT_S
-        keeps_memory, auto_pause = get_flag(fields, "memory"), get_flag(fields, "autoPause")
+        keeps_memory = get_flag(fields, "memory")
+        auto_pause = get_flag(fields, "autoPause")
         if not await may_run_programs(connection):
             raise RefusedError(403, "connecting to a sandbox needs a token with the role user")
         sandbox = await get_after_move(connection, request.path_params["id"])
@@ -158,10 +159,8 @@ class SandboxApi:
             raise InvalidArgumentError(
                 "autoPause: cannot change; choose it when you create a sandbox", field="autoPause"
             )
-        handle, is_running = (
-            AsyncSandbox(connection, sandbox),
-            sandbox.state == pb.SANDBOX_STATE_READY,
-        )
+        handle = AsyncSandbox(connection, sandbox)
+        is_running = sandbox.state == pb.SANDBOX_STATE_READY
         if sandbox.has_saved_memory and keeps_memory is False:
             # Stop the sandbox first, because the limits of saved programs cannot change.
             await handle.stop()

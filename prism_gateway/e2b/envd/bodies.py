@@ -31,7 +31,8 @@ async def read_files(
     Raises:
         InvalidArgumentError: The body is malformed or incomplete, or has too many files.
     """
-    events, count = _read_events(boundary, chunks), 0
+    events = _read_events(boundary, chunks)
+    count = 0
 
     async def content() -> AsyncIterator[bytes]:
         async for kind, data in events:
@@ -89,7 +90,8 @@ class _PartEvents:
 
     def take(self) -> list[tuple[str, bytes]]:
         """Return the events since the last call: "begin" with the file's name, "data", "end"."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     def callbacks(self) -> dict[str, Any]:

@@ -152,7 +152,8 @@ async def with_keepalive(
             if not done:
                 yield None
                 continue
-            received, receiving = receiving.result(), None
+            received = receiving.result()
+            receiving = None
             yield received
     finally:
         if receiving is not None:

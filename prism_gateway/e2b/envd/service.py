@@ -133,7 +133,9 @@ class Envd:
     async def _serve(
         self, connection: Connection, sandbox_id: str, scope: Scope, receive: Receive, send: Send
     ) -> None:
-        headers, path, method = Headers(scope["headers"]), scope["path"], scope["method"]
+        headers = Headers(scope["headers"])
+        path = scope["path"]
+        method = scope["method"]
         has_token = bool(headers.get("x-access-token"))
         record = await self._guard.record(connection, sandbox_id, has_token=has_token)
         query = _parse_query(scope)

@@ -51,7 +51,8 @@ class UrlSearch:
         self._cache: OrderedDict[SignedUrl, str] = OrderedDict()
         #: The number of waiting searches, by client address.
         self._waiting: Counter[str] = Counter()
-        self._search_lock, self._list_lock = asyncio.Lock(), asyncio.Lock()
+        self._search_lock = asyncio.Lock()
+        self._list_lock = asyncio.Lock()
 
     async def find(self, url: SignedUrl, client: str) -> str:
         """Return the public id of the sandbox. The caller must check the signature again.
@@ -112,7 +113,8 @@ class UrlSearch:
 
     async def _try_all(self, url: SignedUrl) -> str:
         keys = await self._settings.keys.by_project()
-        signatures, began_s = 0, time.monotonic()
+        signatures = 0
+        began_s = time.monotonic()
         for project, sandbox_id, name in self._sandboxes:
             # A sandbox is used with tokens of its project, or with tokens of operators, which have
             # no project.
@@ -122,5 +124,6 @@ class UrlSearch:
             signatures += len(candidates)
             if signatures >= _SIGNATURES_AT_ONCE:
                 await asyncio.sleep(_SLEEP_FACTOR * (time.monotonic() - began_s))
-                signatures, began_s = 0, time.monotonic()
+                signatures = 0
+                began_s = time.monotonic()
         return ""

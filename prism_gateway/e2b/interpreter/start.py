@@ -36,7 +36,8 @@ _DIRECTORY: Final = f"/opt/prism/interpreter-{_DIGEST[:12]}"
 _START_WINDOW_S: Final = 10
 _START_TIMEOUT_S: Final = 30.0
 #: Minimum and maximum backoff between two attempts to connect.
-_PROBE_MIN_S, _PROBE_MAX_S = 0.02, 0.2
+_PROBE_MIN_S = 0.02
+_PROBE_MAX_S = 0.2
 
 
 async def prestart_interpreter(connection: Connection, sandbox_id: str) -> None:
@@ -92,7 +93,8 @@ async def _wait_for_end(stream: ExecStream) -> pb.ExecExit:
 async def _wait_for_port(
     connection: Connection, sandbox_id: str, ending: "asyncio.Future[tuple[pb.ExecExit]]"
 ) -> None:
-    deadline, delay_s = Deadline(_START_TIMEOUT_S), _PROBE_MIN_S
+    deadline = Deadline(_START_TIMEOUT_S)
+    delay_s = _PROBE_MIN_S
     while deadline.left_s:
         has_ended = ending.done()
         tunnel = Tunnel(connection, SandboxPort(sandbox_id, PORT))

@@ -33,7 +33,8 @@ logger = logging.getLogger(__name__)
 _RUNNING_MAX: Final = 50
 #: The interval between updates of a build's record, and the time without an update after which its
 #: gateway counts as dead.
-_UPDATE_INTERVAL_S, _SILENCE_MAX_S = 2.0, 60.0
+_UPDATE_INTERVAL_S = 2.0
+_SILENCE_MAX_S = 60.0
 #: Maximum number of output lines. The process of the build limits their length.
 _LINES_MAX: Final = 10_000
 _PAGE_MAX: Final = 100

@@ -197,7 +197,8 @@ def describe_builds(
     Raises:
         InvalidArgumentError: A parameter of the URL is invalid.
     """
-    limit, wanted = parse_limit(parameters), set(parameters.get("tags", "").split(",")) - {""}
+    limit = parse_limit(parameters)
+    wanted = set(parameters.get("tags", "").split(",")) - {""}
     found = {each.build: each for each in tags if not wanted or each.name in wanted}
     ids = sorted(found, key=lambda build: (found[build].time, build), reverse=True)
     if first := parameters.get("nextToken"):

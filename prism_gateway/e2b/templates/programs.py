@@ -27,7 +27,8 @@ CPU_RANGE: Final = (1, 256)
 MEMORY_RANGE: Final = (16, 4 * 1024 * 1024)
 _READY_TIMEOUT_S: Final = 50.0
 #: Minimum and maximum backoff between two attempts.
-_PROBE_MIN_S, _PROBE_MAX_S = 0.05, 1.0
+_PROBE_MIN_S = 0.05
+_PROBE_MAX_S = 1.0
 #: TTL of the sandbox that makes a node group scale up, in case the gateway does not delete it.
 _SCALE_UP_TTL_S: Final = 600
 
@@ -49,7 +50,8 @@ class TemplateSettings:
         self, image: TemplateImage | None = None, reference: str = "", digest: str = ""
     ) -> None:
         image = image or TemplateImage()
-        self.reference, self.digest = reference, digest
+        self.reference = reference
+        self.digest = digest
         self._details = image.details or Details()
         self.user = (image.user if image.details else "") or USER
         self.directory = image.directory if self._details.has_directory else ""
@@ -81,14 +83,16 @@ class TemplateSettings:
         Raises:
             RefusedError: It is not ready in time.
         """
-        start, ready = self._details.start, self._details.ready
+        start = self._details.start
+        ready = self._details.ready
         exec_options: dict[str, Any] = {"user": self.user, "cwd": self._start_directory}
         if start:
             process = await sandbox.start_exec(["/bin/bash", "-l", "-c", start], **exec_options)
             process.disconnect()
         if not ready:
             return
-        probe, delay_s = ["/bin/bash", "-l", "-c", ready], _PROBE_MIN_S
+        probe = ["/bin/bash", "-l", "-c", ready]
+        delay_s = _PROBE_MIN_S
 
         async def check() -> int | None:
             return (await sandbox.exec(probe, helper=True, **exec_options)).exit_code or None

@@ -104,7 +104,8 @@ def make_recipe(
     steps = fields.get("steps") or []
     if not isinstance(steps, list) or len(steps) > _STEPS_MAX:
         raise InvalidArgumentError(f"steps: must be a list with up to {_STEPS_MAX} steps")
-    writer, titles = _Writer(), [""]
+    writer = _Writer()
+    titles = [""]
     writer.add(0, "FROM", image)
     writer.add(0, "USER", "root")
     writer.run(0, ["/bin/sh", "-c", _ADD_USER])

@@ -126,7 +126,8 @@ class Templates:
 
     async def _expect_file(self, request: Request) -> Response:
         connection = await self._authorize(request)
-        name, files_hash = request.path_params["name"], request.path_params["hash"]
+        name = request.path_params["name"]
+        files_hash = request.path_params["hash"]
         check_hash(files_hash)
         found = await records.find_records(connection, name)
         if not found:
@@ -155,7 +156,8 @@ class Templates:
         connection = await self._authorize(request)
         fields = await read_fields(request)
         build = await self._builds.find(connection, request.path_params["build"])
-        start, ready = get_text(fields, "startCmd"), get_text(fields, "readyCmd")
+        start = get_text(fields, "startCmd")
+        ready = get_text(fields, "readyCmd")
         details = msgspec.structs.replace(build.details, build=build.id, start=start, ready=ready)
         image, directory = await self._find_base(connection, fields)
         recipe = make_recipe(image, fields, details, directory)
@@ -171,7 +173,8 @@ class Templates:
         self, connection: Connection, fields: Mapping[str, Any]
     ) -> tuple[str, str]:
         """Return the image from which a template starts, and the directory that it keeps."""
-        image, template = get_text(fields, "fromImage"), get_text(fields, "fromTemplate")
+        image = get_text(fields, "fromImage")
+        template = get_text(fields, "fromTemplate")
         if bool(image) == bool(template):
             raise InvalidArgumentError("fromImage: give either this or fromTemplate")
         if (image or template) in OWN_TEMPLATES or image == _BASE_IMAGE:
@@ -188,7 +191,8 @@ class Templates:
 
     async def _get_status(self, request: Request) -> Response:
         parameters = request.query_params
-        offset, limit = parse_count(parameters, "logsOffset") or 0, parse_limit(parameters)
+        offset = parse_count(parameters, "logsOffset") or 0
+        limit = parse_limit(parameters)
         has_output = _LEVELS.get(parameters.get("level", "info"))
         if has_output is None:
             raise InvalidArgumentError(f"level: use one of {', '.join(_LEVELS)}", field="level")
@@ -197,7 +201,8 @@ class Templates:
 
     async def _list(self, request: Request) -> Response:
         """List the templates that clients of the project have built."""
-        limit, after = parse_limit(request.query_params), request.query_params.get("nextToken", "")
+        limit = parse_limit(request.query_params)
+        after = request.query_params.get("nextToken", "")
         found = describe_templates(await self._catalog.find(self._connect(request)))
         found = [each for each in found if each["templateID"] > after]
         token = {"X-Next-Token": found[limit - 1]["templateID"]} if len(found) > limit else None
@@ -235,8 +240,10 @@ class Templates:
     async def _assign_tags(self, request: Request) -> Response:
         connection = await self._authorize(request)
         fields = await read_fields(request)
-        target, tags = get_text(fields, "target"), _get_tags(fields)
-        name, image = without_tag(target), to_image(target)
+        target = get_text(fields, "target")
+        tags = _get_tags(fields)
+        name = without_tag(target)
+        image = to_image(target)
         images = [_new_image(name, each) for each in tags]
         known = await self._catalog.find(connection, name)
         build = next((each.build for each in known if to_image(name, each.name) == image), None)
@@ -256,7 +263,8 @@ class Templates:
         return Response(status_code=204)
 
     async def _get_alias(self, request: Request) -> Response:
-        connection, name = self._connect(request), request.path_params["name"]
+        connection = self._connect(request)
+        name = request.path_params["name"]
         if name not in OWN_TEMPLATES and not await has_snapshot(connection, to_snapshot(name)):
             try:
                 await _get_image(connection, name)
@@ -267,7 +275,8 @@ class Templates:
 
     async def _delete(self, request: Request) -> Response:
         """Delete a template. Snapshots are templates, too."""
-        connection, given = self._connect(request), request.path_params["name"]
+        connection = self._connect(request)
+        given = request.path_params["name"]
         name = to_snapshot(given)
         if await has_snapshot(connection, name):
             await delete_snapshot(connection, name)

@@ -82,10 +82,12 @@ class Snapshots:
     async def _list(self, request: Request) -> Response:
         connection = self._connect(request)
         parameters = request.query_params
-        limit, sandbox_id = parse_limit(parameters), parameters.get("sandboxID", "")
+        limit = parse_limit(parameters)
+        sandbox_id = parameters.get("sandboxID", "")
         if sandbox_id:
             sandbox_id = split_public_id(sandbox_id)[1]
-        name, after = to_snapshot(parameters.get("name", "")), parameters.get("nextToken", "")
+        name = to_snapshot(parameters.get("name", ""))
+        after = parameters.get("nextToken", "")
         answers, _ = await ask_regions(connection, list_snapshots)
         found = sorted(
             {

@@ -133,10 +133,20 @@ async def _run(
         os.chown(directory, NOBODY, NOBODY)
     environment = {name: os.environ[name] for name in _VARIABLES if name in os.environ}
     process = await asyncio.create_subprocess_exec(
-        "/bin/sh", "-c", _START, sys.executable, "-P", "-m", PROGRAM,
-        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, limit=_MESSAGE_BYTES_MAX,
-        cwd=directory, env={**environment, "MALLOC_ARENA_MAX": "2"}, start_new_session=True,
-    )  # fmt: skip
+        "/bin/sh",
+        "-c",
+        _START,
+        sys.executable,
+        "-P",
+        "-m",
+        PROGRAM,
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        limit=_MESSAGE_BYTES_MAX,
+        cwd=directory,
+        env={**environment, "MALLOC_ARENA_MAX": "2"},
+        start_new_session=True,
+    )
     try:
         if process.stdin is None or process.stdout is None:
             raise TypeError("the process has no pipes")

@@ -160,7 +160,8 @@ class VolumeContents:
         return JSONResponse([_describe(each) for each in entries])
 
     async def _make_directory(self, request: Request) -> Response:
-        file, fields = await self._open(request), _get_fields(request)
+        file = await self._open(request)
+        fields = _get_fields(request)
         making = pb.MakeDirectoryRequest(
             sandbox=file.sandbox.id, path=file.path, parents=_is_forced(request)
         )
@@ -174,7 +175,8 @@ class VolumeContents:
         return _FileResponse(file.connection, reading)
 
     async def _write(self, request: Request) -> Response:
-        file, fields = await self._open(request), _get_fields(request)
+        file = await self._open(request)
+        fields = _get_fields(request)
         if not _is_forced(request):
             with suppress(NotFoundError):
                 await file.stat()

@@ -20,7 +20,8 @@ from typing import Any, Final
 from tests.integration.downloads import mirror
 
 _TEST: Final = "npm install --no-save is-number && node test.js && git commit -qam 'Fix add'"
-_OLD, _NEW = "exports.add = (a, b) => a - b;", "exports.add = (a, b) => a + b;"
+_OLD = "exports.add = (a, b) => a - b;"
+_NEW = "exports.add = (a, b) => a + b;"
 _PATCH: Final = f"*** Begin Patch\n*** Update File: calc.js\n@@\n-{_OLD}\n+{_NEW}\n*** End Patch\n"
 _WEBSOCKET: Final = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 

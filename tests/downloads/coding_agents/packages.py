@@ -21,7 +21,8 @@ def node_image() -> Path:
 
 
 def _write_image(path: Path) -> None:
-    root, npm = path / "root.tar", _pack("npm@10.9.2")
+    root = path / "root.tar"
+    npm = _pack("npm@10.9.2")
     image_builder.install_debian(root, ("ca-certificates", "curl", "git", "nodejs", "procps"))
     with tarfile.open(root) as archive:
         passwd, group = (_read(archive, f"./etc/{name}") for name in ("passwd", "group"))

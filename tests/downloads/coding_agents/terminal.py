@@ -66,8 +66,15 @@ class Terminal:
 
     async def _run(self, *command: str, text: str = "") -> str:
         done = await asyncio.to_thread(
-            subprocess.run, command, cwd=self.directory, env=self._variables, input=text,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900,
-        )  # fmt: skip
+            subprocess.run,
+            command,
+            cwd=self.directory,
+            env=self._variables,
+            input=text,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=900,
+        )
         assert done.returncode == 0, f"{command}: {done.stdout}"
         return done.stdout

@@ -65,7 +65,8 @@ def run(data: bytes) -> None:
 def _unpack(data: bytes, open_unpacker: Callable[..., Any]) -> None:
     """Write an archive into a directory with links to another one, which must not change."""
     with tempfile.TemporaryDirectory() as directory:
-        outside, inside = Path(directory, "outside"), Path(directory, "inside")
+        outside = Path(directory, "outside")
+        inside = Path(directory, "inside")
         outside.mkdir()
         inside.mkdir()
         (outside / "file").write_bytes(b"outside")

@@ -26,12 +26,15 @@ def run(data: bytes) -> None:
 
 
 def _exchange(sent: bytes, answered: bytes) -> None:
-    program, host = h11.Connection(h11.SERVER), h11.Connection(h11.CLIENT)
+    program = h11.Connection(h11.SERVER)
+    host = h11.Connection(h11.CLIENT)
     program.receive_data(sent)
     request = program.next_event()
     if not isinstance(request, h11.Request):
         return
-    method, target, headers = request.method, request.target, list(request.headers)
+    method = request.method
+    target = request.target
+    headers = list(request.headers)
     if sharing.why_private(method, target, headers, records=True):
         return
     lookup, conditions = sharing.make_lookup(method, target, headers, b"")

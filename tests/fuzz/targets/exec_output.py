@@ -15,7 +15,8 @@ _READS_MAX = 50
 
 def run(data: bytes) -> None:
     """The input is the header of the ring, and its data without the gap between them."""
-    header, rest = data[: protocol.HEADER_BYTES], data[protocol.HEADER_BYTES :]
+    header = data[: protocol.HEADER_BYTES]
+    rest = data[protocol.HEADER_BYTES :]
     descriptor = os.memfd_create("ring")
     os.pwrite(descriptor, header, 0)
     os.pwrite(descriptor, rest, protocol.RING_HEADER_BYTES)

@@ -20,7 +20,8 @@ from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
 #: The beginning of `struct call` in supervisor/src/vm/agent.h.
 _CALL = struct.Struct("=6I")
-_GETDENTS, _STATUS_BYTES = 217, 144
+_GETDENTS = 217
+_STATUS_BYTES = 144
 _KINDS = (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK, stat.S_IFCHR)
 _IDS = SandboxIds(0)
 _ARCHIVE = b"".join(

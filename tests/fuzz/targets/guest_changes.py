@@ -24,7 +24,8 @@ from prism_agent.linux.guest_calls import _SYSCALL_NUMBERS
 
 DISK_BYTES = 1 << 20
 _NAMES = {number: name for name, number in _SYSCALL_NUMBERS.items()}
-_CALL, _FILE = struct.Struct("=6I6q"), struct.Struct("=QqqqIIIIII")
+_CALL = struct.Struct("=6I6q")
+_FILE = struct.Struct("=QqqqIIIIII")
 FILE = Status(100, 4, 0, 0, 0, stat.S_IFREG | 0o644, 0, 0, 1, 0)
 DIRECTORY = Status(0, 0, 0, 0, 0, stat.S_IFDIR, 0, 0, 0, 0)
 
@@ -49,9 +50,12 @@ class LyingGuest:
     """
 
     def __init__(self, listing: bytes, redirect: bytes = b"", **lies: Any) -> None:
-        self._listing, self._redirect, self._lies = listing, redirect, lies
+        self._listing = listing
+        self._redirect = redirect
+        self._lies = lies
         self._output = self._answer = io.BytesIO()
-        self._opened, self._clock = [b""], itertools.count(1)
+        self._opened = [b""]
+        self._clock = itertools.count(1)
         #: Gets the waits of the node, which take no time.
         self.sleep = Mock()
         self._files: dict[bytes, Status] = {}
@@ -70,7 +74,8 @@ class LyingGuest:
         answer = b"\0"
         if len(call) >= _CALL.size:
             number, _, _, _, size, _, *numbers = _CALL.unpack_from(call)
-            name, text = _NAMES[number], bytes(call[_CALL.size :]).partition(b"\0")[0]
+            name = _NAMES[number]
+            text = bytes(call[_CALL.size :]).partition(b"\0")[0]
             made = self._lies[name]() if name in self._lies else self._make(name, text, *numbers)
             data = made[:size] if isinstance(made, bytes) else b""
             answer = struct.pack("=q", len(data) if isinstance(made, bytes) else made) + data

@@ -41,9 +41,13 @@ class _Request:
 
 def _find_port(path: bytes, fields: headers.Pairs) -> None:
     scope = {
-        "type": "http", "method": "GET", "raw_path": path, "path": "", "headers": fields,
+        "type": "http",
+        "method": "GET",
+        "raw_path": path,
+        "path": "",
+        "headers": fields,
         "query_string": path.partition(b"?")[2],
-    }  # fmt: skip
+    }
     with contextlib.suppress(PrismError):
         if target := find_sandbox_port(Headers(fields), _DOMAIN):
             find_credentials(scope, target, "")

@@ -16,7 +16,8 @@ from prism_contract.limits import MIB
 def run(data: bytes) -> None:
     text, _, rest = data.partition(b"\n")
     with tempfile.TemporaryDirectory() as name:
-        disk, execs = Path(name, "disk"), Path(name, "execs")
+        disk = Path(name, "disk")
+        execs = Path(name, "execs")
         with disk.open("w+b", buffering=0) as file:
             file.write((GUEST_MAGIC + text)[: len(GUEST_HEADER)])
             os.pwrite(file.fileno(), rest + b"\0", MIB)

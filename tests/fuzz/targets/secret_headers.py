@@ -49,7 +49,8 @@ def _check_request(request: h11.Request, headers: Headers) -> None:
     server.receive_data(sent or b"")
     arrived = server.next_event()
     assert isinstance(arrived, h11.Request)
-    assert (arrived.method, arrived.target) == (request.method, request.target)
+    assert arrived.method == request.method
+    assert arrived.target == request.target
     for name, value in arrived.headers:
         assert name != b"host" or value.lower() in (_HOST.encode(), f"{_HOST}:443".encode())
         assert name not in _VISIBLE or _VALUE not in value

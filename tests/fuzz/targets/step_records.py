@@ -22,7 +22,8 @@ _KEY = Ed25519PrivateKey.from_private_bytes(bytes(32))
 
 def run(data: bytes) -> None:
     with tempfile.TemporaryDirectory() as name:
-        log, levels = LogWriter("log", _KEY, LocalReplica(Path(name, "log"))), []
+        log = LogWriter("log", _KEY, LocalReplica(Path(name, "log")))
+        levels = []
         chunks = ChunkStore(Path(name, "chunks"))
         with contextlib.suppress(OSError):
             log.append_step("s", Entry(0, CHECKPOINT | HAS_PATHS, 0, 0, 0), data)

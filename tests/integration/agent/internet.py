@@ -25,13 +25,21 @@ from tests import forks
 from tests.integration.agent.process import AgentProcess
 from tests.integration.harness import wait_for
 
-TCP, UDP = pb.TRANSPORT_PROTOCOL_TCP, pb.TRANSPORT_PROTOCOL_UDP
-PUBLIC, OTHER, NAMED = "9.9.9.9", "8.8.4.4", "203.0.113.5"
+TCP = pb.TRANSPORT_PROTOCOL_TCP
+UDP = pb.TRANSPORT_PROTOCOL_UDP
+PUBLIC = "9.9.9.9"
+OTHER = "8.8.4.4"
+NAMED = "203.0.113.5"
 #: The address of api.example.org, at which tests can start a server.
 API = "1.0.0.1"
-PRIVATE, METADATA, HOST = "10.9.0.1", "169.254.169.254", "192.0.2.1"
-PUBLIC6, NAMED6, PRIVATE6 = "2606:4700:4700::1111", "2001:db8::5", "fd00:9::1"
-METADATA6, HOST6 = "fd00:ec2::254", "2606:4700:10::1"
+PRIVATE = "10.9.0.1"
+METADATA = "169.254.169.254"
+HOST = "192.0.2.1"
+PUBLIC6 = "2606:4700:4700::1111"
+NAMED6 = "2001:db8::5"
+PRIVATE6 = "fd00:9::1"
+METADATA6 = "fd00:ec2::254"
+HOST6 = "2606:4700:10::1"
 #: Contain the private address 10.9.0.1: NAT64, 6to4 and Teredo.
 EMBEDDED6 = ("64:ff9b::a09:1", "2002:a09:1::1", "2001:0:a09:1::1")
 _WORLD_ADDRESSES = (PUBLIC, OTHER, NAMED, PRIVATE, METADATA)
@@ -111,19 +119,33 @@ class FakeInternet:
     async def start(self, directory: Path, *, with_servers: bool = True) -> None:
         for name in (self.host_netns, self.internet_netns):
             run_command("ip", "netns", "add", name)
-        run_command("ip", "-netns", self.host_netns, "-batch", "-", text=(
-            "link set lo up\n"
-            f"link add name uplink type veth peer name downlink netns {self.internet_netns}\n"
-            f"addr add {HOST}/24 dev uplink\nlink set dev uplink up\n"
-            "route add default via 192.0.2.2\n"
-            f"addr add {HOST6}/64 dev uplink nodad\nroute add default via 2606:4700:10::2\n"
-        ))  # fmt: skip
-        run_command("ip", "-netns", self.internet_netns, "-batch", "-", text=(
-            "link set lo up\naddr add 192.0.2.2/24 dev downlink\nlink set dev downlink up\n"
-            "addr add 2606:4700:10::2/64 dev downlink nodad\n"
-            + "".join(f"addr add {address}/32 dev lo\n" for address in (*_WORLD_ADDRESSES, API))
-            + "".join(f"addr add {address}/128 dev lo nodad\n" for address in _WORLD_ADDRESSES6)
-        ))  # fmt: skip
+        run_command(
+            "ip",
+            "-netns",
+            self.host_netns,
+            "-batch",
+            "-",
+            text=(
+                "link set lo up\n"
+                f"link add name uplink type veth peer name downlink netns {self.internet_netns}\n"
+                f"addr add {HOST}/24 dev uplink\nlink set dev uplink up\n"
+                "route add default via 192.0.2.2\n"
+                f"addr add {HOST6}/64 dev uplink nodad\nroute add default via 2606:4700:10::2\n"
+            ),
+        )
+        run_command(
+            "ip",
+            "-netns",
+            self.internet_netns,
+            "-batch",
+            "-",
+            text=(
+                "link set lo up\naddr add 192.0.2.2/24 dev downlink\nlink set dev downlink up\n"
+                "addr add 2606:4700:10::2/64 dev downlink nodad\n"
+                + "".join(f"addr add {address}/32 dev lo\n" for address in (*_WORLD_ADDRESSES, API))
+                + "".join(f"addr add {address}/128 dev lo nodad\n" for address in _WORLD_ADDRESSES6)
+            ),
+        )
         self._dns_log = directory / "world.log"
         if with_servers:
             self._spawn(self.internet_netns, self._dns_log, *_WORLD_ADDRESSES, *_WORLD_ADDRESSES6)
@@ -132,7 +154,8 @@ class FakeInternet:
         self.host_netns_fd = os.open(f"/run/netns/{self.host_netns}", os.O_RDONLY | os.O_CLOEXEC)
 
     def _spawn(self, namespace: str, log: Path, *addresses: str) -> None:
-        arguments, network = ["-c", _SERVER, *addresses], f"/run/netns/{namespace}"
+        arguments = ["-c", _SERVER, *addresses]
+        network = f"/run/netns/{namespace}"
         with log.open("wb") as output:
             process = forks.start("internet", arguments, os.environ, output, network=network)
         self._stack.callback(process.wait)
@@ -154,10 +177,8 @@ class FakeInternet:
         Returns:
             The loopback address that accepts the connections, on the other side.
         """
-        here, there = (
-            socket.socket(socket.AF_INET, socket.SOCK_STREAM),
-            await open_socket(self.host_netns_fd, socket.AF_INET),
-        )
+        here = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+        there = await open_socket(self.host_netns_fd, socket.AF_INET)
         listener = here if into else there
         (there if into else here).close()
         listener.setblocking(False)

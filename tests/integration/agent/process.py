@@ -131,10 +131,15 @@ class AgentProcess:
         if any(each == "--runtime=vm" or each.startswith("--vm-") for each in self.flags):
             environment["PRISM_VM_ACCELERATOR"] = VM_ACCELERATOR
         arguments = [
-            "-c", self.program, f"--data-dir={self.data_dir}", "--name=test-node",
-            "--listen=127.0.0.1:0", "--metrics=127.0.0.1:0",
-            *([f"--control={self._control}"] if self._control else []), *self.flags,
-        ]  # fmt: skip
+            "-c",
+            self.program,
+            f"--data-dir={self.data_dir}",
+            "--name=test-node",
+            "--listen=127.0.0.1:0",
+            "--metrics=127.0.0.1:0",
+            *([f"--control={self._control}"] if self._control else []),
+            *self.flags,
+        ]
         with self.log.open("ab") as log:
             self._log_offset = log.tell()
             if self._prefix == (sys.executable,):
@@ -198,7 +203,8 @@ class AgentProcess:
         others = {
             RuntimeState(each).cgroup for name, each in self.records().items() if name != sandbox_id
         }
-        found, empty = [], set()
+        found = []
+        empty = set()
         for directory, names, _ in os.walk("/sys/fs/cgroup"):
             if not directory.endswith(f"/prism/{self.node_id}"):
                 continue
@@ -339,7 +345,8 @@ class ExecCall:
         self.so_far = Result()
 
     async def _begin(self) -> None:
-        first, self._first = self._first, None
+        first = self._first
+        self._first = None
         if first is not None:
             await self._call.write(first)
 

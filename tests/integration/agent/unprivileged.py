@@ -18,9 +18,7 @@ from tests.integration.agent.process import ROOT, AgentProcess
 #: A user id without an account, which containers have too. Each test process has its own,
 #: also if several of them run on one machine.
 UID = 60_001 + os.getpid() % 5_000
-_BECOME_USER = (
-    "setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups", "--inh-caps=-all"
-)  # fmt: skip
+_BECOME_USER = ("setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups", "--inh-caps=-all")
 _DROP = (*_BECOME_USER, "--bounding-set=-all", "--")
 #: Subordinate ids of the user, far from those of people and agents.
 SUBORDINATE_ID = 0x1000_0000 + (os.getpid() % 5_000 << 16)

@@ -128,7 +128,8 @@ async def test_an_agent_keeps_its_certificate_if_another_cluster_invites_it(
     async with joined(control, data, *control.agent_flags):
         before = (data / "tls" / "agent.pem").read_bytes()
         # The agent stores the id of its cluster a moment after the leader has registered it.
-        own, state = control.cluster().id, data / "node"
+        own = control.cluster().id
+        state = data / "node"
         await asyncio.to_thread(wait_for, "the id of the cluster", lambda: own in state.read_text())
     with harness.cluster(tmp_path / "other", 1, OWN_TLS) as other:
         (foreign_node,) = other.nodes
@@ -228,7 +229,8 @@ async def test_regions_learn_each_others_authority_but_not_each_others_agents(
         harness.cluster(tmp_path / "eu", 1, OWN_TLS) as first,
         harness.cluster(tmp_path / "us", 1, OWN_TLS) as second,
     ):
-        eu, us = first.nodes[0], second.nodes[0]
+        eu = first.nodes[0]
+        us = second.nodes[0]
         join = partial(prismctl, eu, "region", "join", "us", us.api, "--here=eu")
         assert "another cluster than the token" in join(f"--token={eu.token}").stderr
         assert join(f"--token={us.token}").returncode == 0
@@ -277,7 +279,8 @@ def test_the_operator_keeps_the_token_until_it_is_revoked(tmp_path: Path) -> Non
         (node,) = made.nodes
         token = node.token
         node.stop()
-        assert node.start().wait_ready() and node.token == token  # noqa: PT018
+        assert node.start().wait_ready()
+        assert node.token == token
         assert prismctl(node, "token", "revoke", "root@n1").returncode == 0
         node.stop()
         node.start().wait_ready()
@@ -290,7 +293,8 @@ async def test_the_authority_of_the_cluster_is_replaced_as_documented(tmp_path: 
         (node,) = made.nodes
         flag = f"--join-token-file={node.data / 'agent.token'}"
         async with joined(node, tmp_path / "beside", flag):
-            old, invitation = node.token, node.call("CreateJoinToken").secret
+            old = node.token
+            invitation = node.call("CreateJoinToken").secret
             node.stop()
             Machine(node, {}).follow("Replace the authority that the cluster has made")
             node.start().wait_ready()
@@ -311,7 +315,8 @@ def test_a_control_node_renews_its_own_certificate(
     with monkeypatch.context() as patch:
         short = certificates.Validity(timedelta(days=29), certificates.CLOCK_SKEW)
         patch.setattr("prism_control.node.own_authority.DEFAULT_VALIDITY", short)
-        own, before = OwnAuthority(tmp_path, ["node1"]), tls.fingerprint()
+        own = OwnAuthority(tmp_path, ["node1"])
+        before = tls.fingerprint()
     own.renew_if_due()
     assert tls.expire_time_s() == pytest.approx(time.time() + 90 * 86400, abs=600)
     assert tls.fingerprint() == before

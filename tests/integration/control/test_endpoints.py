@@ -29,13 +29,15 @@ def test_all_members_report_one_healthy_cluster(three: Cluster) -> None:
             request = health_pb2.HealthCheckRequest(service=name)
             serving = health_pb2.HealthCheckResponse(status="SERVING")
             wait_for(name, lambda: stub.Check(request, timeout=WAIT_S) == serving)  # noqa: B023
-        assert (node.get("/healthz"), node.get("/nothing")[0]) == ((200, "ok\n"), 404)
+        assert node.get("/healthz") == (200, "ok\n")
+        assert node.get("/nothing")[0] == 404
         status, text = node.get("/metrics")
         assert status == 200
         if promtool := shutil.which("promtool"):
             command = [promtool, "check", "metrics"]
             checked = subprocess.run(command, input=text, text=True, capture_output=True)
-            assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
+            assert checked.returncode == 0
+            assert checked.stdout + checked.stderr == ""
 
 
 def test_watch_from_a_list_reports_each_change_once_and_in_few_responses(three: Cluster) -> None:
@@ -71,10 +73,8 @@ def test_restarted_node_has_its_state_but_not_the_compacted_changes(tmp_path: Pa
         wait_for("a snapshot", lambda: node.metric("prism_raft_snapshot_bytes") > 0)
         assert node.stop() == 0
         node.start().wait_ready()
-        assert (node.cluster().id, node.cluster().control_node_id) == (
-            before.id,
-            before.control_node_id,
-        )
+        assert node.cluster().id == before.id
+        assert node.cluster().control_node_id == before.control_node_id
         # So large sandboxes do not fit into one message.
         assert 1 < len(node.call("ListSandboxes", page_size=1000).sandboxes) < 90
         assert [row.id for row in node.list_all()] == created

@@ -64,7 +64,8 @@ class Cluster:
 @pytest.fixture
 async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
     add = image_pb2_grpc.add_ImageServiceServicer_to_server
-    pool, stores = ChannelPool(), []
+    pool = ChannelPool()
+    stores = []
     leader = Leader(pool)
     in_use: set[str] = set()
     async with contextlib.AsyncExitStack() as stack:
@@ -89,7 +90,8 @@ async def test_image_is_pulled_to_one_node_or_to_all(
     layout = busybox_image(tmp_path / "layout", command=["sh"], environment={"A": "1"})
     reference = registry.push(layout, "service/app:1")
     (pulled,) = await cluster.pull(image=reference, node="name-n2")
-    assert (pulled.node_id, pulled.node_name) == ("n2", "name-n2")
+    assert pulled.node_id == "n2"
+    assert pulled.node_name == "name-n2"
     assert pulled.image.references == [reference]
     assert pulled.image.config.command == ["sh"]
     # Without a node, one that has the image is chosen.

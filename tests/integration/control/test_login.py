@@ -100,7 +100,8 @@ def test_people_log_in_with_the_identity_provider(
             "alice@example.org"
         ]
         _check_renewal(ctl, provider, tmp_path / "config/prism/credentials.json")
-        provider.approved, provider.claims["groups"] = True, ["platform"]
+        provider.approved = True
+        provider.claims["groups"] = ["platform"]
         assert "operator." in ctl("login", "--with", "code").stderr
         provider.claims["groups"] = []
         assert "has no role in this cluster" in ctl("login", "--with", "code").stderr

@@ -63,7 +63,8 @@ def test_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
         member.stop()
         # Start a node with the other cluster's data at the address of a member.
         impostor = ControlNode(tmp_path / "impostor", foreign.name)
-        impostor.data, impostor.raft = foreign.data, member.raft
+        impostor.data = foreign.data
+        impostor.raft = member.raft
         with logs_on_failure(impostor):
             impostor.start()
             impostor.wait_readyz(200, "leads")
@@ -153,7 +154,8 @@ def test_runbooks_replace_a_dead_control_node_and_remove_one(tmp_path: Path) -> 
         lost = made.followers()[0]
         lost.kill()
         made.nodes.remove(lost)
-        others, fresh = made.nodes.copy(), ControlNode(tmp_path / "fresh", "node4")
+        others = made.nodes.copy()
+        fresh = ControlNode(tmp_path / "fresh", "node4")
         made.nodes.append(fresh)
         names = {
             "node2": lost.name,
@@ -175,8 +177,12 @@ def test_runbooks_replace_a_dead_control_node_and_remove_one(tmp_path: Path) -> 
 
 def test_backup_is_restored_as_a_new_cluster(tmp_path: Path) -> None:
     fresh = ControlNode(tmp_path / "fresh", "fresh")
-    flags = [f"--name={fresh.name}", f"--data-dir={fresh.data}", f"--raft={fresh.raft}",
-             f"--api={fresh.api}"]  # fmt: skip
+    flags = [
+        f"--name={fresh.name}",
+        f"--data-dir={fresh.data}",
+        f"--raft={fresh.raft}",
+        f"--api={fresh.api}",
+    ]
     with cluster(tmp_path, 1) as made:
         node = made.nodes[0]
         made_ids = {node.create().id for _ in range(20)}

@@ -65,7 +65,8 @@ def test_prismctl_manages_projects_and_works_in_one(three: Cluster) -> None:
 
 
 def test_quota_and_rate_refuse_single_creates_of_a_batch(three: Cluster) -> None:
-    node, small = three.nodes[0], ((PROJECT, "small"),)
+    node = three.nodes[0]
+    small = ((PROJECT, "small"),)
     node.call("CreateProject", name="small", quota={"sandboxes": 2})
     results = node.call("BatchCreateSandboxes", small, requests=[{}] * 3).results
     assert [each.reason for each in results] == ["", "", "QUOTA_EXCEEDED"]
@@ -76,15 +77,18 @@ def test_quota_and_rate_refuse_single_creates_of_a_batch(three: Cluster) -> None
 
 
 def test_creates_wait_for_the_quota_with_its_numbers(three: Cluster, slack: int) -> None:
-    node, project = three.followers()[0], f"queue{slack}"
+    node = three.followers()[0]
+    project = f"queue{slack}"
     node.call("CreateProject", name=project, quota={"sandboxes": 1})
     create = f"--project {project} sandbox create --no-wait --wait-for-quota --name"
     assert prismctl(node, f"{create} first") == (0, "first\n")
     with subprocess.Popen(
         [sys.executable, "-m", "prism_cli", *create.split(), "second"],
-        env=environment() | {"PRISM_API": node.api}, text=True,
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE,
-    ) as process:  # fmt: skip
+        env=environment() | {"PRISM_API": node.api},
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    ) as process:
         text = process.stderr.readline()
         node.call("DeleteSandbox", ((PROJECT, project),), sandbox="first")
         assert f"waiting for the quota of project {project}: sandboxes 1 of 1" in text

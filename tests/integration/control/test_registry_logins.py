@@ -40,14 +40,16 @@ def test_projects_use_their_own_login_or_pull_with_that_of_the_cluster(tmp_path:
         node.call("Login", red, **login)
         with fake_agent(tmp_path, "worker", made, f"--registries={settings}", metadata=operator):
             wait_for("the login of red", lambda: pull(red) == "")
-            assert (push(red), pull(blue)) == ("", "IMAGE_DENIED")
+            assert push(red) == ""
+            assert pull(blue) == "IMAGE_DENIED"
             assert not node.call("ListLogins", blue).logins
 
             # The login of the cluster lets all projects pull, but only operators push.
             assert node.reason("Login", default, **login) == "PERMISSION_DENIED"
             node.call("Login", operator, **login)
             wait_for("the login of the cluster", lambda: pull(blue) == "")
-            assert (push(blue), push(bearer(secret, "blue"))) == ("IMAGE_DENIED", "")
+            assert push(blue) == "IMAGE_DENIED"
+            assert push(bearer(secret, "blue")) == ""
             assert [each.project for each in node.call("ListLogins", red).logins] == ["red", ""]
 
             backup = b"".join(part.data for part in node.call("Backup", operator))

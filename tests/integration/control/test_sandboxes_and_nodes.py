@@ -36,13 +36,16 @@ def test_batch_has_a_result_for_each_item(node: ControlNode) -> None:
     *made, malformed, taken = create(node, [*names, "NOT A NAME", "batch-7"])
     assert [one.sandbox.name for one in made] == names
     assert {(one.code, one.sandbox.state) for one in made} == {(0, pb.SANDBOX_STATE_READY)}
-    assert (malformed.code, malformed.reason) == (3, "INVALID_ARGUMENT")
-    assert (taken.code, taken.reason) == (6, "ALREADY_EXISTS")
+    assert malformed.code == 3
+    assert malformed.reason == "INVALID_ARGUMENT"
+    assert taken.code == 6
+    assert taken.reason == "ALREADY_EXISTS"
 
     deletes = [{"sandbox": name, "force": True, "wait": True} for name in [*names, "nobody"]]
     *gone, missing = node.call("BatchDeleteSandboxes", requests=deletes).results
     assert {(one.code, one.sandbox.state) for one in gone} == {(0, pb.SANDBOX_STATE_DELETED)}
-    assert (missing.code, missing.reason) == (5, "NOT_FOUND")
+    assert missing.code == 5
+    assert missing.reason == "NOT_FOUND"
     for wrong in ([], deletes[:1] * 1001):
         assert node.reason("BatchDeleteSandboxes", requests=wrong) == "INVALID_ARGUMENT"
 
@@ -101,7 +104,8 @@ def test_drain_empties_a_node(node: ControlNode) -> None:
     assert {next(watch).node.name for _ in AGENTS} == set(AGENTS)
     drained = node.call("DrainNode", node="fake1", deadline={"seconds": 1})
     seen = next(each.node for each in watch if each.node.cordoned)
-    assert (seen.id, seen.drain_time) == (drained.id, drained.drain_time)
+    assert seen.id == drained.id
+    assert seen.drain_time == drained.drain_time
     watch.cancel()
     wait_for("the node to be empty", lambda: node.call("GetNode", node="fake1").sandboxes == 0)
 

@@ -103,8 +103,10 @@ def _move_data(node: ControlNode, disk: Path) -> None:
     disk.mkdir()
     # The first commands look for large files of the whole machine, and remove old logs.
     names = {
-        "/mnt/large": str(disk), "/var |": f"{node.data} |", "journalctl --vacuum-size=500M": "true"
-    }  # fmt: skip
+        "/mnt/large": str(disk),
+        "/var |": f"{node.data} |",
+        "journalctl --vacuum-size=500M": "true",
+    }
     kept = [row.id for row in node.list_all()]
     try:
         Machine(node, names).follow("Full disks")

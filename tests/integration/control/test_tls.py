@@ -59,13 +59,16 @@ async def test_authority_is_replaced_while_the_cluster_serves(
     with harness.cluster(tmp_path, 3, *certificates.flags(live, "control")) as cluster:
         control = ",".join(node.api for node in cluster.nodes)
         agent = AgentProcess(
-            tmp_path / "agent", control, "--runtime=fake",
+            tmp_path / "agent",
+            control,
+            "--runtime=fake",
             *certificates.flags(live, "agent-test-node"),
-        )  # fmt: skip
+        )
         try:
             await agent.start()
             with ThreadPoolExecutor() as pool, ExitStack() as stack:
-                rounds, stop = [], threading.Event()
+                rounds = []
+                stop = threading.Event()
                 client = pool.submit(_use, control, rounds, stop)
                 stack.callback(stop.set)
                 harness.wait_for("the client works", lambda: rounds or client.done())
@@ -129,7 +132,8 @@ def test_regions_need_authorities_of_their_own(tmp_path: Path) -> None:
         harness.cluster(tmp_path / "east", 1, *flags) as east,
         harness.cluster(tmp_path / "west", 1, *flags) as west,
     ):
-        here, there = east.nodes[0], west.nodes[0]
+        here = east.nodes[0]
+        there = west.nodes[0]
         join = ("region", "join", "west", there.api, "--here=east", f"--token={there.token}")
         assert (
             "same certificate authority" in harness.run_prismctl(*join, PRISM_API=here.api).stderr

@@ -89,7 +89,9 @@ def test_token_is_valid_for_its_project_only(node: ControlNode, operator: str) -
     assert failure(node, admin, "other") == "PERMISSION_DENIED"
     assert failure(node, operator, "other") == ""
     me = node.call("GetCaller", bearer(admin))
-    assert (me.name, me.role, me.project) == ("web-admin", pb.ROLE_ADMIN, "web")
+    assert me.name == "web-admin"
+    assert me.role == pb.ROLE_ADMIN
+    assert me.project == "web"
     everybody = create(node, "default-user", Role.USER, operator, project="default")
     assert node.call("GetCaller", bearer(everybody)).project == ""
     # An admin manages the tokens of its own project, but not those of others, nor operators.
@@ -173,4 +175,5 @@ def test_all_nodes_refuse_a_revoked_token_also_without_a_leader(tmp_path: Path) 
         for node in others:
             node.start()
         three.wait_ready()
-        assert (failure(lonely, operator), failure(lonely, user)) == ("", "UNAUTHENTICATED")
+        assert failure(lonely, operator) == ""
+        assert failure(lonely, user) == "UNAUTHENTICATED"

@@ -57,10 +57,12 @@ def test_batch_is_created_once_listed_in_pages_and_deleted_without_nodes(three: 
     for node in three.nodes:
         results = node.call("BatchCreateSandboxes", requests=requests).results
         created = created or [each.sandbox.id for each in results]
-        listed, token = [], ""
+        listed = []
+        token = ""
         while token or not listed:
             page = node.call("ListSandboxes", page_size=2, label_selector=label, page_token=token)
-            listed, token = listed + [row.id for row in page.sandboxes], page.next_page_token
+            listed = listed + [row.id for row in page.sandboxes]
+            token = page.next_page_token
         assert listed == created == [each.sandbox.id for each in results]
     deletes = [{"sandbox": each, "wait": True} for each in created]
     deleted = node.call("BatchDeleteSandboxes", requests=deletes).results
@@ -74,7 +76,8 @@ def test_killed_leader_loses_no_write_and_duplicates_none(restored: Cluster) -> 
         load.wait_for_writes()
         leader.kill()
         again = restored.leader().create("twice", "twice")
-        assert (again.id, again.create_time) == (first.id, first.create_time)
+        assert again.id == first.id
+        assert again.create_time == first.create_time
         load.wait_for_writes()
         leader.start().wait_ready()
     assert load.codes <= {grpc.StatusCode.UNAVAILABLE}
@@ -100,7 +103,8 @@ def test_without_a_majority_writes_fail_and_stale_reads_work(restored: Cluster) 
     write = survivor.sandboxes.CreateSandbox.future(sandbox_pb2.CreateSandboxRequest(name="later"))
     for call in (read, write):
         error = from_rpc_error(call.exception(WAIT_S))
-        assert (error.status_code, error.reason) == (grpc.StatusCode.UNAVAILABLE, "NO_LEADER")
+        assert error.status_code == grpc.StatusCode.UNAVAILABLE
+        assert error.reason == "NO_LEADER"
         assert error.retry_after_s
     for node in restored.nodes:
         if node is not survivor:

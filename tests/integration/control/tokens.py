@@ -85,7 +85,8 @@ def create(
     node: ControlNode, name: str, role: int, by: str = "", project: str = "", ttl_s: int = 0
 ) -> str:
     """Create a token and return its secret."""
-    metadata, ttl = bearer(by) if by else (), {"seconds": ttl_s} if ttl_s else None
+    metadata = bearer(by) if by else ()
+    ttl = {"seconds": ttl_s} if ttl_s else None
     return node.call("CreateToken", metadata, name=name, role=role, project=project, ttl=ttl).secret
 
 

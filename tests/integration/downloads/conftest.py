@@ -53,17 +53,26 @@ class World:
         prelude: str = "",
         is_rootless: bool = False,
     ) -> None:
-        parent, user = self.directory.parent, dict[str, Any]()
+        parent = self.directory.parent
+        user = dict[str, Any]()
         if is_rootless:
             parent = self.stack.enter_context(unprivileged.home())
             trusted = shutil.copy(self.directory / "ca.pem", parent)
             prefix = "env", f"SSL_CERT_FILE={trusted}", *unprivileged.with_subordinate_ids(parent)
             user = {"prefix": prefix, "python": unprivileged.python_command()}
         agent = self.agents[name] = InternetAgent(
-            self.internet, parent / name, self.control.api, f"--name={name}",
-            f"--label=n={name}", f"--runtime={runtime}", "--on-exit=delete", "--egress",
-            f"--dns-servers={mirror.DNS_ADDRESS}", *flags, **user,
-        )  # fmt: skip
+            self.internet,
+            parent / name,
+            self.control.api,
+            f"--name={name}",
+            f"--label=n={name}",
+            f"--runtime={runtime}",
+            "--on-exit=delete",
+            "--egress",
+            f"--dns-servers={mirror.DNS_ADDRESS}",
+            *flags,
+            **user,
+        )
         agent.program = f"{prelude}\n{agent.program}"
         await self.stack.enter_async_context(running(agent))
 

@@ -122,11 +122,14 @@ class Handler(http.server.SimpleHTTPRequestHandler):
     def _git(self, path: str, query: str) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         variables = {
-            "GIT_PROJECT_ROOT": os.path.abspath("git"), "GIT_HTTP_EXPORT_ALL": "1",
-            "PATH_INFO": path, "QUERY_STRING": query, "REQUEST_METHOD": self.command,
+            "GIT_PROJECT_ROOT": os.path.abspath("git"),
+            "GIT_HTTP_EXPORT_ALL": "1",
+            "PATH_INFO": path,
+            "QUERY_STRING": query,
+            "REQUEST_METHOD": self.command,
             "CONTENT_TYPE": self.headers.get("Content-Type", ""),
             "GIT_PROTOCOL": self.headers.get("Git-Protocol", ""),
-        }  # fmt: skip
+        }
         body = gzip.decompress(body) if self.headers["Content-Encoding"] else body
         done = subprocess.run(
             ["git", "http-backend"], input=body, env=os.environ | variables, capture_output=True
@@ -147,7 +150,8 @@ def _answer_queries(port: socket.socket) -> None:
     while True:
         data, peer = port.recvfrom(4096)
         answer = dns.message.make_response(dns.message.from_wire(data))
-        name, kind = answer.question[0].name, answer.question[0].rdtype
+        name = answer.question[0].name
+        kind = answer.question[0].rdtype
         address = _ADDRESSES.get(name.to_text(), "1.0.0.1")
         if (":" in address) == (kind == 28):
             answer.answer.append(dns.rrset.from_text(name, 300, "IN", kind, address))

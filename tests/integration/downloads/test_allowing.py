@@ -60,13 +60,15 @@ async def test_a_running_sandbox_gets_its_first_network_and_keeps_it(world: Worl
     await sandbox.pause()
     await sandbox.allow(f"{HOST}:80")
     await sandbox.resume()
-    assert (await reaches(sandbox, HOST), await reaches(sandbox, OTHER)) == (True, False)
+    assert await reaches(sandbox, HOST)
+    assert not await reaches(sandbox, OTHER)
 
     await world.restart("one")
     await run(sandbox, f"kill -0 {pid}")
     assert await reaches(sandbox, HOST)
     (fork,) = await sandbox.fork(1)
-    assert (await reaches(fork, HOST), await reaches(fork, OTHER)) == (True, False)
+    assert await reaches(fork, HOST)
+    assert not await reaches(fork, OTHER)
     await sandbox.stop()
     await sandbox.restart()
     assert await reaches(sandbox, HOST)
@@ -77,7 +79,8 @@ async def test_a_running_sandbox_gets_its_first_network_and_keeps_it(world: Worl
     await world.prismctl("node", "drain", "one", "--wait")
     await sandbox.restart()
     await world.prismctl("node", "uncordon", "one")
-    assert ((await sandbox.info()).node, await reaches(sandbox, HOST)) == ("two", True)
+    assert (await sandbox.info()).node == "two"
+    assert await reaches(sandbox, HOST)
     await sandbox.delete()
 
 
@@ -92,7 +95,8 @@ async def test_added_rules_outlive_a_preemption_and_a_drain(world: World) -> Non
         await urgent.exec("true")
         assert (await sandbox.info()).state == "QUEUED"
         await sandbox.allow(f"{OTHER}:80")
-    assert (await reaches(sandbox, HOST), await reaches(sandbox, OTHER)) == (True, True)
+    assert await reaches(sandbox, HOST)
+    assert await reaches(sandbox, OTHER)
     await sandbox.delete()
 
     sandbox = await world.prism.create(on_node_loss="restore", wait_for_node=True)
@@ -100,7 +104,8 @@ async def test_added_rules_outlive_a_preemption_and_a_drain(world: World) -> Non
     await world.prismctl("node", "uncordon", "two")
     await world.prismctl("node", "drain", "one", "--wait")
     await world.prismctl("node", "uncordon", "one")
-    assert (await reaches(sandbox, HOST), await reaches(sandbox, OTHER)) == (True, False)
+    assert await reaches(sandbox, HOST)
+    assert not await reaches(sandbox, OTHER)
     await sandbox.delete()
 
 
@@ -111,7 +116,8 @@ async def test_a_snapshot_has_the_rules_that_a_sandbox_got_without_running(world
     await sandbox.update(allow_dns=[INTERNAL])
     await sandbox.allow(OTHER)
     async with sandbox, world.prism.create(snapshot=await sandbox.snapshot(ttl="1m")) as copy:
-        assert (await reaches(copy, HOST), await reaches(copy, OTHER)) == (False, True)
+        assert not await reaches(copy, HOST)
+        assert await reaches(copy, OTHER)
 
 
 @pytest.mark.parametrize("downloads", ["direct", "cache"])
@@ -125,13 +131,15 @@ async def test_additions_keep_connections_and_removals_end_them(
     command = shlex.split(shown.stderr.rpartition(": prismctl ")[2])
     assert command == ["sandbox", "allow", sandbox.name, OTHER]
     await asyncio.gather(world.prismctl(*command), *(sandbox.allow(f"10.0.0.{n}") for n in (1, 2)))
-    assert (await reaches(sandbox, OTHER), await held(sandbox)) == (True, "open")
+    assert await reaches(sandbox, OTHER)
+    assert await held(sandbox) == "open"
     assert await held(sandbox) == "open"
     info = await world.prismctl("sandbox", "info", sandbox.name)
     assert all(each in info.stdout for each in (HOST, OTHER, "10.0.0.1", "10.0.0.2"))
 
     await sandbox.update(allow_dns=[OTHER])
-    assert (await reaches(sandbox, HOST), await held(sandbox)) == (False, "ended")
+    assert not await reaches(sandbox, HOST)
+    assert await held(sandbox) == "ended"
     await sandbox.delete()
 
 
@@ -146,7 +154,8 @@ async def test_gvisor_needs_a_stop_or_a_private_network_for_the_first_rule(world
     await sandbox.allow(HOST)
     await sandbox.restart()
     await sandbox.allow(OTHER)
-    assert (await reaches(sandbox, HOST), await reaches(sandbox, OTHER)) == (True, True)
+    assert await reaches(sandbox, HOST)
+    assert await reaches(sandbox, OTHER)
     await sandbox.delete()
 
     spec = {"network": {"private": {"name": runtime}}, "node_selector": {"n": runtime}}
@@ -155,7 +164,8 @@ async def test_gvisor_needs_a_stop_or_a_private_network_for_the_first_rule(world
         await sandbox_pb2_grpc.SandboxServiceStub(channel).CreateSandbox(request, timeout=60)
     member = await world.prism.connect(runtime)
     await member.allow(HOST)
-    assert (await reaches(member, HOST), await reaches(member, OTHER)) == (True, False)
+    assert await reaches(member, HOST)
+    assert not await reaches(member, OTHER)
     await member.delete()
 
 
@@ -167,7 +177,8 @@ async def test_a_running_virtual_machine_gets_more_rules(world: World) -> None:
     await sandbox.exec(["python3", "-c", HOLDER], check=True)
     assert not await reaches(sandbox, OTHER)
     await sandbox.allow(OTHER)
-    assert (await reaches(sandbox, OTHER), await held(sandbox)) == (True, "open")
+    assert await reaches(sandbox, OTHER)
+    assert await held(sandbox) == "open"
     await sandbox.delete()
 
 
@@ -198,7 +209,8 @@ async def test_a_sandbox_gets_its_first_network_through_another_region(
 
         # East finds the region in the id.
         await through_east("sandbox", "allow", sandbox.id, HOST)
-        assert (await reaches(sandbox, HOST), await reaches(sandbox, OTHER)) == (True, False)
+        assert await reaches(sandbox, HOST)
+        assert not await reaches(sandbox, OTHER)
         hint = await through_east("sandbox", "connections", "west/web")
         command = shlex.split(hint.rpartition(": prismctl ")[2])
         assert command == ["sandbox", "allow", "west/web", OTHER]

@@ -73,9 +73,14 @@ async def test_many_requests_on_all_nodes_cause_one_download(world: World) -> No
 
 async def test_the_host_decides_what_is_cached(world: World, pair: Pair) -> None:
     for number, header in enumerate(
-        ("Cache-Control:no-store", "Cache-Control:private,max-age=99", "X-Nothing:1",
-         "Cache-Control:max-age=99&h=Vary:*", "Cache-Control:max-age=99&status=503")
-    ):  # fmt: skip
+        (
+            "Cache-Control:no-store",
+            "Cache-Control:private,max-age=99",
+            "X-Nothing:1",
+            "Cache-Control:max-age=99&h=Vary:*",
+            "Cache-Control:max-age=99&status=503",
+        )
+    ):
         assert await pair.get(f"{MADE}/not{number}?h={header}") == ["1", "2"]
     # It is asked again, but sends the body only once.
     url = f"{MADE}/checked?h=Cache-Control:no-cache&h=ETag:%22a%22"
@@ -127,7 +132,9 @@ async def test_answers_to_credentials_are_not_served_to_others(pair: Pair) -> No
 async def test_a_cookie_reaches_no_other_sandbox(pair: Pair) -> None:
     url = f"{MADE}/cookie?h=Set-Cookie:session=1&h=Cache-Control:max-age=99"
     first, second = await pair.get("-i", url)
-    assert ("session=1" in first, first[-1], second[-1]) == (True, "1", "2")
+    assert "session=1" in first
+    assert first[-1] == "1"
+    assert second[-1] == "2"
     answers = await pair.get("-i", f"{url},public")
     assert [("session" in each, each[-1]) for each in answers] == [(False, "3")] * 2
 
@@ -202,7 +209,8 @@ async def test_a_download_goes_on_when_the_sandbox_that_began_it_ends(
 
 
 async def test_the_rules_of_a_sandbox_apply_to_cached_answers(world: World, pair: Pair) -> None:
-    inside, url = f"https://{INTERNAL}/made/inside", f"{MADE}/ruled"
+    inside = f"https://{INTERNAL}/made/inside"
+    url = f"{MADE}/ruled"
     async with await world.create(allow=[f"{PRIVATE}:443"]) as sandbox:
         assert await curl(sandbox, inside, inside, url, f"https://{OTHER}/made/ruled") == "1112"
         # Another sandbox may look up the name, but has no rule for its private address.
@@ -218,7 +226,8 @@ async def test_the_rules_of_a_sandbox_apply_to_cached_answers(world: World, pair
 
 
 async def test_other_ports_protocols_and_addresses_work_as_without_the_cache(pair: Pair) -> None:
-    port, address = f"http://{HOST}:8080/made/port", f"http://{API}/made/address"
+    port = f"http://{HOST}:8080/made/port"
+    address = f"http://{API}/made/address"
     assert await curl(pair.one, port, port, address, address) == "1212"
     assert await curl(pair.one, *[f"https://{SIX}/made/six"] * 2) == "11"
     await run(pair.one, "python3 -c \"import socket; socket.create_server(('', 443))\"")

@@ -85,7 +85,8 @@ async def test_private_addresses_and_hosts_in_no_proxy_are_reached_directly(worl
     async with await world.create(allow=[PRIVATE]) as sandbox:
         answer = await curl(sandbox, f"https://{INTERNAL}/made/d", "http://near.example.org/made/e")
     world.internet.on_host("ip", "route", "delete", API)
-    assert (answer, new_tunnels(world)) == ("11", [])
+    assert answer == "11"
+    assert new_tunnels(world) == []
 
 
 async def test_a_program_learns_that_the_proxy_refuses(world: World) -> None:

@@ -141,7 +141,8 @@ async def test_a_recording_says_what_it_did_not_keep(world: World, tmp_path: Pat
     done = await world.prismctl(
         "run", "--downloads=record:gaps", f"--allow-dns={HOST}", "curl", f"http://{HOST}:8080/"
     )
-    assert (done.returncode, f"did not keep requests to {port}" in done.stderr) == (0, True)
+    assert done.returncode == 0
+    assert f"did not keep requests to {port}" in done.stderr
     half = f"{MADE}/half?size=2000000&hold=1"
     async with await world.create("record:gaps") as sandbox:
         assert await curl(sandbox, "-H", "X-New: 1", f"{MADE}/hidden") == "1"

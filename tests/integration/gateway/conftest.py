@@ -104,8 +104,10 @@ def run_gateway(
 @contextlib.contextmanager
 def watched(gateway: GatewayClient, memory_mib: float = 100) -> Iterator[None]:
     """Check that /healthz waits for under a second of CPU time, and that little memory is used."""
-    process, seen = psutil.Process(gateway.pid), {"slowest_s": 0.0, "memory_mib": 0.0}
-    before, has_ended = process.memory_info().rss, threading.Event()
+    process = psutil.Process(gateway.pid)
+    seen = {"slowest_s": 0.0, "memory_mib": 0.0}
+    before = process.memory_info().rss
+    has_ended = threading.Event()
 
     def watch() -> None:
         while not has_ended.wait(0.02):

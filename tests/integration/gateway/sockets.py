@@ -45,7 +45,8 @@ class SocketClient:
         while True:
             event = self._next()
             if isinstance(event, events.CloseConnection):
-                self.close_code, self.close_reason = int(event.code), event.reason or ""
+                self.close_code = int(event.code)
+                self.close_reason = event.reason or ""
                 return None
             data = event.data if data is None else data + event.data
             if event.message_finished:

@@ -114,7 +114,8 @@ def test_a_field_that_prism_would_ignore_is_refused(
     }
     for name, fields in refused.items():
         answer = gateway.api("POST", "/v2/sandboxes", fields)
-        assert (answer.status, answer.json["message"].partition(":")[0]) == (400, name)
+        assert answer.status == 400
+        assert answer.json["message"].partition(":")[0] == name
     assert gateway.api("GET", "/v2/sandboxes?later=1").status == 400
     assert sandbox.call("filesystem.Filesystem/Remove", path="a", dryRun=True).status == 400
 
@@ -132,7 +133,8 @@ def test_the_pid_of_a_command_is_that_of_its_process(sandbox: E2BSandbox) -> Non
         assert pid > 1
         assert sandbox.run(f"kill -TERM {pid}") == (0, "")
     first, last, _ = start.result()
-    assert (first["event"]["start"]["pid"], last["event"]["end"]["status"]) == (pid, "signal: 15")
+    assert first["event"]["start"]["pid"] == pid
+    assert last["event"]["end"]["status"] == "signal: 15"
 
 
 def test_a_command_gets_a_stream_of_input_and_a_signal(sandbox: E2BSandbox) -> None:
@@ -214,13 +216,17 @@ def test_files_belong_to_the_user(gateway: GatewayClient, sandbox: E2BSandbox) -
     assert written.json == [{"path": "/home/user/new/a.bin", "name": "a.bin", "type": "file"}]
     assert gateway.request("GET", "/files?path=new/a.bin", headers=headers).body == content
     entry = sandbox.call("filesystem.Filesystem/Stat", path="new/a.bin").json["entry"]
-    assert (entry["owner"], entry["permissions"]) == ("user", "-rw-r--r--")
+    assert entry["owner"] == "user"
+    assert entry["permissions"] == "-rw-r--r--"
     # As in E2B, a client may write everywhere. Its files belong to the user, like new directories.
     assert gateway.request("POST", "/files?path=/app/src/a.py", b"1", headers).status == 200
     assert gateway.request("POST", "/files?path=/etc/own", b"1", headers).status == 200
     assert sandbox.run("stat -c %U:%G /app /app/src/a.py /etc/own /etc")[1].split() == [
-        "user:user", "user:user", "user:user", "root:root",
-    ]  # fmt: skip
+        "user:user",
+        "user:user",
+        "user:user",
+        "root:root",
+    ]
     for path in ("/srv2/a", "/srv2/new/../b/"):
         assert sandbox.call("filesystem.Filesystem/MakeDir", path=path).status == 200
     assert sandbox.run("touch /srv2/a/b; ls /srv2") == (0, "a\nb\n")
@@ -254,7 +260,8 @@ def test_files_of_the_kernel_have_a_limit(gateway: GatewayClient, sandbox: E2BSa
     assert read(f"/proc/{pid.strip()}/pagemap") == 413  # hundreds of gigabytes
     assert read("/proc/1/environ") == 400
     made = sandbox.call("filesystem.Filesystem/MakeDir", path="/proc/1/root/tmp/a")
-    assert (made.status, made.json["code"]) == (400, "failed_precondition")
+    assert made.status == 400
+    assert made.json["code"] == "failed_precondition"
 
 
 @needs.root
@@ -264,7 +271,9 @@ def test_files_of_a_volume_are_there_without_a_sandbox(gateway: GatewayClient) -
     headers = {"Authorization": f"Bearer {volume['token']}"}
     written = gateway.request("PUT", f"{contents}/file?path=a.txt&uid=7&mode=384", b"hi", headers)
     assert written.status == 201, written.body
-    assert (written.json["path"], written.json["uid"], written.json["mode"]) == ("/a.txt", 7, 0o600)
+    assert written.json["path"] == "/a.txt"
+    assert written.json["uid"] == 7
+    assert written.json["mode"] == 0o600
     sandbox = gateway.create(volumeMounts=[{"name": "notes", "path": "/mnt/notes"}])
     found = sandbox.run("echo new > /mnt/notes/b.txt; ls /mnt/notes")
     assert found == (0, "a.txt\nb.txt\n")
@@ -369,7 +378,8 @@ def test_files_have_metadata(gateway: GatewayClient, sandbox: E2BSandbox) -> Non
 
 
 def test_input_reaches_a_command_that_another_request_has_started(gateway: GatewayClient) -> None:
-    sandbox, data = gateway.create(), base64.b64encode(b"typed").decode()
+    sandbox = gateway.create()
+    data = base64.b64encode(b"typed").decode()
     with ThreadPoolExecutor() as threads:
         start = threads.submit(sandbox.stream, "process.Process/Start", process={"cmd": "/bin/cat"})
         [cat] = harness.wait_for(
@@ -387,7 +397,8 @@ def test_requests_and_websockets_reach_a_port(gateway: GatewayClient, sandbox: E
     for headers in ({"Host": f"8000-{sandbox.id}.localhost"}, sandbox.headers(8000)):
         assert gateway.request("GET", "/", headers=headers).status == 200
     closed = gateway.request("GET", "/", headers=sandbox.headers(8001))
-    assert (closed.status, "port is not open" in closed.json["message"]) == (502, True)
+    assert closed.status == 502
+    assert "port is not open" in closed.json["message"]
     assert gateway.request("GET", "/", headers={"Host": "8000-web.localhost"}).status == 401
     with SocketClient(gateway.address, "/chat?x=1", sandbox.headers(8000)) as chat:
         for text in ("hello", "world"):
@@ -402,7 +413,8 @@ def test_large_json_does_not_stop_the_gateway(gateway: GatewayClient, sandbox: E
             gateway.request("POST", "/process.Process/SendInput", many_lists(12 * MIB), headers),
             gateway.request("POST", "/v1/sandboxes", many_lists(4 * MIB - 100)),
         ):
-            assert (answer.status, b"values" in answer.body) == (400, True)
+            assert answer.status == 400
+            assert b"values" in answer.body
 
 
 def test_endless_requests_cannot_take_the_memory_of_the_gateway(

@@ -54,7 +54,8 @@ async def test_web_pages_and_hostile_requests_are_refused(gateway: GatewayClient
         return gateway.request("POST", "/mcp", call, accept | more).status
 
     assert ping() == 200  # loads the service, which takes seconds
-    assert (ping(Origin="https://evil.example"), ping(Host="evil.example")) == (403, 421)
+    assert ping(Origin="https://evil.example") == 403
+    assert ping(Host="evil.example") == 421
     with watched(gateway):
         assert ping(b'{"a":"%s"}' % (b"x" * MIB)) == 200
         assert ping(many_lists(4 * MIB - 1000)) == 400

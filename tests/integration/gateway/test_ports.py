@@ -34,7 +34,8 @@ from tests.integration.gateway.test_stream_ends import check_ends, open_streams
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 SERVER = Path(__file__).with_name("page_server.py").read_text()
-PORT, OTHER_PORT = 8000, 8001
+PORT = 8000
+OTHER_PORT = 8001
 BROWSER = {"Accept": "text/html", "Sec-Fetch-Mode": "navigate", "Sec-Fetch-Site": "none"}
 
 
@@ -81,9 +82,11 @@ async def setup(
     other_user = create(node, "other-user", access_pb2.ROLE_USER, by=operator, project="red")
     needs.sandboxes.check()
     agent = AgentProcess(
-        tmp_path_factory.mktemp("agent") / "data", node.api, "--runtime=namespaces",
+        tmp_path_factory.mktemp("agent") / "data",
+        node.api,
+        "--runtime=namespaces",
         "--on-exit=delete",
-    )  # fmt: skip
+    )
     await agent.start()
     config = load_config(node.api, token=user)
     connection = Connection(dataclasses.replace(config, gateway="http://localhost:8080"))
@@ -112,7 +115,9 @@ async def test_a_port_needs_a_token_of_its_project(setup: Setup) -> None:
     answer = setup.get("/x?y=1", PORT, Prism_Token=setup.user, Prism_Project="blue", **own)
     assert answer.status == 200
     seen = answer.json
-    assert (seen["path"], seen["cookie"], seen["authorization"]) == ("/x?y=1", "a=1", "Basic eDp5")
+    assert seen["path"] == "/x?y=1"
+    assert seen["cookie"] == "a=1"
+    assert seen["authorization"] == "Basic eDp5"
     assert not [name for name in seen["headers"] if name.startswith("prism-")]
     assert setup.get(Prism_Token=setup.operator).status == 200
     assert setup.get(Prism_Token=setup.other_user).status == 403
@@ -150,13 +155,15 @@ async def test_names_of_sandboxes_need_a_token_of_their_project(setup: Setup) ->
 async def test_a_signed_url_opens_one_port_in_a_browser(setup: Setup) -> None:
     ticket = await setup.ticket()
     opened = setup.get(f"//evil.example/a?b=1&prism-ticket={ticket}", **BROWSER)
-    assert (opened.status, opened.headers["location"]) == (303, "/evil.example/a?b=1")
+    assert opened.status == 303
+    assert opened.headers["location"] == "/evil.example/a?b=1"
     cookie = opened.headers["set-cookie"]
     assert "domain" not in cookie.lower()
     assert {"HttpOnly", "SameSite=Lax", "Path=/"} <= set(cookie.split("; "))
     pair = cookie.partition(";")[0]
     shown = setup.get("/assets/a.css", Cookie=f"x=1; {pair}", Sec_Fetch_Site="same-origin")
-    assert (shown.status, shown.json["cookie"]) == (200, "x=1")
+    assert shown.status == 200
+    assert shown.json["cookie"] == "x=1"
     assert "Domain" not in shown.headers["set-cookie"]
     assert "service-worker-allowed" in shown.headers
     assert "clear-site-data" not in shown.headers
@@ -195,8 +202,12 @@ async def test_a_changed_or_expired_signature_opens_nothing(setup: Setup, slack:
 async def test_pages_of_other_hosts_cannot_use_the_cookie(setup: Setup) -> None:
     cookie = f"prism-port={await setup.ticket()}"
     foreign = "http://8000-sb-other.localhost"
-    upgrade = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": "13",
-               "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ=="}  # fmt: skip
+    upgrade = {
+        "Upgrade": "websocket",
+        "Connection": "Upgrade",
+        "Sec-WebSocket-Version": "13",
+        "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==",
+    }
     for headers in (
         {"Origin": foreign},
         {"Sec-Fetch-Site": "same-site", "Sec-Fetch-Mode": "no-cors"},
@@ -237,13 +248,20 @@ async def test_a_path_has_no_rights_on_the_gateways_host(setup: Setup) -> None:
     inside = f"{base}/~{await setup.ticket()}"
     assert get(inside).headers["location"] == f"{inside}/"
     page = get(f"{inside}/a/b?c=1", Cookie="prism-session=secret; other=1")
-    assert (page.json["path"], page.json["cookie"]) == ("/a/b?c=1", None)
+    assert page.json["path"] == "/a/b?c=1"
+    assert page.json["cookie"] is None
     policy = page.headers["content-security-policy"]
     assert policy == "sandbox allow-scripts allow-forms allow-popups allow-downloads"
-    assert not {
-        "access-control-allow-credentials", "clear-site-data", "service-worker-allowed",
-        "set-cookie", "secure-session-registration",
-    } & page.headers.keys()  # fmt: skip
+    assert (
+        not {
+            "access-control-allow-credentials",
+            "clear-site-data",
+            "service-worker-allowed",
+            "set-cookie",
+            "secure-session-registration",
+        }
+        & page.headers.keys()
+    )
     assert get(f"{inside}/redirect").headers["location"] == f"{inside}/elsewhere"
     assert get(f"{inside}/sw.js", **{"Service-Worker": "script"}).status == 403
     other = inside.replace(f"/{PORT}/", f"/{OTHER_PORT}/")
@@ -282,7 +300,8 @@ async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
     connection = Connection(dataclasses.replace(setup.connection.config, token=secret))
     handle = AsyncSandbox(*await find_sandbox(connection, setup.sandbox.id))
     ticket = (await handle.url(PORT)).partition("?prism-ticket=")[2]
-    gateway, name = setup.gateway, f"blue-{setup.sandbox.id}"
+    gateway = setup.gateway
+    name = f"blue-{setup.sandbox.id}"
     path = f"/e2b/sandboxes/{name}/connect"
     made = gateway.request("POST", path, {}, {"X-API-Key": secret}).json
     envd = {"E2b-Sandbox-Id": name, "X-Access-Token": made["envdAccessToken"]}
@@ -308,10 +327,12 @@ async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
 
 
 async def test_open_streams_end_with_their_token_in_all_apis(setup: Setup, slack: int) -> None:
-    gateway, sandbox = setup.gateway, setup.sandbox.id
+    gateway = setup.gateway
+    sandbox = setup.sandbox.id
     name = f"open-{slack}"  # a second attempt finds what the first one has made
     secret = create(setup.node, name, access_pb2.ROLE_USER, by=setup.operator, project="blue")
-    key, token = {"X-API-Key": secret}, {"Authorization": f"Bearer {secret}"}
+    key = {"X-API-Key": secret}
+    token = {"Authorization": f"Bearer {secret}"}
     private = {"templateID": "base", "network": {"allowPublicTraffic": False}}
     made = gateway.request("POST", "/e2b/v2/sandboxes", private, key).json
     envd = {"E2b-Sandbox-Id": made["sandboxID"], "X-Access-Token": made["envdAccessToken"]}

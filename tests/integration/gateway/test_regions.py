@@ -67,7 +67,8 @@ async def regions(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Reg
     needs.sandboxes.check()
     root = tmp_path_factory.mktemp("regions")
     with harness.cluster(root / "east", 1) as one, harness.cluster(root / "west", 1) as other:
-        east, west = one.nodes[0], other.nodes[0]
+        east = one.nodes[0]
+        west = other.nodes[0]
         agent = AgentProcess(root / "agent", west.api, "--runtime=namespaces", "--on-exit=delete")
         await agent.spawn()
         secrets = first_token(east), first_token(west)
@@ -188,7 +189,8 @@ def has_problems(prism: Prism) -> list[bool]:
 
 @chromium
 def test_lists_go_on_while_a_region_hangs_and_say_so(regions: Regions, tmp_path: Path) -> None:
-    listed, measured = tmp_path / "ls", tmp_path / "top"
+    listed = tmp_path / "ls"
+    measured = tmp_path / "top"
 
     def wait_for_text(path: Path, text: str) -> None:
         harness.wait_for(text, lambda: text in path.read_text())

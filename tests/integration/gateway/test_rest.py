@@ -59,7 +59,8 @@ def test_sandboxes_are_created_listed_changed_and_deleted(gateway: GatewayClient
         assert [each["name"] for each in listed["sandboxes"]] == ["life"]
     assert gateway.request("DELETE", f"{path}?force=true&wait=true").status == 200
     gone = gateway.request("GET", path)
-    assert (gone.status, gone.json["error"]["status"]) == (404, "NOT_FOUND")
+    assert gone.status == 404
+    assert gone.json["error"]["status"] == "NOT_FOUND"
     assert gone.json["error"]["reason"] == gone.json["error"]["details"][0]["reason"] == "NOT_FOUND"
 
 
@@ -125,7 +126,8 @@ def test_one_request_id_is_in_the_audit_logs_of_control_node_and_agent(
         harness.wait_for("the line", lambda log=log: re.search("trace-1.*\n", log.read_text()))
         assert "private" not in log.read_text()
         line = json.loads(re.findall(".*trace-1.*", log.read_text())[0])
-        assert (line["request_id"], line["method"].rpartition("/")[2]) == ("trace-1", "Exec")
+        assert line["request_id"] == "trace-1"
+        assert line["method"].rpartition("/")[2] == "Exec"
         assert line["http_client"] == "192.0.2.7, 127.0.0.1"
         assert sandbox_id in line["target"].values()
     assert gateway.request("GET", "/healthz").headers["x-request-id"] not in ("", "trace-1")
@@ -171,9 +173,11 @@ def test_files_and_archives_are_plain_bytes(gateway: GatewayClient, sandbox: str
         assert tar.getnames() == ["c"]
     assert gateway.request("PUT", f"{sandbox}/archive?path=/tmp/copy", archive).json["files"] == 1
     copied = gateway.request("GET", f"{sandbox}/files:stat?path=/tmp/copy/c").json
-    assert (copied["sizeBytes"], copied["mode"]) == (len(content), 0o600)
+    assert copied["sizeBytes"] == len(content)
+    assert copied["mode"] == 0o600
     missing = gateway.request("GET", f"{sandbox}/files?path=/tmp/none")
-    assert (missing.status, b"FILE_NOT_FOUND" in missing.body) == (404, True)
+    assert missing.status == 404
+    assert b"FILE_NOT_FOUND" in missing.body
 
 
 def test_changes_and_the_files_of_snapshots_can_be_read(
@@ -261,7 +265,8 @@ def test_messages_of_websockets_cannot_be_compressed(gateway: GatewayClient) -> 
 
 def test_web_pages_cannot_use_an_open_cluster(gateway: GatewayClient, sandbox: str) -> None:
     # Everybody can write a text that looks like a token, and an open cluster accepts it.
-    token, evil = create_token(), {"Host": "evil.example"}
+    token = create_token()
+    evil = {"Host": "evil.example"}
     for path, headers, status in (
         ("/v1/sandboxes", {"Origin": "http://evil.example"}, 403),
         ("/v1/sandboxes", evil | {"Authorization": f"Bearer {token}"}, 403),

@@ -91,7 +91,8 @@ def basic(password: str) -> dict[str, str]:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def fusion(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Setup]:
     needs.sandboxes.check()
-    folder, logs = tmp_path_factory.mktemp("cluster"), tmp_path_factory.mktemp("logs")
+    folder = tmp_path_factory.mktemp("cluster")
+    logs = tmp_path_factory.mktemp("logs")
     (folder / "languages").write_text(LANGUAGES)
     flags = (f"--run-code-languages={folder}/languages", f"--log-file={logs}/gateway")
     with harness.cluster(folder, 1, harness.OWN_TLS, f"--audit-log={logs}/audit") as cluster:
@@ -117,8 +118,10 @@ def test_a_program_gets_its_input_and_files_in_a_new_sandbox(fusion: Setup) -> N
     made = fusion.run(
         code, stdin="é", files={"a/b": "aG\r\nk=\n", "d": None}, fetch_files=wanted
     ).json
-    assert (made["status"], made["files"]) == ("Success", {"c": "aGk="}), made
-    assert (made["run_result"]["stdout"], made["run_result"]["stderr"]) == ("éhi", "no\n")
+    assert made["status"] == "Success", made
+    assert made["files"] == {"c": "aGk="}, made
+    assert made["run_result"]["stdout"] == "éhi"
+    assert made["run_result"]["stderr"] == "no\n"
     assert fusion.run("test -e c").json["status"] == "Failed"
     harness.wait_for("the deletes", lambda: not fusion.sandboxes(token))
 
@@ -142,21 +145,26 @@ def test_faults_of_a_program_are_verdicts(fusion: Setup) -> None:
 def test_a_success_has_all_output_and_all_files(fusion: Setup) -> None:
     fusion.sign_in("large")
     made = fusion.run("printf %6900000s 42").json
-    assert (made["status"], len(made["run_result"]["stdout"])) == ("Success", 6_900_000)
+    assert made["status"] == "Success"
+    assert len(made["run_result"]["stdout"]) == 6_900_000
     made = fusion.run("truncate -s 6M a", fetch_files=["a"]).json
-    assert (made["status"], len(made["files"]["a"])) == ("Success", 8 << 20)
+    assert made["status"] == "Success"
+    assert len(made["files"]["a"]) == 8 << 20
     made = fusion.run("echo wrong; head -c 33M /dev/zero | tr '\\0' ' '; echo 42").json
-    assert (made["status"], made["message"]) == ("Failed", "OUTPUT_TRUNCATED")
+    assert made["status"] == "Failed"
+    assert made["message"] == "OUTPUT_TRUNCATED"
     assert made["run_result"]["stdout"].split() == ["[truncated]", "42"]
     made = fusion.run("truncate -s 1T a", fetch_files=["a"]).json
-    assert (made["status"], made["message"]) == ("Failed", "FILE_TOO_LARGE")
+    assert made["status"] == "Failed"
+    assert made["message"] == "FILE_TOO_LARGE"
 
 
 @needs.cgroups
 def test_sleeping_counts_for_the_timeout(fusion: Setup) -> None:
     fusion.sign_in("sleeping")
     made = fusion.run("sleep 2.3", run_timeout=0.5).json
-    assert (made["status"], made["run_result"]["status"]) == ("Failed", "TimeLimitExceeded")
+    assert made["status"] == "Failed"
+    assert made["run_result"]["status"] == "TimeLimitExceeded"
 
 
 @needs.programs("g++")
@@ -207,7 +215,8 @@ def test_wrong_requests_and_missing_tools_are_not_verdicts(fusion: Setup) -> Non
         {"files": {"a": 1}},
     ):
         answer = fusion.run("", **fields)
-        assert (answer.status, answer.json["status"]) == (422, "SandboxError")
+        assert answer.status == 422
+        assert answer.json["status"] == "SandboxError"
 
 
 def test_a_credential_only_runs_code_is_not_logged_and_ends_with_its_token(fusion: Setup) -> None:
@@ -257,4 +266,5 @@ def test_a_request_that_has_waited_too_long_gets_504(fusion: Setup) -> None:
         fusion.node.api, "--run-code-wait=0", token=fusion.operator, prelude=SILENCE.format(60)
     ) as gateway:
         answer = gateway.request("POST", "/run_code", body, fusion.gateway.headers)
-    assert (answer.status, answer.json["status"]) == (504, "SandboxError")
+    assert answer.status == 504
+    assert answer.json["status"] == "SandboxError"

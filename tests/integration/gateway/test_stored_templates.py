@@ -58,7 +58,8 @@ def test_a_template_outlives_all_nodes(tmp_path: Path, monkeypatch: pytest.Monke
                     assert gateway.api("DELETE", "/templates/notes").status == 503
                     with prism.create():
                         [found] = gateway.api("GET", "/v2/templates").json
-                    assert (found["templateID"], found["memoryMB"]) == ("notes", 512)
+                    assert found["templateID"] == "notes"
+                    assert found["memoryMB"] == 512
                     assert found["createdAt"] > "2020"
                     return_to_zero()
 

@@ -58,8 +58,10 @@ def test_the_websocket_of_a_port_is_cut_only_by_its_program(gateway: GatewayClie
     serve(sandbox, "echo_server.py", 8000)
     with SocketClient(gateway.address, "/", sandbox.headers(8000)) as chat:
         chat.send(b"the program drops a client that sends bytes")
-        assert (chat.receive(), chat.close_code) == (None, 1006)
+        assert chat.receive() is None
+        assert chat.close_code == 1006
     with SocketClient(gateway.address, "/", sandbox.headers(8000)) as chat:
         assert gateway.api("DELETE", f"/sandboxes/{sandbox.id}").status == 204
-        assert (chat.receive(), chat.close_code) == (None, 1011)
+        assert chat.receive() is None
+        assert chat.close_code == 1011
         assert sandbox.id in chat.close_reason

@@ -40,10 +40,18 @@ async def base(
     cluster: harness.Cluster, gateway: GatewayClient, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """Store the image shell:1, and images that add an instruction to their templates."""
-    api, directory = cluster.nodes[0].api, tmp_path_factory.mktemp("base")
-    archive, layout = directory / "busybox.tar", busybox_image(directory / "layout")
-    copy = ["skopeo", "copy", "-q", "--insecure-policy", f"oci:{layout}:latest",
-            f"docker-archive:{archive}:busybox:1"]  # fmt: skip
+    api = cluster.nodes[0].api
+    directory = tmp_path_factory.mktemp("base")
+    archive = directory / "busybox.tar"
+    layout = busybox_image(directory / "layout")
+    copy = [
+        "skopeo",
+        "copy",
+        "-q",
+        "--insecure-policy",
+        f"oci:{layout}:latest",
+        f"docker-archive:{archive}:busybox:1",
+    ]
     await asyncio.to_thread(subprocess.run, copy, check=True)
     await asyncio.to_thread(prismctl, api, "image", "import", str(archive))
     async with AsyncPrism(api) as prism:
@@ -67,7 +75,8 @@ def upload(gateway: GatewayClient, template: str, archive: bytes) -> dict[str, A
     files_hash = hashlib.sha256(template.encode()).hexdigest()
     expected = gateway.api("GET", f"/templates/{template}/files/{files_hash}")
     url = urlsplit(expected.json["url"])
-    assert (expected.json["present"], url.netloc) == (False, gateway.address)
+    assert expected.json["present"] is False
+    assert url.netloc == gateway.address
     assert gateway.request("PUT", url.path, archive).status == 200
     assert gateway.request("PUT", f"{url.path}x", b"x").status == 403
     return {"type": "COPY", "args": ["notes", "notes", "", ""], "filesHash": files_hash}
@@ -115,7 +124,8 @@ def test_template_has_the_files_and_starts_its_program(
     by_id = gateway.create(templateID=f"team/notes:{template.rpartition('/')[2]}")
     assert by_id.run("cat ~/by-user") == (0, "user hello\n")
     described = gateway.api("GET", f"/sandboxes/{sandbox.id}").json
-    assert (described["templateID"], described["memoryMB"]) == ("team/notes:v1", 512)
+    assert described["templateID"] == "team/notes:v1"
+    assert described["memoryMB"] == 512
 
     tags = {"target": "team/notes:v1", "tags": ["stable", "default"]}
     tagged = gateway.api("POST", "/templates/tags", tags).json
@@ -123,7 +133,8 @@ def test_template_has_the_files_and_starts_its_program(
     listed = gateway.api("GET", "/templates/team/notes/tags").json
     assert {each["tag"] for each in listed} == {"v1", "stable", "default"}
     [found] = gateway.api("GET", "/v2/templates").json
-    assert (found["templateID"], found["memoryMB"]) == ("team/notes", 512)
+    assert found["templateID"] == "team/notes"
+    assert found["memoryMB"] == 512
     removed = {"name": "team/notes", "tags": ["stable"]}
     assert gateway.api("DELETE", "/templates/tags", removed).status == 204
     assert len(gateway.api("GET", "/templates/team/notes/tags").json) == 2
@@ -148,7 +159,8 @@ def test_an_unknown_template_is_never_looked_for_in_a_registry(gateway: GatewayC
     # A pull would end with another status, and with the name of the registry.
     for name in ("nothing", "shell:2", "localhost:1/shell:1", "no name"):
         answer = gateway.api("POST", "/v2/sandboxes", {"templateID": name})
-        assert (answer.status, "does not exist" in answer.json["message"]) == (404, True)
+        assert answer.status == 404
+        assert "does not exist" in answer.json["message"]
     child = create(gateway, "child")
     assert gateway.api("POST", f"/v2{child}", {"fromTemplate": "nothing"}).status == 404
 
@@ -164,8 +176,10 @@ def test_metadata_name_the_image_if_the_operator_says_so(cluster: harness.Cluste
 def test_hostile_templates_neither_stop_the_gateway_nor_fill_its_memory(
     gateway: GatewayClient,
 ) -> None:
-    pattern, archive = create(gateway, "pattern"), create(gateway, "archive")
-    copy, unpack = upload(gateway, "pattern", notes()), upload(gateway, "archive", hostile_xz())
+    pattern = create(gateway, "pattern")
+    archive = create(gateway, "archive")
+    copy = upload(gateway, "pattern", notes())
+    unpack = upload(gateway, "archive", hostile_xz())
     values = {"A": "x" * 1000, "B": "$A" * 300, "C": "$B" * 1000}
     growing = [{"type": "ENV", "args": pair} for pair in values.items()]
     with watched(gateway):

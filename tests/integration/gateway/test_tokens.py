@@ -105,7 +105,8 @@ def test_anonymous_clients_cannot_keep_the_gateway_busy(secured: Secured) -> Non
 def test_session_is_a_cookie_that_only_pages_of_the_gateway_can_use(secured: Secured) -> None:
     gateway = secured.gateway
     refused = gateway.request("GET", "/v1/sandboxes")
-    assert (refused.status, refused.headers["www-authenticate"]) == (401, "Bearer")
+    assert refused.status == 401
+    assert refused.headers["www-authenticate"] == "Bearer"
     signed_out = {"signedIn": False, "tokensRequired": True, "provider": "Example"}
     assert gateway.request("GET", "/session").json == signed_out
     assert gateway.request("POST", "/session", {"token": create_token()}).status == 401
@@ -116,7 +117,8 @@ def test_session_is_a_cookie_that_only_pages_of_the_gateway_can_use(secured: Sec
     cookie, _, attributes = signed_in.headers["set-cookie"].partition("; ")
     assert set(attributes.split("; ")) == {"Path=/", "HttpOnly", "SameSite=Strict", "Secure"}
     state = gateway.request("GET", "/session", None, {"Cookie": cookie}).json
-    assert (state["signedIn"], state["caller"]["name"]) == (True, "viewer")
+    assert state["signedIn"] is True
+    assert state["caller"]["name"] == "viewer"
 
     def status(method: str, **headers: str) -> int:
         named = {name.replace("_", "-"): value for name, value in headers.items()}
@@ -134,7 +136,8 @@ def test_session_is_a_cookie_that_only_pages_of_the_gateway_can_use(secured: Sec
 
 
 def test_people_sign_in_with_the_identity_provider(secured: Secured) -> None:
-    gateway, provider = secured.gateway, secured.provider
+    gateway = secured.gateway
+    provider = secured.provider
     provider.claims["groups"] = ["platform"]
     begun = gateway.request("GET", "/session/login?scheme=https")
     assert begun.status == 303
@@ -148,9 +151,11 @@ def test_people_sign_in_with_the_identity_provider(secured: Secured) -> None:
     # Another browser cannot end the login, so nobody can be led into the session of another person.
     for headers in ({}, {"Cookie": "__Host-prism-login=x.y"}):
         refused = gateway.request("GET", path, None, headers)
-        assert (refused.status, "set-cookie" in refused.headers) == (400, False)
+        assert refused.status == 400
+        assert "set-cookie" not in refused.headers
     done = gateway.request("GET", path, None, {"Cookie": cookie})
-    assert (done.status, done.headers["location"]) == (303, "/"), done.body
+    assert done.status == 303, done.body
+    assert done.headers["location"] == "/", done.body
     session = done.cookies[0].partition("; ")[0]
     state = gateway.request("GET", "/session", None, {"Cookie": session}).json
     assert state["caller"]["name"] == "alice@example.org"
@@ -158,7 +163,8 @@ def test_people_sign_in_with_the_identity_provider(secured: Secured) -> None:
     # The page with the error contains text of the provider, or of whoever has made the link.
     mark = "/session/callback?error=<b>no</b>&state=" + cookie.partition("=")[2].partition(".")[0]
     failed = gateway.request("GET", mark, None, {"Cookie": cookie})
-    assert (failed.status, b"&lt;b&gt;no&lt;/b&gt;" in failed.body) == (403, True)
+    assert failed.status == 403
+    assert b"&lt;b&gt;no&lt;/b&gt;" in failed.body
     assert "default-src 'none'" in failed.headers["content-security-policy"]
     # Whoever has copied the cookie cannot use it after the person has signed out.
     assert gateway.request("DELETE", "/session", None, {"Cookie": session}).status == 200
@@ -166,13 +172,15 @@ def test_people_sign_in_with_the_identity_provider(secured: Secured) -> None:
 
 
 def test_sign_in_begins_again_if_its_code_is_lost(secured: Secured) -> None:
-    gateway, provider = secured.gateway, secured.provider
+    gateway = secured.gateway
+    provider = secured.provider
     provider.claims["groups"] = ["platform"]
     page = f"https://{gateway.address}"
 
     def finish(begun: Answer, *, is_code_lost: bool) -> Answer:
         """Log in at the provider, and return to the gateway."""
-        assert (begun.status, begun.headers["location"].startswith(provider.issuer)) == (303, True)
+        assert begun.status == 303
+        assert begun.headers["location"].startswith(provider.issuer)
         path = provider.login(begun.headers["location"]).removeprefix(page)
         if is_code_lost:
             # A leader has used it, and failed before it could create the token.
@@ -182,7 +190,8 @@ def test_sign_in_begins_again_if_its_code_is_lost(secured: Secured) -> None:
 
     again = finish(gateway.request("GET", "/session/login?scheme=https"), is_code_lost=True)
     refused = finish(again, is_code_lost=True)
-    assert (refused.status, b"the code is invalid" in refused.body) == (401, True), "it never ends"
+    assert refused.status == 401, "it never ends"
+    assert b"the code is invalid" in refused.body, "it never ends"
     assert finish(again, is_code_lost=False).headers["location"] == "/"
 
 

@@ -100,7 +100,8 @@ async def test_docker_shows_a_loss_and_a_second_start(tmp_path: Path, slack: int
             await reached(arrived, call)
             await lab.strike("kill")
             for done in (await call, await run("exec", idle, "true")):
-                assert (done.returncode, done.stdout) == (255, "")
+                assert done.returncode == 255
+                assert done.stdout == ""
                 assert "sleep 600" in done.stderr
             (await run("exec", bound.name, "touch", "/shared/a")).check_returncode()
             assert (shared / "a").exists()

@@ -65,10 +65,16 @@ def first_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (folder / "alpine-minirootfs.tar.gz").write_bytes(gzip.compress(busybox_layer(), 1))
     layout = busybox_image(tmp_path_factory.mktemp("my-app"))
     subprocess.run(
-        ["skopeo", "copy", "-q", "--insecure-policy", f"oci:{layout}",
-         f"docker-archive:{folder}/my-app.tar:my-app:v1"],
+        [
+            "skopeo",
+            "copy",
+            "-q",
+            "--insecure-policy",
+            f"oci:{layout}",
+            f"docker-archive:{folder}/my-app.tar:my-app:v1",
+        ],
         check=True,
-    )  # fmt: skip
+    )
     return folder
 
 
@@ -89,9 +95,12 @@ async def world(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[World
         arguments = ["-c", "from prism_gateway.main import main; main()"]
         with (parent / "gateway.log").open("wb") as log:
             gateway = forks.start(
-                "prism-gateway", [*arguments, f"--api={made.control.api}"], harness.environment(),
-                log, network=made.control.network,
-            )  # fmt: skip
+                "prism-gateway",
+                [*arguments, f"--api={made.control.api}"],
+                harness.environment(),
+                log,
+                network=made.control.network,
+            )
         made.stack.callback(gateway.wait)
         made.stack.callback(gateway.kill)
 
@@ -138,7 +147,8 @@ def _fill_mirror(files: Path) -> None:
     (files / "v1/models").write_text('{"object": "list"}')
     for name, (path, code) in _PACKAGES.items():
         with tempfile.TemporaryDirectory() as source:
-            control, program = Path(source, "DEBIAN/control"), Path(source, path)
+            control = Path(source, "DEBIAN/control")
+            program = Path(source, path)
             control.parent.mkdir()
             control.write_text(
                 f"Package: {name}\nVersion: 1\nArchitecture: all\nMaintainer: a\nDescription: a\n"

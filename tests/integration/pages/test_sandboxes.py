@@ -154,12 +154,18 @@ class Reader:
         self._home = home
         self._shell = ["nsenter", f"--net={world.control.network}", "bash", "-euo", "pipefail"]
         self._variables = {
-            "HOME": str(home), "XDG_CONFIG_HOME": f"{home}/.config", "TERM": "dumb",
-            "NO_PROXY": "*", "no_proxy": "*", "PRISM_API": world.control.api,
-            "MIRROR": str(world.directory), "TOKEN": "a-token",
-            "COLUMNS": "160", "LINES": "40",  # in a narrow window, tables lose columns
+            "HOME": str(home),
+            "XDG_CONFIG_HOME": f"{home}/.config",
+            "TERM": "dumb",
+            "NO_PROXY": "*",
+            "no_proxy": "*",
+            "PRISM_API": world.control.api,
+            "MIRROR": str(world.directory),
+            "TOKEN": "a-token",
+            "COLUMNS": "160",
+            "LINES": "40",  # in a narrow window, tables lose columns
             "PYTHONDONTWRITEBYTECODE": "",  # else each prismctl may compile its modules again
-        }  # fmt: skip
+        }
 
     def follow(self, example: Example, step: Step) -> None:
         if step.before:
@@ -212,7 +218,8 @@ def steps_of(page: Path) -> list[tuple[Example, Step]]:
 
 def save_compose_file(page: Path, home: Path) -> None:
     if files := [it.code for it in examples(page.read_text("utf-8")) if it.language == "yaml"]:
-        assert (page.stem, len(files)) == ("compose", 1), "no command reads this YAML"
+        assert page.stem == "compose", "no command reads this YAML"
+        assert len(files) == 1, "no command reads this YAML"
         (home / "compose.yaml").write_text(files[0])
 
 

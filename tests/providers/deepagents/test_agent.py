@@ -67,7 +67,8 @@ async def test_agent_works_with_asyncio(backend: PrismSandbox) -> None:
 
 def test_bash_runs_the_command(backend: PrismSandbox) -> None:
     response = backend.execute("set -o pipefail; source /dev/null && [[ a ]] && echo $0 >&2")
-    assert (response.exit_code, response.output) == (0, "bash\n")
+    assert response.exit_code == 0
+    assert response.output == "bash\n"
 
 
 def test_a_command_that_takes_too_long_is_killed(backend: PrismSandbox) -> None:

@@ -22,7 +22,8 @@ def test_commands_run_as_the_user(sandbox: Sandbox) -> None:
     assert result.stdout == "user\n/home/user\nhi\n"
     with pytest.raises(CommandExitException) as failure:
         sandbox.commands.run("echo no >&2; exit 3")
-    assert (failure.value.exit_code, failure.value.stderr) == (3, "no\n")
+    assert failure.value.exit_code == 3
+    assert failure.value.stderr == "no\n"
     assert sandbox.commands.run("id -u", user="root").stdout == "0\n"
 
 

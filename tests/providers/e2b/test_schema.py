@@ -103,7 +103,8 @@ def things(sandbox: Sandbox, debian: str) -> Iterator[dict[str, str]]:
     """The names of things that exist, for the paths of calls."""
     name = f"schema-{os.getpid()}"
     build = Template.build(Template().from_image(debian), name)
-    volume, snapshot = Volume.create(name), sandbox.create_snapshot()
+    volume = Volume.create(name)
+    snapshot = sandbox.create_snapshot()
     volume.write_file("a", "a")
     yield {
         **dict.fromkeys(("template_id", "alias", "secret_id", "tag", "hash_"), name),
@@ -166,7 +167,8 @@ def test_each_field_of_a_call_is_read_or_refused(call: Call, things: dict[str, s
         answer = send({**query, name: "zz=zz"})
         assert UNKNOWN not in answer.text
         if name not in FREE_TEXTS:
-            assert (answer.status_code, name in answer.text) == (400, True), name
+            assert answer.status_code == 400, name
+            assert name in answer.text, name
         elif call.method == "GET":
             assert answer.content != send(query).content, name
 
@@ -175,7 +177,8 @@ def test_each_field_of_a_call_is_read_or_refused(call: Call, things: dict[str, s
 def test_each_field_of_a_message_is_read_or_refused(path: str, sandbox: Sandbox) -> None:
     method = METHODS[path]
     command = sandbox.commands.run("cat", background=True, stdin=True)
-    selector, data = {"pid": command.pid}, {"stdin": ""}
+    selector = {"pid": command.pid}
+    data = {"stdin": ""}
     known = {
         "process": {"cmd": "true"} if method.name == "Start" else selector,
         "pty": {"size": {"rows": 1, "cols": 1}},

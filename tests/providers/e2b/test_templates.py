@@ -86,7 +86,8 @@ def test_a_reboot_keeps_only_the_files() -> None:
         sandbox.commands.run("until test -e kept; do sleep .1; done")
         sandbox.pause()
         sandbox.connect(on_resume="reboot")
-        assert (sandbox.commands.list(), sandbox.files.exists("kept")) == ([], True)
+        assert sandbox.commands.list() == []
+        assert sandbox.files.exists("kept")
 
 
 def test_a_client_chooses_how_long_a_paused_sandbox_is_kept() -> None:

@@ -205,7 +205,8 @@ def test_a_job_records_the_steps_of_its_trials(tmp_path: Path) -> None:
 
 
 def test_the_plugin_gives_each_reward_to_the_sandbox_of_the_agent(tmp_path: Path) -> None:
-    tasks, job = tmp_path / "tasks", f"job-{uuid.uuid4().hex}"
+    tasks = tmp_path / "tasks"
+    job = f"job-{uuid.uuid4().hex}"
     separate = '[verifier]\nenvironment_mode = "separate"'
     write_task(tasks / "wrong", "host", solution="true", test="false")
     write_task(tasks / "separate", "host", solution="true", test="true", more=separate)

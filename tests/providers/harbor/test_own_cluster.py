@@ -34,7 +34,8 @@ PROGRAMS = ROOT / ".venv" / "bin"
 API = "127.0.0.1:8008,127.0.0.1:8009,127.0.0.1:8010"
 GPU = "nvidia.com/gpu"
 #: Addresses of a server for sandboxes.
-FIRST, SECOND = "198.51.100.1", "198.51.100.2"
+FIRST = "198.51.100.1"
+SECOND = "198.51.100.2"
 #: Waits for `release`.
 GATE = "touch /tmp/waits; until [ -e /tmp/go ]; do sleep 0.1; done; rm /tmp/waits"
 SIDE = "services: {side: {image: host, command: sleep infinity}}"
@@ -308,7 +309,9 @@ def test_trials_and_builds_replay_what_their_rules_allow(
         return f"bash -c '{send} && head -1 <&3 | grep 424'"
 
     prism.create(downloads="record:empty", allow_dns=["*"]).delete()
-    tasks, one, two = tmp_path / "tasks", asks("one.example.org"), asks("two.example.org")
+    tasks = tmp_path / "tasks"
+    one = asks("one.example.org")
+    two = asks("two.example.org")
     write_task(
         tasks / "allowed",
         "",
@@ -342,7 +345,9 @@ async def test_commands_behave_as_in_docker(tmp_path: Path) -> None:
         with environment.scoped_output_callback(on_output):
             command = f"printf a; echo b; {GATE}; printf c >&2; exit 3"
             result = await environment.exec(command, timeout_sec=60)
-        assert (result.stdout, result.stderr, result.return_code) == ("ab\nc", None, 3)
+        assert result.stdout == "ab\nc"
+        assert result.stderr is None
+        assert result.return_code == 3
         assert lines == ["ab\n", "c"]
 
         with pytest.raises(RuntimeError, match="timed out after 1 seconds"):

@@ -12,4 +12,5 @@ def test_example_prints_what_it_says() -> None:
     docstring = ast.get_docstring(ast.parse(EXAMPLE.read_text())) or ""
     promised = docstring.partition("Prints:\n")[2].strip()
     result = subprocess.run([sys.executable, EXAMPLE], capture_output=True, text=True, check=False)
-    assert (result.stdout.strip(), result.stderr) == (promised, "")
+    assert result.stdout.strip() == promised
+    assert result.stderr == ""

@@ -33,7 +33,10 @@ def test_one_of_several_services_must_be_the_default(tmp_path: Path) -> None:
 def test_other_configurations() -> None:
     for config, image in ((None, "host"), ("python:3.12-slim", "python:3.12-slim")):
         [service] = read_services(config, {}).services
-        assert (service.name, service.image) == ("default", image)
+        assert service.name == "default"
+        assert service.image == image
     text = {"services": {"a": {"image": "host", "x-default": True, "mem_limit": "1g"}}}
     [service] = read_services(ComposeConfig.model_validate(text), {}).services
-    assert (service.name, service.is_default, service.options["memory"]) == ("a", True, 2**30)
+    assert service.name == "a"
+    assert service.is_default
+    assert service.options["memory"] == 2**30

@@ -104,7 +104,8 @@ def test_tools_work_in_a_sandbox_of_each_sample(tmp_path: Path) -> None:
         answer("42"),
     )
     first, second, _, last = tool_outputs(log)
-    assert (first.split(), second.strip()) == (["/ready", "21"], "42")
+    assert first.split() == ["/ready", "21"]
+    assert second.strip() == "42"
     assert "some text" in last
     assert log.results
     assert log.results.scores[0].metrics["accuracy"].value == 1
@@ -317,7 +318,8 @@ def test_each_sample_gives_its_scores_to_its_own_history(
     assert len(log.samples) == 4
     with Prism() as prism:
         for each in log.samples:
-            found, reward = prism.histories.get(each.metadata["name"]), each.id == "yes"
+            found = prism.histories.get(each.metadata["name"])
+            reward = each.id == "yes"
             assert found.metadata["task"] == f"t/{each.id}"
             assert found.scores == {
                 "reward": reward,

@@ -73,7 +73,8 @@ def test_command_is_killed_after_its_timeout_and_its_output_is_kept(
     environment: PrismEnvironment,
 ) -> None:
     output = run(environment, "echo started; sleep 1234", timeout=1)
-    assert (output["output"], output["returncode"]) == ("started\n", -1)
+    assert output["output"] == "started\n"
+    assert output["returncode"] == -1
     assert "took longer than 1 s" in output["exception_info"]
     assert run(environment, "pgrep -x sleep")["returncode"] == 1
 
@@ -131,10 +132,29 @@ def test_swe_bench_uses_the_image_of_each_task(tmp_path: Path) -> None:
     (tmp_path / "settings.yaml").write_text(json.dumps(settings))
     module = "prism_client.integrations.mini_swe_agent"
     subprocess.run(
-        [sys.executable, "-m", module, "swebench", "--subset", "data", "--split", "test",
-         "--model", "scripted", "-c", "swebench.yaml", "-c", "settings.yaml", "-o", "results"],
-        cwd=tmp_path, env=os.environ | {"HF_HUB_OFFLINE": "1"}, check=True, timeout=100,
-    )  # fmt: skip
+        [
+            sys.executable,
+            "-m",
+            module,
+            "swebench",
+            "--subset",
+            "data",
+            "--split",
+            "test",
+            "--model",
+            "scripted",
+            "-c",
+            "swebench.yaml",
+            "-c",
+            "settings.yaml",
+            "-o",
+            "results",
+        ],
+        cwd=tmp_path,
+        env=os.environ | {"HF_HUB_OFFLINE": "1"},
+        check=True,
+        timeout=100,
+    )
     result = json.loads((tmp_path / "results" / "preds.json").read_text())["me__task-1"]
     assert result["model_patch"].startswith("patch of ")
     assert os.uname().nodename not in result["model_patch"]

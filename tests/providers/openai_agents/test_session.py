@@ -48,7 +48,8 @@ async def test_command_has_the_workspace_and_the_environment(start_session: Star
     session = await start_session(manifest, env={"COLOR": "red", "SIZE": "7"})
     assert await output(session, "echo $PWD $COLOR $SIZE") == "/workspace blue 7"
     result = await session.exec("python3", "-c", "import sys; sys.exit('no ' + sys.argv[1])", "$X")
-    assert (result.exit_code, result.stderr) == (1, b"no $X\n")
+    assert result.exit_code == 1
+    assert result.stderr == b"no $X\n"
 
 
 async def test_bash_is_the_default_shell(session: SandboxSession) -> None:
@@ -159,7 +160,8 @@ async def test_terminal(session: SandboxSession) -> None:
         update = await session.pty_write_stdin(session_id=number, chars="6 * 7\n")
         text += update.output
     update = await session.pty_write_stdin(session_id=number, chars="\x04", yield_time_s=20)
-    assert (update.process_id, update.exit_code) == (None, 0)
+    assert update.process_id is None
+    assert update.exit_code == 0
     with pytest.raises(PtySessionNotFoundError):
         await session.pty_write_stdin(session_id=number, chars="")
 
@@ -172,7 +174,8 @@ async def test_command_without_terminal_goes_on(session: SandboxSession) -> None
         await session.pty_write_stdin(session_id=update.process_id, chars="x")
     await session.exec("echo > go")
     end = await session.pty_write_stdin(session_id=update.process_id, chars="")
-    assert (update.output + end.output, end.exit_code) == (b"a\nb\n", 137)
+    assert update.output + end.output == b"a\nb\n"
+    assert end.exit_code == 137
 
 
 async def test_endless_output_fills_no_memory(session: SandboxSession) -> None:

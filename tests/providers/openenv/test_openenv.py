@@ -49,7 +49,8 @@ async def test_each_episode_has_its_own_sandbox(echo: ModuleType) -> None:
             await each.reset()
             for _ in range(steps):
                 result = await each.step(echo.EchoAction(message="hello"))
-                assert (result.observation.echoed_message, result.reward) == ("hello", 0.5)
+                assert result.observation.echoed_message == "hello"
+                assert result.reward == 0.5
         assert [(await each.state()).step_count for each in environments] == [1, 2]
         containers = (await asyncio.to_thread(docker, "ps", "-q")).split()
         listed = await asyncio.to_thread(subprocess.check_output, ["prismctl", "ls"], text=True)

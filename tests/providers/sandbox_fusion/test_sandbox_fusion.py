@@ -108,5 +108,6 @@ async def test_the_client_of_tinkers_cookbook(url: str) -> None:
     for answer in (41, 42):
         files = {"code.py": f"x = {answer}", "test_cases.txt": "1 2\n" * 3_000_000}
         passed, details = await client.run("import code; assert code.x == 42", files, timeout=705)
-        assert (passed, details.get("error")) == (answer == 42, None)
+        assert passed == (answer == 42)
+        assert details.get("error") is None
     await client.close()

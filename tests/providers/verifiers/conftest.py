@@ -31,7 +31,8 @@ def write_image(path: Path) -> None:
     # The image has the same release of Debian as this machine.
     python = subprocess.check_output(("/usr/bin/python3", "-V"), text=True).split()[1]
     with tempfile.TemporaryDirectory() as folder:
-        root, wheels = Path(folder, "root.tar"), Path(folder, "wheels")
+        root = Path(folder, "root.tar")
+        wheels = Path(folder, "wheels")
         image_builder.install_debian(root, ["python3", "ca-certificates"])
         download = (sys.executable, "-m", "pip", "download", "-q", "--only-binary=:all:")
         subprocess.run((*download, "--python-version", python, "-d", wheels, *needed), check=True)

@@ -70,7 +70,8 @@ async def test_huge_files_take_no_space_on_the_host(
         "try: os.truncate(fd, 1 << 60)\n"
         "except OSError as error: print(error.errno)"
     )
-    no_space, too_large = b"28", b"27"
+    no_space = b"28"
+    too_large = b"27"
     result = await agent.python(small, program)
     assert result.stdout.split() == [no_space, too_large, too_large, too_large]
     assert disk.stat().st_size == _SIZE

@@ -182,7 +182,10 @@ async def test_file_threads_can_only_change_files(agent: AgentProcess, sandbox: 
 
     await wait_until(only_the_readers)  # the thread of the write call has ended
     call.cancel()
-    chown, dac_override, fowner, fsetid = 1 << 0, 1 << 1, 1 << 3, 1 << 4
+    chown = 1 << 0
+    dac_override = 1 << 1
+    fowner = 1 << 3
+    fsetid = 1 << 4
     for name in ("CapPrm", "CapEff"):
         assert int(found[0][name], 16) == chown | dac_override | fowner | fsetid
     for name in ("CapInh", "CapAmb"):

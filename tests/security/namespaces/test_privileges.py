@@ -55,10 +55,13 @@ async def test_set_uid_programs_and_file_capabilities_give_only_rights_of_the_sa
     found = await who(agent, sandbox, "/usr/local/bin/set-uid", "sandbox")
     assert (found["uid"], found["CapEff"], found["CapBnd"]) == (0, *[DOCKER_CAPABILITIES] * 2)
     found = await who(agent, sandbox, "/usr/local/bin/permitted", "sandbox")
-    assert (found["uid"], found["CapPrm"], found["CapEff"]) == (1000, DOCKER_CAPABILITIES, 0)
+    assert found["uid"] == 1000
+    assert found["CapPrm"] == DOCKER_CAPABILITIES
+    assert found["CapEff"] == 0
     # The kernel refuses a program that needs capabilities which it cannot get.
     refused = await agent.run(sandbox, ["/usr/local/bin/effective", "-c", ""], user="sandbox")
-    assert (refused.code, b"Operation not permitted" in refused.stderr) == (126, True)
+    assert refused.code == 126
+    assert b"Operation not permitted" in refused.stderr
 
     # On the host, such a root has the ids of its sandbox.
     program = "import os, time; os.setuid(0); print('up', flush=True); time.sleep(60)"
@@ -98,7 +101,8 @@ async def test_su_needs_a_password_that_nobody_has(agent: AgentProcess, sandbox:
     assert become.stdout == b"1000\n"
     assert (await agent.run(sandbox, ["cat", "/etc/shadow"], user="sandbox")).stdout == b""
     refused = await agent.run(sandbox, ["su", "-c", "id -u"], stdin=b"\nroot\n", user="sandbox")
-    assert (refused.code, refused.stdout) == (1, b"")
+    assert refused.code == 1
+    assert refused.stdout == b""
 
 
 async def test_attacks_fail_also_after_a_change_of_the_user(

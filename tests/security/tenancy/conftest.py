@@ -71,9 +71,12 @@ async def arena(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Arena
         (node,) = cluster.nodes
         operator = teams.operator(node)
         agent = AgentProcess(
-            directory / "agent", node.api, "--runtime=namespaces", "--on-exit=delete",
+            directory / "agent",
+            node.api,
+            "--runtime=namespaces",
+            "--on-exit=delete",
             *node.agent_flags,
-        )  # fmt: skip
+        )
         with _gateway(node, operator) as gateway:
             async with running(agent):
                 node.wait_for_nodes(1, bearer(operator.secret))

@@ -19,8 +19,10 @@ from prism_daemon_base.grpc_server.call_guard import end_call
 
 def take_over(directory: str) -> None:
     """Write all that the node is sent into the file `seen`, and follow the file `orders`."""
-    serve, add_message = ServerCall.serve, ServerCall.add_message
-    add_grant, credentials = DirectService.AddGrant, Grants.credentials
+    serve = ServerCall.serve
+    add_message = ServerCall.add_message
+    add_grant = DirectService.AddGrant
+    credentials = Grants.credentials
 
     def orders() -> Any:
         return json.loads(Path(directory, "orders").read_text())

@@ -149,7 +149,8 @@ def _fields(kind: Descriptor, parents: _Path) -> Iterator[tuple[_Path, FieldDesc
 
 
 def _values(path: _Path, field: FieldDescriptor, service: str, names: Names) -> Sequence[Any]:
-    name, nested = field.name, ".".join(path[-2:])
+    name = field.name
+    nested = ".".join(path[-2:])
     kind = _KINDS.get(nested) or _KINDS.get(name)
     if kind is None and name == "name" and len(path) <= 2:
         kind = _SERVICES.get(service)

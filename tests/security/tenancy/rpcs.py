@@ -89,7 +89,9 @@ def attack(
         name = f"{method.containing_service.full_name}/{method.name}"
         return [
             Attempt(
-                endpoint, name, text_format.MessageToString(known),
+                endpoint,
+                name,
+                text_format.MessageToString(known),
                 *(send(channel, method, request, metadata) for request in (known, missing)),
             )
             for known, missing in zip(
@@ -97,7 +99,7 @@ def attack(
                 requests(method, MISSING, own)[:requests_max],
                 strict=True,
             )
-        ]  # fmt: skip
+        ]
 
     with ThreadPoolExecutor(_CALLS) as pool:
         found = [

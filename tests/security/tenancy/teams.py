@@ -137,9 +137,13 @@ def furnish(team: Team, directory: Path) -> Names:
     wait = f"until wget -qO- http://127.0.0.1:{PORT}; do sleep 0.02; done"
     team.run(sandbox.id, "sh", "-c", wait)
     running = team.run(
-        sandbox.id, "sh", "-c", f"echo {SECRET}; exec sleep 1000",
-        request_id="blue-request", detach=True,
-    )  # fmt: skip
+        sandbox.id,
+        "sh",
+        "-c",
+        f"echo {SECRET}; exec sleep 1000",
+        request_id="blue-request",
+        detach=True,
+    )
     saved = team.call("CreateSnapshot", sandbox=sandbox.id, name="blue-saved")
     step = team.call("ListSteps", sandbox=sandbox.id).steps[1].snapshot
     team.call(

@@ -44,7 +44,8 @@ def opens_node(arena: Arena, secret: bytes) -> bool:
 
 def opens_port(arena: Arena, address: str, secret: bytes) -> bool:
     """Return whether a node connects the owner of a secret to a program."""
-    context, to = Authorities.read(str(arena.node.authorities)).context, parse_address(address, "")
+    context = Authorities.read(str(arena.node.authorities)).context
+    to = parse_address(address, "")
     with (
         socket.create_connection((to.host, to.port), TIMEOUT_S) as plain,
         context.wrap_socket(plain, server_hostname="agent.prism") as connection,
@@ -82,7 +83,8 @@ async def test_other_project_does_not_exist_for_a_grant(arena: Arena) -> None:
     red = arena.add_red("red-grant", Role.ADMIN)
     grant = Team(arena.node, red.secret).call("CreateGrant", sandbox=red.sandbox)
     of_blue = arena.blue.call("CreateGrant", sandbox=arena.names.sandbox[1])
-    assert (grant.node_id, grant.epoch) == (of_blue.node_id, of_blue.epoch)
+    assert grant.node_id == of_blue.node_id
+    assert grant.epoch == of_blue.epoch
     before = teams.inventory(arena.blue, arena.names)
     # A control node that forwards a call names the client like this.
     forged = ("prism-project", "blue"), ("prism-caller", "blue-ci"), ("prism-origin", "x")
@@ -121,14 +123,16 @@ async def test_another_project_gets_no_grant_and_no_cause(arena: Arena) -> None:
     check(found, arena.names)
     assert {each.known.kind for each in found} == {"NOT_FOUND"}
     assert arena.node.reason("CreateGrant", metadata, sandbox=arena.names.sandbox[1]) == "NOT_FOUND"
-    many_details, long_text = b"\x1a\x00" * 5000, status_pb2.Status(message="x" * 500_000)
+    many_details = b"\x1a\x00" * 5000
+    long_text = status_pb2.Status(message="x" * 500_000)
     for status in (b"\xff", many_details, long_text.SerializeToString()):
         reason = arena.node.reason("FindCause", metadata, sandbox=red.sandbox, status=status)
         assert reason == "INVALID_ARGUMENT"
 
 
 async def test_a_viewer_gets_no_grant(arena: Arena) -> None:
-    viewer, sandbox = _member(arena, "viewer", Role.VIEWER), arena.names.sandbox[1]
+    viewer = _member(arena, "viewer", Role.VIEWER)
+    sandbox = arena.names.sandbox[1]
     for port in (0, PORT):
         assert viewer.call("CreateGrant", sandbox=sandbox, port=port) == direct_pb2.Grant()
     assert arena.node.reason("FindCause", bearer(viewer.secret), sandbox=sandbox) in REFUSALS
@@ -166,7 +170,8 @@ async def test_the_grant_of_a_ticket_expires_with_it(arena: Arena, slack: int) -
 
 @pytest.mark.parametrize("end", ["RevokeToken", "RotateToken", "expiry"])
 async def test_all_grants_of_a_token_end_with_it(arena: Arena, end: str, slack: int) -> None:
-    name, sandbox = f"{end.lower()}-{slack}", arena.names.sandbox[1]
+    name = f"{end.lower()}-{slack}"
+    sandbox = arena.names.sandbox[1]
     member = _member(arena, name, ttl_s=3 * slack if end == "expiry" else 0)
     grant = member.call("CreateGrant", sandbox=sandbox)
     port = _visitor(member, sandbox).call("CreateGrant", sandbox=sandbox, port=PORT)

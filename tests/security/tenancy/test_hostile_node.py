@@ -67,7 +67,8 @@ class Traitor:
 
     async def lure(self, prism: AsyncPrism) -> AsyncSandbox:
         """Return the sandbox when the client sends its calls straight to the node."""
-        sandbox, before = await prism.connect(self.sandbox), self.direct_calls()
+        sandbox = await prism.connect(self.sandbox)
+        before = self.direct_calls()
         async with asyncio.timeout(TIMEOUT_S):
             while self.direct_calls() == before:
                 await sandbox.files.stat("/")
@@ -123,7 +124,8 @@ async def _use_in_all_ways(arena: Arena, traitor: Traitor, ticket: str) -> list[
         await sandbox.files.write("/file", "content")
         assert (await sandbox.exec("cat /file")).stdout == "content"
         assert "/file" in (await sandbox.diff()).added
-    token, public_id = arena.blue.secret, f"blue-{sandbox.id}"
+    token = arena.blue.secret
+    public_id = f"blue-{sandbox.id}"
     rest = {"Authorization": f"Bearer {token}"}
     traitor.lure_gateway(Request("GET", f"/v1/sandboxes/{sandbox.id}/execs", None, rest))
     e2b = arena.gateway.request("GET", f"/e2b/sandboxes/{public_id}", None, {"X-API-Key": token})
@@ -217,7 +219,8 @@ async def test_a_node_at_the_address_of_another_gets_no_call(
 async def test_an_impossible_grant_reaches_no_client(traitor: Traitor, orders: Any) -> None:
     traitor.order(**orders)
     grant = traitor.arena.blue.call("CreateGrant", sandbox=traitor.sandbox, port=PORT)
-    assert (grant.secret, grant.address) == (b"", "")
+    assert grant.secret == b""
+    assert grant.address == ""
 
 
 @pytest.mark.parametrize("lie", ["USE_CONTROL_PLANE", "NODE_UNREACHABLE", "silence"])

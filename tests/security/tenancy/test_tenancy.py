@@ -81,14 +81,16 @@ def compare(
     check(
         [
             Attempt(
-                endpoint, call,
+                endpoint,
+                call,
                 f"{unquote_plus(known.path)} {known.headers or ''} {(known.body or b'').decode()}",
-                send(address, known, headers), send(address, missing, headers),
+                send(address, known, headers),
+                send(address, missing, headers),
             )
             for call, known, missing in pairs
         ],
         arena.names,
-    )  # fmt: skip
+    )
     assert teams.inventory(arena.blue, arena.names) == before
 
 
@@ -125,14 +127,22 @@ async def test_envd_serves_nobody_else(arena: Arena) -> None:
     ).json
     paths = sorted(set(re.findall(r'"(/[a-z]+\.[A-Z]\w+/\w+)"', inspect.getsource(envd))))
     assert len(paths) >= 17, "these are the methods that envd has"
-    plain = ["/health", "/metrics", "/envs", "/files?path=/data/file",
-             "/files?path=/data/file&signature=v1_x"]  # fmt: skip
+    plain = [
+        "/health",
+        "/metrics",
+        "/envs",
+        "/files?path=/data/file",
+        "/files?path=/data/file&signature=v1_x",
+    ]
 
     def variants(names: Names) -> Iterator[tuple[str, Request]]:
         for sandbox in public_ids(names):
             for token in ("", own["envdAccessToken"]):
-                headers = {"E2b-Sandbox-Id": sandbox, "E2b-Sandbox-Port": "49983",
-                           **({"X-Access-Token": token} if token else {})}  # fmt: skip
+                headers = {
+                    "E2b-Sandbox-Id": sandbox,
+                    "E2b-Sandbox-Port": "49983",
+                    **({"X-Access-Token": token} if token else {}),
+                }
                 for path in plain:
                     yield path, Request("GET", path, None, headers)
                 for path in paths:
@@ -179,8 +189,11 @@ async def test_metrics_name_projects_and_nothing_in_them(arena: Arena) -> None:
     agent_metrics = re.findall(r"metrics=(\S+)", arena.agent.log.read_text())
     assert agent_metrics
     pages = [(arena.gateway.address, path) for path in ("/metrics", "/healthz", "/readyz")]
-    pages += [(address, path) for address in (arena.node.metrics, agent_metrics[0])
-              for path in ("/metrics", "/healthz", "/readyz", "/")]  # fmt: skip
+    pages += [
+        (address, path)
+        for address in (arena.node.metrics, agent_metrics[0])
+        for path in ("/metrics", "/healthz", "/readyz", "/")
+    ]
     attempts = []
     for address, path in pages:
         answer = send(address, Request("GET", path), {})

@@ -34,7 +34,8 @@ _WITH_VALUES = frozenset(
 
 def _call_api(arena: Arena, secret: str) -> list[tuple[str, str]]:
     """Make all calls for viewers with a token, and return their names and answers."""
-    own, metadata = arena.names.sandbox[1], bearer(secret)
+    own = arena.names.sandbox[1]
+    metadata = bearer(secret)
     with teams.channel(arena.node.api, arena.guest, "control") as channel:
         return _at_once(
             (method.name, partial(rpcs.send, channel, method, request, metadata))
@@ -76,7 +77,8 @@ async def test_viewers_see_variables_without_their_values(arena: Arena) -> None:
 
 async def test_no_other_api_shows_viewers_the_values(arena: Arena) -> None:
     viewer = create(arena.node, "blue-guest", Role.VIEWER, arena.operator.secret, "blue")
-    address, own_tools = arena.gateway.address, mcp_headers(viewer)
+    address = arena.gateway.address
+    own_tools = mcp_headers(viewer)
     others = frozenset(ROLES) - _FOR_VIEWERS
     answers = _call_rest(arena, viewer, others)
     answers += [

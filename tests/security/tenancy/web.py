@@ -76,7 +76,8 @@ def to_http(route: Route, message: Message) -> Request:
         path = path.replace(f"{{{name}{is_rest}}}", value)
     body = None
     if route.body == "*":
-        body, fields = json.dumps(fields).encode(), {}
+        body = json.dumps(fields).encode()
+        fields = {}
     elif route.body:
         content = fields.pop(route.body, {})
         body = b"x" if route.is_upload else json.dumps(content).encode()

@@ -23,7 +23,9 @@ def _shrunk(failed: Result) -> list[Step]:
 
 
 def _run_many(seeds: list[int]) -> bool:
-    began_s, failed, totals = time.monotonic(), 0, Counter[str]()
+    began_s = time.monotonic()
+    failed = 0
+    totals = Counter[str]()
     for done, result in enumerate(map(run_data, seeds), 1):
         totals += result.counts
         if result.failure:

@@ -37,8 +37,10 @@ class _Call:
         metadata: Any = None,
     ) -> None:
         loop = self._loop = running_loop()
-        self._method, self._decode = find_method(method), decode
-        self._client, self._server = current.get(), loop.servers[address]
+        self._method = find_method(method)
+        self._decode = decode
+        self._client = current.get()
+        self._server = loop.servers[address]
         self._metadata = tuple(metadata or ())
         self._responses = deque[bytes]()
         self._news = Condition()
@@ -97,7 +99,8 @@ class _Call:
     def _end(self, code: StatusCode, text: str = "", details: Any = ()) -> None:
         if self._status is not None:
             return
-        loop, self._status = self._loop, (code, text, details)
+        loop = self._loop
+        self._status = (code, text, details)
         if loop.trace:
             who = f"{self._client.name} → {self._server.name}"
             loop.trace(f"  {who} {self._method.name}: {code.name} {text}")
@@ -207,7 +210,8 @@ class Channel:
     def unary_stream(self, method: str, response_deserializer: Any = bytes, **_: Any) -> Any:
         return functools.partial(_Call, self._address, method, response_deserializer)
 
-    stream_unary, stream_stream = unary_unary, unary_stream
+    stream_unary = unary_unary
+    stream_stream = unary_stream
 
     async def __aenter__(self) -> Self:
         return self

@@ -92,7 +92,8 @@ class Clients:
                     await asyncio.wait([task])
 
     async def _perform(self, step: Step) -> None:
-        cluster, latest = self._cluster, [*reversed(self.running)]
+        cluster = self._cluster
+        latest = [*reversed(self.running)]
         sandbox = latest[step.sandbox % len(latest)] if latest else ""
         match step.kind:
             case "import":
@@ -116,7 +117,8 @@ class Clients:
     @contextlib.contextmanager
     def _attempt(self, what: str, sandbox: str = "", name: str = "") -> Iterator[float]:
         """Yield the time. The block may fail only in a fault, or if the sandbox is deleted."""
-        begin, outcome = now_s(), what
+        begin = now_s()
+        outcome = what
         try:
             yield begin
         except PrismError as error:
@@ -163,7 +165,8 @@ class Clients:
 
     async def _create(self, step: Step) -> bool:
         """Start a sandbox, and return whether that has worked."""
-        sandbox, created_s = self.new_sandbox(), 0.0
+        sandbox = self.new_sandbox()
+        created_s = 0.0
         with self._attempt("create", sandbox, step.name) as begin:
             try:
                 await self._cluster.create(sandbox, step.name, step.node)
@@ -184,7 +187,9 @@ class Clients:
         return sandbox in self.running
 
     async def _fork(self, step: Step, original: str) -> None:
-        sandbox, expected, is_made = self.new_sandbox(), self.running[original], False
+        sandbox = self.new_sandbox()
+        expected = self.running[original]
+        is_made = False
         with self._attempt("fork", original):
             async with asyncio.timeout(step.lasts_s or None):
                 await self._cluster.fork(sandbox, original, step.node)

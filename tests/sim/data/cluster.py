@@ -49,7 +49,8 @@ class SimCluster:
         self._delays = ArchiveDelays(0.5, 2) if archives else ArchiveDelays(1800, 3600)
         self._changed = Notifier()
         #: The references that have rows, and those that have lost them.
-        self._live, self.removed = set[str](), set[str]()
+        self._live = set[str]()
+        self.removed = set[str]()
         #: The time at which the last outage so far ends.
         self.outages_end_s = 0.0
         self.bucket = Bucket()
@@ -168,7 +169,8 @@ class SimCluster:
         return files
 
     async def read(self, sandbox: str) -> Files:
-        (agent, key), run = self.find(sandbox), running_loop().run_in_executor
+        (agent, key) = self.find(sandbox)
+        run = running_loop().run_in_executor
         reading = agent.context.run(run, None, lambda: agent.files(key, with_data=True))
         return await agent.answer(reading)
 

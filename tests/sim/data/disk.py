@@ -82,7 +82,8 @@ class MemoryPath:
         return [each for each in self.iterdir() if each.path.endswith(pattern[1:])]
 
     def stat(self) -> SimpleNamespace:
-        size, order = len(self.read_bytes()), list(self.files).index(self.path)
+        size = len(self.read_bytes())
+        order = list(self.files).index(self.path)
         return SimpleNamespace(
             st_size=size, st_mtime=getattr(self.files[self.path], "time_s", 0), st_mtime_ns=order
         )
@@ -132,7 +133,9 @@ class Blob:
     """Replaces `Blob`. The files with its chunks can be missing."""
 
     def __init__(self, path: MemoryPath, index: bytes) -> None:
-        self.path, self.index, self.id = path, Index(index), blake3_digest(index)
+        self.path = path
+        self.index = Index(index)
+        self.id = blake3_digest(index)
 
     def file(self, number: int) -> MemoryPath:
         return self.path / str(number) if number else self.path
@@ -159,7 +162,9 @@ class Chunks:
     used_bytes = 0
 
     def __init__(self, directory: MemoryPath) -> None:
-        self.directory, self.damaged, self.complete = directory, set[str](), set[str]()
+        self.directory = directory
+        self.damaged = set[str]()
+        self.complete = set[str]()
         self._indexes: dict[str, bytes] = directory.files.setdefault(directory.path, {})
 
     def ids(self) -> set[str]:
@@ -196,7 +201,9 @@ class Database:
 
     def __init__(self, path: MemoryPath, **_: object) -> None:
         self._rows: dict[Key, Record] = path.files.setdefault(path.path, {})
-        self.get, self.unsynced, self.count_caches = self._rows.get, list, int
+        self.get = self._rows.get
+        self.unsynced = list
+        self.count_caches = int
         self.flush = self.close = self.write_uses = lambda *_: None
 
     def all(self, kind: str) -> list[Record]:
@@ -215,7 +222,9 @@ class Draft:
     """Replaces `Draft` and `IndexBuilder`."""
 
     def __init__(self, chunks: Chunks | None = None) -> None:
-        self.directory, self.data, self.disk_bytes = self, b"", 0
+        self.directory = self
+        self.data = b""
+        self.disk_bytes = 0
 
 
 def index_layer(draft: Draft, archive: Iterable[bytes], check: Callable[[int], None]) -> Layer:
@@ -255,14 +264,17 @@ class Levels(levels.Levels):
 class Saver:
     """Replaces `Saver`. All that a sandbox has written is one layer, on top of those it had."""
 
-    reader, levels = SimpleNamespace(memory_bytes=1, fingerprint=None), ()
+    reader = SimpleNamespace(memory_bytes=1, fingerprint=None)
+    levels = ()
 
     def __init__(self, chunks: Chunks, key: str, base: list[Any], last: list[Any]) -> None:
         self._chunks = chunks
-        self._base, self.blobs = [each.blob for each in base], [each.blob for each in last]
+        self._base = [each.blob for each in base]
+        self.blobs = [each.blob for each in last]
 
     def save(self, source: Any, _: object, hold: Callable[[str], None], check: Any) -> Saved:
-        draft, earlier = Draft(), tuple(self.blobs)
+        draft = Draft()
+        earlier = tuple(self.blobs)
         data = draft.data = b" " + source.path.read_bytes()
         check(len(data))
         block()
@@ -294,7 +306,8 @@ class DiskReader:
     memory_bytes = 1
 
     def __init__(self, key: str, lower: Tree, *, deduplicates: bool = False) -> None:
-        self._lower, self.fingerprint = lower, None
+        self._lower = lower
+        self.fingerprint = None
 
     @contextlib.contextmanager
     def reading(self, source: Any, _: object, add: Callable[[bytes], bytes]) -> Iterator[Tree]:

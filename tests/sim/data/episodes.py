@@ -24,15 +24,19 @@ class Episodes:
     """The model: an acknowledged score stays, and so do the files, until the history is removed."""
 
     def __init__(self, cluster: SimCluster, clients: Clients) -> None:
-        self._cluster, self._clients, self._random = cluster, clients, running_loop().random
+        self._cluster = cluster
+        self._clients = clients
+        self._random = running_loop().random
         #: By id: the keys of the acknowledged scores. Each call sets another key.
         self._scores: dict[str, set[str]] = {}
         #: The ids of the histories that may be removed, and of those that are.
-        self._removing, self._removed = set[str](), set[str]()
+        self._removing = set[str]()
+        self._removed = set[str]()
 
     async def record(self, count: int) -> None:
         """Run episodes that share a log. Each writes a file with the name of its id."""
-        cluster, node = self._cluster, self._random.choice(NODES)
+        cluster = self._cluster
+        node = self._random.choice(NODES)
         for name in (f"e{it}" for it in range(count)):
             await cluster.create(name, PULLED, node, history={"seconds": 86_400})
             await cluster.wait_for_start(name)

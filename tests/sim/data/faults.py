@@ -42,7 +42,9 @@ class Faults:
     """Each method causes a fault, and returns when that is over."""
 
     def __init__(self, cluster: SimCluster, clients: Clients, histories: HistoryClients) -> None:
-        self._cluster, self._clients, self._histories = cluster, clients, histories
+        self._cluster = cluster
+        self._clients = clients
+        self._histories = histories
         #: By the name of a process, which has one fault at a time.
         self._turns = defaultdict[str, asyncio.Lock](asyncio.Lock)
         #: What a restored backup does not know: replicas by node and reference, and folders.
@@ -152,11 +154,14 @@ class Faults:
         Its agent is killed, or is silent, or has only lost its session. Its commands go on
         without a lease, so only the fence keeps their answers back.
         """
-        cluster, faults = self._cluster, self._clients.model.faults
+        cluster = self._cluster
+        faults = self._clients.model.faults
         async with self._turns[step.node]:
             with self._clients.fault():
-                agent, own = cluster.agents[step.node], faults[-1]
-                agent.is_cut_off, agent.is_silent = True, step.version % 3 == 0
+                agent = cluster.agents[step.node]
+                own = faults[-1]
+                agent.is_cut_off = True
+                agent.is_silent = step.version % 3 == 0
                 cluster.leader.disconnect(agent)
                 if step.version % 3 == 1:
                     self._kill_agent(step.node)
@@ -216,7 +221,8 @@ class Faults:
 
     async def drain(self, step: Step) -> None:
         """Drain a node. When the cluster says that nothing would be lost, destroy its disk."""
-        cluster, node = self._cluster, self._cluster.agents[step.node].node
+        cluster = self._cluster
+        node = self._cluster.agents[step.node].node
 
         def left() -> object:
             machine = cluster.machine
@@ -270,8 +276,11 @@ class Faults:
 
     async def restore(self, step: Step) -> None:
         """Make a backup, and go back to it later, with the same nodes."""
-        cluster, clients = self._cluster, self._clients
-        backup, backup_s, known = _copy(cluster.machine), now_s(), set(clients.running)
+        cluster = self._cluster
+        clients = self._clients
+        backup = _copy(cluster.machine)
+        backup_s = now_s()
+        known = set(clients.running)
         earlier_folders = set(cluster.bucket.folders)
         await asyncio.sleep(step.lasts_s)
         async with self._turns["leader"]:

@@ -49,7 +49,8 @@ class HistoryClients:
     """Has a method for each of `KINDS`."""
 
     def __init__(self, cluster: SimCluster, clients: Clients) -> None:
-        self._cluster, self._clients = cluster, clients
+        self._cluster = cluster
+        self._clients = clients
         self.all: list[History] = []
         #: The nodes that were lost so far.
         self.losses = 0
@@ -104,14 +105,16 @@ class HistoryClients:
     @contextlib.contextmanager
     def _attempt(self, what: str, history: History) -> Iterator[None]:
         """The block may fail only in a fault, or if the sandbox ends or starts again."""
-        begin, before = now_s(), self._row(history)
+        begin = now_s()
+        before = self._row(history)
         try:
             yield
         except PrismError as error:
             if history in self._alone:
                 self._ended.add(history)
             if history not in self._ended:
-                row, text = self._row(history), f"{history.name} {error.reason}: {error}"
+                row = self._row(history)
+                text = f"{history.name} {error.reason}: {error}"
                 if row.state is SandboxState.FAILED:
                     raise ViolationError(f"a sandbox has failed for good: {text}") from None
                 if row.state is SandboxState.READY and row.ready_ms == before.ready_ms:
@@ -218,15 +221,19 @@ class HistoryClients:
         """List the steps, and start a sandbox from one of them."""
         async with self._turns[history]:
             await self._run(history)
-        begin, states, placed_epoch = now_s(), {**history.states}, self._row(history).placed_epoch
-        steps, request = list[pb.Step](), pb.ListStepsRequest(sandbox=history.id, page_size=8)
+        begin = now_s()
+        states = {**history.states}
+        placed_epoch = self._row(history).placed_epoch
+        steps = list[pb.Step]()
+        request = pb.ListStepsRequest(sandbox=history.id, page_size=8)
 
         def has_stayed() -> bool:
             return history not in self._ended and self._row(history).placed_epoch == placed_epoch
 
         while True:
             page = await call(_HISTORIES.ListSteps, request)
-            steps, request.page_token = [*steps, *page.steps], page.next_page_token
+            steps = [*steps, *page.steps]
+            request.page_token = page.next_page_token
             if not page.next_page_token:
                 break
         is_whole = (
@@ -236,7 +243,8 @@ class HistoryClients:
         )
         history.check_list(steps, states if is_whole else {})
         if with_files := [each for each in steps if each.number in states and not each.gap]:
-            chosen, copy = running_loop().random.choice(with_files), self._clients.new_sandbox()
+            chosen = running_loop().random.choice(with_files)
+            copy = self._clients.new_sandbox()
             await self._cluster.create(copy, SNAPSHOT + chosen.snapshot, step.node)
             try:
                 await self._cluster.wait_for_start(copy)

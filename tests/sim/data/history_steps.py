@@ -40,10 +40,14 @@ def _draw(random: Random, phrases: tuple[str, ...], *lasts_s: float) -> Iterator
     def step(word: str, node: str) -> Step:
         kind = word.rstrip(".")
         return Step(
-            kind, time_s(3) if kind == "idle" else time_s(0.005, 0.03, 0.3), node=node,
-            sandbox=random.choice((0, 0, 0, 1)), version=random.randrange(6),
-            lasts_s=time_s(*lasts_s), waits=word != kind,
-        )  # fmt: skip
+            kind,
+            time_s(3) if kind == "idle" else time_s(0.005, 0.03, 0.3),
+            node=node,
+            sandbox=random.choice((0, 0, 0, 1)),
+            version=random.randrange(6),
+            lasts_s=time_s(*lasts_s),
+            waits=word != kind,
+        )
 
     for word in " ".join(("record.", *random.choices(phrases, k=random.randint(2, 4)))).split():
         if word == "outage":
@@ -59,7 +63,8 @@ def _draw(random: Random, phrases: tuple[str, ...], *lasts_s: float) -> Iterator
 
 def add_history_steps(random: Random, steps: list[Step]) -> list[Step]:
     """Return some steps, with the calls of a sandbox with a history between them."""
-    added, mixed = [*_draw(random, _PHRASES, 0.1, 2)], [*steps]
+    added = [*_draw(random, _PHRASES, 0.1, 2)]
+    mixed = [*steps]
     places = sorted(random.randint(1, len(steps)) for _ in added)
     for place, step in reversed([*zip(places, added, strict=True)]):
         mixed.insert(place, step)

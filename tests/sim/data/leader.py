@@ -68,9 +68,18 @@ def registration(
     node_id: str, name: str, incarnation: str, labels: Iterable[tuple[str, str]], *state: Any
 ) -> Command:
     return commands.RegisterNode(
-        node_id, name, incarnation, name, _CAPACITY, (), tuple(sorted(labels)), "", 60_000, 1000,
+        node_id,
+        name,
+        incarnation,
+        name,
+        _CAPACITY,
+        (),
+        tuple(sorted(labels)),
+        "",
+        60_000,
+        1000,
         *state,
-    )  # fmt: skip
+    )
 
 
 class MemoryIndex(Index):
@@ -108,21 +117,34 @@ class Leader(Process):
         self, machine: Machine, copies: int, delays: ArchiveDelays, on_apply: Callable[[Any], None]
     ) -> None:
         super().__init__(LEADER)
-        self.machine, self._on_apply = machine, on_apply
-        self.leads, self.changed = True, Notifier()
+        self.machine = machine
+        self._on_apply = on_apply
+        self.leads = True
+        self.changed = Notifier()
         self._proposed = deque[tuple[Command, asyncio.Future[Any]]]()
         #: By node id: the agent, the task of its session, and whether it has new assignments.
         self._sessions: dict[str, tuple[Agent, asyncio.Task[None], asyncio.Event]] = {}
         self._must_place = asyncio.Event()
         replica = self._replica = Replica()
-        replica.machine, replica.listener = machine, self._observe
+        replica.machine = machine
+        replica.listener = self._observe
         self.index = MemoryIndex()
         pool: Any = Channels()
         api = self._api = ApiContext(
-            lambda: machine, replica.changed, replica.sandbox_changed, self.submit,
-            self._submit_all, self._read_barrier, Forwarder(self, pool), pool, lambda _: 0,
-            lambda *_: None, SecretCipher(), self.index, copies_wanted=copies,
-        )  # fmt: skip
+            lambda: machine,
+            replica.changed,
+            replica.sandbox_changed,
+            self.submit,
+            self._submit_all,
+            self._read_barrier,
+            Forwarder(self, pool),
+            pool,
+            lambda _: 0,
+            lambda *_: None,
+            SecretCipher(),
+            self.index,
+            copies_wanted=copies,
+        )
         quota = StoredQuota(api)
         table = self._copies = CopyTable(api, quota, OtherRegions(api, pool))
         transfers = ImageTransferServicer(api, table)
@@ -243,7 +265,9 @@ class Leader(Process):
 
     async def _serve(self, agent: Agent, changed: asyncio.Event) -> None:
         await agent.serves.wait()
-        node, (names, inventory), reports = agent.node, agent.images(), agent.reports()
+        node = agent.node
+        (names, inventory) = agent.images()
+        reports = agent.reports()
         labels = [(PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, "")]
         labels += ((IMAGE_LABEL + each, "") for each in names)
         labels += [(OBJECT_STORE_LABEL, node.bucket.name)] if node.bucket else []
@@ -259,7 +283,8 @@ class Leader(Process):
                 agent.logs.public_key,
             )
         )
-        agent.leader, who = LEADER, (node.id, agent.incarnation)
+        agent.leader = LEADER
+        who = (node.id, agent.incarnation)
         changed.set()
         self._on_apply(None)
 
@@ -274,7 +299,8 @@ class Leader(Process):
 
         def report(now: tuple[commands.Report, ...]) -> None:
             nonlocal reports
-            new, reports = tuple(each for each in now if each not in reports), now
+            new = tuple(each for each in now if each not in reports)
+            reports = now
             self.submit(commands.ReportSandboxes(*who, new))
 
         def report_images(images: Any) -> None:

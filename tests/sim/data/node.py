@@ -91,7 +91,8 @@ class Sandbox:
     execs: list[Exec] = field(default_factory=list)
     #: What a recorder reads of the reconciler's state.
     reason: str = ""
-    phase, successor = Phase.READY, None
+    phase = Phase.READY
+    successor = None
     is_frozen = False
 
     @property
@@ -129,7 +130,8 @@ class Node:
             path.write_bytes(data[: running_loop().random.randint(0, len(data))])
         for each in self.sandboxes.values():
             if each.state is ObservedState.READY:
-                each.reason, each.is_ending = "NODE_REBOOTED", True
+                each.reason = "NODE_REBOOTED"
+                each.is_ending = True
                 each.report = msgspec.structs.replace(
                     each.report, state=ObservedState.FAILED, reason=each.reason
                 )
@@ -143,7 +145,8 @@ class _Committer(Committer):
 class _ImageService(ImageService):
     async def ImportImage(self, requests: Any, context: object) -> image_pb2.ImportImageResponse:
         """Do what `import_rootfs` does, without a tar file."""
-        first, store = await anext(requests), self._store
+        first = await anext(requests)
+        store = self._store
         async with store.begin(OwnedName.parse(object_reference("", first.lease)), 0) as transfer:
             layer = await store.transfers.store(transfer, lambda: [first.data])
             stored = await store.save(transfer, config_of(first.data), [layer])
@@ -156,9 +159,11 @@ class Agent(Process):
 
     def __init__(self, node: Node) -> None:
         super().__init__(node.name)
-        self.node, self.incarnation = node, generate_id("run")
+        self.node = node
+        self.incarnation = generate_id("run")
         #: The address of the leader; empty: there is no session.
-        self.leader, self.is_cut_off = "", False
+        self.leader = ""
+        self.is_cut_off = False
         self.serves, self.has_reports, self.has_images = (asyncio.Event() for _ in range(3))
         self._starts: dict[str, asyncio.Task[None]] = {}
         self._ends: dict[str, asyncio.Task[None]] = {}
@@ -166,7 +171,8 @@ class Agent(Process):
         self._disks: dict[str, asyncio.Lock] = {}
         root: Any = MemoryPath("", node.files)
         content = ContentStore(root / "store")
-        content.on_change, content.collector.is_enabled = self.has_images.set, True
+        content.on_change = self.has_images.set
+        content.collector.is_enabled = True
         self.store = ImageStore(content, ImageSettings(), self._images_in_use)
         self.snapshots = SnapshotStore(layers := SnapshotLayers(content, root, root))
         own = NodeImages(Image("host", "", ()), self.store)
@@ -186,7 +192,9 @@ class Agent(Process):
         self.start(self._run())
 
     async def _run(self) -> None:
-        node, snapshots, me = self.node, self.snapshots, (self.node.id, self.name)
+        node = self.node
+        snapshots = self.snapshots
+        me = (self.node.id, self.name)
         histories = self.histories = self.recording.histories
         snapshots.users = lambda: (
             {
@@ -212,7 +220,8 @@ class Agent(Process):
             for each in node.sandboxes.values():
                 if each.row.spec.history_ms and each.state in _STARTED:
                     if not each.has_lease:
-                        each.reason, each.is_ending = "LEASE_EXPIRED", True
+                        each.reason = "LEASE_EXPIRED"
+                        each.is_ending = True
                     self.recording.add(each, is_new=False)
             self.serves.set()
             self.start(histories.run())
@@ -247,7 +256,9 @@ class Agent(Process):
 
     def assign(self, rows: list[tuple[SandboxRow, Any]]) -> None:
         """Take all sandboxes that the leader has here, with their messages. End the others."""
-        sandboxes, assigned, self._assigned = self.node.sandboxes, {}, rows
+        sandboxes = self.node.sandboxes
+        assigned = {}
+        self._assigned = rows
         for row, sent in rows:
             known = sandboxes.setdefault(
                 row.id, Sandbox(row, to_wanted(sent), epoch=row.placed_epoch)
@@ -266,7 +277,8 @@ class Agent(Process):
                 must_end or image_to_start_from(row) != image_to_start_from(sandbox.row)
             ):
                 self._starts.pop(key).cancel()
-            before, sandbox.row = sandbox.row.desired, row or sandbox.row
+            before = sandbox.row.desired
+            sandbox.row = row or sandbox.row
             if sandbox.state is ObservedState.DELETED:
                 if row is None:
                     del sandboxes[key]
@@ -289,10 +301,15 @@ class Agent(Process):
     def _report(self, sandbox: Sandbox, state: ObservedState, *why: str) -> None:
         row = sandbox.row
         sandbox.report = Report(
-            row.id, row.placed_epoch, state, *why, image_digest=sandbox.image,
-            epoch=sandbox.epoch, restored_epoch=sandbox.restored_epoch,
+            row.id,
+            row.placed_epoch,
+            state,
+            *why,
+            image_digest=sandbox.image,
+            epoch=sandbox.epoch,
+            restored_epoch=sandbox.restored_epoch,
             restore_failure=sandbox.restore_failure,
-        )  # fmt: skip
+        )
         self.has_reports.set()
         self.recording.histories.state.fence.changed.notify()
 
@@ -306,7 +323,8 @@ class Agent(Process):
             while (image := self._images.find(reference)) is None:
                 await self._images.pull(reference, lambda _: None)
                 await delay()
-            sandbox.image, sandbox.layers = image.digest, image.layers
+            sandbox.image = image.digest
+            sandbox.layers = image.layers
             sandbox.saved = tuple(each.blob for each in reversed(image.saved))
             await delay()
             sandbox.disk = b""
@@ -320,16 +338,21 @@ class Agent(Process):
 
     async def _pull_step(self, sandbox: Sandbox) -> tuple[str, ...]:
         """Run the real pull of a recovery. Return the reason and the message of its failure."""
-        key, failure, fake = sandbox.row.id, list[str](), SimpleNamespace
+        key = sandbox.row.id
+        failure = list[str]()
+        fake = SimpleNamespace
         reconciler = fake(
             pull_failed=lambda _, *why: why, pulled=lambda _: (), pull_progressed=lambda *_: ()
         )
         async with asyncio.TaskGroup() as group:
             state: Any = fake(
                 handles={key: fake(record=sandbox, spec=parse_spec(sandbox.wanted.spec))},
-                batch=fake(group=group), journal=fake(directory=lambda _: MemoryPath("", {})),
-                reconciler=reconciler, perform=failure.extend, is_machine=is_machine,
-            )  # fmt: skip
+                batch=fake(group=group),
+                journal=fake(directory=lambda _: MemoryPath("", {})),
+                reconciler=reconciler,
+                perform=failure.extend,
+                is_machine=is_machine,
+            )
             mounted = fake(pull=lambda *_: fetch_mounts(self._mounted, sandbox))
             PullHandler(state, fake(images=self._images, mounted=mounted)).pull(key)
         return tuple(failure)
@@ -340,13 +363,16 @@ class Agent(Process):
         try:
             image = self._images.find(pin) or await self._images.pull(pin, lambda _: None)
         except (PrismError, OSError) as error:
-            sandbox.epoch, sandbox.restore_failure = row.epoch, str(error)
+            sandbox.epoch = row.epoch
+            sandbox.restore_failure = str(error)
         else:
             await self.recording.histories.find(row.id).is_idle.wait()
             sandbox.epoch = sandbox.restored_epoch = row.epoch
-            sandbox.image, sandbox.layers = image.digest, image.layers
+            sandbox.image = image.digest
+            sandbox.layers = image.layers
             sandbox.saved = tuple(each.blob for each in reversed(image.saved))
-            sandbox.disk, sandbox.restore_failure = b"", ""
+            sandbox.disk = b""
+            sandbox.restore_failure = ""
             self.recording.add(sandbox, is_new=True)
         self._report(sandbox, ObservedState.READY)
 
@@ -354,7 +380,8 @@ class Agent(Process):
         await self.recording.end(sandbox, is_deleted=is_deleted)
         async with self._disks.setdefault(sandbox.row.id, asyncio.Lock()):
             if is_deleted:
-                sandbox.image, sandbox.saved = "", ()
+                sandbox.image = ""
+                sandbox.saved = ()
             self._report(sandbox, ObservedState.DELETED if is_deleted else ObservedState.STOPPED)
         del self._ends[sandbox.row.id]
         if sandbox.row.spec.history_ms:  # its deletion or its next placement may wait for this
@@ -381,7 +408,8 @@ class Agent(Process):
             record = SimpleNamespace(
                 sandbox_id=sandbox_id, image=sandbox.image, wanted=wanted, layers=sandbox.saved
             )
-            disk, stop = MemoryPath("", {"": sandbox.disk}), threading.Event()
+            disk = MemoryPath("", {"": sandbox.disk})
+            stop = threading.Event()
             yield (
                 record,
                 SourceDisk(disk, None, stop, False, sandbox.saved, sandbox.disk_key),
@@ -392,7 +420,8 @@ class Agent(Process):
 
     def files(self, sandbox_id: str, *, with_data: bool) -> frozenset[str]:
         """Return the files of a sandbox. With their data, this blocks until that has come."""
-        sandbox, read = self.running(sandbox_id), self.store.fetcher.read_content
+        sandbox = self.running(sandbox_id)
+        read = self.store.fetcher.read_content
         try:
             blobs = map(self.store.chunks.open, sandbox.layers)
             parts = [b"".join(read(each)) if with_data else each.index.data for each in blobs]

@@ -96,10 +96,14 @@ class Bucket:
 class FolderSource:
     """Replaces `StoreSource`."""
 
-    name, kind, is_sequential, has_failed = "the object store", "object_store", False, False
+    name = "the object store"
+    kind = "object_store"
+    is_sequential = False
+    has_failed = False
 
     def __init__(self, bucket: Bucket, folder: str) -> None:
-        self._bucket, self._folder = bucket, folder
+        self._bucket = bucket
+        self._folder = folder
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
         try:
@@ -120,7 +124,10 @@ class FolderSource:
 class Registry:
     """Has one image. Replaces `RegistryReader`, its clients, and `RegistrySource`."""
 
-    name, kind, is_sequential, has_failed = "the registry", "registry", False, False
+    name = "the registry"
+    kind = "registry"
+    is_sequential = False
+    has_failed = False
     _LAYER = PULLED_FILE.encode()
 
     def __init__(self) -> None:

@@ -85,7 +85,8 @@ class ProcessLoop(VirtualLoop):
         task = self.create_task(main)
         task.add_done_callback(lambda _: task.cancelled() or self.fail(task.exception()))
         self.run_forever()
-        self._is_ending, self.trace = True, None
+        self._is_ending = True
+        self.trace = None
         self._ready.extend(self._held)
         while tasks := asyncio.all_tasks(self):
             for each in tasks:
@@ -132,7 +133,8 @@ def running_loop() -> ProcessLoop:
 
 def delay() -> asyncio.Future[None]:
     """Wait for a message or a write."""
-    loop, future = running_loop(), asyncio.Future()
+    loop = running_loop()
+    future = asyncio.Future()
     loop.call_at(loop.now_s + loop.delay_s(), wake, future)
     return future
 
@@ -142,9 +144,11 @@ def _start_thread(future: Any, work: Callable[..., Any], arguments: tuple[Any, .
 
     def run() -> None:
         try:
-            result, finish = work(*arguments), future.set_result
+            result = work(*arguments)
+            finish = future.set_result
         except Exception as error:  # noqa: BLE001 - the future raises it
-            result, finish = error, future.set_exception
+            result = error
+            finish = future.set_exception
         if not future.cancelled():
             finish(result)
 
@@ -186,7 +190,8 @@ class Threads(contextlib.AbstractContextManager["Threads"]):
     def __init__(self, *_: object) -> None:
         pass
 
-    __exit__, map = __init__, map
+    __exit__ = __init__
+    map = map
 
     def submit(self, work: Callable[..., Any], *arguments: Any) -> Any:
         return _start_thread(_Future(), work, arguments)

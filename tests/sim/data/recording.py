@@ -78,19 +78,36 @@ class Recording:
 
     def add(self, sandbox: Any, *, is_new: bool) -> None:
         """Record a sandbox that has just started, or that an earlier agent process has started."""
-        key, wanted = sandbox.row.id, sandbox.wanted
+        key = sandbox.row.id
+        wanted = sandbox.wanted
         record = Fake(
-            sandbox_id=key, placed_epoch=wanted.placed_epoch, wanted=wanted, image=sandbox.image,
-            disk_key=sandbox.disk_key, layers=sandbox.saved, next_step=0,
+            sandbox_id=key,
+            placed_epoch=wanted.placed_epoch,
+            wanted=wanted,
+            image=sandbox.image,
+            disk_key=sandbox.disk_key,
+            layers=sandbox.saved,
+            next_step=0,
             boot_id="" if is_new else boot_id(),
-            began_with_disk=False, is_first_start=not sandbox.restored_epoch,
-            runtime="", phase=None, reason="NOT_ASSIGNED", restored_epoch=sandbox.restored_epoch,
-        )  # fmt: skip
+            began_with_disk=False,
+            is_first_start=not sandbox.restored_epoch,
+            runtime="",
+            phase=None,
+            reason="NOT_ASSIGNED",
+            restored_epoch=sandbox.restored_epoch,
+        )
         handle: Any = Fake(
-            record=record, spec=parse_spec(wanted.spec), disk=DiskLock(), running=_RUNNING,
-            has_processes=False, footprint=None, execs=Fake(listed=lambda **_: ()),
-            execs_or_none=None, grace=None, end_reason=None,
-        )  # fmt: skip
+            record=record,
+            spec=parse_spec(wanted.spec),
+            disk=DiskLock(),
+            running=_RUNNING,
+            has_processes=False,
+            footprint=None,
+            execs=Fake(listed=lambda **_: ()),
+            execs_or_none=None,
+            grace=None,
+            end_reason=None,
+        )
         (self._directory(key) / DISK).write_bytes(sandbox.disk)
         if recorder := self.histories.find(key):  # after a restore
             vars(recorder.handle.record).update(vars(record))

@@ -32,7 +32,8 @@ def _replacements(
     loop: processes.ProcessLoop, registry: outside.Registry
 ) -> dict[str, dict[str, object]]:
     """Return the new values of global names, by the beginning of the names of their modules."""
-    random, time = loop.random, VirtualTime(loop)
+    random = loop.random
+    time = VirtualTime(loop)
     return {
         "prism_": {"time": time, "random": random},
         "prism_contract.names": {"os": Fake(urandom=random.randbytes)},

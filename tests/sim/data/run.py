@@ -33,7 +33,8 @@ from tests.sim.data.steps import PULLED, Step, draw_steps
 from tests.sim.run import Result, Trace
 
 #: Short runs find as much in the same time, and are easier to read.
-_STEPS_MIN, _STEPS_MAX = 5, 16
+_STEPS_MIN = 5
+_STEPS_MAX = 16
 #: Virtual time after which a run counts as hanging.
 _RUN_S = 2000
 
@@ -48,7 +49,8 @@ def has_archive(seed: int) -> bool:
 
 def steps_of(seed: int) -> list[Step]:
     random = Random(f"steps {seed}")
-    count, faults = random.randint(_STEPS_MIN, _STEPS_MAX), draw_faults(random)
+    count = random.randint(_STEPS_MIN, _STEPS_MAX)
+    faults = draw_faults(random)
     if not has_histories(seed):
         return draw_steps(random, count, faults)
     if seed % 9 != 7:
@@ -60,7 +62,9 @@ def steps_of(seed: int) -> list[Step]:
 
 def run_data(seed: int, steps: list[Step] | None = None, trace: Trace = None) -> Result:
     """Run the steps of a seed, or other steps with its cluster and its delays."""
-    loop, registry, counts = ProcessLoop(Random(seed)), Registry(), Counter[str]()
+    loop = ProcessLoop(Random(seed))
+    registry = Registry()
+    counts = Counter[str]()
     if trace is not None:
         loop.trace = lambda text: trace(f"{loop.time():.4f} {text}")
     try:
@@ -132,7 +136,8 @@ def _lacking_replicas(cluster: SimCluster) -> list[str]:
 
 async def _check_rights(cluster: SimCluster) -> None:
     """Check that a node without sandboxes gets nothing, although it knows ids and digests."""
-    name, leader = "unknown", Channel(LEADER)
+    name = "unknown"
+    leader = Channel(LEADER)
     cluster.leader.apply(registration(name, name, name, ()))
     cluster.leader.apply(SuspectNode(name, name, 0))
     for row in list(cluster.machine.catalogue.rows.values())[-1:]:
@@ -151,7 +156,8 @@ async def _check_rights(cluster: SimCluster) -> None:
 
 async def _check_space(cluster: SimCluster, faults: Faults) -> None:
     """Check that only unknown objects and pulled images are left, and nothing after their `rm`."""
-    catalogue, agents = cluster.machine.catalogue, cluster.agents.values()
+    catalogue = cluster.machine.catalogue
+    agents = cluster.agents.values()
 
     def objects() -> list[str]:
         return [

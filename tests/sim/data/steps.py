@@ -54,18 +54,23 @@ def draw_steps(random: Random, count: int, faults: Sequence[str] = ()) -> list[S
         return round(random.uniform(0.001, random.choice(limits)), 3)
 
     while len(steps) < count:
-        image, snapshot = random.choice(IMAGES), random.choice(SNAPSHOTS)
+        image = random.choice(IMAGES)
+        snapshot = random.choice(SNAPSHOTS)
         for word in random.choice(_PHRASES if steps else ("import. create.", "pull.")).split():
             kind = word.rstrip(".")
             name = PULLED if kind == "pull" else snapshot if "snapshot" in kind else image
             steps.append(
                 Step(
                     "create" if kind == "pull" else kind.removesuffix("-snapshot"),
-                    time_s(0.005, 0.02, 0.02, 0.05, 0.4), name, random.choice(NODES),
-                    random.choice((0, 0, 0, 1, 2)), random.randrange(6),
-                    time_s(0.03, 0.1) if random.random() < 0.1 else 0.0, word != kind,
+                    time_s(0.005, 0.02, 0.02, 0.05, 0.4),
+                    name,
+                    random.choice(NODES),
+                    random.choice((0, 0, 0, 1, 2)),
+                    random.randrange(6),
+                    time_s(0.03, 0.1) if random.random() < 0.1 else 0.0,
+                    word != kind,
                 )
-            )  # fmt: skip
+            )
     for kind in faults:
         fault = Step(kind, time_s(0.05), node=random.choice(NODES), lasts_s=time_s(0.1, 1, 3))
         steps.insert(random.randint(1, len(steps)), fault)

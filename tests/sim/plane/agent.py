@@ -471,7 +471,8 @@ class _SandboxManager:
         await asyncio.sleep(self._random.uniform(0.001, 0.02))
         sandbox = self.reconciler.sandboxes.get(sandbox_id)
         key = (sandbox_id, sandbox.placed_epoch if sandbox else 0)
-        supervisor, handle = self._agent.processes.get(key), self._handles.get(sandbox_id)
+        supervisor = self._agent.processes.get(key)
+        handle = self._handles.get(sandbox_id)
         if sandbox is None or supervisor is None or handle is None:
             return
         # The same steps as in `PauseHandler`: the agent may be killed between any two.

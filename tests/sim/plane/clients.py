@@ -85,7 +85,8 @@ class Clients:
             raise ViolationError(f"{command} was answered with {answer.sandbox.id}")
 
     async def _create(self) -> None:
-        request, name = self.new_request_id(), f"box-{self._request_count}"
+        request = self.new_request_id()
+        name = f"box-{self._request_count}"
         spec = Spec(
             image="host",
             cpu_millicores=self._random.choice((100, 500, 1000)),

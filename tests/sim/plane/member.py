@@ -131,7 +131,8 @@ class SimMember:
 
     def slow_disk(self, write_s: float, time_s: float) -> None:
         """Let each write take `write_s` seconds for the next `time_s` seconds."""
-        self._write_s, self._slow_until_s = write_s, self._plane.loop.time() + time_s
+        self._write_s = write_s
+        self._slow_until_s = self._plane.loop.time() + time_s
 
     async def wait_for_disk(self) -> None:
         """Wait while the disk hangs or is slow."""
@@ -208,7 +209,9 @@ class SimMember:
             Providers(Path("none")),
             ChannelPool(),
         )
-        self.driver, self.batcher, self.dispatcher = driver, batcher, dispatcher
+        self.driver = driver
+        self.batcher = batcher
+        self.dispatcher = dispatcher
         self._plane.check_calls()  # ends the streams to its earlier process
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(driver.run(_Transport(self, epoch)))

@@ -30,7 +30,8 @@ class Links:
     def heal(self) -> None:
         """Restore all links."""
         self._blocked.clear()
-        self.drop, self.delay_max_s = 0.0, 0.005
+        self.drop = 0.0
+        self.delay_max_s = 0.005
 
     def is_open(self, sender: str, receiver: str) -> bool:
         """Return whether messages from `sender` reach `receiver`."""

@@ -273,7 +273,8 @@ class Plane:
 
     def check_placement(self, row: SandboxRow, node: NodeRow) -> None:
         """Check that the node of a committed placement was suitable for it."""
-        wanted, has = set(row.spec.node_selector), set(node.labels)
+        wanted = set(row.spec.node_selector)
+        has = set(node.labels)
         if node.state is not NodeState.READY or node.cordoned or not wanted <= has:
             self.record_violation(f"{row.id}, which wants {wanted}, is placed on {node}")
 
@@ -308,7 +309,8 @@ class Plane:
     def _check_room(self, member: SimMember) -> None:
         machine = member.replica.machine
         for node in machine.nodes():
-            held, room = machine.allocated(node.id), node.capacity
+            held = machine.allocated(node.id)
+            room = node.capacity
             if (
                 held.cpu_millicores > room.cpu_millicores
                 or held.memory_bytes > room.memory_bytes
@@ -419,7 +421,9 @@ def _waits_for_capacity(row: SandboxRow) -> bool:
 
 def _fits(row: SandboxRow, node: NodeRow, machine: Machine) -> bool:
     """Return whether a node could take a sandbox that waits for capacity."""
-    need, held, room = row.spec, machine.allocated(node.id), node.capacity
+    need = row.spec
+    held = machine.allocated(node.id)
+    room = node.capacity
     disk_bytes = need.disk_bytes
     if row.state is SandboxState.QUEUED:  # its files are on one node
         if row.node_id == node.id:
@@ -442,7 +446,8 @@ def _fits(row: SandboxRow, node: NodeRow, machine: Machine) -> bool:
 def _all_sandboxes(machine: Machine) -> list[SandboxRow]:
     """Return all sandboxes, including those that are DELETED."""
     rows: list[SandboxRow] = []
-    after, wanted = 0, SandboxFilter(states=frozenset(SandboxState))
+    after = 0
+    wanted = SandboxFilter(states=frozenset(SandboxState))
     while True:
         page, after = machine.list_page(after, 1000, wanted)
         rows += page

@@ -65,7 +65,8 @@ class SavedMachines:
 
     def start(self, agent: SimAgent, sandbox: Sandbox, fails: bool) -> bool:
         """Use up saved programs as `StartHandler` does; return whether the sandbox runs."""
-        key, wanted = sandbox.sandbox_id, sandbox.wanted
+        key = sandbox.sandbox_id
+        wanted = sandbox.wanted
         if not wanted.resumes:
             agent.saved.pop(key, None)
         if fails or not wanted.resumes:
@@ -100,7 +101,8 @@ class SavedMachines:
 
     async def _pause_and_resume(self) -> None:
         """Be a client that does nothing else, so that nodes are lost at each step of it."""
-        clients, agents = self._plane.clients, self._plane.agents
+        clients = self._plane.clients
+        agents = self._plane.agents
         while not self._plane.is_healed:
             machine = self._random.choice(self._plane.members).replica.machine
             saved = sorted(row.id for row in machine.in_state(SandboxState.SAVED))
@@ -130,7 +132,8 @@ class SavedMachines:
             await asyncio.sleep(self._random.uniform(0.05, 0.5))
             if not member.is_leader:
                 continue
-            machine, now_ms = member.replica.machine, int(self._plane.loop.time() * 1000)
+            machine = member.replica.machine
+            now_ms = int(self._plane.loop.time() * 1000)
             self._check_copies(machine)
             with contextlib.suppress(PrismError, TimeoutError):
                 async with asyncio.timeout(5):
@@ -181,8 +184,10 @@ class SavedMachines:
     async def _move(self, member: SimMember, move: MoveRow) -> bool:
         if not isinstance(await member.submit(BeginMove(move), 64), Applied):
             return False
-        (key,), source = move.sandbox_ids, self._agent(move.source_id)
-        row, offered = member.replica.machine.sandbox_by_id(key), source.find_stopped(key)
+        (key,) = move.sandbox_ids
+        source = self._agent(move.source_id)
+        row = member.replica.machine.sandbox_by_id(key)
+        offered = source.find_stopped(key)
         memory = source.saved.get(key)
         await asyncio.sleep(self._random.uniform(0.05, 0.5))
         if row is None or offered is None:

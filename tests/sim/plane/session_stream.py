@@ -152,7 +152,8 @@ class SessionCall:
             if self._server is not None:
                 self._server.cancel()
             return
-        links, names = self._plane.links, (self._agent.name, self._member.name)
+        links = self._plane.links
+        names = (self._agent.name, self._member.name)
         open_both_ways = links.is_open(*names) and links.is_open(*reversed(names))
         if self._up.is_cut or self._down.is_cut or not open_both_ways:
             self._up.is_cut = self._down.is_cut = True

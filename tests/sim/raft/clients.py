@@ -82,7 +82,8 @@ class Clients:
         if not self._cluster.options.with_prism:
             return b"fill %d" % self._writes
         number = self._random.randrange(max(1, self._writes - 8), self._writes + 1)
-        request_id, sandbox_id = f"r{number}", f"s{number}.{self._writes}"
+        request_id = f"r{number}"
+        sandbox_id = f"s{number}.{self._writes}"
         create = commands.CreateSandbox(request_id, b"f", sandbox_id, f"name-{number}", _SPEC)
         return commands.encode(commands.Proposal(self._cluster.now_us // 1000, (create,)))
 
@@ -105,7 +106,8 @@ class Clients:
     def _run_register_client(self) -> None:
         if self._cluster.is_healed:
             return
-        random, key = self._random, self._random.randrange(REGISTERS)
+        random = self._random
+        key = self._random.randrange(REGISTERS)
         history = self._histories[key]
         self._writes += 1
         kind = random.choice((Kind.READ, Kind.READ, Kind.WRITE, Kind.CAS))
@@ -154,7 +156,8 @@ class Clients:
     # ---------------------------------------------------------------- the operator
 
     def _run_operator(self) -> None:
-        cluster, random = self._cluster, self._random
+        cluster = self._cluster
+        random = self._random
         if cluster.is_healed:
             return
         interval_us = cluster.options.operator_interval_us
@@ -185,7 +188,8 @@ class Clients:
         self._cluster.trace("change", core.config.id, index, change)
 
     def _choose(self, core: Core, random: Random) -> ConfigurationChange:
-        configuration, lost = core.configuration, self._cluster.lost
+        configuration = core.configuration
+        lost = self._cluster.lost
         lost_ids = tuple(id_ for id_ in configuration.ids() if id_ in lost)
         if lost_ids and random.random() < 0.7:
             return ConfigurationChange(remove=lost_ids)

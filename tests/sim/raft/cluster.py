@@ -247,7 +247,8 @@ class Cluster:
             self.trace("send", delays_us, message)
         if self._random.random() < 0.02:
             self._sent.append(message)
-        sender, receiver = self.nodes[message.sender], self.nodes[message.receiver]
+        sender = self.nodes[message.sender]
+        receiver = self.nodes[message.receiver]
         sent_us = self.now_us
 
         def arrive() -> None:
@@ -272,7 +273,8 @@ class Cluster:
         self.trace("stream", delays_us, request)
         for delay_us in delays_us:
             self.schedule(delay_us * 5, lambda: receiver.deliver_snapshot(request, snapshot))
-        ok, epoch = bool(delays_us), node.epoch
+        ok = bool(delays_us)
+        epoch = node.epoch
 
         def report() -> None:
             if node.epoch == epoch:

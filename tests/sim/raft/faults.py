@@ -37,7 +37,8 @@ class Faults:
             self._cluster.schedule(self._random.randrange(200_000), self._inject_next)
 
     def _inject_next(self) -> None:
-        cluster, options = self._cluster, self._cluster.options
+        cluster = self._cluster
+        options = self._cluster.options
         if cluster.is_healed:
             return
         self.count += 1

@@ -55,7 +55,8 @@ class StartingMember:
 
     def crash(self) -> None:
         """Forget everything that is not on disk."""
-        self.proposal, self.waiting = None, []
+        self.proposal = None
+        self.waiting = []
 
 
 class Formation:
@@ -94,7 +95,8 @@ class Formation:
             if random.random() < 0.05:
                 self._partitioned = {id_ for id_ in self._members if random.random() < 0.4}
             self._step(member)
-        self._partitioned, self._loss = set(), 0.0
+        self._partitioned = set()
+        self._loss = 0.0
         for _ in range(20 * len(self._members)):
             waiting = [member for member in self._members.values() if member.started is None]
             for member in waiting:

@@ -194,7 +194,8 @@ class Invariants:
     # ---------------------------------------------------------------- checks
 
     def _check_leader(self, core: Core) -> None:
-        member, term = core.config.id, core.term
+        member = core.config.id
+        term = core.term
         known = self._leader_of_term.get(term)
         if known == member:
             return
@@ -236,7 +237,8 @@ class Invariants:
             term_before = entry.term
 
     def _check_commit(self, core: Core, cores: Iterable[Core]) -> None:
-        member, commit = core.config.id, core.commit
+        member = core.config.id
+        commit = core.commit
         seen = self._commit_seen[member]
         if commit < seen:
             raise ViolationError(f"commit of {member} went from {seen} back to {commit}")
@@ -288,7 +290,8 @@ class Invariants:
 
     def _check_change(self, after: Configuration) -> None:
         """Check that voters change only through a joint configuration (§6)."""
-        before, self._configuration = self._configuration, after
+        before = self._configuration
+        self._configuration = after
         if before.is_joint:
             legal = not after.is_joint and after.voters == before.voters
         elif after.is_joint:

@@ -229,7 +229,8 @@ def _transfer_to_anybody(original: Any, state: MemberState, to: int) -> None:
 def _transfer_before_caught_up(
     original: Any, self: Transfer, replication: Replication, last_index: int
 ) -> bool:
-    sent, self._was_sent = self._was_sent, True
+    sent = self._was_sent
+    self._was_sent = True
     return not sent
 
 
@@ -241,7 +242,8 @@ def _transfer_before_caught_up(
     Options.membership_changes(3, "slow_disk", "partition"),
 )
 def _removed_leader_counts_itself(original: Any, self: Replication) -> int:
-    progress, voters = self.progress, {*self._configuration.voters, self._id}
+    progress = self.progress
+    voters = {*self._configuration.voters, self._id}
     index = quorum.majority_index(sorted(voters), lambda member: progress[member].match)
     return index if not self._configuration.is_joint else original(self)
 

@@ -36,7 +36,8 @@ class Network:
 
         The list is empty if the message is lost.
         """
-        random, faults = self._random, self.faults
+        random = self._random
+        faults = self.faults
         if self.is_blocked(sender, receiver) or random.random() < faults.drop:
             return []
         copies = 2 if random.random() < faults.duplicate else 1

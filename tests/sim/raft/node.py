@@ -219,7 +219,8 @@ class Node:
 
     def _persist(self, core: Core, ready: Ready, transaction: Transaction) -> None:
         """Write to the disk. While the disk is full, try again later, as the driver does."""
-        cluster, disk = self._cluster, self.disk
+        cluster = self._cluster
+        disk = self.disk
         if disk.full_until_us > cluster.now_us:
             again = self._unless_restarted(lambda: self._persist(core, ready, transaction))
             cluster.schedule(_DISK_FULL_RETRY_US, again)

@@ -66,7 +66,8 @@ class Chain:
             raise ValueError(f"entry {entry.index} applied after {self.index}")
         link = b"%s|%d|%d|%d|%s" % (self.chain, entry.index, entry.term, entry.kind, entry.data)
         chain = hashlib.blake2b(link, digest_size=16).digest()
-        registers, answer = self.registers, None
+        registers = self.registers
+        answer = None
         if entry.kind is EntryKind.NORMAL and entry.data[:4] in (b"set ", b"cas "):
             registers, answer = self._write(entry.data)
         return Chain(entry.index, chain, registers), answer

@@ -99,7 +99,8 @@ class Supervisor:
         asyncio.get_running_loop().add_reader(self._listener, self._accept)
 
     def drop(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             asyncio.get_running_loop().remove_reader(connection)
             connection.close()

@@ -11,7 +11,8 @@ from prism_daemon_base.direct_ports import greet
 
 
 async def test_calls_end_with_the_lease_and_the_grant_works_again_with_the_next() -> None:
-    grants, has_ended = Grants(), asyncio.Event()
+    grants = Grants()
+    has_ended = asyncio.Event()
     grant = grants.add(Caller("ci", credential="one"))
     assert grant is not None
     assert grants.find(greet(grant.secret)) is None

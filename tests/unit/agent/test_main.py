@@ -66,4 +66,6 @@ def test_probe_prints_a_line_of_json_for_each_runtime(
 ) -> None:
     status = settings.run(command, ["--probe", "--runtime=fake"])
     line = json.loads(capsys.readouterr().out)
-    assert (line["name"], line["ready"], status) == ("fake", True, 0)
+    assert line["name"] == "fake"
+    assert line["ready"] is True
+    assert status == 0

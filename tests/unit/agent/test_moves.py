@@ -47,7 +47,8 @@ async def target(
 
 def add_sandbox(request: agent_pb2.ReceiveMoveRequest, disk_bytes: int) -> agent_pb2.Assignment:
     assignment = request.sandboxes.add(runtime="fake").assignment
-    assignment.sandbox_id, assignment.desired = SANDBOX, agent_pb2.DESIRED_STATE_STOPPED
+    assignment.sandbox_id = SANDBOX
+    assignment.desired = agent_pb2.DESIRED_STATE_STOPPED
     assignment.spec.limits.disk_bytes = disk_bytes
     return assignment
 
@@ -109,10 +110,8 @@ async def test_a_late_removal_does_not_hit_a_volume_that_has_arrived_again(tmp_p
         volumes.path("vol-1").parent.mkdir()
         volumes.path("vol-1").write_bytes(b"of a move that was cancelled")
         # The thread for the first list is still busy with a large file.
-        first, second = (
-            volumes.rename_unlisted_for_removal(()),
-            volumes.rename_unlisted_for_removal(()),
-        )
+        first = volumes.rename_unlisted_for_removal(())
+        second = volumes.rename_unlisted_for_removal(())
         volumes.remove(second)
         request.volume_bytes["vol-1"] = 65 * MIB
         await moves.receive(request)

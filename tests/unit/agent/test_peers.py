@@ -25,7 +25,8 @@ class Leader:
 async def test_a_removed_node_is_refused_after_five_seconds_and_also_without_a_leader() -> None:
     leader = Leader()
     await leader.require(["a"], "1")
-    leader.answer, leader.now_s = False, 4.9
+    leader.answer = False
+    leader.now_s = 4.9
     await leader.require(["a"], "1")
     assert leader.calls == 1
     for leader.answer, leader.now_s in ((False, 5.0), (None, 100.0)):
@@ -36,7 +37,8 @@ async def test_a_removed_node_is_refused_after_five_seconds_and_also_without_a_l
 async def test_without_a_leader_only_known_certificates_can_read() -> None:
     leader = Leader()
     await leader.require(["a"], "1")
-    leader.answer, leader.now_s = None, 3600.0
+    leader.answer = None
+    leader.now_s = 3600.0
     await leader.require(["a"], "1")
     for name, admission in (("b", "1"), ("a", "2")):
         with pytest.raises(NodeUnreachableError):

@@ -69,6 +69,7 @@ def test_address_of_a_registry_is_read_as_docker_writes_it() -> None:
 def test_reference_with_an_owner_is_not_one_that_users_can_write(plain: str, owned: str) -> None:
     assert add_owner("evals.17", plain) == owned
     assert split_owner(owned) == ("evals.17", plain)
-    assert (add_owner("", plain), split_owner(plain)) == (plain, ("", plain))
+    assert add_owner("", plain) == plain
+    assert split_owner(plain) == ("", plain)
     with pytest.raises(InvalidArgumentError):
         snapshot_name(owned) or parse_image(owned)

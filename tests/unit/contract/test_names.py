@@ -42,4 +42,5 @@ def test_invalid_values_are_refused_with_a_short_message(validate: Callable[...,
     for value in invalid:
         with pytest.raises(InvalidArgumentError) as caught:
             validate(value, "field")
-        assert (caught.value.field, len(caught.value.message) < 400) == ("field", True)
+        assert caught.value.field == "field"
+        assert len(caught.value.message) < 400

@@ -151,7 +151,9 @@ async def test_new_connections_use_the_current_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(tls, "_CHECK_INTERVAL_S", 0.0)
-    old, new, live = tmp_path / "old", tmp_path / "new", tmp_path / "live"
+    old = tmp_path / "old"
+    new = tmp_path / "new"
+    live = tmp_path / "live"
     certificates.make(old)
     certificates.make(new)
     shutil.copytree(old, live)
@@ -197,7 +199,8 @@ def test_warning_is_logged_before_the_certificate_expires(
 
 def test_invalid_certificate_files_are_refused_at_startup(made: Path, tmp_path: Path) -> None:
     certificates.make(tmp_path, "agent")
-    agent, other = certificates.files(made, "agent"), certificates.files(tmp_path, "agent")
+    agent = certificates.files(made, "agent")
+    other = certificates.files(tmp_path, "agent")
     for changes, message in (
         (asdict(certificates.files(made, "control")), "cert: .* valid for agent.prism"),
         ({"certificate": other.certificate, "key": other.key}, "cert: .*signed by --tls-ca"),

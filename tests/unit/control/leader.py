@@ -32,10 +32,12 @@ class Leader(Driver):
         pool: Channels to real agents. Without it, `agents` answers.
     """
 
-    leads, leader_api_address = True, ""
+    leads = True
+    leader_api_address = ""
 
     def __init__(self, pool: ChannelPool | None = None) -> None:
-        self.changed, self._sandbox_changed = Notifier(), KeyedNotifier()
+        self.changed = Notifier()
+        self._sandbox_changed = KeyedNotifier()
         super().__init__()
         #: By the name of a method: takes the address of a node and a request, and answers.
         self.agents: dict[str, Callable[[str, Any], Any]] = {}

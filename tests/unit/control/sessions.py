@@ -113,10 +113,17 @@ def register(term: int = 0, incarnation: str = "i1", *has: str) -> agent_pb2.Reg
 
 def node_of(message: agent_pb2.Register) -> commands.RegisterNode:
     return commands.RegisterNode(
-        message.node_id, message.name, message.incarnation, message.address,
-        amounts_of(message.capacity), tuple(map(runtime_of, message.runtimes)), (),
-        message.version, 15_000, 5_000,
-    )  # fmt: skip
+        message.node_id,
+        message.name,
+        message.incarnation,
+        message.address,
+        amounts_of(message.capacity),
+        tuple(map(runtime_of, message.runtimes)),
+        (),
+        message.version,
+        15_000,
+        5_000,
+    )
 
 
 def report_ready(sandbox_id: str) -> commands.ReportSandboxes:
@@ -194,7 +201,8 @@ class Agent:
 async def joined(control: Control, *has: str) -> Agent:
     agent = Agent(control, register(0, "i1", *has))
     welcome = await agent.get("welcome")
-    assert (welcome.term, welcome.cluster_id) == (3, "cl-1")
+    assert welcome.term == 3
+    assert welcome.cluster_id == "cl-1"
     assert list(welcome.control_addresses) == ["a:1", "b:2"]
     assert welcome.lease.ToMilliseconds() > welcome.heartbeat_interval.ToMilliseconds() > 0
     return agent

@@ -68,7 +68,8 @@ async def test_only_the_differences_of_a_nodes_objects_get_into_the_log(control:
     agent = await joined(control)
     await agent.get("assignments")
     has = {f"@0123456789ab-{number}-0": False for number in range(1, 100)}
-    reported, sizes = ReportedImages(lambda: NodeData((), dict(has))), []
+    reported = ReportedImages(lambda: NodeData((), dict(has)))
+    sizes = []
 
     def recorded() -> dict[str, bool]:
         found = control.machine.catalogue.reported(NODE_ID).values()
@@ -76,7 +77,8 @@ async def test_only_the_differences_of_a_nodes_objects_get_into_the_log(control:
 
     for refusal, gone, partial in ((None, 0, 1), (QueueFullError("full"), 2, 3), (None, 4, 5)):
         has.pop(f"@0123456789ab-{gone}-0", None)
-        has[f"@0123456789ab-{partial}-0"], control.refusal = True, refusal
+        has[f"@0123456789ab-{partial}-0"] = True
+        control.refusal = refusal
         reported.report_now()
         heartbeat = agent_pb2.Heartbeat(sequence=1, images=reported.changes())
         agent.send(agent_pb2.SessionRequest(heartbeat=heartbeat))
@@ -114,7 +116,8 @@ async def test_texts_of_reports_are_cut_to_their_limits(control: Control) -> Non
     command = control.submitted[-1]
     assert isinstance(command, commands.ReportSandboxes)
     (report,) = command.reports
-    assert (len(report.reason), len(report.message)) == (64, 1024)
+    assert len(report.reason) == 64
+    assert len(report.message) == 1024
 
 
 async def test_second_session_of_an_agent_ends_the_first(control: Control) -> None:
@@ -164,7 +167,8 @@ async def test_losing_leadership_ends_all_sessions(control: Control, reporting: 
             await asyncio.sleep(0)
     control.dispatcher.step_down(NotLeaderError("gone", metadata={"leader": "c:3"}))
     failure = await agent.failure()
-    assert (failure.reason, failure.metadata) == ("NOT_LEADER", {"leader": "c:3"})
+    assert failure.reason == "NOT_LEADER"
+    assert failure.metadata == {"leader": "c:3"}
     refused = await Agent(control, register()).failure()
     assert refused.reason == "NOT_LEADER"
 
@@ -193,9 +197,11 @@ async def test_agent_gets_the_logins_of_each_project_apart(control: Control) -> 
     agent = await joined(control)
     owner = control.machine.image_owner("a")
     of_cluster = await agent.get("registry_credentials")
-    assert (list(of_cluster.owners), list(of_cluster.credentials)) == ([owner], [])
+    assert list(of_cluster.owners) == [owner]
+    assert list(of_cluster.credentials) == []
     first = await agent.get("project_credentials")
-    assert (first.owner, first.credentials[0].username) == (owner, "a")
+    assert first.owner == owner
+    assert first.credentials[0].username == "a"
     assert (await agent.get("assignments")).complete
     set_login("b")
     assert len((await agent.get("registry_credentials")).owners) == 2
@@ -219,7 +225,8 @@ async def test_agent_gets_only_the_secrets_that_its_sandboxes_use(control: Contr
     assert (await agent.get("assignments")).complete
     place("sb-1")
     secret = await agent.get("secret")
-    assert (secret.name, secret.value) == ("USED", "1")
+    assert secret.name == "USED"
+    assert secret.value == "1"
     (assignment,) = (await agent.get("assignments")).assignments
     assert [each.name for each in assignment.spec.secrets] == ["USED"]
     place("sb-2")
@@ -227,12 +234,14 @@ async def test_agent_gets_only_the_secrets_that_its_sandboxes_use(control: Contr
     for name in ("UNUSED", "USED"):
         control.run(PutSecret(SecretRow(name, "2"), replace=True))
     secret = await agent.get("secret")
-    assert (secret.name, secret.value) == ("USED", "2")
+    assert secret.name == "USED"
+    assert secret.value == "2"
     deleted = (commands.Report(each, 1, ObservedState.DELETED) for each in ("sb-1", "sb-2"))
     control.run(commands.ReportSandboxes(NODE_ID, "i1", tuple(deleted)))
     control.run(RemoveSecret("USED"))
     secret = await agent.get_after_assignments("secret")
-    assert (secret.name, secret.value) == ("USED", "")
+    assert secret.name == "USED"
+    assert secret.value == ""
     control.run(PutSecret(SecretRow("USED", "3")))
     place("sb-3")
     assert (await agent.get("secret")).value == "3"
@@ -288,7 +297,8 @@ async def test_a_node_that_floods_the_leader_must_wait_also_in_a_new_session(
     again = await Agent(control, register(0, "i2")).failure()
     assert isinstance(again, QueueFullError)
     other = register()
-    other.name, other.node_id = "other", f"nd-{2:020}"
+    other.name = "other"
+    other.node_id = f"nd-{2:020}"
     await Agent(control, other).get("welcome")
     assert agent.has_read_all
     assert [type(each) for each in control.submitted] == [commands.RegisterNode] * 2
@@ -332,7 +342,8 @@ async def test_a_heartbeat_does_not_wait_behind_reports_that_are_not_committed(
     """Otherwise a slow commit would hide the load and the shortages of busy nodes."""
     monkeypatch.setattr(agent_limits, "REPORT_LINGER_S", 0.0)
     monkeypatch.setattr(agent_limits, "REPORT_LINGER_MAX_S", 0.0)
-    agent, queue = await joined(control), ReportQueue()
+    agent = await joined(control)
+    queue = ReportQueue()
     await agent.get("assignments")
     control.hang = True
 

@@ -18,7 +18,8 @@ async def test_one_client_leaves_slots_for_others_and_gets_its_own_back() -> Non
 
 
 async def test_clients_take_turns_and_a_cancelled_task_keeps_no_slot() -> None:
-    slots, served = SharedSlots(1), []
+    slots = SharedSlots(1)
+    served = []
 
     async def use(client: str) -> None:
         async with slots.turn(client):

@@ -32,6 +32,9 @@ def test_json_format_writes_one_object_per_line(tmp_path: Path) -> None:
     except ValueError:
         logger.exception("failed")
     first, second = (json.loads(line) for line in path.read_text("utf-8").splitlines())
-    assert (first["message"], first["sandbox"], first["level"]) == ("two\nlines é", "sb-1", "info")
-    assert (first["request_id"], second.get("request_id")) == ("req-7", None)
+    assert first["message"] == "two\nlines é"
+    assert first["sandbox"] == "sb-1"
+    assert first["level"] == "info"
+    assert first["request_id"] == "req-7"
+    assert second.get("request_id") is None
     assert "ValueError: boom" in second["exception"]

@@ -31,7 +31,8 @@ async def test_crowd_is_woken_in_turns() -> None:
 
 
 async def test_cancelled_waiters_leave_nothing() -> None:
-    plain, keyed = Notifier(), KeyedNotifier()
+    plain = Notifier()
+    keyed = KeyedNotifier()
     for wait in (plain.wait(), plain.wait_batched(), keyed.wait("a")):
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):

@@ -13,9 +13,11 @@ LEASE = "0123456789ab-7"
 @pytest.mark.parametrize("is_snapshot", [False, True])
 def test_clients_cannot_write_a_reference_but_only_its_unknown_name(owner, is_snapshot):
     reference = objects.object_reference(owner, LEASE, 3, is_snapshot=is_snapshot)
-    assert (objects.lease_of(reference), split_owner(reference)[0]) == (LEASE, owner)
+    assert objects.lease_of(reference) == LEASE
+    assert split_owner(reference)[0] == owner
     assert short_name(reference) == reference
-    parse, name = snapshot_name if is_snapshot else parse_image, objects.unknown_name(reference)
+    parse = snapshot_name if is_snapshot else parse_image
+    name = objects.unknown_name(reference)
     with pytest.raises(InvalidArgumentError):
         parse(split_owner(reference)[1])
     assert parse(split_owner(name)[1])

@@ -91,4 +91,6 @@ def test_daemon_finishes_its_work_at_the_end_but_does_not_wait_for_c_libraries()
     done = subprocess.run(
         [sys.executable, "-c", _ENDING], capture_output=True, text=True, check=False, timeout=60
     )
-    assert (done.returncode, done.stdout, done.stderr) == (3, "work\ntraces\n", "")
+    assert done.returncode == 3
+    assert done.stdout == "work\ntraces\n"
+    assert done.stderr == ""

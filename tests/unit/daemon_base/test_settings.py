@@ -40,7 +40,8 @@ def test_order_is_flag_then_environment_then_file_then_default(
     assert _run()["name"] == "file"
     monkeypatch.setenv("PRISM_NAME", "environment")
     monkeypatch.setenv("PRISM_BATCHING_ENABLED", "false")
-    assert (_run()["name"], _run()["batching_enabled"]) == ("environment", False)
+    assert _run()["name"] == "environment"
+    assert _run()["batching_enabled"] is False
     assert _run("--name=flag")["name"] == "flag"
     assert _run("--batching-enabled", "--name=flag")["batching_enabled"] is True
 

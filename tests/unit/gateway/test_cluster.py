@@ -42,7 +42,8 @@ async def test_a_call_goes_on_if_the_first_who_wanted_it_disconnects() -> None:
 
 
 async def test_a_client_never_gets_the_rights_of_the_gateway() -> None:
-    own, token = create_token(), create_token()
+    own = create_token()
+    token = create_token()
     cluster = Cluster(ClientConfig(token=own))
     assert cluster.own.config.token == own
     assert cluster.connect(token).config.token == token

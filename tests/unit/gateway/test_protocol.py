@@ -21,10 +21,12 @@ START = {"type": "http.response.start", "status": 200, "headers": []}
 
 async def repeat(scope: Any, receive: Any, send: Any) -> None:
     """Answer with the names of the headers, and the body."""
-    body, more = b"", True
+    body = b""
+    more = True
     while more:
         part = await receive()
-        body, more = body + part["body"], part["more_body"]
+        body = body + part["body"]
+        more = part["more_body"]
     names = b",".join(name for name, _ in scope["headers"])
     await send(START)
     await send({"type": "http.response.body", "body": b"%b:%b;" % (names, body)})

@@ -34,26 +34,31 @@ def ended_after(run_s: float, wait_s: float = 0) -> Result:
 @pytest.mark.parametrize("estimate_s", [2, 3])
 async def test_a_wait_for_a_cpu_is_no_timeout_even_if_its_estimate_is_low(estimate_s: int) -> None:
     response = await judge(ended_after(3.5, estimate_s))
-    assert (response.status, response.run_result.execution_time) == ("Success", 0.5)
+    assert response.status == "Success"
+    assert response.run_result.execution_time == 0.5
 
 
 async def test_a_late_end_counts_only_the_second_time() -> None:
     assert (await judge(ended_after(1.1), ended_after(0.9))).status == "Success"
     response = await judge(ended_after(1.1), ended_after(1.1))
-    assert (response.status, response.run_result.status) == ("Failed", "TimeLimitExceeded")
+    assert response.status == "Failed"
+    assert response.run_result.status == "TimeLimitExceeded"
 
 
 async def test_output_with_a_gap_does_not_pass_as_complete() -> None:
     response = await judge(*[Result(0, b"42", is_truncated=True)] * 3)
-    assert (response.status, response.run_result.stdout) == ("Failed", "[truncated]\n42")
+    assert response.status == "Failed"
+    assert response.run_result.stdout == "[truncated]\n42"
 
 
 async def test_the_response_for_too_much_output_is_small() -> None:
     response = await judge(*(Result(0, bytes(n * MIB), is_truncated=True) for n in (4, 32)))
-    assert (response.status, response.message) == ("Failed", "OUTPUT_TRUNCATED")
+    assert response.status == "Failed"
+    assert response.message == "OUTPUT_TRUNCATED"
     assert len(response.run_result.stdout) < 5 * MIB
 
 
 async def test_a_crash_names_the_limit_of_the_stack_if_it_cannot_be_raised() -> None:
     response = await judge(*[Result(139, signal=11)] * 2)
-    assert (response.status, response.message) == ("Failed", "STACK_LIMITED")
+    assert response.status == "Failed"
+    assert response.message == "STACK_LIMITED"

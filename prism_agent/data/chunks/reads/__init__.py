@@ -15,7 +15,8 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES
 ALL_CHUNKS: Final = 0xFFFF_FFFF
 #: Maximum size of a read.
 READ_BYTES_MAX: Final = 512 * 1024
-_Chunk, _Digest = ctypes.c_char * CHUNK_BYTES, ctypes.c_char * 32
+_Chunk = ctypes.c_char * CHUNK_BYTES
+_Digest = ctypes.c_char * 32
 
 
 def _hash(data: int, size: int, digest: int) -> None:
@@ -30,7 +31,9 @@ _HASH: Final = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_size_t, ctypes.c
 def load() -> ctypes.CDLL:
     """Return the library."""
     library = ctypes.CDLL(str(Path(__file__).with_name("libprism-reads.so")))
-    number, pointer, size = ctypes.c_uint32, ctypes.c_void_p, ctypes.c_size_t
+    number = ctypes.c_uint32
+    pointer = ctypes.c_void_p
+    size = ctypes.c_size_t
     library.reads_add.argtypes = (number, ctypes.c_char_p)
     library.reads_allow.argtypes = (number, number)
     library.reads_remove.argtypes = (number,)

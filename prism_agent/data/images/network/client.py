@@ -49,7 +49,8 @@ _ACCEPTED_MANIFEST_TYPES: Final = (
 )
 _OCTET_STREAM: Final = "application/octet-stream"
 #: Maximum attempts of a download whose connection breaks, and the retry delay.
-_ATTEMPTS, _RETRY_S = 4, 1.0
+_ATTEMPTS = 4
+_RETRY_S = 1.0
 #: CA certificates are reloaded after this time. A reload takes 30 ms.
 _CA_RELOAD_S: Final = 60.0
 #: The word boundary prevents quadratic backtracking on a long word.
@@ -143,7 +144,8 @@ class RegistryClient:
         Raises:
             ImageError: The registry cannot be used.
         """
-        digest, size_bytes = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        size_bytes = 0
 
         def counted() -> Iterator[bytes]:
             nonlocal size_bytes
@@ -353,11 +355,15 @@ class RegistryClient:
         address = (
             f"{realm}{'&' if '?' in realm else '?'}{urllib.parse.urlencode(query, doseq=True)}"
         )
-        method, headers, body = "GET", {"Authorization": basic} if basic else {}, None
+        method = "GET"
+        headers = {"Authorization": basic} if basic else {}
+        body = None
         if login and login.username == IDENTITY_TOKEN:
             form = {**query, "scope": " ".join(sorted(scopes)), "client_id": "prism"}
             form |= {"grant_type": "refresh_token", "refresh_token": login.password}
-            method, address, body = "POST", realm, urllib.parse.urlencode(form).encode()
+            method = "POST"
+            address = realm
+            body = urllib.parse.urlencode(form).encode()
             headers = {"Content-Type": "application/x-www-form-urlencoded"}
         with self._transport.open(method, address, headers, body) as response:
             if not response.is_success:
@@ -441,7 +447,8 @@ def _tls_context(authority: str, is_insecure: bool, *_version: object) -> ssl.SS
     """Return a cached TLS context. A new `_version` reloads the certificate files."""
     if is_insecure:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         return context
     context = ssl.create_default_context()
     if authority:

@@ -27,10 +27,15 @@ _CONNECT_TIMEOUT_S: Final = 10.0
 _FALLBACK_TIMEOUT_S: Final = 1.0
 #: How many addresses of a host name are checked, and how many are tried. A hostile name can have
 #: thousands, and the connection attempts block a thread that cannot be interrupted.
-_CHECKED_MAX, _TRIED_MAX = 64, 8
+_CHECKED_MAX = 64
+_TRIED_MAX = 8
 _HOST: Final = re.compile(r"[0-9a-z._:-]{1,253}")
 #: From <linux/rtnetlink.h> and <linux/netlink.h>.
-_RTM_NEWROUTE, _RTM_GETROUTE, _RTA_DST, _RTN_LOCAL, _NLM_F_REQUEST = 24, 26, 1, 2, 1
+_RTM_NEWROUTE = 24
+_RTM_GETROUTE = 26
+_RTA_DST = 1
+_RTN_LOCAL = 2
+_NLM_F_REQUEST = 1
 #: The structs nlmsghdr, rtmsg and rtattr: the length, the kind and the flags of a message; the
 #: family, the length and the type of a route; the length and the kind of an attribute.
 _QUERY: Final = struct.Struct("=IHH8x BB5xB4x HH")

@@ -88,7 +88,8 @@ async def request_tunnel(
     target = f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
     headers = {"Host": target, **_login_headers(proxy)}
     lines = f"CONNECT {target} HTTP/1.1", *map(": ".join, headers.items()), "", ""
-    loop, response = asyncio.get_running_loop(), b""
+    loop = asyncio.get_running_loop()
+    response = b""
     await loop.sock_sendall(connection, "\r\n".join(lines).encode())
     while not response.endswith((b"\n\r\n", b"\n\n")):
         # Read single bytes, because the data after the response is that of the server.

@@ -33,7 +33,8 @@ class _Stream(httpcore2.NetworkStream):
 
     def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
         connection = self._connection
-        parts, timeout_s = [connection.recv(max_bytes)], connection.gettimeout()
+        parts = [connection.recv(max_bytes)]
+        timeout_s = connection.gettimeout()
         self.has_ended = not parts[0]
         # TLS returns 16 KiB at a time. Read all data that has arrived, even if the connection broke
         # after it.
@@ -108,7 +109,8 @@ class Transport:
         url = request.url
         if url.scheme not in _PORTS or not 0 < (port := url.port or _PORTS[url.scheme]) < 65536:
             raise ValueError("a URL has an unknown scheme or an invalid port")
-        host, is_plain = url.raw_host.decode(), url.scheme == "http"
+        host = url.raw_host.decode()
+        is_plain = url.scheme == "http"
         with contextlib.ExitStack() as stack:
             opened = stack.enter_context(self.connector.connect(host, port, plain_http=is_plain))
             opened.settimeout(self.timeout_s)

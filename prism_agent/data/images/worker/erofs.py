@@ -28,7 +28,9 @@ _FEATURE_BLOCK_MAPS: Final = 4
 #: Format, size of attributes, mode, size, block or device, number, owner, group, time, links.
 _INODE: Final = struct.Struct("<HHH2xQIIIIqII16x")
 #: Formats of extended inodes: with the data in blocks, behind the inode, or where a block map says.
-_IN_BLOCKS, _INLINE, _MAPPED = 1, 1 | 2 << 1, 1 | 4 << 1
+_IN_BLOCKS = 1
+_INLINE = 1 | 2 << 1
+_MAPPED = 1 | 4 << 1
 #: The entry of a block map for a hole. Other entries are the first block of a part of the file.
 _HOLE: Final = 0xFFFF_FFFF
 #: Approximate limit of the hole entries in a layer. Holes take no space in an archive, but
@@ -42,9 +44,12 @@ _FILE_TYPES: Final = {
 }  # fmt: skip
 _TYPE_BITS: Final = 0o170000
 _PREFIXES: Final = {
-    b"user.": 1, b"system.posix_acl_access": 2, b"system.posix_acl_default": 3, b"trusted.": 4,
+    b"user.": 1,
+    b"system.posix_acl_access": 2,
+    b"system.posix_acl_default": 3,
+    b"trusted.": 4,
     b"security.": 6,
-}  # fmt: skip
+}
 _ATTRIBUTES_HEADER: Final = bytes(12)
 _BLOCKS_MAX: Final = 2**32 - 2
 
@@ -81,31 +86,36 @@ def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
     metadata = bytearray(data_block * _BLOCK)
     extents = array("Q", (0, archive_bytes, len(metadata)))
     for number, (node, position) in enumerate(positions.items(), 1):
-        attributes, kind = _attributes(node), node.mode & _TYPE_BITS
-        layout, size, where = _IN_BLOCKS, 0, 0
+        attributes = _attributes(node)
+        kind = node.mode & _TYPE_BITS
+        layout = _IN_BLOCKS
+        size = 0
+        where = 0
         if kind == stat.S_IFREG and node.size:
-            size, where = node.size, data_block
+            size = node.size
+            where = data_block
             data_block += -(-size // _BLOCK)
             if data_block > _BLOCKS_MAX:
                 raise LayerError("its files have more than 16 TiB")
             for offset, in_archive, extent_bytes in node.data():
                 extents.fromlist([where * _BLOCK + offset, in_archive, extent_bytes])
             if unit := units.get(node):
-                content, at = (
-                    _block_map(node, unit, where),
-                    position + _INODE.size + len(attributes),
-                )
+                content = _block_map(node, unit, where)
+                at = position + _INODE.size + len(attributes)
                 metadata[at : at + len(content)] = content
-                layout, where = _MAPPED, (unit // _BLOCK).bit_length() - 1
+                layout = _MAPPED
+                where = (unit // _BLOCK).bit_length() - 1
         elif kind in (stat.S_IFDIR, stat.S_IFLNK):
             content = (
                 node.target
                 if kind == stat.S_IFLNK
                 else _directory_content(node, parents[node], positions)
             )
-            size, at = len(content), position + _INODE.size + len(attributes)
+            size = len(content)
+            at = position + _INODE.size + len(attributes)
             if node in out_of_line_sizes:
-                where, at = block, block * _BLOCK
+                where = block
+                at = block * _BLOCK
                 block += -(-size // _BLOCK)
             else:
                 layout = _INLINE
@@ -116,9 +126,20 @@ def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
         count = (len(attributes) - len(_ATTRIBUTES_HEADER)) // 4 + 1 if attributes else 0
         time_s, time_ns = divmod(node.modified_ns, 10**9)
         _INODE.pack_into(
-            metadata, position, layout, count, node.mode, size, where, number, node.uid, node.gid,
-            time_s, time_ns, links[node],
-        )  # fmt: skip
+            metadata,
+            position,
+            layout,
+            count,
+            node.mode,
+            size,
+            where,
+            number,
+            node.uid,
+            node.gid,
+            time_s,
+            time_ns,
+            links[node],
+        )
         if attributes:
             metadata[position + _INODE.size : position + _INODE.size + len(attributes)] = attributes
     # overlayfs tells its layers apart by their UUIDs.
@@ -155,7 +176,9 @@ def _place_inodes(
     nodes: Iterable[Node], units: dict[Node, int]
 ) -> tuple[dict[Node, int], dict[Node, int], int]:
     """Return the position of each inode, the sizes of contents that need blocks, and the end."""
-    positions, out_of_line_sizes, position = {}, {}, _SUPERBLOCK_AT + _SUPERBLOCK.size
+    positions = {}
+    out_of_line_sizes = {}
+    position = _SUPERBLOCK_AT + _SUPERBLOCK.size
     for node in nodes:
         size = _INODE.size + len(_attributes(node))
         if node.children is not None or node.mode & _TYPE_BITS == stat.S_IFLNK:
@@ -195,7 +218,8 @@ def _directory_bytes(directory: Node) -> int:
 
 def _directory_content(directory: Node, parent: Node, positions: dict[Node, int]) -> bytes:
     """Return the content of a directory."""
-    nodes, content = {b".": directory, b"..": parent, **(directory.children or {})}, bytearray()
+    nodes = {b".": directory, b"..": parent, **(directory.children or {})}
+    content = bytearray()
     for names in _blocks_of_names(directory):
         content += bytes(-len(content) % _BLOCK)
         name_at = _DIRECTORY_ENTRY.size * len(names)

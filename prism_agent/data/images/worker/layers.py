@@ -40,7 +40,8 @@ class _PrefixedStream(io.RawIOBase):
     """A stream whose first bytes were read already."""
 
     def __init__(self, start: bytes, rest: Any) -> None:
-        self._start, self._rest = start, rest
+        self._start = start
+        self._rest = rest
 
     def readable(self) -> bool:
         return True
@@ -99,13 +100,15 @@ class _HoleFinder:
         while data:
             start = self._offset - self._offset % HOLE_BYTES
             end = min(start + HOLE_BYTES, self._size)
-            part, data = data[: end - self._offset], data[end - self._offset :]
+            part = data[: end - self._offset]
+            data = data[end - self._offset :]
             self._offset += len(part)
             if _ZEROS.startswith(part):
                 continue
             if not self._extents or (start > self._end and len(self._extents) < 2 * EXTENTS_MAX):
                 self._extents.extend((start, 0))
-            self._extents[-1], self._end = end - self._extents[-2], end
+            self._extents[-1] = end - self._extents[-2]
+            self._end = end
 
 
 class _Layer:
@@ -141,7 +144,8 @@ class _Layer:
             raise UnreadableError("it ends too early")
 
     def begin(self, entry: Entry) -> None:
-        position, size = self._reader.position, entry.data_bytes
+        position = self._reader.position
+        size = entry.data_bytes
         file = self.tree.add(entry, position)
         if file and size >= _SEARCHED_BYTES_MIN and file.size == size:
             self._holes = _HoleFinder(file)
@@ -166,7 +170,9 @@ def index_layer(file: IO[bytes]) -> Iterator[bytes | memoryview]:
     Raises:
         UnreadableError: It is not a valid layer.
     """
-    layer, start, pending_parts = _Layer(), 0, list[memoryview]()
+    layer = _Layer()
+    start = 0
+    pending_parts = list[memoryview]()
     for data in layer.read(file):
         rest = memoryview(data)
         while True:
@@ -178,7 +184,9 @@ def index_layer(file: IO[bytes]) -> Iterator[bytes | memoryview]:
             taken = len(rest) - (layer.size_bytes - end)
             yield FRAME.pack(end - start)
             yield from (*pending_parts, rest[:taken])
-            start, pending_parts, rest = end, [], rest[taken:]
+            start = end
+            pending_parts = []
+            rest = rest[taken:]
         pending_parts.append(rest)
     yield from _frames(b"".join(pending_parts))
     try:
@@ -201,10 +209,19 @@ def list_layer(file: IO[bytes]) -> Iterator[bytes]:
     names = itertools.chain([(layer.tree.root, b"", layer.tree.root)], layer.tree.walk())
     for number, (directory, name, node) in enumerate(names):
         listed = ListedFile(
-            numbers[directory], name, numbers.setdefault(node, number), node.mode, node.uid,
-            node.gid, node.modified_ns, node.size, node.target, node.device,
-            node.attributes or {}, list(node.data()),
-        )  # fmt: skip
+            numbers[directory],
+            name,
+            numbers.setdefault(node, number),
+            node.mode,
+            node.uid,
+            node.gid,
+            node.modified_ns,
+            node.size,
+            node.target,
+            node.device,
+            node.attributes or {},
+            list(node.data()),
+        )
         data = msgspec.msgpack.encode(listed)
         yield FRAME.pack(len(data)) + data
     yield FRAME.pack(0)

@@ -49,9 +49,13 @@ def main() -> None:
 
 def _run(name: str) -> str:
     """Run one task, and return the text for the file of errors."""
-    work, memory_bytes, cpu_s = getattr(layers, name, None), LAYER_MEMORY_BYTES, STREAM_CPU_S
+    work = getattr(layers, name, None)
+    memory_bytes = LAYER_MEMORY_BYTES
+    cpu_s = STREAM_CPU_S
     if work is None:
-        work, memory_bytes, cpu_s = getattr(tasks, name), MEMORY_BYTES, CPU_S
+        work = getattr(tasks, name)
+        memory_bytes = MEMORY_BYTES
+        cpu_s = CPU_S
     gc.disable()  # there are no cycles, and the collector would rescan all files of a layer
     restrict(memory_bytes, cpu_s)
     try:

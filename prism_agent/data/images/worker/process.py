@@ -31,7 +31,8 @@ from prism_daemon_base.fairness import SharedSlots
 logger = logging.getLogger(__name__)
 
 #: Sizes of a result, and of the text of an error.
-_RESULT_BYTES_MAX, _ERROR_BYTES_MAX = 8 * MIB, 4096
+_RESULT_BYTES_MAX = 8 * MIB
+_ERROR_BYTES_MAX = 4096
 _PART_BYTES: Final = 1 * MIB
 #: Smaller parts of the input are sent together.
 _FEED_BYTES: Final = 64 * 1024
@@ -285,7 +286,8 @@ class FairWorkerPool:
             named: Its keyword arguments.
         """
         async with self._slots.turn(project):
-            stop, context = Stop(), copy_context()
+            stop = Stop()
+            context = copy_context()
             context.run(stop_of_thread.set, stop)
             context.run(_owner.set, project)
             running = asyncio.get_running_loop().run_in_executor(

@@ -50,7 +50,8 @@ def configure(file: IO[bytes]) -> dict[str, Any]:
         InvalidArgumentError: An instruction or the settings are invalid.
     """
     request = json.load(file)
-    base, text = json.loads(request["base"]), request["settings"]
+    base = json.loads(request["base"])
+    text = request["settings"]
     try:
         settings = json.loads(text) if text else base.get("config") or {}
     except (ValueError, RecursionError) as error:

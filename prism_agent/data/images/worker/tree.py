@@ -20,7 +20,10 @@ HOLE_BYTES: Final = 64 * 1024
 _WHITEOUT_PREFIX: Final = b".wh."
 _OPAQUE_MARKER: Final = b".wh..wh..opq"
 #: The limits of the kernel.
-_NAME_BYTES_MAX, _PATH_BYTES_MAX, _LINKS_MAX, _ID_MAX = 255, 4095, 40, 2**32 - 2
+_NAME_BYTES_MAX = 255
+_PATH_BYTES_MAX = 4095
+_LINKS_MAX = 40
+_ID_MAX = 2**32 - 2
 _TYPES: Final = {Kind.FILE: stat.S_IFREG, Kind.SYMLINK: stat.S_IFLNK, Kind.DIRECTORY: stat.S_IFDIR}
 _SPECIAL_TYPES: Final = {b"3": stat.S_IFCHR, b"4": stat.S_IFBLK, b"6": stat.S_IFIFO}
 
@@ -48,10 +51,15 @@ class Node:
 
     def __init__(self, mode: int, entry: Entry, position: int = 0) -> None:
         self.mode = mode
-        self.uid, self.gid, self.modified_ns = entry.uid, entry.gid, entry.modified_ns
-        self.size, self.extents, self.position = entry.size, entry.extents, position
+        self.uid = entry.uid
+        self.gid = entry.gid
+        self.modified_ns = entry.modified_ns
+        self.size = entry.size
+        self.extents = entry.extents
+        self.position = position
         self.has_zeros = False
-        self.target, self.device = entry.target, entry.device
+        self.target = entry.target
+        self.device = entry.device
         self.attributes = entry.attributes or None
         self.children: dict[bytes, Node] | None = {} if stat.S_ISDIR(mode) else None
 
@@ -152,15 +160,20 @@ class Tree:
 
     @staticmethod
     def _update(directory: Node, entry: Entry) -> None:
-        directory.mode, directory.modified_ns = stat.S_IFDIR | entry.mode, entry.modified_ns
-        directory.uid, directory.gid = entry.uid, entry.gid
+        directory.mode = stat.S_IFDIR | entry.mode
+        directory.modified_ns = entry.modified_ns
+        directory.uid = entry.uid
+        directory.gid = entry.gid
         directory.attributes = {**(directory.attributes or {}), **entry.attributes} or None
 
     def _directory(self, path: bytes, entry: Entry) -> Node:
         """Return a directory, and create missing ones. Links lead to places in this tree."""
-        ancestors, names, links = [self.root], path.split(b"/")[::-1], 0
+        ancestors = [self.root]
+        names = path.split(b"/")[::-1]
+        links = 0
         while names:
-            name, children = names.pop(), children_of(ancestors[-1])
+            name = names.pop()
+            children = children_of(ancestors[-1])
             if name == b"..":
                 ancestors = ancestors[:-1] or ancestors
             if name in (b"", b".", b".."):

@@ -80,7 +80,8 @@ class PythonRunner:
                 text = value if isinstance(value, str) else repr(value)
                 self.send({"type": "result", "text": text, "is_main_result": True})
         except BaseException as error:
-            kind, trace = type(error), error.__traceback__
+            kind = type(error)
+            trace = error.__traceback__
             while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
                 trace = trace.tb_next
             text = "".join(traceback.format_exception(kind, error, trace))
@@ -129,7 +130,8 @@ def make_runner(language, send):
 
 def run_context(language, request_pipe, result_pipe):
     """Run the code that the server sends, until the server closes the pipe."""
-    requests, results = os.fdopen(request_pipe, "r"), os.fdopen(result_pipe, "w")
+    requests = os.fdopen(request_pipe, "r")
+    results = os.fdopen(result_pipe, "w")
     for pipe in (requests, results):
         os.set_inheritable(pipe.fileno(), False)
     sys.stdout.reconfigure(line_buffering=True)

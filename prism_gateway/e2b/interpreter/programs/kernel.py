@@ -180,7 +180,8 @@ class KernelRunner:
             message = self.receive()
             if message is None or message["parent_header"].get("msg_id") != request:
                 continue
-            kind, content = message["msg_type"], message["content"]
+            kind = message["msg_type"]
+            content = message["content"]
             if kind == "status" and content["execution_state"] == "idle":
                 return
             yield kind, content

@@ -271,7 +271,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
             raise ValueError("code must be a string")
         if body.get("context_id") and body.get("language"):
             raise ValueError("context_id and language exclude each other")
-        context_id, language = body.get("context_id"), find_language(body.get("language"))
+        context_id = body.get("context_id")
+        language = find_language(body.get("language"))
         # The response does not wait for Python, which starts with the server, because clients wait
         # only a short time for headers. Any other language can be missing, which needs a different
         # HTTP status.

@@ -89,7 +89,8 @@ for name in ("from", "exact", "plain"):
         show(f"/srv/{{name}}/file")
 """
     made = await agent.run(sandbox, ["python3", "-c", script])
-    assert (made.code, made.stderr) == (0, b"")
+    assert made.code == 0
+    assert made.stderr == b""
     pieces, problems = await read(agent, sandbox, "/srv/from")
     assert problems == []
     for name, keep in ((b"exact", True), (b"plain", False)):

@@ -80,14 +80,16 @@ async def test_signal_exec_reaches_the_programs_signal_handler(
         sandbox_pb2.KillExecRequest(sandbox=sandbox, exec_id=so_far.exec_id, signal=10)
     )
     result = await call.result()
-    assert (result.stdout, result.code) == (b"up\ngot\n", 5)
+    assert result.stdout == b"up\ngot\n"
+    assert result.code == 5
 
 
 async def test_exit_is_reported_while_a_background_child_holds_stdout(
     agent: AgentProcess, sandbox: str
 ) -> None:
     result = await agent.run(sandbox, ["sh", "-c", "sleep 1000 & echo done; exit 3"])
-    assert (result.stdout, result.code) == (b"done\n", 3)
+    assert result.stdout == b"done\n"
+    assert result.code == 3
 
 
 async def test_exit_is_reported_while_a_background_child_writes_faster_than_the_client_reads(
@@ -113,7 +115,9 @@ async def test_slow_client_slows_the_process_and_gets_all_output(
         await asyncio.sleep(0.3)  # a slow client: it reads nothing until the process waits
     assert written < 60 << 20
     result = await call.result()
-    assert (len(result.stdout), result.sequences[-1], result.code) == (size + 3, size + 3, 0)
+    assert len(result.stdout) == size + 3
+    assert result.sequences[-1] == size + 3
+    assert result.code == 0
 
 
 async def test_limit_of_the_output_rate_slows_the_process(
@@ -198,7 +202,8 @@ async def test_watch_reports_commands_that_start_and_end(agent: AgentProcess, sa
     await agent.run(sandbox, ["true"])
     watch: Any = agent.stub.WatchExecs(sandbox_pb2.WatchExecsRequest(sandbox=sandbox), timeout=60)
     (first,) = (await watch.read()).execs
-    assert (first.argv, first.running) == (["true"], False)
+    assert first.argv == ["true"]
+    assert not first.running
     await agent.run(sandbox, ["sh", "-c", "exit 3"])
     seen: list[sandbox_pb2.ExecInfo] = []
     while not seen or seen[-1].running:

@@ -22,9 +22,11 @@ async def test_stdin_stdout_and_stderr_are_a_terminal(agent: AgentProcess, sandb
     script = "tty; stty size; test -t 0 -a -t 1 -a -t 2 && echo all; echo err >&2; echo $TERM"
     result = await agent.run(sandbox, ["sh", "-c", script], terminal=SIZE)
     assert result.stdout == b"/dev/pts/0\r\n31 97\r\nall\r\nerr\r\nxterm-256color\r\n"
-    assert (result.stderr, result.code) == (b"", 0)
+    assert result.stderr == b""
+    assert result.code == 0
     result = await agent.run(sandbox, ["no-such-program"], terminal=SIZE)
-    assert (b"no-such-program" in result.stdout, result.code) == (True, 127)
+    assert b"no-such-program" in result.stdout
+    assert result.code == 127
 
 
 async def test_all_output_is_received_before_the_exit(agent: AgentProcess, sandbox: str) -> None:

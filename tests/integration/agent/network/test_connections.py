@@ -63,7 +63,8 @@ async def test_log_names_the_rule_or_the_missing_option_of_each_destination(
     spec = egress(*rules, names=names)
     spec.runtime = runtime
     await control_plane.create("sb-1", spec=spec)
-    good, bad = "tcp/good.example.org/80", "tcp/bad.example.org/80"
+    good = "tcp/good.example.org/80"
+    bad = "tcp/bad.example.org/80"
     # Both names have the same address. The second answer for the first is from the cache.
     targets = [good, bad, good, f"udp/{NAMED6}/80", f"tcp/{NAMED}/81", "tcp/good.example.org/443"]
     targets += [f"udp/{NAMED6}/53", f"tcp/{HOST}/80", "tcp/other.example.net/80"]
@@ -86,10 +87,14 @@ async def test_log_names_the_rule_or_the_missing_option_of_each_destination(
     assert logged(log) == wanted
     assert not log.HasField("dropped")
     first, _, datagrams, closed = log.connections[:4]
-    assert (first.address, first.count, first.received_bytes) == (PUBLIC, 2, 2 * len(HOST))
+    assert first.address == PUBLIC
+    assert first.count == 2
+    assert first.received_bytes == 2 * len(HOST)
     assert first.first_time.ToNanoseconds() < first.last_time.ToNanoseconds()
-    assert (datagrams.sent_bytes, datagrams.received_bytes) == (1, len("2606:4700:10::1"))
-    assert (first.failed_count, closed.failed_count) == (0, 1)
+    assert datagrams.sent_bytes == 1
+    assert datagrams.received_bytes == len("2606:4700:10::1")
+    assert first.failed_count == 0
+    assert closed.failed_count == 1
     await control_plane.halt("sb-1")
     request = pb.ListConnectionsRequest(sandbox="sb-1", only_refused=True)
     refused = logged(await internet_agent.stub.ListConnections(request))
@@ -99,7 +104,8 @@ async def test_log_names_the_rule_or_the_missing_option_of_each_destination(
 async def test_log_continues_without_the_agent_with_new_rules_and_after_a_stop(
     control_plane: FakeControlPlane, internet_agent: InternetAgent
 ) -> None:
-    agent, target = internet_agent, f"tcp/{NAMED}/80"
+    agent = internet_agent
+    target = f"tcp/{NAMED}/80"
     await control_plane.create("sb-1", spec=egress(rule(NAMED, 80)))
     await probe(agent, "sb-1", target, "tcp/good.example.org/80")
     directory = agent.data_dir / "sandboxes/sb-1"
@@ -124,7 +130,8 @@ async def test_log_continues_without_the_agent_with_new_rules_and_after_a_stop(
     await probe(agent, "sb-1", target)
     *old, new = (await read_until(agent, lambda _: True)).connections
     assert old == list(before.connections)
-    assert (new.rule, new.count) == ("--allow 203.0.113.0/24/tcp", 1)
+    assert new.rule == "--allow 203.0.113.0/24/tcp"
+    assert new.count == 1
 
 
 async def test_flood_is_counted_and_hides_neither_names_nor_allowed_connections(

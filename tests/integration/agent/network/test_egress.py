@@ -203,14 +203,17 @@ def _lose_record(agent: AgentProcess, sandbox_id: str) -> None:
 async def test_network_of_a_running_sandbox_is_changed_and_repaired(
     control_plane: FakeControlPlane, internet_agent: InternetAgent, internet: FakeInternet
 ) -> None:
-    agent, old, named = internet_agent, f"tcp/{NAMED}/80", "tcp/good.example.org/80"
+    agent = internet_agent
+    old = f"tcp/{NAMED}/80"
+    named = "tcp/good.example.org/80"
     await control_plane.create("sb-1", spec=egress(rule(NAMED, 80)))
     spec = egress(names=GOOD)
     control_plane.assign("sb-1", spec=spec)
     await expect_soon(agent, "sb-1", {old: "refused", named: HOST})
 
     # An open flow continues after its DNS answer has expired, and when the limits change.
-    talk, relays = agent.start_exec("sb-1", ["python3", "-c", TALK], stdin=True), internet.relays()
+    talk = agent.start_exec("sb-1", ["python3", "-c", TALK], stdin=True)
+    relays = internet.relays()
     await say(talk, b"before")
     spec.limits.processes_max = 99
     control_plane.assign("sb-1", spec=spec)
@@ -236,7 +239,8 @@ async def test_network_of_a_running_sandbox_is_changed_and_repaired(
 async def test_added_rules_keep_flows_and_resolved_addresses_also_after_a_restart_of_the_agent(
     control_plane: FakeControlPlane, internet_agent: InternetAgent, internet: FakeInternet
 ) -> None:
-    agent, spec = internet_agent, egress(rule(NAMED, 80), names=GOOD)
+    agent = internet_agent
+    spec = egress(rule(NAMED, 80), names=GOOD)
     await control_plane.create("sb-1", spec=spec)
     await expect(agent, "sb-1", {"tcp/good.example.org/80": HOST, f"tcp/{HOST}/80": "refused"})
     relays = internet.relays()
@@ -271,7 +275,8 @@ relay_process.start = start_and_wait
 async def test_a_lookup_of_a_removed_name_opens_nothing_in_the_new_rules(
     control_plane: FakeControlPlane, internet_agent: InternetAgent, tmp_path: Path
 ) -> None:
-    agent, fifo = internet_agent, tmp_path / "fifo"
+    agent = internet_agent
+    fifo = tmp_path / "fifo"
     agent.program = HOLD_CHANGE.format(str(fifo)) + agent.program
     await agent.kill()
     await agent.start()

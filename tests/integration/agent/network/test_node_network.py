@@ -34,7 +34,8 @@ from tests.integration.agent.steps import wait_until
 from tests.integration.harness import wait_for
 
 _Ends = tuple[socket.socket, socket.socket]
-_CONTAINER, _CONTAINER_GATEWAY = "172.17.0.2", "172.17.0.1"
+_CONTAINER = "172.17.0.2"
+_CONTAINER_GATEWAY = "172.17.0.1"
 #: The rules of a careful administrator and of Docker: everything that is not allowed is dropped.
 _RULES: Final = """
 table inet firewall {
@@ -142,19 +143,32 @@ async def _connect(client_netns: str, server_netns: str, address: str, port: int
 @asynccontextmanager
 async def _other_traffic(internet: FakeInternet) -> AsyncIterator[list[_Ends]]:
     """Keep connections of the node and of a container open during the block."""
-    node, world = internet.host_netns, internet.internet_netns
+    node = internet.host_netns
+    world = internet.internet_netns
     container = f"{node}-container"
     connections: list[_Ends] = []
     run_command("ip", "netns", "add", container)
     try:
-        internet.on_host("ip", "-batch", "-", text=(
-            f"link add name docker0 type veth peer name eth0 netns {container}\n"
-            f"addr add {_CONTAINER_GATEWAY}/16 dev docker0\nlink set dev docker0 up\n"
-        ))  # fmt: skip
-        run_command("ip", "-netns", container, "-batch", "-", text=(
-            f"link set dev lo up\naddr add {_CONTAINER}/16 dev eth0\nlink set dev eth0 up\n"
-            f"route add default via {_CONTAINER_GATEWAY}\n"
-        ))  # fmt: skip
+        internet.on_host(
+            "ip",
+            "-batch",
+            "-",
+            text=(
+                f"link add name docker0 type veth peer name eth0 netns {container}\n"
+                f"addr add {_CONTAINER_GATEWAY}/16 dev docker0\nlink set dev docker0 up\n"
+            ),
+        )
+        run_command(
+            "ip",
+            "-netns",
+            container,
+            "-batch",
+            "-",
+            text=(
+                f"link set dev lo up\naddr add {_CONTAINER}/16 dev eth0\nlink set dev eth0 up\n"
+                f"route add default via {_CONTAINER_GATEWAY}\n"
+            ),
+        )
         internet.on_host("sysctl", "-qw", "net.ipv4.ip_forward=1")
         # The first connections are older than the rules, and so than connection tracking.
         for ends in (

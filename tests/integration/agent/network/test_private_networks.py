@@ -70,7 +70,8 @@ async def serve(agent: AgentProcess, sandbox: str) -> None:
 async def test_sandboxes_of_a_network_reach_each_other_by_name_and_nothing_else(
     control_plane: FakeControlPlane, internet_agent: InternetAgent
 ) -> None:
-    agent, web = internet_agent, egress(rule(PUBLIC, 80))
+    agent = internet_agent
+    web = egress(rule(PUBLIC, 80))
     web.MergeFrom(member("shop", "web"))
     await control_plane.create("sb-web", spec=web)
     await asyncio.gather(
@@ -91,7 +92,8 @@ async def test_sandboxes_of_a_network_reach_each_other_by_name_and_nothing_else(
     await serve(agent, "sb-web")
     for address in (PUBLIC, "127.0.0.53", "198.18.0.2"):
         result = await agent.run("sb-db", ["python3", "-c", ON_LINK, address, "80"])
-        assert (result.code, b"peer" in result.stdout) == (0, False), address
+        assert result.code == 0, address
+        assert b"peer" not in result.stdout, address
 
 
 async def test_sandboxes_without_a_common_segment_neither_find_nor_reach_each_other(

@@ -51,7 +51,8 @@ async def agent_on(
 def nearly_full_disk(tmp_path: Path) -> Iterator[Path]:
     """A disk of 32 GiB with 1 GiB of free space. It takes almost no space itself."""
     needs.root.check()
-    image, disk = tmp_path / "image", tmp_path / "nearly-full"
+    image = tmp_path / "image"
+    disk = tmp_path / "nearly-full"
     disk.mkdir()
     with image.open("wb") as file:
         file.truncate(32 * GIB)
@@ -92,7 +93,8 @@ async def fail_to_start(control_plane: FakeControlPlane) -> list[str]:
         await control_plane.wait(settled)
         report = control_plane.reports[names[-1]]
         if report.state == FAILED:
-            assert (report.reason, "No space left" in report.message) == ("START_FAILED", True)
+            assert report.reason == "START_FAILED"
+            assert "No space left" in report.message
             return names
     raise AssertionError("the disk is not full")
 

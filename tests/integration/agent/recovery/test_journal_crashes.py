@@ -128,7 +128,8 @@ async def use_sandbox(crashing_agent: CrashingAgent, sandbox: str) -> None:
     await crashing_agent.reach(lambda: control_plane.wait_for(sandbox, READY))
     result = await crashing_agent.run(sandbox, "first", "echo x >> runs; wc -l < runs")
     if result is not None:
-        assert (result.stdout, result.code) == (b"1\n", 0)
+        assert result.stdout == b"1\n"
+        assert result.code == 0
     runs = await crashing_agent.run(sandbox, "second", "touch runs; wc -l < runs")
     assert runs is None or int(runs.stdout) == (result is not None)
     for desired, state in (

@@ -59,9 +59,11 @@ async def test_execs_survive_a_kill_of_the_agent_and_none_runs_twice(
     await attached.send(stdin=b"hello\n")
     result = await attached.result()
     expected = b"hello\n" + b"".join(b"%d\n" % i for i in range(1, 50001))
-    assert (result.stdout, result.code) == (expected, 9)
+    assert result.stdout == expected
+    assert result.code == 9
     repeated = await agent.start_exec(sandbox, command, stdin=True, request_id="once").result()
-    assert (repeated.exec_id, repeated.stdout) == (so_far.exec_id, b"before\n" + expected)
+    assert repeated.exec_id == so_far.exec_id
+    assert repeated.stdout == b"before\n" + expected
 
     assert (await failure(agent.run(sandbox, count, request_id="lost"))).reason == "NOT_FOUND"
     assert await agent.sh(sandbox, "cat runs") == "x"
@@ -117,7 +119,8 @@ async def test_next_agent_reports_what_happened_while_none_was_running(
         await agent.start()
 
         result = await agent.attach("sb-exits", execs["sb-exits"]).result()
-        assert (result.stdout, result.code) == (b"late\n", 6)
+        assert result.stdout == b"late\n"
+        assert result.code == 6
         assert (await control_plane.wait_for("sb-dies", STOPPED)).reason == "PROCESS_LOST"
         error = await failure(agent.attach("sb-dies", execs["sb-dies"]).result())
         assert error.status_code is grpc.StatusCode.UNAVAILABLE
@@ -207,9 +210,12 @@ async def test_files_survive_the_restart_of_an_agent_with_private_mounts(
 ) -> None:
     """Systemd gives a service private mounts for PrivateTmp= and ProtectSystem=."""
     agent = AgentProcess(
-        tmp_path / "data", control_plane.address, "--runtime=namespaces", "--on-exit=delete",
+        tmp_path / "data",
+        control_plane.address,
+        "--runtime=namespaces",
+        "--on-exit=delete",
         prefix=("unshare", "--mount", "--propagation=private"),
-    )  # fmt: skip
+    )
     await agent.start()
     await control_plane.wait_for_registrations(1)
     for name in ("sb-1", "sb-2"):
@@ -256,9 +262,12 @@ async def test_sandboxes_keep_their_files_over_a_reboot(
     await control_plane.halt("sb-stopped")
     await reboot(agent, control_plane)
     registered = {each.sandbox_id: each for each in control_plane.registrations[-1].sandboxes}
-    ran, stopped = registered["sb-ran"], registered["sb-stopped"]
-    assert (ran.state, ran.reason) == (STOPPED, "NODE_REBOOTED")
-    assert (stopped.state, stopped.reason) == (STOPPED, "")
+    ran = registered["sb-ran"]
+    stopped = registered["sb-stopped"]
+    assert ran.state == STOPPED
+    assert ran.reason == "NODE_REBOOTED"
+    assert stopped.state == STOPPED
+    assert stopped.reason == ""
     await control_plane.wait_for("sb-always", READY)
     for name in ("sb-ran", "sb-stopped"):
         await control_plane.start_again(name)

@@ -13,7 +13,8 @@ async def test_fake_runtime_refuses_execs_and_sandboxes_of_other_runtimes(
 ) -> None:
     await control_plane.wait_for_registrations(1)
     runtime = control_plane.registrations[0].runtimes[0]
-    assert (runtime.name, runtime.ready) == ("fake", True)
+    assert runtime.name == "fake"
+    assert runtime.ready
     assert "runs nothing" in runtime.message
     await control_plane.create("sb-1")
     assert (await failure(fake_agent.run("sb-1", ["true"]))).reason == "RUNTIME_FAKE"
@@ -44,7 +45,8 @@ async def test_agent_follows_a_redirect_and_obeys_no_older_term_and_no_other_clu
     control_plane.leader = None
     await stays_ready()
     assert control_plane.registrations[-1].term == 2
-    control_plane.term, control_plane.cluster_id = 3, "other"
+    control_plane.term = 3
+    control_plane.cluster_id = "other"
     await stays_ready()
     control_plane.cluster_id = other.cluster_id
     await control_plane.wait_for("sb-1", DELETED)

@@ -121,7 +121,8 @@ def assert_is_jailed(qemu: psutil.Process) -> None:
     proc = Path(f"/proc/{qemu.pid}")
     status = dict(line.split(":\t") for line in (proc / "status").read_text().splitlines())
     assert int(status["CapPrm"], 16) == 0
-    assert (status["NoNewPrivs"], status["Seccomp_filters"]) == ("1", "4")
+    assert status["NoNewPrivs"] == "1"
+    assert status["Seccomp_filters"] == "4"
     assert min(qemu.uids()) > 65_535
     assert set(qemu.gids()) == {65_534}
     for kind in ("mnt", "pid", "net", "ipc", "uts"):
@@ -151,7 +152,8 @@ async def test_a_machine_runs_an_image_in_a_jail_and_the_node_never_mounts_its_d
     script = "uname -r; cat /kept /run/secrets/KEY; ls /old 2>/dev/null; cat; exit 7"
     result = await agent.run("sb", ["sh", "-c", script], stdin=b" in")
     version = str(find_kernel()).rpartition("vmlinuz-")[2]
-    assert (result.stdout.decode(), result.code) == (f"{version}\nkeptthe-secret-value in", 7)
+    assert result.stdout.decode() == f"{version}\nkeptthe-secret-value in"
+    assert result.code == 7
     content = os.urandom(300_000)
     await file_calls.write(agent, "sb", "/tmp/f", content)
     assert (await agent.run("sb", ["cat", "/tmp/f"], user="1234")).stdout == content
@@ -278,7 +280,8 @@ async def test_other_sandboxes_of_a_private_network_and_a_machine_reach_each_oth
     await expect(agent, "machine", {"tcp/plain/80": FIRST, "udp/plain/80": FIRST})
     await kill_and_restart(agent, control_plane)
     result = await agent.python("plain", ECHO_CLIENT, timeout_s=120)
-    assert (result.stdout, result.stderr) == (b"True\nreset\nreset\n", b"")
+    assert result.stdout == b"True\nreset\nreset\n"
+    assert result.stderr == b""
 
 
 @needs.time_for_vms
@@ -292,7 +295,8 @@ async def test_a_machine_reaches_its_own_name_alone_and_with_others(
     outcomes = {"tcp/own/80": FIRST, "udp/own/80": FIRST, "tcp/own/99": "refused"}
     alone = await probe(agent, "machine", *outcomes)
     await control_plane.create("plain", spec=member("net", "plain"))
-    assert (alone, await probe(agent, "machine", *outcomes)) == (outcomes, outcomes)
+    assert alone == outcomes
+    assert await probe(agent, "machine", *outcomes) == outcomes
     on_own_name = SERVER.replace('("", 80)', '("own", 81)')
     await agent.start_exec("machine", ["python3", "-c", on_own_name]).read_until(b"up")
     await expect(agent, "plain", {"tcp/own/80": ADDRESS, "tcp/own/81": FIRST})

@@ -26,7 +26,9 @@ __all__ = ["flags"]
 
 async def import_image(agent: InternetAgent, layout: Path) -> str:
     """Give the agent an image. It cannot reach the registry of the tests."""
-    archive, name, step = io.BytesIO(), "agent/copied:1", 1 << 20
+    archive = io.BytesIO()
+    name = "agent/copied:1"
+    step = 1 << 20
     with tarfile.open(fileobj=archive, mode="w") as tar:
         tar.add(layout, ".")
     data = archive.getvalue()
@@ -53,7 +55,8 @@ async def test_connections_to_the_outside_end_in_a_copy_which_has_its_own_rules(
         async with running(agent):
             await control_plane.wait_for_registrations(1)
             spec = egress(rule(net.PUBLIC, 80), rule(net.PUBLIC, 81), rule(net.PUBLIC6, 81))
-            spec.runtime, spec.limits.memory_bytes = "vm", 256 * MIB
+            spec.runtime = "vm"
+            spec.limits.memory_bytes = 256 * MIB
             spec.image = await import_image(agent, busybox_image(tmp_path / "layout"))
             await control_plane.create("sb", spec=spec)
             addresses = await agent.sh("sb", "ip -6 addr show scope global")
@@ -75,7 +78,8 @@ async def test_connections_to_the_outside_end_in_a_copy_which_has_its_own_rules(
             for address in (net.PUBLIC, net.PUBLIC6):
                 assert (await agent.attach("copy", readers[address]).result()).code == 1
                 assert "abort" in await agent.sh("copy", f"cat /tmp/{address}")
-            assert (await agent.sh("copy", count), await agent.sh("sb", count)) == ("2", "4")
+            assert await agent.sh("copy", count) == "2"
+            assert await agent.sh("sb", count) == "4"
             for name, allowed, other in (
                 ("sb", net.PUBLIC, net.OTHER),
                 ("copy", net.OTHER, net.PUBLIC),

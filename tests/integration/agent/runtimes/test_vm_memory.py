@@ -92,7 +92,8 @@ async def agent(
 ) -> AsyncIterator[AgentProcess]:
     del registry  # before the agent starts, which reads its settings
     needs.vm.check()
-    directory, program = tmp_path_factory.mktemp("vm"), f"{WITHOUT_TEST}\n{MAIN}"
+    directory = tmp_path_factory.mktemp("vm")
+    program = f"{WITHOUT_TEST}\n{MAIN}"
     async with agent_with("vm", control_plane, directory, program=program) as process:
         yield process
 
@@ -121,7 +122,8 @@ async def base(
     await agent.sh("base", "until netstat -ltn | grep -q :80; do sleep 0.1; done; echo old >/tmp/f")
     connection = await PortConnection(agent.stub, "base", 80).connect()
     saved = await save(agent, "base", "base")
-    assert (saved.disk_bytes, saved.why_no_memory) == (64 * MIB, "")
+    assert saved.disk_bytes == 64 * MIB
+    assert saved.why_no_memory == ""
     assert saved.memory_format.endswith("/2")
 
     # The original goes on, with its connections. What it does now is not in the snapshot.
@@ -174,7 +176,8 @@ async def test_copies_go_on_with_their_execs_and_have_their_own_names_secrets_an
 ) -> None:
     control_plane.put_secret("SECOND", "second-value")
     spec = base.spec()
-    spec.secrets[0].name, spec.secrets[0].path = "SECOND", "/run/secrets/SECOND"
+    spec.secrets[0].name = "SECOND"
+    spec.secrets[0].path = "/run/secrets/SECOND"
     for name, number in (("one", 10), ("two", 20)):
         await control_plane.create(name, spec=spec)
         output = await add(agent, name, base.adder, number, 5 + number)
@@ -213,7 +216,8 @@ async def test_each_copy_has_other_random_numbers_before_a_program_runs(
     snapshots = [await save(agent, "dice", f"dice{k}") for k in range(4)]
     await control_plane.delete("dice", grace_s=0)
     for k, saved in enumerate(snapshots):
-        rolled, more = [], []
+        rolled = []
+        more = []
         for name in (f"left{k}", f"right{k}"):
             await control_plane.create(name, spec=saved.spec)
             script = "cd /dev/shm; until [ -e more ]; do sleep 0.1; done; cat dice"
@@ -239,7 +243,8 @@ async def test_a_copy_gets_a_new_boot_id_and_a_machine_that_wakes_keeps_its_own(
         await control_plane.create(name, spec=spec)
         return UUID(await agent.sh(name, f"cat {path}"))
 
-    first, second = await copy("first", base.spec()), await copy("second", base.spec())
+    first = await copy("first", base.spec())
+    second = await copy("second", base.spec())
     third = await copy("third", (await save(agent, "first", "of-first")).spec)
     assert len({first, second, third}) == 3
     await pause_to_disk(control_plane, "first")
@@ -259,7 +264,8 @@ async def test_openssl_repeats_its_random_numbers_in_copies_until_the_program_re
     await control_plane.create("ssl", spec=pb.SandboxSpec(image=image, limits=limits))
     program = agent.start_exec("ssl", ["python3", "-c", _OPENSSL], stdin=True)
     exec_id = (await program.read_until(b"up")).exec_id
-    saved, numbers = await save(agent, "ssl", "ssl"), []
+    saved = await save(agent, "ssl", "ssl")
+    numbers = []
     for name in ("ssl-left", "ssl-right"):
         await control_plane.create(name, spec=saved.spec)
         attached = agent.attach(name, exec_id)
@@ -357,7 +363,8 @@ async def test_a_start_repairs_a_damaged_state_from_another_copy(
 async def test_what_cannot_go_on_is_refused_or_saved_without_memory(
     agent: AgentProcess, control_plane: FakeControlPlane, base: Base
 ) -> None:
-    larger, with_volume = base.spec(), base.spec()
+    larger = base.spec()
+    with_volume = base.spec()
     larger.limits.memory_bytes *= 2
     with_volume.volumes.add(path="/v", volume_id="vol", size_bytes=32 * MIB)
     for name, spec, text in (("larger", larger, "256 MiB"), ("other", with_volume, "volumes")):
@@ -366,12 +373,14 @@ async def test_what_cannot_go_on_is_refused_or_saved_without_memory(
 
     await control_plane.create("sb", spec=base.spec())
     files = await save(agent, "sb", "files", without_memory=True)
-    assert (files.memory_format, blob_of(agent, files).index.device_bytes) == ("", 64 * MIB)
+    assert files.memory_format == ""
+    assert blob_of(agent, files).index.device_bytes == 64 * MIB
     with_volume.image = files.spec.image
     await control_plane.create("volume", spec=with_volume)
     assert await agent.sh("volume", "cat /tmp/f; pidof nc") == "old"
     explained = await save(agent, "volume", "explained")
-    assert (explained.memory_format, "a volume" in explained.why_no_memory) == ("", True)
+    assert explained.memory_format == ""
+    assert "a volume" in explained.why_no_memory
 
 
 async def test_a_snapshot_boots_without_its_memory_and_copies_get_their_own_private_address(
@@ -415,14 +424,16 @@ async def test_a_machine_in_its_own_disk_is_used_up_and_is_saved_again_by_its_ch
     agent: AgentProcess, control_plane: FakeControlPlane, base: Base
 ) -> None:
     await control_plane.create("own", spec=base.spec())
-    disk, size = agent.data_dir / "sandboxes/own/disk", pb.WindowSize(rows=24, columns=80)
+    disk = agent.data_dir / "sandboxes/own/disk"
+    size = pb.WindowSize(rows=24, columns=80)
     shell = agent.start_exec("own", ["sh", "-c", "echo up; cat"], stdin=True, terminal=size)
     shell_id = (await shell.read_until(b"up")).exec_id
     for total in (6, 7, 8):
         before = psutil.Process(agent.pid).io_counters().write_chars
         await pause_to_disk(control_plane, "own")
         written_bytes = psutil.Process(agent.pid).io_counters().write_chars - before
-        assert (find_saved(disk) is not None, cgroup_pids(agent, "own")) == (True, [])
+        assert find_saved(disk) is not None
+        assert cgroup_pids(agent, "own") == []
         if total == 7:
             await kill_and_restart(agent, control_plane)
         await wake(control_plane, "own", base.spec())
@@ -451,7 +462,8 @@ async def test_a_disk_on_a_snapshot_keeps_its_changes_when_it_grows_is_saved_and
     await agent.sh(
         "writer", "mkdir /data; for n in a b c; do head -c 3m /dev/urandom >/data/$n; done"
     )
-    first, before = await save(agent, "writer", "first"), await agent.sh("writer", show)
+    first = await save(agent, "writer", "first")
+    before = await agent.sh("writer", show)
 
     await control_plane.create("changer", spec=first.spec)
     disk = agent.data_dir / "sandboxes/changer/disk"
@@ -467,8 +479,11 @@ async def test_a_disk_on_a_snapshot_keeps_its_changes_when_it_grows_is_saved_and
     assert before != after == last
 
     await control_plane.halt("changer", grace_s=0)
-    second, same = await save(agent, "changer", "second"), await save(agent, "changer", "same")
-    assert (second.added_bytes < 8 * MIB, same.added_bytes, same.layers) == (True, 0, second.layers)
+    second = await save(agent, "changer", "second")
+    same = await save(agent, "changer", "same")
+    assert second.added_bytes < 8 * MIB
+    assert same.added_bytes == 0
+    assert same.layers == second.layers
     await control_plane.create("reader", spec=second.spec)
     assert await agent.sh("reader", show) == after
     image = await commit(agent, "reader", "of-reader:1")

@@ -91,7 +91,8 @@ async def read_port(agent: AgentProcess, port: int) -> str:
 
 async def create(control_plane: FakeControlPlane, spec: pb.SandboxSpec, mib: int = 1024) -> None:
     """Create `sb` by what it needs, and not by the name of a runtime."""
-    spec.privileged, spec.limits.memory_bytes = True, mib * MIB
+    spec.privileged = True
+    spec.limits.memory_bytes = mib * MIB
     control_plane.assign("sb", spec=spec)
     assert (await control_plane.wait_for("sb", READY, timeout_s=600)).runtime == "vm"
 

@@ -52,7 +52,8 @@ async def test_forced_delete_ends_a_slow_stop(
         agent_pb2.Assignment(sandbox_id=sandbox, placed_epoch=1, epoch=1, desired=desired)
         for desired in (agent_pb2.DESIRED_STATE_STOPPED, agent_pb2.DESIRED_STATE_DELETED)
     )
-    stop.grace_period.seconds, delete.grace_period.seconds = 300, 0
+    stop.grace_period.seconds = 300
+    delete.grace_period.seconds = 0
     if in_one_batch:  # the agent reads the delete before it has begun to stop
         control_plane.send(stop, delete)
     else:
@@ -143,7 +144,8 @@ async def test_sandbox_whose_start_fails_keeps_its_files(
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_RUNNING, epoch=2)
     await control_plane.wait(lambda: control_plane.reports[sandbox].reason == "START_FAILED")
     report = control_plane.reports[sandbox]
-    assert (report.state, "disk is damaged" in report.message) == (STOPPED, True)
+    assert report.state == STOPPED
+    assert "disk is damaged" in report.message
     disk.with_name("moved").rename(disk)
     await control_plane.start_again(sandbox, epoch=3)
     assert (await agent.run(sandbox, ["cat", "/root/f"])).stdout == b"kept\n"

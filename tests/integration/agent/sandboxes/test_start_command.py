@@ -54,13 +54,19 @@ async def test_settings_of_the_image_count(
 ) -> None:
     show = 'echo "$(id -u):$(id -g):$(id -G):$HOME:$PWD:$A:$PATH"; stat -c %u:%a "$PWD" /data/a'
     image = images.push(
-        "sh", "-c", show, user="app", environment={"A": "1"}, working_directory="/srv/new/app",
+        "sh",
+        "-c",
+        show,
+        user="app",
+        environment={"A": "1"},
+        working_directory="/srv/new/app",
         volumes=["/data/a", "/data/b"],
-    )  # fmt: skip
+    )
     await control_plane.create("sb-set", spec=spec(image))
     result = await agent.attach("sb-set", "main").result()
     expected = "1000:1000:1000 50:/home/app:/srv/new/app:1:/bin\n0:755\n0:755\n"
-    assert (result.stdout.decode(), result.code) == (expected, 0)
+    assert result.stdout.decode() == expected
+    assert result.code == 0
     # An exec gets the same settings, and can replace them.
     result = await agent.run("sb-set", ["sh", "-c", "id -u; pwd; echo $A; ls /data"])
     assert result.stdout == b"1000\n/srv/new/app\n1\na\nb\n"
@@ -83,7 +89,8 @@ async def test_command_that_cannot_run_fails_the_first_start(
         name = f"sb-fails-{number}"
         control_plane.assign(name, spec=wanted)
         report = await control_plane.wait_for(name, FAILED)
-        assert (report.reason, message in report.message) == ("START_FAILED", True), report.message
+        assert report.reason == "START_FAILED", report.message
+        assert message in report.message, report.message
         execs = (await agent.stub.ListExecs(sandbox_pb2.ListExecsRequest(sandbox=name))).execs
         assert [each.exit.exit_code for each in execs] == codes
 

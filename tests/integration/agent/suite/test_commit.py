@@ -51,9 +51,14 @@ async def commit(agent: AgentProcess, sandbox: str, image: str, *changes: str) -
 def base(registry: Registry, tmp_path: Path) -> str:
     """The reference of an image with some files to remove."""
     old = layer(
-        [directory("srv"), file("var/old"), directory("opt/data"), file("opt/data/old"),
-         file("opt/data/older")]
-    )  # fmt: skip
+        [
+            directory("srv"),
+            file("var/old"),
+            directory("opt/data"),
+            file("opt/data/old"),
+            file("opt/data/older"),
+        ]
+    )
     layout = busybox_image(tmp_path / "base", layers=[old], environment={"MODE": "base"})
     return registry.push(layout, "commit/base:1")
 
@@ -72,8 +77,16 @@ async def test_new_sandbox_has_the_files_and_settings_of_the_image(
     lines = (await agent.run("sb-new", ["sh", "-c", _LOOK], user="root")).stdout.splitlines()
     assert lines[:3] == [b"text", b"4750 1000 50 2", b"file"]
     assert lines[3:12] == [
-        b"/opt/data:", b"new", b"", b"/srv:", b"a", b"hole", b"x?", b"", b"/var:"
-    ]  # fmt: skip
+        b"/opt/data:",
+        b"new",
+        b"",
+        b"/srv:",
+        b"a",
+        b"hole",
+        b"x?",
+        b"",
+        b"/var:",
+    ]
     assert {b"MODE=base-2", b"/srv", b"0"} <= set(lines)
     assert b"SECRET=1" not in lines
     assert (await agent.run("sb-new", ["id", "-u"])).stdout == b"1000\n"
@@ -104,11 +117,16 @@ async def test_renamed_directories_of_the_image_keep_their_files(
 ) -> None:
     names = ("a/kept", "a/gone", "a/old", "a/sub/deep/file", "a/out/file", "b/hidden")
     below = layer([*(file(f"t/{each}", each) for each in names), file("t/back/big", b"x" * 10**6)])
-    above = layer([
-        file("t/a/.wh.old"), directory("t/a/sub", 0o750, 7), link("t/a/link", "kept"),
-        file("t/a/one", "1", 0o4755, 9), member("t/a/two", tarfile.LNKTYPE, target="t/a/one"),
-        file("t/a/holes", b"a" + bytes(1 << 20) + b"z"),
-    ])  # fmt: skip
+    above = layer(
+        [
+            file("t/a/.wh.old"),
+            directory("t/a/sub", 0o750, 7),
+            link("t/a/link", "kept"),
+            file("t/a/one", "1", 0o4755, 9),
+            member("t/a/two", tarfile.LNKTYPE, target="t/a/one"),
+            file("t/a/holes", b"a" + bytes(1 << 20) + b"z"),
+        ]
+    )
     layout = busybox_image(tmp_path / "layout", layers=[below, above])
     await start(control_plane, "sb-moved", registry.push(layout, "commit/moved:1"))
     unchanged = await commit(agent, "sb-moved", "unchanged:1")

@@ -53,7 +53,9 @@ async def test_written_file_is_readable_by_processes_and_file_calls(
     data = os.urandom(3_000_000)
     pieces = [data[i : i + 999_999] for i in range(0, len(data), 999_999)]
     info = await write(agent, sandbox, "/workspace/f", pieces)
-    assert (info.path, info.size_bytes, info.mode) == ("/workspace/f", len(data), 0o644)
+    assert info.path == "/workspace/f"
+    assert info.size_bytes == len(data)
+    assert info.mode == 0o644
     assert info.type == sandbox_pb2.FILE_TYPE_REGULAR
     inside = await agent.run(sandbox, ["sha256sum", "/workspace/f"])
     assert inside.stdout.split()[0].decode() == hashlib.sha256(data).hexdigest()
@@ -144,13 +146,15 @@ async def test_listing_contains_files_directories_and_links(
         ("l", sandbox_pb2.FILE_TYPE_SYMLINK),
         ("ü b", sandbox_pb2.FILE_TYPE_REGULAR),
     ]
-    assert (listed[2].size_bytes, listed[2].mode) == (6, 0o600)
+    assert listed[2].size_bytes == 6
+    assert listed[2].mode == 0o600
     assert "/usr" in await names(agent, sandbox, "/")
 
 
 async def test_directories_are_created_moved_and_removed(agent: AgentProcess, sandbox: str) -> None:
     made = await make_directory(agent, sandbox, "/workspace/a/b/c", parents=True)
-    assert (made.path, made.mode) == ("/workspace/a/b/c", 0o755)
+    assert made.path == "/workspace/a/b/c"
+    assert made.mode == 0o755
     await make_directory(agent, sandbox, "/workspace/a/b/c", parents=True)
     await write(agent, sandbox, "/workspace/a/b/c/f", b"x")
     await move(agent, sandbox, "/workspace/a/b", "/workspace/moved")
@@ -206,7 +210,8 @@ async def test_errors_name_the_path_and_the_reason(agent: AgentProcess, sandbox:
     ]
     for call, code, text in cases:
         error = await failure(call)
-        assert (error.status_code, text in error.message) == (code, True), error
+        assert error.status_code == code, error
+        assert text in error.message, error
 
 
 @needs.capabilities(Capability.SPECIAL_FILES)
@@ -224,7 +229,8 @@ async def test_special_files_are_listed_but_not_opened(agent: AgentProcess, sand
     ]
     for call, code, text in cases:
         error = await failure(call)
-        assert (error.status_code, text in error.message) == (code, True), error
+        assert error.status_code == code, error
+        assert text in error.message, error
 
 
 @needs.capabilities(Capability.DISK)
@@ -233,7 +239,8 @@ async def test_write_to_a_full_disk_fails_and_leaves_no_file(
 ) -> None:
     await control_plane.create("sb-small", spec=limited(disk_bytes=8 << 20))
     error = await failure(write(agent, "sb-small", "f", [bytes(1 << 20)] * 20))
-    assert (error.status_code, "no space" in error.message) == (FULL, True), error
+    assert error.status_code == FULL, error
+    assert "no space" in error.message, error
     assert await names(agent, "sb-small", "/workspace") == []
     await write(agent, "sb-small", "f", [bytes(1 << 20)] * 7)
 
@@ -285,8 +292,11 @@ async def test_a_file_is_read_from_an_offset(agent: AgentProcess, sandbox: str) 
         return b"".join([each.data async for each in agent.stub.ReadFile(request)])
 
     assert [await read_from(offset) for offset in (0, 7, 10, 2**62)] == [
-        b"0123456789", b"789", b"", b""
-    ]  # fmt: skip
+        b"0123456789",
+        b"789",
+        b"",
+        b"",
+    ]
     with pytest.raises(grpc.aio.AioRpcError, match="offset: must not be negative"):
         await read_from(-1)
 
@@ -299,7 +309,8 @@ async def test_symlinks_are_created_and_listed_but_not_followed(
         return await agent.stub.MakeLink(request)
 
     info = await link("/workspace/x", "/etc/shadow")
-    assert (info.type, info.link_target) == (sandbox_pb2.FILE_TYPE_SYMLINK, "/etc/shadow")
+    assert info.type == sandbox_pb2.FILE_TYPE_SYMLINK
+    assert info.link_target == "/etc/shadow"
     assert (await describe(agent, sandbox, "/workspace/x")).link_target == "/etc/shadow"
     await write(agent, sandbox, "/workspace/f", b"old")
     assert (await link("/workspace/f", "x/../y")).link_target == "x/../y"  # replaces the file
@@ -332,7 +343,8 @@ async def test_write_error_is_reported_before_all_data_is_sent(
     async with asyncio.timeout(10):
         found = failure_from_metadata(await call.initial_metadata())
     assert found is not None
-    assert (found.reason, found.message) == ("FILE_NOT_FOUND", "'/none/f': no such file")
+    assert found.reason == "FILE_NOT_FOUND"
+    assert found.message == "'/none/f': no such file"
     error_received.set()
     assert (await failure(call)).status_code is NOT_FOUND
 
@@ -344,7 +356,8 @@ async def _read_slowly(agent: AgentProcess, stub: Any, sandbox: str) -> Any:
     """Begin to read a file that is too large for the buffers of the connection; fill them."""
     call = stub.ReadFile(sandbox_pb2.ReadFileRequest(sandbox=sandbox, path="large"))
     assert (await call.read()).data
-    process, counts = psutil.Process(agent.pid), []
+    process = psutil.Process(agent.pid)
+    counts = []
 
     def has_stalled() -> bool:
         counts.append(process.io_counters().read_chars >> 20)
@@ -371,7 +384,8 @@ async def test_files_of_a_stopped_sandbox_are_read_and_a_slow_reader_delays_noth
     async with asyncio.TaskGroup() as group:
         first = group.create_task(read(agent, sandbox, "f"))
         second = group.create_task(read(agent, sandbox, "d/g"))
-    assert (first.result(), second.result()) == (b"kept\n", b"other\n")
+    assert first.result() == b"kept\n"
+    assert second.result() == b"other\n"
     assert "/workspace/d/g" in await names(agent, sandbox, "/workspace/d")
     request = sandbox_pb2.ReadArchiveRequest(sandbox=sandbox, path=b"d")
     archive: Any = agent.stub.ReadArchive(request)

@@ -81,7 +81,9 @@ async def test_usage_matches_the_cgroup(
 
     await until(has_two_processes)
     busy = await usage(agent, sandbox, "sb-unknown")
-    assert (busy.sandbox_id, busy.processes, busy.oom_kills) == (sandbox, 2, 0)
+    assert busy.sandbox_id == sandbox
+    assert busy.processes == 2
+    assert busy.oom_kills == 0
     assert busy.limits.memory_bytes == 256 * MIB
     if Capability.DISK in capabilities:
         assert busy.disk_bytes >= 30_000_000
@@ -121,7 +123,8 @@ async def test_new_limits_apply_at_once_also_in_a_pause_and_survive_a_restart_of
     assert b"fork" in forks.stderr
     await kill_and_restart(agent, control_plane)
     now = await usage(agent, sandbox)
-    assert (now.limits.memory_bytes, now.limits.processes_max) == (64 * MIB, 5)
+    assert now.limits.memory_bytes == 64 * MIB
+    assert now.limits.processes_max == 5
 
     await pause(control_plane, sandbox)
     assignment = control_plane.assignments[sandbox]

@@ -35,13 +35,15 @@ async def test_each_connection_is_taken_once_and_the_port_closes_with_the_call(
             sandbox_pb2.ReverseForwardRequest(sandbox=sandbox, port=port)
         )
 
-    server, call = await listen(agent, sandbox, ECHO_SERVER, 8001), start(80)
+    server = await listen(agent, sandbox, ECHO_SERVER, 8001)
+    call = start(80)
     assert not (await call.read()).connection
     outsider = PortConnection(agent.stub, sandbox, 80)
     assert (await failure(outsider.connect())).reason == "PORT_CLOSED"
     for port, origin in ((80, "caller"), (8001, "sandbox")):
         error = await failure(start(port).read())
-        assert (error.reason, error.origin) == ("PORT_IN_USE", origin)
+        assert error.reason == "PORT_IN_USE"
+        assert error.origin == origin
     client = await listen(agent, sandbox, _CLIENT, 80)
     for key in [(await call.read()).connection for _ in range(3)]:
         await failure(PortConnection(agent.stub, "other", 0, key).connect())

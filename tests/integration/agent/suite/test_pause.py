@@ -61,11 +61,13 @@ async def test_paused_sandbox_runs_nothing_but_serves_files_also_after_a_kill_of
 async def test_pause_does_not_use_up_time_limits_but_the_ttl(
     agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:
-    sandbox, began_s = "sb-timed", time.monotonic()
+    sandbox = "sb-timed"
+    began_s = time.monotonic()
     await control_plane.create(sandbox)
     start_s = time.monotonic() - began_s  # a virtual machine needs seconds of its TTL
     script = "echo up; read x; sleep 0.1"
-    timeout_s, ttl_s = 1.5 * slack + start_s, 2 * slack + 3 * start_s
+    timeout_s = 1.5 * slack + start_s
+    ttl_s = 2 * slack + 3 * start_s
     call, endless = (
         agent.start_exec(sandbox, ["sh", "-c", script], stdin=True, timeout_s=timeout_s)
         for _ in range(2)

@@ -93,7 +93,9 @@ _SCRIPTS = [
 async def test_programs_work_without_a_warning(agent: AgentProcess, sandbox: str) -> None:
     for what, script, output in _SCRIPTS:
         result = await agent.run(sandbox, ["bash", "-ec", script])
-        assert (result.stdout.decode(), result.stderr, result.code) == (output, b"", 0), what
+        assert result.stdout.decode() == output, what
+        assert result.stderr == b"", what
+        assert result.code == 0, what
 
 
 #: For some capabilities, a script that succeeds only with it.

@@ -37,7 +37,9 @@ async def test_exec_returns_output_and_exit_code(
 ) -> None:
     assert control_plane.reports[sandbox].runtime == runtime
     result = await agent.run(sandbox, ["sh", "-c", "cat; echo err >&2; exit 7"], stdin=b"in\n")
-    assert (result.stdout, result.stderr, result.code) == (b"in\n", b"err\n", 7)
+    assert result.stdout == b"in\n"
+    assert result.stderr == b"err\n"
+    assert result.code == 7
 
     result = await agent.run(sandbox, ["seq", "200000"])
     assert result.stdout == b"".join(b"%d\n" % i for i in range(1, 200_001))
@@ -60,7 +62,8 @@ async def test_exec_continues_after_a_pause_and_a_kill_of_the_agent(
     attached = agent.attach(sandbox, so_far.exec_id)
     await attached.send(stdin=b"after\n")
     result = await attached.result()
-    assert (result.stdout, result.code) == (b"before\nafter\n", 3)
+    assert result.stdout == b"before\nafter\n"
+    assert result.code == 3
 
     # The new agent process knows all that the sandbox has on the host.
     await control_plane.delete(sandbox, grace_s=0)
@@ -70,7 +73,8 @@ async def test_exec_continues_after_a_pause_and_a_kill_of_the_agent(
 async def test_timeout_kills_all_processes_of_an_exec(agent: AgentProcess, sandbox: str) -> None:
     script = "trap '' TERM; sleep 1000 & sleep 1000"
     result = await agent.run(sandbox, ["sh", "-c", script], timeout_s=0.3)
-    assert (result.code, result.exit.signal) == (137, 9)
+    assert result.code == 137
+    assert result.exit.signal == 9
     assert result.exit.reason in TIMEOUT_REASONS
     # The exit is reported when the first process has died; the others may end a moment later.
     look = "while cat /proc/[0-9]*/comm | grep -q sleep; do :; done"
@@ -105,7 +109,8 @@ async def test_file_calls_and_processes_see_the_same_files(
     await file_calls.write(agent, sandbox, "/workspace/in", content, mode=0o640)
     script = "stat -c '%a %U %s' in; cp in out; rm in; echo tmp > /tmp/t; ln -s /etc/passwd l"
     result = await agent.run(sandbox, ["sh", "-c", script])
-    assert (result.stdout, result.stderr) == (b"640 root 1048576\n", b"")
+    assert result.stdout == b"640 root 1048576\n"
+    assert result.stderr == b""
     assert await file_calls.read(agent, sandbox, "/workspace/out") == content
     assert await file_calls.read(agent, sandbox, "/tmp/t") == b"tmp\n"
     assert await file_calls.names(agent, sandbox, "/workspace") == [
@@ -189,7 +194,8 @@ async def test_killed_sandbox_is_reported_and_starts_again_with_its_files(
     assert (await failure(call.result())).status_code is grpc.StatusCode.UNAVAILABLE
     request = sandbox_pb2.GetExecRequest(sandbox=sandbox, exec_id=so_far.exec_id)
     info = await agent.stub.GetExec(request)
-    assert (info.running, info.HasField("exit")) == (False, False)
+    assert not info.running
+    assert not info.HasField("exit")
     # Its output stays readable, and no longer takes memory of the node.
     logs = agent.stub.StreamLogs(sandbox_pb2.StreamLogsRequest(sandbox=sandbox))
     assert [each.data async for each in logs] == [b"up\n"]
@@ -232,7 +238,8 @@ async def test_program_in_a_terminal_can_end_in_order(
     control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_STOPPED, grace_s=300)
     await control_plane.wait_for(sandbox, STOPPED, timeout_s=30)
     result = await call.result()
-    assert (result.stdout, result.code) == (b"up\r\nsaved\r\n", 0)
+    assert result.stdout == b"up\r\nsaved\r\n"
+    assert result.code == 0
 
 
 async def test_delete_removes_everything(
@@ -261,7 +268,9 @@ async def test_streams_can_be_opened_by_path(agent: AgentProcess, sandbox: str) 
             stdin=b"echo out; echo error >&2",
             user=user,
         )
-        assert (result.stdout, result.stderr, result.code) == (b"out\n", b"error\n", 0)
+        assert result.stdout == b"out\n"
+        assert result.stderr == b"error\n"
+        assert result.code == 0
 
 
 #: Replaces all devices by FIFOs, on which a program that opens them waits forever.

@@ -22,9 +22,10 @@ async def test_a_command_waits_for_the_check_and_only_its_own_daemon_is_listed(
     # The daemon starts only after a check has failed.
     script = f"until [ -e asked ]; do sleep 0.05; done; (setsid sleep 500 {_STARTED}); touch up"
     start = pb.StartCommand(
-        args=["sh", "-c", script], ready_command="[ -e up ] || ! touch asked",
+        args=["sh", "-c", script],
+        ready_command="[ -e up ] || ! touch asked",
         ready_timeout={"seconds": 600},
-    )  # fmt: skip
+    )
     await control_plane.create("sb-1", spec=pb.SandboxSpec(start_command=start))
     await kill_and_restart(agent, control_plane)
     results = await asyncio.gather(*(agent.run("sb-1", ["ls", "up"]) for _ in range(3)))

@@ -56,7 +56,8 @@ async def test_copies_start_with_the_files_and_change_only_their_own(
     await write(agent, sandbox, "before")
     saved = await save(agent, sandbox, "ready")
     await write(agent, sandbox, "after")
-    assert (saved.spec.image, saved.image) == ("snapshot://ready", "host")
+    assert saved.spec.image == "snapshot://ready"
+    assert saved.image == "host"
     assert saved.disk_bytes == 10 * GIB
     assert saved.data_bytes < 64 * MIB
     for name in (f"{sandbox}a", f"{sandbox}b"):

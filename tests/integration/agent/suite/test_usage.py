@@ -61,10 +61,12 @@ async def test_cpu_time_counts_children_that_nobody_waits_for(
     sandbox = await begin(control_plane)
     argv = ["sh", "-c", "(while :; do /bin/true; done &); sleep 1000"]
     result = await agent.run(sandbox, argv, cpu_time={"nanos": 300_000_000})
-    assert (result.code, result.exit.reason) == (137, "CPU_TIME_EXCEEDED")
+    assert result.code == 137
+    assert result.exit.reason == "CPU_TIME_EXCEEDED"
     assert result.usage.cpu_time.ToMilliseconds() >= 300
     within = await agent.run(sandbox, ["true"], cpu_time={"seconds": 100})
-    assert (within.code, within.usage.HasField("cpu_wait")) == (0, True)
+    assert within.code == 0
+    assert within.usage.HasField("cpu_wait")
 
 
 async def test_cpu_time_holds_after_a_restart_of_the_agent(
@@ -87,7 +89,8 @@ async def test_the_kill_of_a_child_for_memory_is_counted(
     result = await agent.run(
         sandbox, ["sh", "-c", "head -c 400000000 /dev/zero | tail >/dev/null || exit 1"]
     )
-    assert (result.code, result.usage.oom_kills >= 1) == (1, True)
+    assert result.code == 1
+    assert result.usage.oom_kills >= 1
     assert (await used(agent, sandbox, "exit 1")).oom_kills == 0
 
 
@@ -99,7 +102,8 @@ async def test_execs_that_overlap_say_so(
     await call.read_until(b"up\n")
     second = await used(agent, sandbox, f"{hog(100)}; touch end")
     first = (await call.result()).usage
-    assert (first.overlaps, second.overlaps) == (True, True)
+    assert first.overlaps
+    assert second.overlaps
     assert first.peak_memory_bytes > 100 * MIB
     assert not (await used(agent, sandbox, "true")).overlaps
 

@@ -112,12 +112,16 @@ async def test_links_of_an_image_do_not_lead_a_volume_out_of_the_sandbox(
 ) -> None:
     contents = layer(
         [
-            directory("var/lib/db", mode=0o700, owner=70), link("db", "/var/lib/db"),
-            link("up", "../../../../../../srv"), directory("srv"), file("file"),
-            link("top", "/"), link("nowhere", "/missing/x"),
+            directory("var/lib/db", mode=0o700, owner=70),
+            link("db", "/var/lib/db"),
+            link("up", "../../../../../../srv"),
+            directory("srv"),
+            file("file"),
+            link("top", "/"),
+            link("nowhere", "/missing/x"),
             *(link(f"kernel-{name}", f"/{name}") for name in ("dev", "proc", "sys")),
         ]
-    )  # fmt: skip
+    )
     image = registry.push(busybox_image(tmp_path / "layout", layers=[contents]), "agent/links:1")
     shared = [volume("/db", "vol-db"), volume("/up", "vol-up")]
     await control_plane.create("h", spec=sandbox_pb2.SandboxSpec(image=image, volumes=shared))
@@ -326,12 +330,15 @@ async def test_only_volumes_that_the_leader_does_not_list_are_removed(
         ("touch .prism-copy", "lib main out"),
         ("ln -s / .prism-copy; ln -s /etc .prism-copied", "lib main out"),
         ("mkdir .prism-copy; exec 9< .prism-copy; flock 9; sleep 1000 >&- 2>&- &", "lib main out"),
-        ("mkdir -p .prism-copy/$(seq -s/ 900)/x; mv .prism-copy a; mkdir -p .prism-copy/$(seq -s/"
-         " 900); mv a .prism-copy/$(seq -s/ 900)", ".prism-copy"),  # too deep to be removed
+        (
+            "mkdir -p .prism-copy/$(seq -s/ 900)/x; mv .prism-copy a; mkdir -p .prism-copy/$(seq -s/"
+            " 900); mv a .prism-copy/$(seq -s/ 900)",
+            ".prism-copy",
+        ),  # too deep to be removed
         ("mkdir -p .prism-copied/rest moved", "moved rest"),  # as after a kill during the last step
     ],
     ids=["file", "links", "lock", "deep", "half-moved"],
-)  # fmt: skip
+)
 @one_runtime
 async def test_what_others_leave_in_a_volume_keeps_no_sandbox_from_starting(
     control_plane: FakeControlPlane,

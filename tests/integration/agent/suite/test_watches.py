@@ -75,8 +75,11 @@ async def test_changes_by_programs_and_file_calls_are_reported(
         f, g, end = (f"/workspace/{name}" for name in ("f", "g", "end"))
         events = await watch.until(end)
         assert events[: events.index((CREATED, end))] == [
-            (CREATED, f), (MODIFIED, f), (MOVED, g), (REMOVED, g),
-        ]  # fmt: skip
+            (CREATED, f),
+            (MODIFIED, f),
+            (MOVED, g),
+            (REMOVED, g),
+        ]
         await agent.run(sandbox, ["sh", "-c", "mkdir -p a/b/c && touch a/b/c/f"])
         events = await watch.until("/workspace/a/b/c/f")
         made = [path for kind, path in events if kind == CREATED]

@@ -64,7 +64,8 @@ def test_form_names_a_wrong_field_and_sends_the_priority_and_the_devices(
     page.get_by_text("2 test.local/gpu", exact=True).wait_for()
     page.get_by_text("batch", exact=True).wait_for()
     spec = served.call("GET", "sandboxes/wanting").json["spec"]
-    assert (spec["priority"], spec["devices"]) == (-100, {"test.local/gpu": 2})
+    assert spec["priority"] == -100
+    assert spec["devices"] == {"test.local/gpu": 2}
     served.call("DELETE", "sandboxes/wanting?force=true")
 
 

@@ -79,7 +79,9 @@ def test_step_that_broke_a_file_is_found_and_a_shell_opens_before_it(
     see(page, "kept-whole")
     copy = page.url.split("/")[-2]
     spec = served.call("GET", f"sandboxes/{copy}").json["spec"]
-    assert (spec["ttl"], spec["labels"], spec.get("history")) == ("3600s", {}, None)
+    assert spec["ttl"] == "3600s"
+    assert spec["labels"] == {}
+    assert spec.get("history") is None
     assert spec.get("onNodeLoss") != "ON_NODE_LOSS_RESTORE"
     expect(page.get_by_role("link", name="History", exact=True)).to_have_count(0)
     served.call("DELETE", f"sandboxes/{copy}?force=true")
@@ -110,15 +112,19 @@ class LargeRun:
     def __init__(self, page: Page) -> None:
         self.histories = [
             {
-                "sandboxId": f"sb-{number}", "sandboxName": f"rollout-{number}", "commands": 999,
-                "labels": {"run": "big"}, "createTime": "2030-01-01T00:00:00Z",
+                "sandboxId": f"sb-{number}",
+                "sandboxName": f"rollout-{number}",
+                "commands": 999,
+                "labels": {"run": "big"},
+                "createTime": "2030-01-01T00:00:00Z",
                 "expireTime": "2100-01-01T00:00:00Z",
             }
             for number in range(10_000)
-        ]  # fmt: skip
+        ]
         self.steps: dict[int, dict[str, Any]] = {
             number: {
-                "number": number, "kind": "STEP_KIND_COMMAND",
+                "number": number,
+                "kind": "STEP_KIND_COMMAND",
                 "exit": {"usage": {"peakMemoryBytes": number << 20}},
                 "argv": ["make", f"part-{number}"],
                 "startTime": "2030-01-01T00:00:00Z",
@@ -127,8 +133,9 @@ class LargeRun:
             }
             for number in range(1003)
             if number not in (5, 7, 9)
-        }  # fmt: skip
-        self.steps[2]["gap"], self.steps[3]["overlaps"] = "the quota is full", True
+        }
+        self.steps[2]["gap"] = "the quota is full"
+        self.steps[3]["overlaps"] = True
         back = "went back to step 4, because its node was lost"
         self.steps[8] = {"number": 8, "kind": "STEP_KIND_START", "message": back}
         self.steps[8]["reason"] = "SANDBOX_RESTORED"
@@ -153,7 +160,8 @@ class LargeRun:
         elif url.path.endswith("/sb-2499/steps"):
             route.fulfill(status=404, json={"error": {"message": "its node is away"}})
         elif url.path.endswith("/steps"):
-            first, text = int(query.get("firstStep", 0)), query.get("search", "")
+            first = int(query.get("firstStep", 0))
+            text = query.get("search", "")
             steps = [it for key, it in self.steps.items() if key >= first and text in str(it)]
             route.fulfill(json=self._page("steps", steps, query))
         else:
@@ -199,7 +207,8 @@ def test_lists_searches_and_exports_are_complete_or_say_that_they_are_not(page: 
     page.get_by_text("Searched 1,000 of 10,000").wait_for()
     click(page, "Export JSON Lines")
     page.get_by_text("The console exports up to 1,000 episodes").wait_for()
-    run.histories, run.warning = run.histories[:2], "a node is away"
+    run.histories = run.histories[:2]
+    run.warning = "a node is away"
     page.reload()
     page.get_by_text("The results may be incomplete: a node is away").wait_for()
     page.get_by_text("The search may have missed episodes: a node is away").wait_for()
@@ -244,8 +253,11 @@ def test_copy_for_a_shell_cannot_change_what_the_run_shares(page: Page, served: 
     spec = served.call("GET", path).json["spec"]
     served.call("DELETE", f"{path}?force=true")
     network = spec.pop("network")
-    assert (network["mode"], network.get("private")) == (rules["mode"], None)
+    assert network["mode"] == rules["mode"]
+    assert network.get("private") is None
     assert [each["name"] for each in network["allowDns"]] == ["example.org"]
     assert {key: spec[key] for key in original if key in spec} == {
-        "volumes": [], "nodeSelector": {"pool": "none"}, "downloads": "cache"
-    }  # fmt: skip
+        "volumes": [],
+        "nodeSelector": {"pool": "none"},
+        "downloads": "cache",
+    }

@@ -57,7 +57,8 @@ def test_the_store_is_reached_through_the_proxy_of_the_node(
 
 
 def test_a_second_copy_sends_only_what_has_changed(store: ObjectStore, tmp_path: Path) -> None:
-    first, second = make_disk(tmp_path / "1"), make_disk(tmp_path / "2", (5 * MIB, b"changed"))
+    first = make_disk(tmp_path / "1")
+    second = make_disk(tmp_path / "2", (5 * MIB, b"changed"))
     third = make_disk(tmp_path / "3", (5 * MIB, b"changed"), (9 * MIB, b"too"))
     assert write(store, A, first) == []
     before = store.written_bytes
@@ -109,7 +110,8 @@ def test_a_read_fails_in_time_if_the_store_does(
 ) -> None:
     blob = make_disk(tmp_path / "disk")
     write(store, A, blob)
-    store.fault, began_s = fault, time.monotonic()
+    store.fault = fault
+    began_s = time.monotonic()
     with pytest.raises(DataUnavailableError, match=f"the object store: .*{problem}"):
         check_readable(store, A, blob)
     assert time.monotonic() - began_s < 30

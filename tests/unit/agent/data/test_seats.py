@@ -132,7 +132,8 @@ def test_the_agent_releases_what_a_dead_worker_has_held() -> None:
 
 
 def test_a_worker_keeps_the_state_of_a_seat_until_the_seat_is_dropped() -> None:
-    first, second = Seat("red"), Seat("red")
+    first = Seat("red")
+    second = Seat("red")
     assert [it.call(count, it) for it in (first, first, second)] == [(1, 1), (2, 1), (1, 2)]
     del first
     wait_for("it is forgotten", lambda: second.call(count, second)[1] == 1)
@@ -147,7 +148,9 @@ def test_a_stream_that_moves_to_a_worker_repeats_no_part_and_can_be_closed() -> 
 
 
 async def test_a_project_with_many_long_calls_leaves_turns_to_others() -> None:
-    pool, end, running = FairWorkerPool(8, 1), threading.Event(), list[str]()
+    pool = FairWorkerPool(8, 1)
+    end = threading.Event()
+    running = list[str]()
     async with asyncio.TaskGroup() as tasks:
         for project in sorted("abcde" * 9):
             tasks.create_task(pool.run(project, end.wait, 60))

@@ -34,14 +34,18 @@ def test_an_old_mark_does_not_count_again(
         for current, mark in ((110, 110), (120, 900), (150, 900)):
             set_files(tmp_path, current=current, caches=100, mark=mark if has_mark else None)
             peaks.append(peak.take_peak())
-        assert (peaks, peak.highest_peak()) == (expected, max(expected))
+        assert peaks == expected
+        assert peak.highest_peak() == max(expected)
 
 
 def test_counters_of_version_2_can_be_read_also_after_they_are_closed(tmp_path: Path) -> None:
     counters = counters_in(tmp_path)
-    assert (counters.cpu_ns(), counters.oom_kills(), counters.take_peak()) == (None, 0, 0)
+    assert counters.cpu_ns() is None
+    assert counters.oom_kills() == 0
+    assert counters.take_peak() == 0
     (tmp_path / "cpu.stat").write_text("usage_usec 7\nuser_usec 5\n")
     (tmp_path / "memory.events").write_text("oom 9\noom_kill 2\noom_group_kill 0\n")
     for _ in range(2):
-        assert (counters.cpu_ns(), counters.oom_kills()) == (7000, 2)
+        assert counters.cpu_ns() == 7000
+        assert counters.oom_kills() == 2
         counters.close()

@@ -66,14 +66,14 @@ def test_v2_lets_a_sandbox_use_swap_only_while_its_memory_is_moved(tmp_path: Pat
 @pytest.mark.parametrize("version", ["v1", "v2"])
 def test_caches_of_files_are_no_needed_memory(tmp_path: Path, version: str) -> None:
     if version == "v1":
-        groups, limit, usage = (
-            CgroupsV1({"memory": tmp_path}, "node"),
-            "memory.limit_in_bytes",
-            "memory.usage_in_bytes",
-        )
+        groups = CgroupsV1({"memory": tmp_path}, "node")
+        limit = "memory.limit_in_bytes"
+        usage = "memory.usage_in_bytes"
         counters = "active_file 1\ninactive_file 1\ntotal_active_file 30\ntotal_inactive_file 20\n"
     else:
-        groups, limit, usage = CgroupsV2(tmp_path / "prism/node"), "memory.max", "memory.current"
+        groups = CgroupsV2(tmp_path / "prism/node")
+        limit = "memory.max"
+        usage = "memory.current"
         counters = "anon 5\nactive_file 30\ninactive_file 20\n"
     for group, size in ((tmp_path / "prism", 1000), (tmp_path / "prism/node/sb", 200)):
         group.mkdir(parents=True)

@@ -120,8 +120,10 @@ def test_this_file_under_a_kernel_that_has_only_version_2() -> None:
     done = subprocess.run(
         [Path(__file__).parents[3] / "vm/run.sh", *plugins, "--color=no", "-q", __file__],
         env=os.environ | {"SYSTEM": "none", "MEMORY": "1G", "KERNEL": "uml", "TIMEOUT_S": "280"},
-        capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "skipped" not in done.stdout
 
@@ -152,7 +154,8 @@ def test_kernel_enforces_the_limits_of_memory_processes_and_cpu(limited: Cgroups
     limited.create("sb", CgroupLimits(48 << 20, 5, 100))
     limited.reserve_cpu("sb", 0.5)
     limited.limit_cpu("sb", 100)
-    before_ns, began_ns = limited.cpu_ns("sb") or 0, time.monotonic_ns()
+    before_ns = limited.cpu_ns("sb") or 0
+    began_ns = time.monotonic_ns()
     with _spawn(limited, "exec timeout 1 sh -c 'while :; do :; done'") as busy:
         busy.wait(60)
     used_ns = (limited.cpu_ns("sb") or 0) - before_ns
@@ -171,7 +174,8 @@ def test_lower_memory_limit_kills_only_the_largest_process(limited: CgroupsV2) -
             assert large.wait(30) == -signal.SIGKILL
             assert limited.pids("sb") == {small.pid}
             usage = limited.usage("sb")
-            assert (usage.oom_kills, usage.memory_limit_bytes) == (1, 16 << 20)
+            assert usage.oom_kills == 1
+            assert usage.memory_limit_bytes == 16 << 20
             assert limited.total_usage().oom_kills == 1
         finally:
             limited.kill("sb")

@@ -19,7 +19,8 @@ def test_the_added_calls_work_like_those_of_python(monkeypatch: pytest.MonkeyPat
     with open(os.memfd_create("a"), "r+b", 0) as old, open(os.memfd_create("b"), "r+b", 0) as new:
         old.write(b"abcd")
         assert os.copy_file_range(old.fileno(), new.fileno(), 2, 1, 3) == 2
-        assert (new.read(), os.get_inheritable(new.fileno())) == (b"\0\0\0bc", False)
+        assert new.read() == b"\0\0\0bc"
+        assert not os.get_inheritable(new.fileno())
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         process = os.pidfd_open(child.pid, 0)  # as asyncio calls it
         signal.pidfd_send_signal(process, signal.SIGKILL)

@@ -14,7 +14,8 @@ from prism_agent.linux.open_inside import open_inside
 def test_renames_elsewhere_delay_a_path_with_parents_for_a_limited_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renames: int, succeeds: bool
 ) -> None:
-    kernel, left = type(current.kernel), iter(range(renames))
+    kernel = type(current.kernel)
+    left = iter(range(renames))
     openat2 = kernel.openat2
 
     def disturbed(*arguments: object) -> int:

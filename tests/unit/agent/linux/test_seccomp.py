@@ -41,8 +41,11 @@ def _decide(program: bytes, call: int, *arguments: int) -> int:
             case 0x05:
                 at += 8 * operand
             case 0x15 | 0x25 | 0x35:
-                holds = {0x15: accumulator == operand, 0x25: accumulator > operand,
-                         0x35: accumulator >= operand}[code]  # fmt: skip
+                holds = {
+                    0x15: accumulator == operand,
+                    0x25: accumulator > operand,
+                    0x35: accumulator >= operand,
+                }[code]
                 at += 8 * (if_true if holds else if_false)
             case 0x06:
                 return int(operand)

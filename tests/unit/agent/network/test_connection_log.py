@@ -16,8 +16,11 @@ from prism_agent.network.policy import Policy, parse_policy, with_secret_hosts
 from prism_agent.network.reasons import Reasons, Verdict, name_option, rules_of
 from prism_client.spec_texts import parse_network
 
-ALLOWED, REFUSED = pb.CONNECTION_RESULT_ALLOWED, pb.CONNECTION_RESULT_REFUSED
-TCP, DNS, HTTP = pb.CONNECTION_PROTOCOL_TCP, pb.CONNECTION_PROTOCOL_DNS, pb.CONNECTION_PROTOCOL_HTTP
+ALLOWED = pb.CONNECTION_RESULT_ALLOWED
+REFUSED = pb.CONNECTION_RESULT_REFUSED
+TCP = pb.CONNECTION_PROTOCOL_TCP
+DNS = pb.CONNECTION_PROTOCOL_DNS
+HTTP = pb.CONNECTION_PROTOCOL_HTTP
 
 
 @pytest.fixture
@@ -47,7 +50,8 @@ async def test_full_log_counts_what_it_drops_and_keeps_room_for_other_kinds(
         logs.add("sb", pb.Connection(url=f"/{number}", protocol=HTTP, result=ALLOWED, sent_bytes=2))
     logs.add("sb", pb.Connection(url="/missing", protocol=HTTP, result=REFUSED))
     log = await logs.read("sb")
-    assert (len(log.connections), log.connections[-1].url) == (1001, "/missing")
+    assert len(log.connections) == 1001
+    assert log.connections[-1].url == "/missing"
     assert [(each.count, each.sent_bytes) for each in log.connections[:2]] == [(2, 0), (2, 4)]
     assert log.dropped == pb.DroppedConnections(allowed_count=10, refused_count=10, sent_bytes=20)
     assert (await logs.read("sb", only_refused=True)).dropped == pb.DroppedConnections(
@@ -58,7 +62,9 @@ async def test_full_log_counts_what_it_drops_and_keeps_room_for_other_kinds(
 async def test_texts_are_short_and_cannot_control_a_terminal(logs: ConnectionLogs) -> None:
     logs.add("sb", pb.Connection(name="a\x1b[2J\x9b\n\u202e", url="x" * 9999, detail="\r"))
     (entry,) = (await logs.read("sb")).connections
-    assert (entry.name, len(entry.url), entry.detail) == ("a?[2J???", 300, "?")
+    assert entry.name == "a?[2J???"
+    assert len(entry.url) == 300
+    assert entry.detail == "?"
 
 
 async def test_relay_that_was_taken_over_cannot_break_the_log(
@@ -75,7 +81,8 @@ async def test_relay_that_was_taken_over_cannot_break_the_log(
     connections = (await logs.read("sb")).connections
     assert 500 < len(connections) <= 1000
     for each in connections:
-        assert (each.name.isascii(), each.name.isprintable()) == (True, True)
+        assert each.name.isascii()
+        assert each.name.isprintable()
         assert each.last_time.ToJsonString()
         assert "--allow-dns" not in each.allow_option or each.name.isalnum()
 

@@ -81,7 +81,8 @@ async def test_longest_answer_fits_into_a_datagram_without_extensions(sandbox: _
     assert len(data) <= 512
     assert [len(each) for each in dns.message.from_wire(data).answer] == [8]
     ((groups, addresses),) = sandbox.opened
-    assert (groups, len(addresses)) == ([0], 8)
+    assert groups == [0]
+    assert len(addresses) == 8
 
 
 async def test_waiting_query_gets_servfail_if_the_lookup_is_cancelled(sandbox: _Sandbox) -> None:

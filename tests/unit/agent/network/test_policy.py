@@ -13,7 +13,8 @@ from prism_agent.network.policy import Policy, parse_policy
 from tests import needs
 
 EGRESS = pb.NETWORK_MODE_EGRESS
-PUBLIC, PUBLIC6 = IPv4Address("9.9.9.9"), IPv6Address("2606:4700:4700::1111")
+PUBLIC = IPv4Address("9.9.9.9")
+PUBLIC6 = IPv6Address("2606:4700:4700::1111")
 HTTPS = [pb.PortRange(first=443)]
 
 
@@ -78,7 +79,8 @@ def test_the_firewall_limits_dns_queries_to_100_per_second() -> None:
 )
 def test_a_cached_answer_needs_a_rule_for_its_tcp_port(protocol: Any, allowed: list[int]) -> None:
     traffic: dict[str, Any] = {"ports": HTTPS, "protocol": protocol}
-    rule, name = pb.EgressRule(cidr="10.0.0.0/8", **traffic), pb.EgressName(name="a.org", **traffic)
+    rule = pb.EgressRule(cidr="10.0.0.0/8", **traffic)
+    name = pb.EgressName(name="a.org", **traffic)
     found = policy.with_secret_hosts(_policy(rule, names=[name]), ["secret.org"])
     assert found is not None
     assert [port for port in (80, 443, 444) if found.may_download("a.org", port)] == allowed

@@ -23,8 +23,13 @@ pytestmark = [
     needs.agent_rights,
 ]
 
-_ICMP, _TCP, _UDP = 1, 6, 17
-_SYN, _RST, _ACK, _URG = 2, 4, 16, 32
+_ICMP = 1
+_TCP = 6
+_UDP = 17
+_SYN = 2
+_RST = 4
+_ACK = 16
+_URG = 32
 _LOOPBACK = "127.0.0.1"
 
 
@@ -126,7 +131,8 @@ async def test_a_project_that_takes_all_its_ports_leaves_some_to_another(tmp_pat
         udp = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
         udp.bind(tcp.getsockname())
         Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("40000 40256")
-        taken, counts = dict[str, int](), []
+        taken = dict[str, int]()
+        counts = []
         for number, project in enumerate(("greedy", "greedy", "modest")):
             taken[project] = relay_process.choose_port_reserve(project, taken)
             (tmp_path / str(number)).mkdir()
@@ -152,7 +158,9 @@ async def test_addresses_of_the_node_are_refused_unless_they_were_named(relay: _
     relay.device.send(_packet(_UDP, _LOOPBACK, struct.pack(">4H", 5000, relay.port, 8, 0)))
     relay.device.send(_packet(_ICMP, _LOOPBACK, struct.pack(">BBHHH", 8, 0, 0, 5, 1)))
     protocol, sender, body = relay.ask(_packet(_TCP, _LOOPBACK, _tcp(5000, relay.port, _SYN)))
-    assert (protocol, sender, body[13]) == (_TCP, _LOOPBACK, _RST | _ACK)
+    assert protocol == _TCP
+    assert sender == _LOOPBACK
+    assert body[13] == _RST | _ACK
     assert not select.select([relay.server], [], [], 0)[0]
 
 

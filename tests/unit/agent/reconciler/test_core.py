@@ -142,11 +142,13 @@ def test_sandbox_waits_for_its_image_without_delaying_others() -> None:
     assert reconciler.pull_progressed("a", "1 of 2 MB") == [Report("a")]
     assert reconciler.pull_progressed("a", "1 of 2 MB") == []
     sandbox = reconciler.sandboxes["a"]
-    assert (sandbox.reason, sandbox.message) == ("PULLING_IMAGE", "1 of 2 MB")
+    assert sandbox.reason == "PULLING_IMAGE"
+    assert sandbox.message == "1 of 2 MB"
     reconciler.started("b", "r")
     assert reconciler.pulled("a") == [Report("a"), Start("a")]
     assert reconciler.started("a", "r") == [Report("a")]
-    assert (sandbox.reason, sandbox.message) == ("", "")
+    assert sandbox.reason == ""
+    assert sandbox.message == ""
 
 
 def test_a_sandbox_that_has_run_keeps_its_files_if_it_cannot_get_what_it_mounts() -> None:

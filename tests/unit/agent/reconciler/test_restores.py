@@ -35,7 +35,8 @@ def test_an_assignment_that_is_sent_again_does_not_restore_again() -> None:
     reconciler.started("a", "r")
     assert reconciler.assign(1, [RESTORE], False) == []
     sandbox = reconciler.sandboxes["a"]
-    assert (sandbox.wanted.pin, sandbox.wanted.spec) == (STEP.pin, STEP.spec)
+    assert sandbox.wanted.pin == STEP.pin
+    assert sandbox.wanted.spec == STEP.spec
     assert sandbox.epoch == sandbox.restored_epoch == 2
 
 
@@ -47,8 +48,10 @@ def test_a_paused_sandbox_stays_paused_after_a_failure() -> None:
     assert reconciler.restore_prepared("a", 2, "no node has it") == [Report("a")]
     assert reconciler.assign(1, [RESTORE], False) == []
     sandbox = reconciler.sandboxes["a"]
-    assert (sandbox.phase, sandbox.wanted.spec) == (Phase.PAUSED, b"spec")
-    assert (sandbox.epoch, sandbox.restored_epoch) == (2, 0)
+    assert sandbox.phase == Phase.PAUSED
+    assert sandbox.wanted.spec == b"spec"
+    assert sandbox.epoch == 2
+    assert sandbox.restored_epoch == 0
 
 
 def test_a_stop_before_the_decision_keeps_the_files() -> None:

@@ -52,7 +52,8 @@ def test_new_release_is_used_although_an_old_one_is_in_the_path(
     fake_runsc(tmp_path / "bin" / "runsc", "runsc version 0.0~20221219.0\n")
     path = fake_runsc(tmp_path / "own" / "runsc", output)
     runsc = find_runsc()
-    assert (runsc.path, runsc.version) == (str(path), version)
+    assert runsc.path == str(path)
+    assert runsc.version == version
     assert "lacks security fixes" in str(runsc.warning)
 
 
@@ -94,7 +95,8 @@ def test_the_installed_release_is_used_in_place_of_old_ones(tmp_path: Path, arch
     result = fetch(tmp_path / "own")
     assert result.returncode == 0, result.stderr
     runsc = find_runsc()
-    assert (runsc.is_current, runsc.warning) == (True, None)
+    assert runsc.is_current
+    assert runsc.warning is None
     directory = Path(runsc.path).parent
     for path in (directory, directory / "gvisor-bin" / "gvisor_sentry"):
         assert path.stat().st_mode & 0o777 == 0o755

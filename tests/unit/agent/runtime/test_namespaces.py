@@ -33,7 +33,8 @@ Start = Callable[[], Coroutine[None, None, object]]
 async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
     """Starts a sandbox, which fails because no descriptor is free."""
     data = DataDirectory(tmp_path / "data")
-    image, journal = load_host_image(data.path / "image"), Journal(data.sandboxes)
+    image = load_host_image(data.path / "image")
+    journal = Journal(data.sandboxes)
     runtime = NamespaceRuntime(data, journal, None)
     fail = Mock(side_effect=OSError(errno.EMFILE, "none is free"))
     with monkeypatch.context() as probing:  # it prepares the runtime, and needs no sandbox
@@ -61,7 +62,8 @@ async def test_a_cancelled_start_waits_for_its_thread(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise its caller would delete the sandbox while it is being created."""
-    launching, may_continue = threading.Event(), threading.Event()
+    launching = threading.Event()
+    may_continue = threading.Event()
 
     def block(*_: object) -> None:
         launching.set()

@@ -16,11 +16,9 @@ async def working_runtimes(monkeypatch: pytest.MonkeyPatch, *ready: str) -> list
         known[name] = Mock(
             probe_timeout_s=30, probe=AsyncMock(return_value=Probe(name in ready, message="broken"))
         )
-        known[name].name, known[name].capabilities, known[name].memory_format = (
-            name,
-            frozenset(),
-            "",
-        )
+        known[name].name = name
+        known[name].capabilities = frozenset()
+        known[name].memory_format = ""
     monkeypatch.setattr(registry, "known_runtimes", lambda *_: known)
     data = Mock(path=Path())
     return list((await registry.probe("auto", data, Mock(), None, Mock(), Mock())).working)

@@ -36,9 +36,11 @@ def disk(tmp_path: Path) -> Path:
 
 
 def test_a_saved_machine_starts_once_and_its_files_stay(disk: Path) -> None:
-    assert (find_saved(disk), is_guest_disk(disk)) == (SAVED, True)
+    assert find_saved(disk) == SAVED
+    assert is_guest_disk(disk)
     use_up(disk, disk.with_name("memory"))
-    assert (find_saved(disk), is_guest_disk(disk)) == (None, True)
+    assert find_saved(disk) is None
+    assert is_guest_disk(disk)
     assert b"secret in memory" in disk.read_bytes()  # the machine still reads it
     forget_memory(disk)
     assert disk.read_bytes() == FILES
@@ -55,7 +57,8 @@ def test_a_hostile_header_means_no_machine(disk: Path, change: dict[str, object]
         file.write((GUEST_MAGIC + json.dumps(fields).encode()).ljust(len(GUEST_HEADER), b"\0"))
     size = disk.stat().st_size
     forget_memory(disk)
-    assert (find_saved(disk), disk.stat().st_size) == (None, size)
+    assert find_saved(disk) is None
+    assert disk.stat().st_size == size
 
 
 def test_the_longest_header_fits_into_a_sector(disk: Path) -> None:
@@ -80,7 +83,8 @@ def entry(number: int, **fields: int) -> bytes:
 
 
 def test_saved_execs_have_the_output_that_was_not_overwritten_meanwhile(tmp_path: Path) -> None:
-    old, new = tmp_path / "old", tmp_path / "new"
+    old = tmp_path / "old"
+    new = tmp_path / "new"
     old.mkdir()
     (old / "0.records").write_bytes(b"7 {old}\n7 {record}\n9 {other}\n7 {half")
     held = hold_execs(old, entry(7, head=6) + entry(8, head=9))

@@ -90,8 +90,10 @@ def _garbage(path: Path) -> None:
     path.write_bytes(
         bytes(range(256)) * 64
         + b"\nalice:x:5\nalice:x:-5:5::/:/\nalice:x:5:65536::/:/\nalice:x:x:5::/:/\n"
-        + b"alice:x:" + b"9" * 5000 + b":5::/:/\nalice:x:5:5::/a\0LD_PRELOAD=/x:/\n"
-    )  # fmt: skip
+        + b"alice:x:"
+        + b"9" * 5000
+        + b":5::/:/\nalice:x:5:5::/a\0LD_PRELOAD=/x:/\n"
+    )
 
 
 def _large(path: Path) -> None:

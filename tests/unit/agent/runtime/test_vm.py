@@ -208,7 +208,9 @@ async def test_a_file_call_ends_although_the_guest_lists_files_without_end(
 
 
 async def test_machines_that_stall_delay_no_read_of_another_sandbox() -> None:
-    layers, release = Mock(), threading.Event()  # so a turn or a shared thread would fail
+    # so a turn or a shared thread would fail
+    layers = Mock()
+    release = threading.Event()
     read = partial(SnapshotLayers.run_save, layers, "project", source=Mock(is_of_guest=True))
     await asyncio.gather(*(read(release.wait) for _ in range(TURNS_MAX)), read(release.set))
 
@@ -224,7 +226,8 @@ def test_file_calls_make_no_system_call_that_a_guest_would_not_get() -> None:
     for path in files:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
-                owner, name = node.value.id, node.attr
+                owner = node.value.id
+                name = node.attr
                 if owner in ("os", "libc") and path.name != "user.py":
                     assert name.isupper() or name in harmless, (path, name)
                 if owner == "system":
@@ -243,7 +246,8 @@ def test_qemu_cannot_change_or_trace_a_loop_device(request_number: int, code: in
         "assert libc.prctl(22, 2, struct.pack('HP', len(code) // 8, ctypes.addressof(data))) == 0\n"
         f"libc.ioctl(-1, {request_number}, 0); print(ctypes.get_errno())"
     )
-    command, rules = [sys.executable, "-S", "-c", program], build_ioctl_filter(IOCTL_KINDS)
+    command = [sys.executable, "-S", "-c", program]
+    rules = build_ioctl_filter(IOCTL_KINDS)
     assert int(subprocess.check_output(command, input=rules)) == code
 
 
@@ -253,7 +257,8 @@ def test_a_guest_does_not_decide_what_its_disk_costs(tmp_path: Path, told_bytes:
     (tmp_path / "status").write_bytes(struct.pack("=3Q", 0, 0, told_bytes))
     (tmp_path / "disk").write_bytes(os.urandom(MIB))
     journal = Mock(load=lambda: ({}, []), directory=lambda _: tmp_path)
-    cgroups, settings = Mock(usage=lambda _: CgroupUsage()), vm_settings("vm", "", AUTO)
+    cgroups = Mock(usage=lambda _: CgroupUsage())
+    settings = vm_settings("vm", "", AUTO)
     state = Mock(
         runtimes={
             "vm": VmRuntime(Mock(path=tmp_path, network_volumes=None), journal, cgroups, settings)
@@ -275,7 +280,8 @@ async def test_cancelled_calls_to_a_silent_guest_keep_a_limited_number_of_thread
     monkeypatch.setattr(vm_guest, "_CLEAN_UP_S", 3600.0)
     monkeypatch.setattr(vm_guest, "_STREAMS_IN_CLEANUP_MAX", 2)
     monkeypatch.setattr(vm_guest, "become_user", lambda *_: None)
-    loop, ends = asyncio.get_running_loop(), []
+    loop = asyncio.get_running_loop()
+    ends = []
     guest = vm_guest.VmGuest(Mock(disk=tmp_path / "disk"), Mock(), Mock(), None)
     with contextlib.ExitStack() as stack:
         listening = listen(tmp_path / vm_guest.STREAMS_SOCKET, socket.SOCK_STREAM)

@@ -32,8 +32,10 @@ class _OneProcess(FakeGuest):
     def __init__(self, runtime: "ProcessRuntime", process: Process) -> None:
         if runtime.control_socket is not None:
             self.execs = DescriptorChannel(runtime.control_socket)
-        self.freeze, self.thaw = runtime.freeze, runtime.thaw
-        self.wait, self.close = process.wait, process.close
+        self.freeze = runtime.freeze
+        self.thaw = runtime.thaw
+        self.wait = process.wait
+        self.close = process.close
 
 
 class ProcessRuntime(FakeRuntime):

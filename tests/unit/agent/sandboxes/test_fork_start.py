@@ -22,7 +22,8 @@ from prism_daemon_base.capabilities import Capability
 from tests.unit.agent.fakes import Supervisor
 from tests.unit.agent.sandboxes.node import SANDBOX, Node
 
-READY, FAILED = agent_pb2.OBSERVED_STATE_READY, agent_pb2.OBSERVED_STATE_FAILED
+READY = agent_pb2.OBSERVED_STATE_READY
+FAILED = agent_pb2.OBSERVED_STATE_FAILED
 
 
 class Machines(FakeRuntime):
@@ -97,7 +98,8 @@ async def test_a_copy_without_memory_boots_and_does_not_keep_its_snapshot(tmp_pa
     link = machines.add_fork(without_memory=True)
     async with machines.node.running() as node:
         await node.wait_for_reports(1, READY)
-    assert (machines.has_gone_on.is_set(), link.exists()) == (False, False)
+    assert not machines.has_gone_on.is_set()
+    assert not link.exists()
 
 
 async def test_a_fork_that_stalls_its_start_gives_way_to_others(

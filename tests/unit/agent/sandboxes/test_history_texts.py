@@ -45,15 +45,18 @@ def test_values_are_replaced(values: list[str], text: str, cleaned: str) -> None
 
 @pytest.mark.parametrize("cut", range(1, 12))
 def test_a_value_that_was_cut_is_left_out(cut: int) -> None:
-    redactor, value = knowing("0123456789ab"), b"0123456789ab"
+    redactor = knowing("0123456789ab")
+    value = b"0123456789ab"
     assert redactor.data(value[cut:] + b" rest", lacks_begin=True) == b" rest"
     assert redactor.data(b"rest " + value[:cut], lacks_end=True) == b"rest "
 
 
 def test_the_texts_of_a_step_are_cleaned_before_they_are_cut() -> None:
     step = history_pb2.Step(
-        argv=["x" * 16_378 + "hunter2hunter2"], message="hunter2hunter2", gap="hunter2hunter2",
-    )  # fmt: skip
+        argv=["x" * 16_378 + "hunter2hunter2"],
+        message="hunter2hunter2",
+        gap="hunter2hunter2",
+    )
     knowing("hunter2hunter2").finish(step, RawTexts(), 0)
     assert b"hun" not in step.SerializeToString()
 
@@ -102,7 +105,8 @@ def test_no_field_of_a_stored_step_has_a_part_of_a_value(
     fields = {it.name: it for it in history_pb2.Step.DESCRIPTOR.fields}
     names = {name for name, it in fields.items() if it.type in (it.TYPE_STRING, it.TYPE_BYTES)}
     names -= {"exec_id", "snapshot", "previous_snapshot", "reason"}
-    log, lists = Mock(), Mock(return_value=(b"", 0))
+    log = Mock()
+    lists = Mock(return_value=(b"", 0))
     monkeypatch.setattr(appender, "append_paths", lists)
     writer = appender.StepAppender("sb-1", sandbox_pb2.SandboxSpec(history_output_bytes=10))
     writer.redactor = Redactor(is_complete=False) if case == "value unknown" else knowing(VALUE)
@@ -115,10 +119,14 @@ def test_no_field_of_a_stored_step_has_a_part_of_a_value(
         given = {name: words if fields[name].is_repeated else text for name in own}
         step = history_pb2.Step(kind=history_pb2.STEP_KIND_FILE_CALL, output_bytes=1, **given)
         writer.append(
-            log, "stream", [appender.PendingStep(step, "", Mock())], Changes(),
-            text if case in ("gap", "quota") else None, ChangedPaths([text.encode()], True),
+            log,
+            "stream",
+            [appender.PendingStep(step, "", Mock())],
+            Changes(),
+            text if case in ("gap", "quota") else None,
+            ChangedPaths([text.encode()], True),
             is_over_quota=case == "quota",
-        )  # fmt: skip
+        )
     calls = log.append_step.call_args_list
     records = [msgspec.msgpack.decode(it.args[2], type=StepRecord) for it in calls]
     steps = [history_pb2.Step.FromString(it.message) for it in records]

@@ -45,7 +45,8 @@ async def test_a_machine_that_its_node_kills_is_not_blamed_for_its_answer(
                 child.kill()
                 await wait_until(lambda: bool(handle.disk._waiters))  # the monitor has noticed
                 raise error
-    assert (error.origin, error.retry) == ("cluster", "recreate")
+    assert error.origin == "cluster"
+    assert error.retry == "recreate"
 
 
 @pytest.mark.parametrize(("limit_s", "error"), [(300, SandboxGoneError), (0, WrongStateError)])
@@ -99,7 +100,8 @@ def test_files_that_exceed_a_new_disk_are_no_fault_of_the_node(
 
 
 async def test_a_recovery_is_not_repeated_if_its_files_exceed_the_disk() -> None:
-    state, dependencies = MagicMock(is_machine=AsyncMock()), Mock()
+    state = MagicMock(is_machine=AsyncMock())
+    dependencies = Mock()
     dependencies.images.pull = AsyncMock(return_value=Mock())
     state.handles[SANDBOX].record.wanted.mounted = ()
     dependencies.images.complete.side_effect = FilesExceedDiskError("too large")

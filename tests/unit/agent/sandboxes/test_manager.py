@@ -74,7 +74,8 @@ async def test_purge_fails_if_something_is_left(
 
 async def test_a_sandbox_gets_the_first_runtime_that_has_all_that_it_needs(tmp_path: Path) -> None:
     class WithVolumes(FakeRuntime):
-        name, capabilities = "with-volumes", frozenset({Capability.VOLUMES})
+        name = "with-volumes"
+        capabilities = frozenset({Capability.VOLUMES})
 
     volumes = [sandbox_pb2.VolumeMount(path="/data", read_only=True)]
     specs = {
@@ -88,5 +89,6 @@ async def test_a_sandbox_gets_the_first_runtime_that_has_all_that_it_needs(tmp_p
             node.sandboxes.assign(1, [wanted], complete=False)
         sandboxes = node.reconciler.sandboxes
         await wait_until(lambda: all(each.runtime or each.reason for each in sandboxes.values()))
-    assert (sandboxes["plain"].runtime, sandboxes["volume"].runtime) == ("fake", "with-volumes")
+    assert sandboxes["plain"].runtime == "fake"
+    assert sandboxes["volume"].runtime == "with-volumes"
     assert sandboxes["named"].message == "the runtime fake does not support volumes"

@@ -18,7 +18,8 @@ from tests.integration.agent.steps import wait_until
 async def test_sandbox_stays_if_memory_becomes_free_while_the_sandboxes_are_measured(
     monkeypatch: pytest.MonkeyPatch, is_freed: bool
 ) -> None:
-    available_bytes, reads_afterwards = 0, 0
+    available_bytes = 0
+    reads_afterwards = 0
 
     def needed_memory_bytes() -> int:
         nonlocal available_bytes

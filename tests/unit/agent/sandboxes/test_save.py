@@ -17,8 +17,10 @@ from prism_agent.sandboxes import save
 from prism_contract.errors import SandboxSavedError
 from tests.unit.agent.sandboxes.node import SANDBOX, Node
 
-READY, SAVED = agent_pb2.OBSERVED_STATE_READY, agent_pb2.OBSERVED_STATE_SAVED
-STOPPED, FAILED = agent_pb2.OBSERVED_STATE_STOPPED, agent_pb2.OBSERVED_STATE_FAILED
+READY = agent_pb2.OBSERVED_STATE_READY
+SAVED = agent_pb2.OBSERVED_STATE_SAVED
+STOPPED = agent_pb2.OBSERVED_STATE_STOPPED
+FAILED = agent_pb2.OBSERVED_STATE_FAILED
 
 
 async def tell(
@@ -88,7 +90,8 @@ async def test_saves_at_one_time_do_not_wait_for_each_other_and_get_time_for_all
 ) -> None:
     """Guests can stall their saves. There are more here than threads in the usual pool."""
     names = [f"sb-{number}" for number in range(40)]
-    together, save_and_end = threading.Barrier(len(names), timeout=60), FakeMemory.save_and_end
+    together = threading.Barrier(len(names), timeout=60)
+    save_and_end = FakeMemory.save_and_end
 
     def slow_disk(self: FakeMemory, on_part: Callable[[], None]) -> None:
         together.wait()

@@ -35,7 +35,8 @@ async def test_ready_is_reported_after_the_journal_is_synced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Node(tmp_path).running() as node:
-        sync_called, sync_allowed = threading.Event(), threading.Event()
+        sync_called = threading.Event()
+        sync_allowed = threading.Event()
         fdatasync = os.fdatasync
 
         def hang(descriptor: int) -> None:
@@ -198,7 +199,8 @@ async def test_a_record_that_cannot_be_removed_has_no_user_id(
 
 async def test_a_sandbox_expires_by_the_time_of_the_cluster(tmp_path: Path) -> None:
     async with Node(tmp_path).running() as node:
-        expiry, node_time_s = node.sandboxes.expiry, time.time()
+        expiry = node.sandboxes.expiry
+        node_time_s = time.time()
         # The clock of this node is a day ahead.
         expiry.set_time(int((node_time_s - 86_400) * 1000))
         wanted = WantedSandbox("sb-1", 1, Desired.RUNNING, expire_time_s=node_time_s - 3600)

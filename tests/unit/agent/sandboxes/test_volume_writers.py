@@ -62,7 +62,8 @@ async def test_a_machine_that_may_fill_a_volume_starts_alone(
 @pytest.mark.parametrize("machine_is_first", [True, False])
 async def test_a_machine_is_the_only_writer_of_a_volume(other: str, machine_is_first: bool) -> None:
     runtimes = ("vm", other) if machine_is_first else (other, "vm")
-    first, second = handle("first", f"{runtimes[0]} nocopy"), handle("second", runtimes[1])
+    first = handle("first", f"{runtimes[0]} nocopy")
+    second = handle("second", runtimes[1])
     writers = VolumeWriters(node_with(first, second))
     async with writers.admit(first):
         with pytest.raises(StartError, match="sandbox first writes to volume"):
@@ -85,7 +86,8 @@ async def test_readers_and_writers_with_shared_locks_run_together(texts: tuple[s
 
 @pytest.mark.parametrize("end", [Phase.STOPPING, Phase.DELETING, Desired.STOPPED, Desired.DELETED])
 async def test_a_writer_waits_for_a_machine_that_is_ending(end: Phase | Desired) -> None:
-    first, second = handle("first", "vm"), handle("second", "namespaces")
+    first = handle("first", "vm")
+    second = handle("second", "namespaces")
     node = node_with(first, second)
     known = node.reconciler.sandboxes["first"] = Mock()
     if isinstance(end, Phase):

@@ -10,7 +10,8 @@ from prism_contract.errors import StartupError
 
 def test_a_new_lease_leaves_the_id_of_the_node_on_the_disk(tmp_path: Path) -> None:
     data = DataDirectory(tmp_path / "data")
-    file, node_id = tmp_path / "data" / "node", data.state.node_id
+    file = tmp_path / "data" / "node"
+    node_id = data.state.node_id
     for is_new_file, lease_until_s in ((True, 1e9), (False, 1234567890.123), (False, 5.0)):
         # A file that replaces another one, but is not synced, can be empty after a loss of power.
         before = file.stat().st_ino
@@ -19,7 +20,8 @@ def test_a_new_lease_leaves_the_id_of_the_node_on_the_disk(tmp_path: Path) -> No
         assert (file.stat().st_ino != before) == is_new_file
     data.close()
     state = DataDirectory(tmp_path / "data").state
-    assert (state.node_id, state.lease_until_s) == (node_id, 5.0)
+    assert state.node_id == node_id
+    assert state.lease_until_s == 5.0
 
 
 def test_the_data_directory_is_locked_and_keeps_its_state(tmp_path: Path) -> None:
@@ -31,7 +33,8 @@ def test_the_data_directory_is_locked_and_keeps_its_state(tmp_path: Path) -> Non
         DataDirectory(tmp_path / "data")
     first.close()
     second = DataDirectory(tmp_path / "data")
-    assert (second.state.node_id, second.state.term) == (node_id, 9)
+    assert second.state.node_id == node_id
+    assert second.state.term == 9
     second.close()
 
 

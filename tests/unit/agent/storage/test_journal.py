@@ -74,7 +74,9 @@ def test_a_damaged_record_costs_only_its_sandbox(path: Path, old: bytes, new: by
     journal_file(path).write_bytes(journal_file(path).read_bytes().replace(old, new, 1))
     with contextlib.closing(Journal(path)) as journal:
         records, unknown = journal.load()
-        assert (sorted(records), unknown) == (["sb-000"], ["sb-001"])  # its directory remains
+        # its directory remains
+        assert sorted(records) == ["sb-000"]
+        assert unknown == ["sb-001"]
         journal.remove("sb-001")
         journal.remove("sb-001")
     with contextlib.closing(Journal(path)) as journal:
@@ -125,7 +127,8 @@ def test_a_crash_of_the_machine_loses_nothing_that_was_synced(path: Path, seed: 
         written.append({**written[-1], record.sandbox_id: record})
         if chosen.random() < 0.2:
             journal.sync()
-            synced, synced_bytes = len(written) - 1, wal.stat().st_size
+            synced = len(written) - 1
+            synced_bytes = wal.stat().st_size
     crashed = path.parent / "crashed"
     (crashed / "sandboxes").mkdir(parents=True)
     left = wal.read_bytes()[: chosen.randint(synced_bytes, wal.stat().st_size)]
@@ -227,7 +230,8 @@ def test_the_file_of_a_node_that_always_writes_does_not_grow_forever(
 ) -> None:
     monkeypatch.setattr(journal_module, "_TRANSACTIONS_MAX", 10)
     monkeypatch.setattr(journal_module, "_PAGES_MAX", 20)
-    journal, stop = Journal(path), threading.Event()
+    journal = Journal(path)
+    stop = threading.Event()
     journal.write(record := make_record("sb-1"))
 
     def write() -> None:
@@ -256,7 +260,8 @@ def test_records_that_a_full_disk_refuses_are_written_later(
             journal.put(make_record("sb-2"))
             with pytest.raises(OSError, match="full"):
                 journal.flush()
-        assert (journal.failure("sb-1"), bool(journal.failure("sb-2"))) == (None, True)
+        assert journal.failure("sb-1") is None
+        assert journal.failure("sb-2")
         journal.flush()
         assert journal.failure("sb-2") is None
         assert list(read_journal(path)[0]) == ["sb-1", "sb-2"]

@@ -51,7 +51,8 @@ def test_nothing_is_lost_or_counted_twice_if_the_agent_restarts(
     assert again.id == ledger.id
     again.count("s", "", reading(4.0))
     assert again.projects.keys() == {"ml"}
-    assert (again.projects["ml"].cpu_s, again.projects["ml"].run_s) == (4.0, 50.0)
+    assert again.projects["ml"].cpu_s == 4.0
+    assert again.projects["ml"].run_s == 50.0
 
 
 def test_counters_of_an_earlier_boot_are_void(tmp_path: Path, clock: Clock) -> None:

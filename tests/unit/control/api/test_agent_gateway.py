@@ -95,7 +95,8 @@ async def test_error_for_an_invalid_registration_names_the_field(
     message = register()
     message.MergeFrom(agent_pb2.Register(**change))
     error = await _refused(gateway[1], agent_pb2.SessionRequest(register=message))
-    assert (error.reason, error.field) == ("INVALID_ARGUMENT", field)
+    assert error.reason == "INVALID_ARGUMENT"
+    assert error.field == field
 
 
 async def test_registration_with_many_sandboxes_arrives_in_parts(
@@ -221,9 +222,11 @@ async def test_session_must_begin_soon_with_a_registration_of_limited_size(
 @pytest.mark.parametrize("first", [{"register": register()}, {"register_part": {}}])
 async def test_error_of_a_follower_names_the_leader(gateway: tuple[View, Any], first: Any) -> None:
     view, stub = gateway
-    view.leads, view.leader_api_address = False, "leader:8008"
+    view.leads = False
+    view.leader_api_address = "leader:8008"
     error = await _refused(stub, agent_pb2.SessionRequest(**first))
-    assert (error.reason, error.metadata["leader"]) == ("NOT_LEADER", "leader:8008")
+    assert error.reason == "NOT_LEADER"
+    assert error.metadata["leader"] == "leader:8008"
     assert error.retry_after_s
 
 
@@ -240,7 +243,8 @@ async def test_certificate_of_a_node_registers_only_that_node(
         async def answer(certificate: str, name: str, node_id: str) -> agent_pb2.SessionResponse:
             tls.set_identity(PeerRole.AGENT, certificates.files(tmp_path, certificate))
             message = register()
-            message.name, message.node_id = name, node_id
+            message.name = name
+            message.node_id = node_id
             # An agent cannot set this label itself.
             message.labels[CERTIFIED_LABEL] = ""
             async with channels.open_channel(address) as channel:

@@ -82,7 +82,8 @@ async def test_slow_commits_do_not_delay_the_lease(
 
 async def test_a_token_opens_one_stream_of_limited_rate_and_size(control: Control) -> None:
     token = (await Agent(control, register()).get("welcome")).lease_token
-    write, begin_s = AsyncMock(), time.monotonic()
+    write = AsyncMock()
+    begin_s = time.monotonic()
 
     async def requests(*tokens: str) -> AsyncIterator[agent_pb2.RenewLeaseRequest]:
         for each in tokens:
@@ -102,7 +103,8 @@ async def test_a_token_opens_one_stream_of_limited_rate_and_size(control: Contro
 async def test_renewals_end_with_the_session(
     control: Control, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent, write = Agent(control, register()), AsyncMock()
+    agent = Agent(control, register())
+    write = AsyncMock()
     request = agent_pb2.RenewLeaseRequest(lease_token=(await agent.get("welcome")).lease_token)
 
     async def requests() -> AsyncIterator[agent_pb2.RenewLeaseRequest]:

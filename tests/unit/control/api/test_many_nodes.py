@@ -16,7 +16,8 @@ from tests.unit.control.state.builders import Driver, register
 async def test_a_search_asks_a_few_holders_first_and_names_the_object_to_no_new_node(
     is_enough: bool, is_by_digest: bool, count: int
 ) -> None:
-    driver, ids = Driver(), [f"n{it}" for it in range(20)]
+    driver = Driver()
+    ids = [f"n{it}" for it in range(20)]
     driver.run(*map(register, ids))
     row = SimpleNamespace(node_id="n7", reference="secret")
     ask = mock.AsyncMock(side_effect=lambda node: node.id)

@@ -62,14 +62,16 @@ async def test_cluster_is_sent_when_it_has_changed_and_all_watches_share_one_que
     found = await asyncio.gather(*map(anext, watches))
     assert [each.control_nodes[0].match_index for each in found] == [9] * 3
     last = await anext(watches[0])
-    assert (last.revision, last.findings[0].text[:7]) == (5, "unknown")
+    assert last.revision == 5
+    assert last.findings[0].text[:7] == "unknown"
 
 
 async def test_a_project_with_too_many_calls_does_not_hide_the_leader_from_other_watches() -> None:
     view = Mock(cluster=lambda: cluster_pb2.Cluster(leader_id="2"), machine=Machine, is_region=bool)
     answer = cluster_pb2.Cluster(findings=[{"text": "true"}])
     view.forwarder.call = AsyncMock(side_effect=[TooManyCallsError("too many"), answer])
-    servicer, request = ClusterServicer(view), cluster_pb2.WatchClusterRequest()
+    servicer = ClusterServicer(view)
+    request = cluster_pb2.WatchClusterRequest()
     with pytest.raises(TooManyCallsError):
         await anext(servicer.WatchCluster(request, CALL))
     assert (await anext(servicer.WatchCluster(request, CALL))).findings == answer.findings

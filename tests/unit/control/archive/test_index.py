@@ -32,22 +32,31 @@ def episode(number: int, owner: str = "") -> Episode:
     random = Random(number)
     spec = Spec("", 0, 0, 0, 0, labels=(("run", random.choice(("7", "77"))),))
     row = HistoryRow(
-        f"sb-{number}", f"name-{number % 10}", owner, spec, 1000 * (number // 2),
-        expire_ms=NOW_MS + (number != 27), metadata=(("task", random.choice(TASKS)),),
+        f"sb-{number}",
+        f"name-{number % 10}",
+        owner,
+        spec,
+        1000 * (number // 2),
+        expire_ms=NOW_MS + (number != 27),
+        metadata=(("task", random.choice(TASKS)),),
         scores=(("reward", random.choice((-1, 0.1, 1))),) * (number % 4 > 0),
         cluster_fault="NODE_LOST" * (number % 8 == 0),
-    )  # fmt: skip
+    )
     summary = StreamSummary(
-        steps=1, commands=1, cpu_us=random.randrange(9) * 333_333,
-        changed_paths=random.sample(PATHS, 2), has_unknown_changes=number == 5,
+        steps=1,
+        commands=1,
+        cpu_us=random.randrange(9) * 333_333,
+        changed_paths=random.sample(PATHS, 2),
+        has_unknown_changes=number == 5,
         problem="node one is LOST" * (number == 6),
-    )  # fmt: skip
+    )
     return Episode(row, "host", (summary.SerializeToString(),))
 
 
 def part(first: int, owner: str = "") -> tuple[PartRow, bytes]:
     episodes = [episode(it, owner) for it in range(first, first + 20)]
-    data, expire_ms = parts.encode_part(episodes), min(it.row.expire_ms for it in episodes)
+    data = parts.encode_part(episodes)
+    expire_ms = min(it.row.expire_ms for it in episodes)
     return PartRow(f"log-{first}", owner, parts.digest_of(data), 20, 0, expire_ms), data
 
 
@@ -126,12 +135,14 @@ def test_a_list_has_each_matching_episode_once(
 def test_pages_neither_skip_nor_repeat_equal_and_missing_values(
     database: Database, order: str, key: Callable[[Facts], Any]
 ) -> None:
-    request, episodes = pb.ListHistoriesRequest(page_size=13, order_by=order), list[Facts]()
+    request = pb.ListHistoriesRequest(page_size=13, order_by=order)
+    episodes = list[Facts]()
     while request.page_token or not episodes:
         episodes += found(reply := ask(database, "page", request))
         request.page_token = reply.next_page_token
         assert reply.total == len(VISIBLE)
-    assert (ids(episodes), episodes) == (ids(VISIBLE), sorted(episodes, key=key))
+    assert ids(episodes) == ids(VISIBLE)
+    assert episodes == sorted(episodes, key=key)
 
 
 def test_a_directory_or_a_gap_that_may_hide_a_path_leaves_an_episode_undecided(
@@ -158,7 +169,8 @@ def test_a_search_by_usage_warns_of_an_episode_that_was_archived_without_its_ste
 def test_statistics_of_no_episodes_have_a_total(database: Database) -> None:
     reply = ask(database, "summarize", pb.SummarizeHistoriesRequest(label_selector={"run": "0"}))
     summary = pb.SummarizeHistoriesResponse.FromString(reply.response)
-    assert (summary.HasField("total"), summary.total.histories) == (True, 0)
+    assert summary.HasField("total")
+    assert summary.total.histories == 0
 
 
 def test_a_lookup_finds_no_removed_or_foreign_episode(database: Database) -> None:
@@ -178,7 +190,8 @@ def test_statistics_count_the_same_episodes_as_lists(database: Database) -> None
     assert (total.histories, total.mean_score, total.cluster_faults) == expected
     assert sum(it.statistics.histories for it in summary.buckets) == len(run)
     means = [it.statistics.mean_score for it in summary.groups]
-    assert (summary.group_count, means) == (len(TASKS), sorted(means))
+    assert summary.group_count == len(TASKS)
+    assert means == sorted(means)
     assert {it.name: it.statistics.mean_score for it in summary.groups} == {
         task: mean(it for it in run if it.metadata["task"] == task) for task in TASKS
     }
@@ -213,7 +226,8 @@ async def test_an_idle_worker_ends_and_a_damaged_index_is_built_again(
 ) -> None:
     monkeypatch.setattr(index, "_IDLE_S", 0.1)
     monkeypatch.setattr(index, "_CATCH_UP_S", 0)
-    own, query = index.Index(tmp_path / "index"), Query("find", b"sb-3", "", NOW_MS, MANIFEST[:1])
+    own = index.Index(tmp_path / "index")
+    query = Query("find", b"sb-3", "", NOW_MS, MANIFEST[:1])
     others = {*psutil.Process().children()}
     async with asyncio.TaskGroup() as group:
         running = group.create_task(own.run())
@@ -221,7 +235,8 @@ async def test_an_idle_worker_ends_and_a_damaged_index_is_built_again(
         while {*psutil.Process().children()} - others:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         next(own.directory.glob(damaged)).write_bytes(os.urandom(20_000))
-        assert ((await own.ask(query)).parts, own.parts) == (["log-0"], set())
+        assert (await own.ask(query)).parts == ["log-0"]
+        assert own.parts == set()
         await own.update(Update([part(0)]))
         assert ids(found(await own.ask(query))) == ["sb-3"]
         running.cancel()

@@ -57,7 +57,8 @@ def test_a_history_with_many_streams_fits_into_a_part() -> None:
     joined = episode_of(Leader().machine, row, encoded(found))
     assert len(parts.encode_part([joined])) < parts.PART_BYTES_MAX / 10
     facts = parts.facts_of(joined)
-    assert (facts.commands, facts.paths[-1]) == (900, "/")
+    assert facts.commands == 900
+    assert facts.paths[-1] == "/"
 
 
 def test_a_part_has_a_limited_number_of_streams() -> None:
@@ -75,7 +76,8 @@ async def test_one_failed_read_does_not_archive_an_old_history_without_its_steps
     own = archiver.Archiver(leader.api, tuple, archiver.ArchiveDelays(0, 1))
     rows = [replace(leader.machine.histories.rows["sb-1"], expire_ms=2000)]
     counts = [len(await own._read_episodes(rows)) for _ in range(20)]
-    assert (counts[:3], counts[-1]) == ([0, 0, 0], 1)
+    assert counts[:3] == [0, 0, 0]
+    assert counts[-1] == 1
 
 
 async def test_a_part_that_the_index_refuses_does_not_keep_others_out(
@@ -122,13 +124,15 @@ def test_a_query_ends_if_its_time_is_over_between_two_statements(
 
 
 async def test_waiting_searches_have_no_copy_of_the_rows() -> None:
-    leader, is_free = leader_with(StreamSummary()), asyncio.Event()
+    leader = leader_with(StreamSummary())
+    is_free = asyncio.Event()
 
     async def ask(_: Query) -> Reply:
         await is_free.wait()
         return Reply()
 
-    searcher, leader.api.index.ask = Searcher(leader.api), Mock(side_effect=ask)
+    searcher = Searcher(leader.api)
+    leader.api.index.ask = Mock(side_effect=ask)
     async with asyncio.TaskGroup() as group:
         for _ in range(50):
             group.create_task(searcher.search("page", "", pb.ListHistoriesRequest()))
@@ -186,4 +190,5 @@ async def test_an_expired_part_outlasts_a_short_outage_so_that_its_steps_are_fre
         async with asyncio.TaskGroup() as own._group:
             own._clean_up(2 * NOW_MS)
         is_released.append(row.id in commit.call_args.args[1].log_ids)
-    assert (any(is_released[:5]), is_released[-1]) == (False, True)
+    assert not any(is_released[:5])
+    assert is_released[-1] is True

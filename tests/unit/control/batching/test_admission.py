@@ -47,7 +47,8 @@ async def test_few_creates_begin_at_a_time_and_deletes_pass_them(items: int) -> 
         await asyncio.Event().wait()
 
     leader.submit_all.side_effect = leader.api.submit.side_effect = hang  # type: ignore[attr-defined]
-    service, one = leader.sandboxes, pb.CreateSandboxRequest
+    service = leader.sandboxes
+    one = pb.CreateSandboxRequest
     calls = start(
         service.BatchCreateSandboxes(pb.BatchCreateSandboxesRequest(requests=[one()] * items), CALL)
         if items
@@ -75,7 +76,8 @@ async def test_few_creates_begin_at_a_time_and_deletes_pass_them(items: int) -> 
 
 async def test_many_small_batches_of_deletes_begin_together_but_few_large_ones() -> None:
     for items, most in ((10, 50), (1000, 2)):
-        leader, delete = Leader(), pb.DeleteSandboxRequest(sandbox="old")
+        leader = Leader()
+        delete = pb.DeleteSandboxRequest(sandbox="old")
         leader.submit_all.side_effect = lambda group: [OverloadedError("no")] * len(group)
         calls = start(
             leader.sandboxes.BatchDeleteSandboxes(
@@ -94,7 +96,8 @@ async def test_agents_register_few_at_a_time_and_get_their_lists_last(control: C
     agents = []
     for number in range(20):
         message = register(0, "i1", *(f"sb-{each}" for each in range(200)))
-        message.node_id, message.name = f"nd-{number}", f"worker-{number}"
+        message.node_id = f"nd-{number}"
+        message.name = f"worker-{number}"
         agents.append(Agent(control, message))
     registered = most_in_an_iteration(lambda: len(control.machine.nodes()), 21)
     most, listed = start([registered, agents[0].get("welcome")])
@@ -113,7 +116,8 @@ async def test_agents_register_few_at_a_time_and_get_their_lists_last(control: C
 async def test_agents_come_before_creates_and_are_never_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    admission, clock = AdmissionControl(), Clock(monkeypatch)
+    admission = AdmissionControl()
+    clock = Clock(monkeypatch)
     creates = start(admission.admit_creates(1, "", "a") for _ in range(100))
     agents = start([admission.admit_assignments(1000), admission.admit_registration(1000)])
     await asyncio.sleep(0)
@@ -124,7 +128,8 @@ async def test_agents_come_before_creates_and_are_never_refused(
 
 
 async def test_a_burst_waits_without_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
-    admission, clock = AdmissionControl(), Clock(monkeypatch)
+    admission = AdmissionControl()
+    clock = Clock(monkeypatch)
     for _ in range(2):
         creates = start(admission.admit_creates(1, "", "a") for _ in range(100))
         await asyncio.sleep(0)
@@ -137,8 +142,11 @@ async def test_an_overload_is_refused_and_the_rest_is_served(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """In each iteration of 0.1 s, a hundred creates of one project arrive, and one of another."""
-    admission, clock = AdmissionControl(), Clock(monkeypatch)
-    outcomes, waits_s, retries_s = Counter[str](), list[float](), list[float]()
+    admission = AdmissionControl()
+    clock = Clock(monkeypatch)
+    outcomes = Counter[str]()
+    waits_s = list[float]()
+    retries_s = list[float]()
 
     start_s = clock.now_s
 

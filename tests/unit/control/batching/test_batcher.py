@@ -153,7 +153,8 @@ async def test_batch_leaves_at_once_when_a_third_of_the_requests_wait(clock: Clo
 async def test_burst_that_is_admitted_a_few_at_a_time_shares_entries_but_does_not_wait_for_long(
     clock: Clock, iteration_s: float, least: int, most: int
 ) -> None:
-    bench, sizes = Bench(BatchingSettings()), list[int]()
+    bench = Bench(BatchingSettings())
+    sizes = list[int]()
 
     async def call(number: int) -> None:
         await bench.admission.admit_creates(1, "", "")
@@ -211,11 +212,14 @@ async def test_create_of_a_quiet_project_does_not_wait_for_a_full_batch(clock: C
 
 
 async def test_reports_and_deletes_of_50_episodes_a_second_share_commits(clock: Clock) -> None:
-    bench, source = Bench(BatchingSettings()), random.Random(0)
-    delete, reports = DeleteSandbox("", b"", "s"), commands.ReportSandboxes("n1", "i1", ())
+    bench = Bench(BatchingSettings())
+    source = random.Random(0)
+    delete = DeleteSandbox("", b"", "s")
+    reports = commands.ReportSandboxes("n1", "i1", ())
     #: The requests, and how many of each arrive in a second.
     load = [([create("s")] * 8, 50 / 8), ([create("s")], 50), ([delete], 100), ([reports], 200)]
-    waiting, commits = dict[asyncio.Task[object], int](), 0
+    waiting = dict[asyncio.Task[object], int]()
+    commits = 0
     in_flight = [bench.batcher.take()] * 3  # a commit takes 3 ms
     for now_ms in range(4000):
         clock.now += 0.001

@@ -34,7 +34,8 @@ async def test_create_of_a_cancelled_caller_is_not_proposed(clock: Clock) -> Non
 
 async def test_every_waiting_caller_gets_an_error_when_the_member_stops(clock: Clock) -> None:
     bench = Bench(BatchingSettings())
-    single, group = bench.submit(create("a")), bench.submit_all(DeleteSandbox("", b"", "x"))
+    single = bench.submit(create("a"))
+    group = bench.submit_all(DeleteSandbox("", b"", "x"))
     await settle()
     bench.batcher.close()
     assert [type(result) for result in await group] == [StoppingError]

@@ -37,7 +37,8 @@ def test_wrong_clock_of_a_silent_member_does_not_help_the_next_one(
 ) -> None:
     clock = ClusterClock()
     clock.record(3, now_ms() + 3 * DAY_MS)  # then this member is cut off
-    monotonic, real = time.monotonic, time.time_ns
+    monotonic = time.monotonic
+    real = time.time_ns
     monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 60)
     clock.record(2, now_ms())
     monkeypatch.setattr(time, "time_ns", lambda: real() + 3 * DAY_MS * 1_000_000)

@@ -60,13 +60,18 @@ def test_project_with_the_most_items_for_its_weight_loses_one() -> None:
 
 @given(
     st.lists(
-        st.tuples(st.sampled_from(["light", "heavy", "x"]), st.sampled_from("ab"),
-                  st.integers(1, 10_000), st.integers(0, 3)),
+        st.tuples(
+            st.sampled_from(["light", "heavy", "x"]),
+            st.sampled_from("ab"),
+            st.integers(1, 10_000),
+            st.integers(0, 3),
+        ),
         max_size=60,
     )
-)  # fmt: skip
+)
 def test_nothing_is_lost_and_each_client_keeps_its_order(steps) -> None:
-    waiting, taken = queue(), []
+    waiting = queue()
+    taken = []
     for number, (project, client, cost, count) in enumerate(steps):
         waiting.push(project, client, [((project, client, number), cost)])
         taken += waiting.pop(count) if count else []

@@ -40,7 +40,8 @@ async def test_burst_is_sent_at_once_and_more_at_a_limited_rate() -> None:
 
 
 def test_a_deleted_project_leaves_nothing() -> None:
-    driver, now_s = Driver(), [0.0]
+    driver = Driver()
+    now_s = [0.0]
     rates = CreateRates(lambda: driver.machine, lambda: now_s[0])
     for number in range(5):
         name = f"p{number}"
@@ -53,7 +54,8 @@ def test_a_deleted_project_leaves_nothing() -> None:
 
 
 def test_a_gang_counts_with_all_members_and_a_pause_earns_one_second() -> None:
-    driver, now_s = Driver(), [0.0]
+    driver = Driver()
+    now_s = [0.0]
     driver.run(CreateProject("", "p", Quota(creates_per_second=3), 1))
     rates = CreateRates(lambda: driver.machine, lambda: now_s[0])
     members = tuple(Member(f"r{number}", b"f", f"s{number}", f"n{number}") for number in range(3))

@@ -31,7 +31,8 @@ from tests.unit.daemon_base.grpc_server.servers import serving
 
 #: An error, an answer, or a function that returns one.
 Outcome = PrismError | pb.Sandbox | Callable[[], Awaitable[pb.Sandbox]]
-HERE, REMOTE = pb.Sandbox(id="here"), pb.Sandbox(id="remote")
+HERE = pb.Sandbox(id="here")
+REMOTE = pb.Sandbox(id="remote")
 
 
 async def hang() -> pb.Sandbox:
@@ -63,8 +64,11 @@ class Member:
     """The control node that gets the calls of the test."""
 
     def __init__(self, stack: AsyncExitStack) -> None:
-        self.leads, self.leader_api_address, self.changed = False, "", Notifier()
-        self._stack, self._pool = stack, ChannelPool()
+        self.leads = False
+        self.leader_api_address = ""
+        self.changed = Notifier()
+        self._stack = stack
+        self._pool = ChannelPool()
         stack.push_async_callback(self._pool.close)
         self._here = Node(HERE)
 
@@ -74,9 +78,11 @@ class Member:
 
     async def follow(self, *outcomes: Outcome) -> Node:
         """Start another node, and take it for the leader."""
-        node, add = Node(*outcomes), sandbox_pb2_grpc.add_SandboxServiceServicer_to_server
+        node = Node(*outcomes)
+        add = sandbox_pb2_grpc.add_SandboxServiceServicer_to_server
         node.server = await self._stack.enter_async_context(serving(add, node))
-        self.leads, self.leader_api_address = False, str(node.server.address)
+        self.leads = False
+        self.leader_api_address = str(node.server.address)
         self.changed.notify()
         return node
 

@@ -28,7 +28,8 @@ from tests.unit.control.state.builders import register
 async def leader(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Leader]:
     for name in ("_INTERVAL_S", "_AGAIN_S", "_NAMES_S", "_STORE_MIN_S", "_FULL_LISTING_INTERVAL_S"):
         monkeypatch.setattr(collector, name, 0.001)
-    made, labels = Leader(), ((OBJECT_STORE_LABEL, "s"),)
+    made = Leader()
+    labels = ((OBJECT_STORE_LABEL, "s"),)
     made.run(*(register(key, address=key, labels=labels) for key in ("n1", "n2")))
     running = asyncio.get_running_loop().create_task(
         collector.Collector(made.api, lambda _: False).run()
@@ -44,9 +45,11 @@ async def test_only_what_has_a_tombstone_is_deleted_also_while_a_node_hangs(lead
         asyncio.Future() if node == "n1" else deleted.add(request.image)
     )
     async with records.leased(leader.api) as lease:
-        of_old_leader, written = leader.begin_save("app:2").rows[0], object_reference("", lease)
+        of_old_leader = leader.begin_save("app:2").rows[0]
+        written = object_reference("", lease)
         leader.hold("n2", written, of_old_leader.reference, "@ffffffffffff-1-0")
-        old, _ = leader.save("app:1", "n1", "n2"), leader.save("app:1", "n2")
+        old = leader.save("app:1", "n1", "n2")
+        _ = leader.save("app:1", "n2")
         await wait_until(lambda: len(deleted) >= 2)
         assert deleted == {old.reference, of_old_leader.reference}
     await wait_until(lambda: written in deleted)
@@ -89,7 +92,8 @@ async def test_garbage_outside_of_the_inventory_is_found_on_each_page(
         list=lambda: [Image(references=[it.reference]) for it in images],
         all=lambda: [Snapshot(name=it) for it in names],
     )
-    agent, deleted = Mock(_store=store, _to_proto=lambda it: it), set[str]()
+    agent = Mock(_store=store, _to_proto=lambda it: it)
+    deleted = set[str]()
     start = asyncio.get_running_loop().create_task
     leader.agents = {
         "ListImages": lambda _, it: start(ImageService.ListImages(agent, it, Mock())),

@@ -246,7 +246,8 @@ async def test_a_node_cannot_make_a_snapshot_temporary_or_give_it_a_foreign_imag
     servicer = SnapshotServicer(leader.api, leader.quota, leader.copies.regions)
     await servicer.CreateSnapshot(snapshot_pb2.CreateSnapshotRequest(sandbox="s1", name="a"), CALL)
     row = leader.machine.catalogue.named("snapshot://a")
-    assert (row.kind, row.is_durable) == (Kind.SNAPSHOT, True)
+    assert row.kind == Kind.SNAPSHOT
+    assert row.is_durable
     assert leader.machine.catalogue.rows[row.parent].owner == ""
 
 
@@ -298,7 +299,8 @@ async def test_a_node_cannot_choose_the_name_of_a_snapshot(leader: Leader) -> No
 
 @pytest.mark.parametrize(("move_id", "node_id"), [("m1", "n1"), ("m1", "n3"), ("m2", "n2")])
 async def test_only_the_target_of_a_move_may_read_its_data(move_id: str, node_id: str) -> None:
-    leader, driver = Leader(), moving()
+    leader = Leader()
+    driver = moving()
     driver.run(register("n3"))
     leader.machine = driver.machine
     request = pb.ReadChunksRequest(move_id=move_id, node_id=node_id)
@@ -326,7 +328,8 @@ async def test_only_the_node_that_made_a_snapshot_says_what_its_data_is(leader: 
         await find(leader, row.reference)
     leader.hold("n2", row.reference, is_partial=True)
     answer = await find(leader, row.reference)
-    assert (answer.content_digest, answer.neighbours[0].address) == ("a" * 64, "n2")
+    assert answer.content_digest == "a" * 64
+    assert answer.neighbours[0].address == "n2"
     assert snapshot_pb2.Snapshot.FromString(answer.config).image == "true"
 
 
@@ -380,7 +383,8 @@ async def test_a_snapshot_that_only_a_node_knows_is_shown_only_to_its_owner(lead
     leader.agents["ListSnapshots"] = lambda *_: snapshot_pb2.ListSnapshotsResponse(snapshots=stored)
     service = SnapshotServicer(leader.api, Mock(), Mock())
     (listed,) = (await service.ListSnapshots(snapshot_pb2.ListSnapshotsRequest(), CALL)).snapshots
-    assert (listed.name, listed.parent) == ("unknown-ffffffffffff-1-0", "")
+    assert listed.name == "unknown-ffffffffffff-1-0"
+    assert listed.parent == ""
     found = await service.GetSnapshot(snapshot_pb2.GetSnapshotRequest(name=listed.name), CALL)
     assert found.spec.image == f"snapshot://{listed.name}"
     assert [*found.spec.node_selector.values()] == ["n1"]

@@ -19,7 +19,10 @@ SENT = {"n2": {"segments": 1, "has_caught_up": True}}
 
 class Keeper(log_keeper.LogKeeper):
     def __init__(self, driver: Driver, call: AsyncMock) -> None:
-        self.driver, self.call, self.memory, self.metrics = driver, call, LeaderMemory(), Mock()
+        self.driver = driver
+        self.call = call
+        self.memory = LeaderMemory()
+        self.metrics = Mock()
         api = Mock(machine=lambda: driver.machine, memory=self.memory, copies_wanted=2)
         api.leader_term.return_value = 1
         api.submit_all = AsyncMock(side_effect=lambda it: driver.run(*(each for each, _ in it)))

@@ -61,8 +61,11 @@ class Node(Leader):
 async def test_uploads_at_the_same_time_do_not_exceed_a_limit_together(
     limits: Quota, prefix: str
 ) -> None:
-    node, all_began = Node(limits), asyncio.Barrier(3)
-    machine, quota, old = node.machine, node.quota, node.save(f"{prefix}old", size_bytes=1)
+    node = Node(limits)
+    all_began = asyncio.Barrier(3)
+    machine = node.machine
+    quota = node.quota
+    old = node.save(f"{prefix}old", size_bytes=1)
 
     async def upload(plain: str) -> None:
         room = quota.room_for_snapshot("p") if old.is_snapshot else quota.room_for_image("p", "")
@@ -78,7 +81,8 @@ async def test_uploads_at_the_same_time_do_not_exceed_a_limit_together(
 
 
 async def test_pulls_at_the_same_time_do_not_exceed_the_size_limit_together() -> None:
-    node, all_began = Node(Quota(image_bytes=9)), asyncio.Barrier(3)
+    node = Node(Quota(image_bytes=9))
+    all_began = asyncio.Barrier(3)
 
     async def pull(plain: str) -> None:
         async with node.quota.pulling("p", f"p.1//app:{plain}") as room:
@@ -98,8 +102,10 @@ async def test_what_has_no_name_but_is_in_use_counts_only_for_the_size_limits() 
         node.run(create(f"s{key}", image=name, project="p"))
         node.remove(row)
     found = stored_amounts(node.api, "p")
-    assert (found.images, found.snapshots) == (0, 0)
-    assert (found.image_bytes, found.snapshot_bytes) == (5, 5)
+    assert found.images == 0
+    assert found.snapshots == 0
+    assert found.image_bytes == 5
+    assert found.snapshot_bytes == 5
 
 
 async def test_removed_snapshots_that_machines_keep_count_for_the_size_limit() -> None:
@@ -130,7 +136,8 @@ async def test_a_call_waits_for_the_report_that_frees_space() -> None:
 async def test_a_check_takes_no_longer_with_many_objects() -> None:
     node = Node(Quota(snapshot_bytes=10**9))
     quota = StoredQuota(dataclasses.replace(node.api, submit=AsyncMock()))
-    save, times_s = node.begin_save("snapshot://p.1/new", layers=(("blob", 1),)), []
+    save = node.begin_save("snapshot://p.1/new", layers=(("blob", 1),))
+    times_s = []
     for numbers in (range(10), range(10, 10_000)):
         for number in numbers:
             name = f"snapshot://p.1/{number}"
@@ -144,7 +151,8 @@ async def test_a_check_takes_no_longer_with_many_objects() -> None:
 
 
 async def test_a_client_cannot_keep_too_much_by_cancelling_its_call() -> None:
-    node, removed = Node(Quota(image_bytes=10)), asyncio.Event()
+    node = Node(Quota(image_bytes=10))
+    removed = asyncio.Event()
     node.agents["DeleteImage"] = lambda *_: removed.set()
     with contextlib.suppress(asyncio.CancelledError):
         async with node.quota.pulling("p", "p.1//app:1") as room:
@@ -176,7 +184,8 @@ async def test_hundreds_of_new_images_do_not_stop_the_leader() -> None:
 
 
 def test_ended_creates_take_no_memory_while_another_one_waits_for_the_image() -> None:
-    node, expected = Node(Quota()), ExpectedImages()
+    node = Node(Quota())
+    expected = ExpectedImages()
     for number in range(20):
         node.run(create(f"s{number}", image="new:1", project="p"))
         if number:
@@ -187,7 +196,8 @@ def test_ended_creates_take_no_memory_while_another_one_waits_for_the_image() ->
 
 
 def test_projects_without_creates_take_no_memory() -> None:
-    node, expected = Node(Quota()), ExpectedImages()
+    node = Node(Quota())
+    expected = ExpectedImages()
     expected.record_create("p", "p.1//new:1", "s1")
     node.store("p.1//new:1", 1)
     assert not expected.of_project(node.machine, "p")
@@ -220,7 +230,9 @@ async def test_an_image_makes_room_for_its_replacement_only_if_it_has_no_other_n
 
 
 async def test_a_save_counts_during_its_commit_even_if_its_client_cancels() -> None:
-    node, proposed, agreed = Node(Quota(images=1)), asyncio.Event(), asyncio.Event()
+    node = Node(Quota(images=1))
+    proposed = asyncio.Event()
+    agreed = asyncio.Event()
 
     async def submit(command: Command, size: int) -> Result:
         proposed.set()

@@ -90,19 +90,31 @@ class Node:
         registry = CollectorRegistry()
         # No election timeout ends, however slow the machine is. A single voter needs none.
         self.core = Core(
-            CoreConfig(1, 10_000, 1), random.Random(1), stored.hard_state, stored.snapshot,
+            CoreConfig(1, 10_000, 1),
+            random.Random(1),
+            stored.hard_state,
+            stored.snapshot,
             stored.entries,
-        )  # fmt: skip
+        )
         self.batcher = Batcher(
-            BatchingSettings(enabled=False), BatcherMetrics(registry),
-            lambda: self.driver.wake(), lambda: True, lambda _: None,
+            BatchingSettings(enabled=False),
+            BatcherMetrics(registry),
+            lambda: self.driver.wake(),
+            lambda: True,
+            lambda _: None,
             lambda: self.replica.machine,
-        )  # fmt: skip
+        )
         self.disk = HangingDisk()
         self.driver = Driver(
-            self.core, self.store, self.snapshots, self.replica, self.batcher,
-            RaftMetrics(registry), self.policy, self.disk,
-        )  # fmt: skip
+            self.core,
+            self.store,
+            self.snapshots,
+            self.replica,
+            self.batcher,
+            RaftMetrics(registry),
+            self.policy,
+            self.disk,
+        )
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Driver]:
@@ -152,7 +164,8 @@ async def test_snapshots_compact_the_log_and_restarts_load_them(node: Node) -> N
         before = node.replica.machine.snapshot_view()
         snapshot = node.core.snapshot
         assert node.driver.snapshot_bytes > 0
-        directory, newest = node.path / "snapshots", node.snapshots.file(snapshot.index)
+        directory = node.path / "snapshots"
+        newest = node.snapshots.file(snapshot.index)
         await until(lambda: list(directory.iterdir()) == [newest])
     node.open()
     assert node.core.snapshot == snapshot
@@ -193,7 +206,8 @@ async def test_a_large_state_is_saved_less_often(tmp_path: Path) -> None:
 
 async def test_the_core_gets_input_while_many_entries_are_applied(tmp_path: Path) -> None:
     """Such as ticks: without them, a busy leader sends no heartbeats and loses its role."""
-    node, applied = Node(tmp_path / "n1"), list[int]()
+    node = Node(tmp_path / "n1")
+    applied = list[int]()
     async with node.running():
         await node.until_leader()
         node.replica.listener = lambda _: applied.append(node.core.applied_index)

@@ -53,10 +53,21 @@ def row_of(revision: int, label: str = "") -> SandboxRow:
     """Return a row that is READY."""
     spec = Spec("host", 500, 1 << 28, 1 << 28, 128, labels=(("a", label),))
     return SandboxRow(
-        f"sb-{revision:020x}", f"cosmic-dragon-{revision}", spec, SandboxState.READY,
-        DesiredState.RUNNING, 1, revision, revision, 1_790_000_000_123, node_id="node-1",
-        node_name="one", runtime="fake", schedule_ms=1_790_000_000_200, ready_ms=1_790_000_000_300,
-    )  # fmt: skip
+        f"sb-{revision:020x}",
+        f"cosmic-dragon-{revision}",
+        spec,
+        SandboxState.READY,
+        DesiredState.RUNNING,
+        1,
+        revision,
+        revision,
+        1_790_000_000_123,
+        node_id="node-1",
+        node_name="one",
+        runtime="fake",
+        schedule_ms=1_790_000_000_200,
+        ready_ms=1_790_000_000_300,
+    )
 
 
 @settings(max_examples=50)
@@ -81,19 +92,42 @@ def test_fields_of_sandbox_are_known() -> None:
     fields -= {"usage", "explanation"}  # only GetSandbox returns them
     fields -= {"region"}  # added by the region that passes a call on
     assert fields == {
-        "lost_programs", "wait_reason",
-        "id", "name", "spec", "state", "reason", "message", "node_id", "node_name", "runtime",
-        "epoch", "revision", "create_time", "schedule_time", "ready_time", "end_time",
-        "expire_time", "last_seen_time", "placement", "project", "preemption", "can_save_memory",
-        "has_saved_memory", "image_digest", "restored_step", "recoveries",
-    }  # fmt: skip
+        "lost_programs",
+        "wait_reason",
+        "id",
+        "name",
+        "spec",
+        "state",
+        "reason",
+        "message",
+        "node_id",
+        "node_name",
+        "runtime",
+        "epoch",
+        "revision",
+        "create_time",
+        "schedule_time",
+        "ready_time",
+        "end_time",
+        "expire_time",
+        "last_seen_time",
+        "placement",
+        "project",
+        "preemption",
+        "can_save_memory",
+        "has_saved_memory",
+        "image_digest",
+        "restored_step",
+        "recoveries",
+    }
 
 
 def test_rows_that_do_not_fit_are_left_out() -> None:
     items = [row_of(number, "x" * 5000) for number in range(1, 5)]
     whole, _ = encode_rows(items[:2], _UNLIMITED)
     encoded, count = encode_rows(items, len(whole))
-    assert (encoded, count) == (whole, 2)
+    assert encoded == whole
+    assert count == 2
     assert encode_rows(items, len(whole) - 1)[1] == 1
     assert encode_rows(items, 1)[1] == 1, "the first row is never left out"
     assert encode_rows([], 1) == (b"", 0)

@@ -10,7 +10,8 @@ from prism_control.encoding.secret_cipher import SecretCipher, login_name, read_
 from prism_control.raft.types import Member
 from prism_control.state.secrets import RegistryLogin
 
-OLD, NEW = b"o" * 32, b"n" * 32
+OLD = b"o" * 32
+NEW = b"n" * 32
 OTHERS = [Member(2, "node2", "", ""), Member(3, "node3", "", "")]
 
 

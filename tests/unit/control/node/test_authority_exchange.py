@@ -26,8 +26,10 @@ from tests.integration.harness import until
 from tests.unit.control.state.builders import Driver
 
 #: Fingerprints of this control node and of the other one.
-MINE, THEIRS = "1" * 32, "2" * 32
-SECRET, PEER = "twenty random characters", "peer:4200"
+MINE = "1" * 32
+THEIRS = "2" * 32
+SECRET = "twenty random characters"
+PEER = "peer:4200"
 #: The key and the certificate of the control node at `PEER`.
 AT_PEER = certificates.create_cluster_authority(1)
 

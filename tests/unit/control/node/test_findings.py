@@ -62,14 +62,17 @@ def test_a_full_disk_is_not_said_to_last_for_hours() -> None:
 def test_the_own_cpu_limit_is_named_but_is_no_problem() -> None:
     nodes = {"a": Vitals(work={"command_seconds": 200, "cpu_limited_seconds": 190})}
     (found,) = (it for it in findings.speed(nodes, 0) if "--cpu" in it.text)
-    assert (found.text[:7], found.runbook) == ("190.0 s", "")
+    assert found.text[:7] == "190.0 s"
+    assert found.runbook == ""
 
 
 def test_reserved_blocks_are_no_space(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = Mock(f_frsize=GIB, f_blocks=252, f_bfree=222, f_bavail=72, f_files=0, f_ffree=0)
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
     space, inodes = measure_disk(Path())
-    assert (space.used, space.maximum, inodes.ratio) == (30 * GIB, 102 * GIB, 0)
+    assert space.used == 30 * GIB
+    assert space.maximum == 102 * GIB
+    assert inodes.ratio == 0
 
 
 def test_only_steady_growth_is_a_trend() -> None:
@@ -112,7 +115,8 @@ async def test_a_new_leader_promises_nothing_and_callers_share_the_findings(
     api = Mock(machine=Machine, memory=LeaderMemory())
     subject = monitor.Monitor(api, Path(), CallLimiter(), Mock(), Mock())
     for now_s, term, is_known in (100, 1, False), (115, 1, True), (120, 3, False), (135, 3, True):
-        clock.monotonic.return_value, api.leader_term.return_value = now_s, term
+        clock.monotonic.return_value = now_s
+        api.leader_term.return_value = term
         assert ("all their replicas" in str(subject.findings())) == is_known
         assert subject.findings() is subject.findings()
         vars(monitor.Monitor)["_sample"](subject)

@@ -47,7 +47,8 @@ def test_flags_have_short_forms() -> None:
     ]
     made = make_settings(command.make_context("prismd", flags).params, None)
     assert made.metrics == Address("::1", 9420)
-    assert (made.join, made.advertise) == (("a:4200", "b:1"), "::1")
+    assert made.join == ("a:4200", "b:1")
+    assert made.advertise == "::1"
 
 
 def test_metrics_are_on_loopback_by_default() -> None:

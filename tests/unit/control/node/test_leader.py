@@ -23,7 +23,9 @@ from tests.unit.control.state.builders import Driver, create, register
 async def test_the_leader_survives_a_preemption_that_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    state, registry, refused = Driver(), CollectorRegistry(), []
+    state = Driver()
+    registry = CollectorRegistry()
+    refused = []
     state.run(register(capacity=ResourceAmounts(500, 10**12, 10**12, 100)))
     state.create_in_state(SandboxState.READY)
     state.run(create("winner", priority=1))

@@ -14,7 +14,8 @@ from prism_daemon_base import tokens
 async def test_a_follower_is_ready_only_when_its_own_copy_has_the_given_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    on_leader, on_follower = set[bytes](), set[bytes]()
+    on_leader = set[bytes]()
+    on_follower = set[bytes]()
 
     async def store(_: MachineTokens, *digests: bytes) -> None:
         on_leader.update(digests)

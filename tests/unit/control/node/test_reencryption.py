@@ -11,11 +11,13 @@ from prism_control.state import commands as c
 from prism_control.state.secrets import TICKET_KEY, PutSecret, RegistryLogin, SecretRow
 from tests.unit.control.state.builders import Driver
 
-OLD, NEW = b"o" * 32, b"n" * 32
+OLD = b"o" * 32
+NEW = b"n" * 32
 
 
 async def test_all_texts_get_the_first_key_and_damaged_ones_hold_up_nothing() -> None:
-    leader, old = Driver(), SecretCipher([OLD])
+    leader = Driver()
+    old = SecretCipher([OLD])
     login = RegistryLogin("ghcr.io", "me", "password")
     leader.run(
         PutSecret(SecretRow("A", old.encrypt("ANOTHER", "hunter2"))),

@@ -66,7 +66,8 @@ def test_a_leader_of_an_old_term_learns_the_present_one() -> None:
     assert handle_all(core) == [HeartbeatReply(1, 2, 5)]
     old_leader = make_core(2, THREE, (1,))
     old_leader.step(HeartbeatReply(1, 2, 5))
-    assert (old_leader.term, old_leader.role) == (5, Role.FOLLOWER)
+    assert old_leader.term == 5
+    assert old_leader.role == Role.FOLLOWER
 
 
 def test_two_leaders_in_one_term_stop_the_member() -> None:
@@ -163,7 +164,9 @@ def test_an_answer_of_a_removed_member_does_not_depose_the_leader() -> None:
     term = leader.term
     leader.step(HeartbeatReply(9, 1, term + 1))
     leader.step(AppendReply(9, 1, term + 1, rejected=False, index=1))
-    assert (leader.role, leader.term) == (Role.LEADER, term)
+    assert leader.role == Role.LEADER
+    assert leader.term == term
     # A higher term from a current member counts; otherwise that member could never rejoin.
     leader.step(HeartbeatReply(3, 1, term + 1))
-    assert (role_of(leader), leader.term) == (Role.FOLLOWER, term + 1)
+    assert role_of(leader) == Role.FOLLOWER
+    assert leader.term == term + 1

@@ -12,7 +12,8 @@ from prism_control.raft.types import Entry, EntryKind
 
 def test_any_flipped_bit_and_any_truncation_is_detected() -> None:
     encoded = entry_codec.encode(Entry(7, 3, EntryKind.NORMAL, b"data"))
-    number, size = int.from_bytes(encoded), len(encoded)
+    number = int.from_bytes(encoded)
+    size = len(encoded)
     flipped = [(number ^ 1 << bit).to_bytes(size) for bit in range(size * 8)]
     for damaged in (*flipped, *(encoded[:length] for length in range(size))):
         with pytest.raises(CorruptEntryError):

@@ -87,4 +87,6 @@ def test_restart_refuses_a_log_that_does_not_fit_the_snapshot() -> None:
 
 def test_restart_drops_a_log_that_ends_before_the_snapshot() -> None:
     core = restart(SnapshotMeta(9, 2, THREE), [entry(1, 1), entry(2, 1)])
-    assert (core.log.base_index, core.log.last_index, core.log.last_term) == (9, 9, 2)
+    assert core.log.base_index == 9
+    assert core.log.last_index == 9
+    assert core.log.last_term == 2

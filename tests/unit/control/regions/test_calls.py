@@ -19,7 +19,8 @@ from tests.unit.control.leader import CALL
 from tests.unit.control.state.builders import Driver
 from tests.unit.daemon_base.grpc_server.servers import serving
 
-GET, REQUEST = "/prism.sandbox.v1.SandboxService/GetSandbox", pb.GetSandboxRequest()
+GET = "/prism.sandbox.v1.SandboxService/GetSandbox"
+REQUEST = pb.GetSandboxRequest()
 NOWHERE = "127.0.0.1:1"
 
 

@@ -45,9 +45,14 @@ WEST = RegionRow("west", "cl-w", ("127.0.0.1:1",), b"west", 5)
 
 def exchange_of(leader: Leader) -> RegionExchange:
     return RegionExchange(
-        "cl-e", leader.api.machine, leader.api.submit, lambda: leader.machine.now_ms,
-        SecretCipher(), ChannelPool(), lambda: EAST.api,
-    )  # fmt: skip
+        "cl-e",
+        leader.api.machine,
+        leader.api.submit,
+        lambda: leader.machine.now_ms,
+        SecretCipher(),
+        ChannelPool(),
+        lambda: EAST.api,
+    )
 
 
 async def run_until(leader: Leader, is_done: Callable[[RegionExchange], bool]) -> None:
@@ -103,7 +108,8 @@ async def test_a_damaged_answer_is_only_a_problem_of_its_region(answer):
         async def ExchangeRegion(self, *_):
             return answer
 
-    leader, add = Leader(), region_pb2_grpc.add_RegionExchangeServiceServicer_to_server
+    leader = Leader()
+    add = region_pb2_grpc.add_RegionExchangeServiceServicer_to_server
     async with serving(add, West()) as server:
         west = replace(WEST, api=(str(server.address),))
         leader.run(PutRegions((EAST, west)), new_secret(SecretCipher())[0])
@@ -135,7 +141,8 @@ async def test_revocations_do_not_depend_on_the_summary(summary):
     own = OwnRegion(there.api.machine, lambda: "cl-w")
     own.summary = Mock(side_effect=itertools.cycle(summary) if type(summary) is list else summary)
     servicer = RegionServicer(there.api, own, lambda: "cl-w", lambda: None, ChannelPool())
-    leader, add = Leader(), region_pb2_grpc.add_RegionExchangeServiceServicer_to_server
+    leader = Leader()
+    add = region_pb2_grpc.add_RegionExchangeServiceServicer_to_server
     async with serving(add, servicer) as server:
         west = replace(WEST, api=(str(server.address),))
         leader.run(PutRegions((EAST, west)), new_secret(SecretCipher())[0])

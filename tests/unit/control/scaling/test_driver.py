@@ -24,7 +24,8 @@ from prism_control.state.saved_copies import DistrustCopies
 from tests.unit.control.state.builders import Driver, register
 
 GROUP = NodeGroupRow("cpu", "test", 5, nodes_min=1)
-NAME, OTHER = "cpu-0000000a", "cpu-0000000b"
+NAME = "cpu-0000000a"
+OTHER = "cpu-0000000b"
 
 
 def with_group() -> Driver:
@@ -38,7 +39,8 @@ async def lead(
     submit: AsyncMock, *existing: str, state: Driver | None = None, ended: tuple[str, ...] = ()
 ) -> Mock:
     """Make 20 plans for a group whose machine runs, and return the provider."""
-    state, plans = state or with_group(), asyncio.Queue[None]()
+    state = state or with_group()
+    plans = asyncio.Queue[None]()
     providers = AsyncMock(cost_max=0)
     providers.existing.return_value = ExistingMachines(
         frozenset(existing), frozenset(), frozenset(ended), ""
@@ -98,7 +100,8 @@ async def test_a_machine_that_has_ended_is_cleaned_up_as_soon_as_its_loss_is_com
 async def test_a_provider_starts_a_machine_as_soon_as_the_plan_is_committed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    state, started = Driver(), asyncio.Event()
+    state = Driver()
+    started = asyncio.Event()
     state.run(PutNodeGroup(NodeGroupRow("cpu", "test", 5), is_new=True))
 
     def existing(_: NodeGroupRow) -> ExistingMachines:

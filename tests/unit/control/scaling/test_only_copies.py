@@ -178,10 +178,8 @@ def parse_inventory(message: agent_pb2.Inventory) -> Inventory:
 
 
 def test_a_node_with_data_outside_the_catalogue_stays():
-    fleet, disk = (
-        fleet_with(a=(), b=()),
-        agent_pb2.ReportedObject(reference="/disk rescued/vol-1.2"),
-    )
+    fleet = fleet_with(a=(), b=())
+    disk = agent_pb2.ReportedObject(reference="/disk rescued/vol-1.2")
     fleet.run(c.SetNodeImages("a", "i1", (), parse_inventory(agent_pb2.Inventory(listed=[disk]))))
     assert idle(fleet) == ["a"]
     machine = fleet.driver.machine
@@ -258,7 +256,8 @@ async def test_only_operators_learn_of_the_data_of_all_projects(role):
     api = Mock(machine=lambda: machine, read_barrier=AsyncMock(), last_seen_ms=lambda _: 0)
     api.forwarder.call = lambda request, context, serve: serve(request, 1.0)
     caller.identity.set(dataclasses.replace(caller.identity.get(), role=role))
-    request, context = node_pb2.GetNodeRequest(node="a"), Mock(time_remaining=lambda: 10.0)
+    request = node_pb2.GetNodeRequest(node="a")
+    context = Mock(time_remaining=lambda: 10.0)
     api.memory = LeaderMemory()
     node = await NodeServicer(api, Mock()).GetNode(request, context)
     is_operator = role is caller.Role.OPERATOR

@@ -190,7 +190,8 @@ def test_room_for_steady_growth_is_made_ahead_but_not_for_a_burst():
 @pytest.mark.parametrize("create_s", [1, 10])
 def test_no_machine_starts_after_a_burst_that_was_placed_in_steps(boot_s, create_s):
     fleet = Fleet(group(nodes_max=50, capacity=ResourceAmounts(), idle_ms=60 * MINUTE))
-    started, count = 0, 0
+    started = 0
+    count = 0
     for second in range(240):
         if 62 <= second < 62 + create_s:
             fleet.run(*(create(f"s{count + k}") for k in range(20 // create_s)))

@@ -18,7 +18,8 @@ def write_provider(directory: Path, script: str) -> Providers:
     (directory / "mycloud").write_text(f"#!/bin/sh\n{script}\n")
     (directory / "mycloud").chmod(0o755)
     providers = Providers(directory)
-    providers.cluster, providers.control = "c7", lambda: ["c1:8008"]
+    providers.cluster = "c7"
+    providers.control = lambda: ["c1:8008"]
     return providers
 
 
@@ -30,9 +31,12 @@ async def test_a_program_gets_the_details_and_lists_machines(tmp_path: Path) -> 
     assert existing == ({"cpu-1", "cpu-2"}, {"cpu-2"}, {"cpu-3"}, "")
     await providers.start(GROUP, ["cpu-3"])
     assert json.loads((tmp_path / "given.start").read_text()) == {
-        "cluster": "c7", "group": "cpu", "options": {"type": "big"}, "control": ["c1:8008"],
+        "cluster": "c7",
+        "group": "cpu",
+        "options": {"type": "big"},
+        "control": ["c1:8008"],
         "names": ["cpu-3"],
-    }  # fmt: skip
+    }
 
 
 async def test_a_program_that_hangs_ends_with_all_that_it_has_started(

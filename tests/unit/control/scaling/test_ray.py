@@ -51,7 +51,8 @@ def test_each_node_is_a_job_for_which_ray_keeps_what_its_agent_offers(ray: Ray) 
     provider.check_life_of_machines()
     provider.succeed("start", "cpu-1")  # Ray still knows the job that has ended
     job = ray.jobs["cpu-1"]
-    assert (job["entrypoint_num_cpus"], job["entrypoint_memory"]) == (16, 64 << 30)
+    assert job["entrypoint_num_cpus"] == 16
+    assert job["entrypoint_memory"] == 64 << 30
     assert job["entrypoint_resources"] == {"prism": 1}
     script = base64.b64decode(job["runtime_env"]["env_vars"]["AGENT_JOB"]).decode()
     assert {"--name=cpu-1", "--cpu=16", "--memory=64Gi", "--egress"} <= set(script.split())
@@ -76,9 +77,12 @@ def test_an_agent_leaves_in_order_however_ray_ends_its_job(
         f"trap 'sleep 0.1; touch {tmp_path}/left; exit' TERM; echo; while :; do sleep 0.01; done"
     )
     with subprocess.Popen(
-        ray.jobs["cpu-1"]["entrypoint"], shell=True, start_new_session=True, stdout=subprocess.PIPE,
+        ray.jobs["cpu-1"]["entrypoint"],
+        shell=True,
+        start_new_session=True,
+        stdout=subprocess.PIPE,
         env={**os.environ, "AGENT_JOB": base64.b64encode(script.encode()).decode()},
-    ) as process:  # fmt: skip
+    ) as process:
         process.stdout.readline()
         os.killpg(process.pid, number)
         process.wait(30)

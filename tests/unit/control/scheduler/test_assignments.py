@@ -20,7 +20,8 @@ class Session:
     def __init__(self, *, reported: tuple[str, ...] = (), starts_max: int = 64) -> None:
         self.driver = Driver()
         self.driver.run(register(capacity=CAPACITY))
-        self.reported, self.starts_max = reported, starts_max
+        self.reported = reported
+        self.starts_max = starts_max
 
     def open(self) -> AgentDispatch:
         self.dispatch = Dispatch()
@@ -46,7 +47,9 @@ def desired_states(assignments):
     return [(one.id, one.placed_epoch, one.desired) for one in assignments]
 
 
-RUN, STOP, DELETE = DesiredState.RUNNING, DesiredState.STOPPED, DesiredState.DELETED
+RUN = DesiredState.RUNNING
+STOP = DesiredState.STOPPED
+DELETE = DesiredState.DELETED
 
 
 @pytest.mark.parametrize(
@@ -70,7 +73,8 @@ def test_updates_are_sent_once_except_labels(change):
     assert session.run(c.UpdateSandbox("", b"", "s1", **change)) == ["n1"]
     (sent,) = agent.take()
     row = session.driver.sandbox()
-    assert (sent.spec, sent.expire_ms) == (row.spec, row.expire_ms)
+    assert sent.spec == row.spec
+    assert sent.expire_ms == row.expire_ms
     assert agent.take() == []
 
 

@@ -100,7 +100,8 @@ def test_nodes_with_the_image_are_preferred_until_they_are_much_fuller():
 
 
 def test_the_image_of_another_project_does_not_count():
-    leader, owned = Leader(), "evals.1//python:3.12"
+    leader = Leader()
+    owned = "evals.1//python:3.12"
     leader.run(CreateProject("r", "evals", NO_QUOTA, 1))
     for node, image in (("n1", "python:3.12"), ("n2", owned), ("n3", "evals.2//python:3.12")):
         leader.run(register(node, labels=((PULLS_IMAGES_LABEL, ""), (IMAGE_LABEL + image, ""))))
@@ -119,7 +120,8 @@ def test_node_that_cannot_pull_gets_only_sandboxes_with_its_images():
 
 def test_a_snapshot_goes_only_to_nodes_that_can_fetch_it():
     leader = Leader()
-    pulls, fetches = (PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, "")
+    pulls = (PULLS_IMAGES_LABEL, "")
+    fetches = (SNAPSHOTS_LABEL, "")
     leader.run(
         register("n0", labels=((f"{IMAGE_LABEL}snapshot://ready", ""), pulls, fetches)),
         register("n1", labels=(pulls,)),  # its agent is not root
@@ -136,7 +138,8 @@ def test_a_snapshot_goes_only_to_nodes_that_can_fetch_it():
     ("count", "runtime", "elsewhere"), [(16, "fake", 0), (150, "fake", 67), (150, "vm", 0)]
 )
 def test_a_burst_from_a_snapshot_spreads_unless_it_needs_whole_disks(count, runtime, elsewhere):
-    leader, labels = Leader(), ((PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, ""))
+    leader = Leader()
+    labels = ((PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, ""))
     capacity = ResourceAmounts(10**7, 2**44, 2**44, 1000)
     runtimes = (RuntimeRow(runtime, True, capabilities=("privileged",) * (runtime == "vm")),)
     for node in ("n0", "n1"):
@@ -230,7 +233,8 @@ def test_a_sandbox_that_fits_no_node_is_told_apart_from_one_that_waits(needs, re
     leader.run(c.CordonNode("cordoned", True), create("s1", memory_bytes=1024 * MIB))
     leader.run(create("never", **needs), create("waits"))
     leader.step()
-    never, waits = leader.driver.sandbox("never"), leader.driver.sandbox("waits")
+    never = leader.driver.sandbox("never")
+    waits = leader.driver.sandbox("waits")
     assert never.wait_reason == "NO_SUITABLE_NODE"
     assert sandbox_proto(never).reason == "NO_SUITABLE_NODE"
     assert reason in never.placement[0].reason
@@ -257,7 +261,8 @@ def test_each_sandbox_is_explained_once_and_not_all_in_one_pass():
     leader.run(*(create(f"s{k}", cpu_millicores=100 + k // 300) for k in range(500)))
     passes = [leader.step(3000).explanations for _ in range(9)]
     counts = [sum(len(one.sandbox_ids) for one in each) for each in passes]
-    assert (max(counts), sum(counts)) == (explanations.EXPLAINED_MAX, 500)
+    assert max(counts) == explanations.EXPLAINED_MAX
+    assert sum(counts) == 500
 
 
 def test_explanations_that_were_not_committed_are_repeated():
@@ -326,12 +331,14 @@ def test_unplaced_creates_of_an_unapplied_entry_have_priority_over_later_ones():
     leader.run(create("first"))
     leader.step()
     before, unplaced = leader.scheduler.decide_creates([create("early", priority=5)])
-    assert (before.placements, unplaced) == ((), 1)
+    assert before.placements == ()
+    assert unplaced == 1
     leader.run(c.DeleteSandbox("", b"", "first"))
     leader.report(ObservedState.DELETED, "first")
     after, waits = leader.scheduler.decide_creates([create("late")])
     # No search was made for this create, so later ones need not wait for it.
-    assert (after.placements, waits) == ((), 0)
+    assert after.placements == ()
+    assert waits == 0
     leader.run(create("early", priority=5), before)
     leader.scheduler.finish_creates(unplaced)
     leader.run(create("late"), after)

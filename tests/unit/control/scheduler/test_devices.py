@@ -80,7 +80,8 @@ def test_a_placement_that_needs_more_devices_than_are_left_is_refused():
 
 
 def test_a_sandbox_needs_a_runtime_that_declares_devices_whatever_its_name_is():
-    without, able = RuntimeRow("a", True), RuntimeRow("b", True, capabilities=("devices",))
+    without = RuntimeRow("a", True)
+    able = RuntimeRow("b", True, capabilities=("devices",))
     leader = Leader()
     leader.run(register("n0", capacity=with_gpus(4), runtimes=(without,)))
     leader.run(register("n1", capacity=with_gpus(4), runtimes=(without, able)))

@@ -16,7 +16,8 @@ def due(driver: Driver, drains: DrainPlanner, after_ms: int = 0) -> tuple[str, .
 
 
 def test_movable_sandboxes_leave_immediately_and_others_at_the_deadline():
-    driver, drains = Driver(), DrainPlanner()
+    driver = Driver()
+    drains = DrainPlanner()
     driver.create_in_state(SandboxState.READY, "s1", on_node_loss=OnNodeLoss.RESCHEDULE)
     driver.create_in_state(SandboxState.READY, "s2")
     driver.create_in_state(SandboxState.STOPPED, "s3", on_node_loss=OnNodeLoss.RESCHEDULE)

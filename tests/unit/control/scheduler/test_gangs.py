@@ -104,7 +104,8 @@ def test_a_large_sandbox_gets_its_turn():
     leader.run(create("d"))
     assert leader.placed() == {}
     decision, unplaced = leader.scheduler.decide_creates([create("e", cpu_millicores=400)])
-    assert (decision.placements, unplaced) == ((), 1)
+    assert decision.placements == ()
+    assert unplaced == 1
     leader.scheduler.finish_creates(1)
     leader.run(create("important", priority=1))
     assert leader.placed() == {"important": "n1"}, "and not the others at this opportunity"

@@ -22,7 +22,8 @@ def sandbox(key: str, project: str, mib: int, node: str = "", **changes) -> c.Cr
 
 def almost_empty(nodes: int) -> Leader:
     """Return a cluster with one small sandbox of the project `a` on each node."""
-    leader, labels = Leader(), ((PRIVATE_NETWORKS_LABEL, ""),)
+    leader = Leader()
+    labels = ((PRIVATE_NETWORKS_LABEL, ""),)
     leader.run(*(register(f"n{k}", capacity=NODE, labels=labels) for k in range(nodes)))
     leader.run(*(CreateProject(name, name, NO_QUOTA, 1) for name in "abc"))
     leader.run(*(sandbox(f"service{k}", "a", 10, f"n{k}") for k in range(nodes)))
@@ -98,7 +99,8 @@ def test_a_preemption_does_not_open_room_that_is_kept_for_another_project():
     leader.run(sandbox("thief", "b", 985, "n0", priority=1000), sandbox("own", "a", 100, "n0"))
     for _ in range(5):
         decision = leader.step(1000)
-        assert (decision.placements, decision.preemptions) == ((), ())
+        assert decision.placements == ()
+        assert decision.preemptions == ()
 
 
 def test_a_more_important_sandbox_of_the_same_project_preempts_as_if_nothing_were_kept():

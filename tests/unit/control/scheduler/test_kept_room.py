@@ -21,7 +21,8 @@ from tests.unit.control.scheduler.test_holds import NODE, almost_empty, member, 
 from tests.unit.control.state.builders import MIB
 
 #: The project `a` wants this much of the node n0. Less than `TAKEN_DISK` remains.
-MEMORY_MIB, DISK = 985, NODE.disk_bytes * 99 // 100
+MEMORY_MIB = 985
+DISK = NODE.disk_bytes * 99 // 100
 TAKEN_DISK = NODE.disk_bytes // 50
 MOVE = MoveRow("m", "n1", "n0", ("far",))
 GROW = c.UpdateSandbox("", b"", "running", project="b", reserved_memory_bytes=100 * MIB)
@@ -128,7 +129,8 @@ async def test_a_start_on_another_node_needs_no_second_log_entry(leader):
 async def test_a_sandbox_that_moves_while_its_start_is_proposed_waits_for_the_scheduler(leader):
     turn(leader)
     started = await submit(leader, c.StartSandbox("", b"", "far", "b"), FinishMove(MOVE.id))
-    assert (started.sandbox.node_id, started.sandbox.state) == ("n0", SandboxState.QUEUED)
+    assert started.sandbox.node_id == "n0"
+    assert started.sandbox.state == SandboxState.QUEUED
 
 
 @pytest.mark.parametrize(("priority", "result"), [(4, Ok), (5, Refused)])

@@ -104,7 +104,8 @@ def test_a_sandbox_stays_if_its_agent_has_no_root_or_the_other_nodes_are_full():
 
 
 def test_the_data_of_an_idle_node_leaves_the_groups_after_the_idle_time():
-    driver, planner = in_group("n1", "n2"), MovePlanner()
+    driver = in_group("n1", "n2")
+    planner = MovePlanner()
     driver.create_in_state(S.STOPPED, volumes=DATA)
     assert "no node outside the node groups" in progress(driver).staying[0]
     driver.run(register("fixed", runtimes=WITH_VOLUMES))
@@ -118,7 +119,8 @@ def test_the_data_of_an_idle_node_leaves_the_groups_after_the_idle_time():
 def test_a_sandbox_that_gets_its_first_network_during_a_move_needs_a_target_with_networks(
     is_drained: bool,
 ):
-    driver, planner = in_group("n1"), MovePlanner()
+    driver = in_group("n1")
+    planner = MovePlanner()
     with_egress = {"labels": (("prism/egress", "ready"),), "runtimes": WITH_VOLUMES}
     driver.run(register("n1", **with_egress), register("plain", runtimes=WITH_VOLUMES))
     driver.create_in_state(S.STOPPED)
@@ -128,23 +130,27 @@ def test_a_sandbox_that_gets_its_first_network_during_a_move_needs_a_target_with
     rules = Egress(names=(EgressRow("a.org"),))
     driver.run(BeginMove(move), c.UpdateSandbox("", b"", "s1", added_egress=rules))
     driver.run(FinishMove(move.id))
-    assert (driver.sandbox().node_id, plan(driver, planner, 2000)) == ("n1", [])
+    assert driver.sandbox().node_id == "n1"
+    assert plan(driver, planner, 2000) == []
 
     driver.run(register("networked", **with_egress))
     (move,) = plan(driver, planner, 3000)
     driver.run(BeginMove(move), FinishMove(move.id))
-    assert (driver.sandbox().node_id, driver.sandbox().spec.egress) == ("networked", rules)
+    assert driver.sandbox().node_id == "networked"
+    assert driver.sandbox().spec.egress == rules
 
 
 def test_data_stays_on_a_node_that_its_group_keeps_anyway():
-    driver, planner = in_group("n1", nodes_min=1), MovePlanner()
+    driver = in_group("n1", nodes_min=1)
+    planner = MovePlanner()
     driver.run(register("fixed", runtimes=WITH_VOLUMES))
     driver.create_in_state(S.STOPPED)
     assert plan(driver, planner, 0) == plan(driver, planner, 5000) == []
 
 
 def test_a_volume_goes_where_its_sandboxes_cannot_run_only_if_its_node_must_go():
-    driver, planner = in_group("n1"), MovePlanner()
+    driver = in_group("n1")
+    planner = MovePlanner()
     driver.run(register("fixed", runtimes=WITH_VOLUMES))
     driver.create_in_state(S.READY, volumes=DATA, node_selector=GPU)
     delete(driver, "s1")
@@ -157,7 +163,8 @@ def test_a_volume_goes_where_its_sandboxes_cannot_run_only_if_its_node_must_go()
 
 
 def test_a_failed_move_is_repeated_later_or_elsewhere_and_then_explained():
-    driver, planner = two_nodes(), MovePlanner()
+    driver = two_nodes()
+    planner = MovePlanner()
     driver.create_in_state(S.STOPPED)
     driver.run(c.DrainNode("n1"))
     for now_ms in (0, 1000, 3000):

@@ -147,7 +147,8 @@ def test_a_preemption_is_refused_if_the_winner_has_gone():
     leader.run(create("winner", priority=1))
     decision = leader.decide()
     _, result = leader.run(c.DeleteSandbox("", b"", "winner"), decision)
-    assert (decision.placements, result.refused) == ((), ("winner",))
+    assert decision.placements == ()
+    assert result.refused == ("winner",)
     leader.scheduler.cancel_placements(result.refused)
     leader.check()
 
@@ -211,7 +212,8 @@ def test_a_single_sandbox_gives_way_before_a_younger_gang():
 @pytest.mark.parametrize("policy", [OnPreemption.KEEP, OnPreemption.REQUEUE])
 @pytest.mark.parametrize("has_new_leaders", [False, True])
 def test_a_gang_goes_and_returns_as_a_whole(policy: OnPreemption, has_new_leaders: bool):
-    leader, members = nodes(2), [f"g{k}" for k in range(4)]
+    leader = nodes(2)
+    members = [f"g{k}" for k in range(4)]
     leader.run(gang("g", 4, on_preemption=policy))
     homes = leader.placed()
     leader.run(create("winner", priority=1))
@@ -301,7 +303,8 @@ def test_a_gang_gives_up_all_its_claims_if_one_place_does_not_become_free():
 
 @pytest.mark.parametrize("seed", range(8))
 def test_no_gang_runs_in_part_whatever_comes_and_goes(seed: int):
-    choose, leader = random.Random(seed), nodes(4)
+    choose = random.Random(seed)
+    leader = nodes(4)
     machine = leader.driver.machine
     for number in range(120):
         spec = {"priority": choose.randrange(3), "on_preemption": choose.choice(list(OnPreemption))}

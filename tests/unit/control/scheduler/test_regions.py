@@ -20,7 +20,8 @@ def node(slots: int, name: str = "n1", **more):
 
 
 def group(nodes_max: int, price: int) -> PutNodeGroup:
-    capacity, runtimes = ResourceAmounts(10**6, 10**12, 10**12, 10), (RuntimeRow("fake", True),)
+    capacity = ResourceAmounts(10**6, 10**12, 10**12, 10)
+    runtimes = (RuntimeRow("fake", True),)
     row = NodeGroupRow("g", "local", nodes_max, price=price, capacity=capacity, runtimes=runtimes)
     return PutNodeGroup(row, is_new=True)
 

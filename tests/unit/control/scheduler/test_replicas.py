@@ -36,7 +36,9 @@ class Cluster:
 
     def __init__(self, *names: str) -> None:
         self.run = (fleet := Fleet(group())).run
-        self.machine, self.planner, self.now_ms = fleet.driver.machine, ReplicaPlanner(), 0
+        self.machine = fleet.driver.machine
+        self.planner = ReplicaPlanner()
+        self.now_ms = 0
         self.driver = fleet.driver
         self.save = partial(self.driver.save, copies=2)
         for name in names:
@@ -81,7 +83,8 @@ def test_nothing_is_copied_without_a_source_or_a_target_and_that_is_counted():
     cluster.save(READY, "a")
     cluster.save("snapshot://lost")
     cluster.run(c.CordonNode("b", True))
-    assert (cluster.settle(), cluster.planner.wanting_count) == ([], 2)
+    assert cluster.settle() == []
+    assert cluster.planner.wanting_count == 2
     cluster.run(c.CordonNode("b", False))
     assert cluster.plan(short=("b",)) == []
     assert cluster.settle() == ["b"]
@@ -139,10 +142,12 @@ def test_copies_are_bounded_and_projects_take_turns():
 def test_data_leaves_a_node_that_is_about_to_go(command):
     cluster = Cluster("g1", "g2")
     cluster.save(READY, "g1", copies=1)
-    assert (cluster.settle(), count_moving(cluster.machine)["g1"]) == ([], 0)
+    assert cluster.settle() == []
+    assert count_moving(cluster.machine)["g1"] == 0
     cluster.run(command)
     assert count_moving(cluster.machine)["g1"] == 1
-    assert (cluster.settle(), count_moving(cluster.machine)["g1"]) == (["g2"], 0)
+    assert cluster.settle() == ["g2"]
+    assert count_moving(cluster.machine)["g1"] == 0
 
 
 def test_data_leaves_idle_nodes_of_a_group_for_a_node_that_stays():
@@ -194,7 +199,8 @@ def test_the_store_gets_the_pulled_image_of_a_snapshot_before_the_snapshot():
 
 
 def test_after_a_failed_upload_the_next_node_tries_it_and_each_waits_ever_longer():
-    cluster, tries = cluster_with(a="s", b="s"), []
+    cluster = cluster_with(a="s", b="s")
+    tries = []
     cluster.save(READY, "a", "b", node_id="b")
     for _ in range(10):
         for task in cluster.plan(1000):
@@ -237,7 +243,8 @@ def test_bases_are_the_latest_related_copies_of_the_same_owner():
 
 
 def version(cluster: Cluster, number: int, nodes: str, *replaced: SavedRow) -> SavedRow:
-    name, replaces = version_name("suite", number), tuple(it.reference for it in replaced)
+    name = version_name("suite", number)
+    replaces = tuple(it.reference for it in replaced)
     return cluster.driver.save(name, *nodes, kind=Kind.RECORDING, copies=2, replaces=replaces)
 
 
@@ -248,9 +255,11 @@ def two_versions(cluster: Cluster, first_on: str, second_on: str) -> list[SavedR
 def test_a_version_stays_until_a_later_one_has_as_many_copies():
     cluster = cluster_with(a="", b="", c="")
     first, second = two_versions(cluster, "abc", "a")
-    third, image = version(cluster, 10, "", first, second), cluster.driver.save("app:1")
+    third = version(cluster, 10, "", first, second)
+    image = cluster.driver.save("app:1")
     versions = by_recording([third, first, second, image])["", "suite"]
-    assert (versions, heads(versions)) == ([first, second, third], [third])
+    assert versions == [first, second, third]
+    assert heads(versions) == [third]
     assert replaced_versions(cluster.machine, [versions]) == []
     for node, gone in (("a", [second]), ("b", [first, second])):
         cluster.driver.hold(node, third.reference)

@@ -133,7 +133,8 @@ class Driver:
     def begin_save(self, name: str, *, of: str = "", base: str = "", **changes: Any) -> FinishSave:
         """Take a lease for the sandbox `of`. `base` is the digest of the image of a snapshot."""
         lease = self.run_one(BeginSave(SERIES, "a call", of)).lease
-        owner, is_snapshot = split_owner(name)[0], name.startswith(SNAPSHOT)
+        owner = split_owner(name)[0]
+        is_snapshot = name.startswith(SNAPSHOT)
         values = {"kind": Kind.SNAPSHOT if is_snapshot else Kind.IMAGE, "id": f"id-{lease}"}
         reference = object_reference(owner, lease, is_snapshot=is_snapshot)
         row = SavedRow(reference, name, **(values | changes))

@@ -31,18 +31,24 @@ def report(state: Driver, node_id: str, *items: ReportedObject) -> None:
 
 def save(state: Driver, chunks: set[int], base: set[int], save_ms: int) -> SavedRow:
     return state.save(
-        f"snapshot://s{len(state.log)}", size_bytes=len(chunks), save_ms=save_ms,
-        content_digest=str(sorted(chunks)), layers=((f"blob {sorted(chunks)}", len(chunks)),),
-        added_to=str(sorted(base)), added_bytes=len(chunks - base),
-    )  # fmt: skip
+        f"snapshot://s{len(state.log)}",
+        size_bytes=len(chunks),
+        save_ms=save_ms,
+        content_digest=str(sorted(chunks)),
+        layers=((f"blob {sorted(chunks)}", len(chunks)),),
+        added_to=str(sorted(base)),
+        added_bytes=len(chunks - base),
+    )
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_late_reports_and_wrong_clocks_never_hide_data(state: Driver, seed: int) -> None:
-    rng, live = random.Random(seed), dict[SavedRow, set[int]]()
+    rng = random.Random(seed)
+    live = dict[SavedRow, set[int]]()
 
     def measure(node_id: str, share: float) -> None:
-        counted, items = set[int](), []
+        counted = set[int]()
+        items = []
         for row in sorted(live, key=lambda it: it.save_ms):
             if rng.random() < share:
                 items.append(ReportedObject(row.reference, size_bytes=len(live[row] - counted)))
@@ -89,10 +95,12 @@ def test_a_pulled_image_counts_unless_it_is_hidden_or_its_nodes_are_lost(state: 
 
 def test_the_name_of_a_version_does_not_hide_an_image_from_the_quota(state: Driver) -> None:
     def version(number: int, *bases: SavedRow) -> SavedRow:
-        name, replaces = f"{RECORDINGS}r:{number}-0123abcd", tuple(it.reference for it in bases)
+        name = f"{RECORDINGS}r:{number}-0123abcd"
+        replaces = tuple(it.reference for it in bases)
         return state.save(name, kind=Kind.RECORDING, size_bytes=number, replaces=replaces)
 
-    first, _imported = version(1), version(2)
+    first = version(1)
+    _imported = version(2)
     latest = version(4, first)
     assert amounts(state)[:2] == (2, 6)
     state.remove(latest)

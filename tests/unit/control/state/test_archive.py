@@ -25,7 +25,8 @@ class World(Driver):
         self.run(register("n1"), register("n2"))
         self.scores: dict[str, dict[str, float]] = {}
         #: By the id of a log: the rows of a part, and the streams that a copy lacks.
-        self.files, self.left_out = dict[str, list[HistoryRow]](), dict[str, bytes]()
+        self.files = dict[str, list[HistoryRow]]()
+        self.left_out = dict[str, bytes]()
         self.numbers = itertools.count()
 
     def finish(self, **options: object) -> str:
@@ -82,12 +83,15 @@ class World(Driver):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_each_history_is_in_one_place_with_its_scores_its_steps_and_its_snapshot(seed: int) -> None:
-    world, random, late = World(), Random(seed), list[Command]()
+    world = World()
+    random = Random(seed)
+    late = list[Command]()
     tasks = [world.save(f"snapshot://task-{it}", "n1") for it in range(3)]
     for number in range(120):
         if len(world.scores) < 4:
             world.finish(image=random.choice(tasks).name)
-        key, draw = random.choice([*world.scores]), random.random()
+        key = random.choice([*world.scores])
+        draw = random.random()
         archived = tuple(it for it in world.archived() if it.row.id == key)
         if draw < 0.4:
             late.append(c.AnnotateHistory(key, ((str(number), 1.0),), (), (), *archived))
@@ -108,10 +112,12 @@ def test_all_space_is_freed_after_the_expiry_even_if_the_part_is_lost() -> None:
     world.commit(world.archive())
     world.remove(task)
     histories = world.machine.histories
-    assert (histories.logs.complete_bytes[""], len(world.machine.catalogue.rows)) == (2, 1)
+    assert histories.logs.complete_bytes[""] == 2
+    assert len(world.machine.catalogue.rows) == 1
     world.run(c.ExpireArchive(world.now_ms + 1001, (*histories.logs.rows,)))
     assert not any(it.holders for it in histories.logs.rows.values())
-    assert (histories.logs.complete_bytes[""], world.machine.catalogue.rows) == (0, {})
+    assert histories.logs.complete_bytes[""] == 0
+    assert world.machine.catalogue.rows == {}
 
 
 def test_a_late_removal_does_not_release_the_snapshot_of_later_episodes() -> None:

@@ -36,16 +36,19 @@ def state() -> State:
 
 
 def test_of_two_saves_to_one_name_the_later_commit_wins(state):
-    first, second = state.begin_save("app:1"), state.begin_save("app:1")
+    first = state.begin_save("app:1")
+    second = state.begin_save("app:1")
     state.run(second)
-    assert (state.status(*first.rows), state.status(*second.rows)) == (Status.LEASED, Status.LIVE)
+    assert state.status(*first.rows) == Status.LEASED
+    assert state.status(*second.rows) == Status.LIVE
     state.run(first)
     assert state.machine.catalogue.named("docker.io/library/app:1") == first.rows[0]
     assert state.status(*second.rows) is Status.TOMBSTONE
 
 
 def test_nothing_is_committed_after_its_lease_has_ended(state):
-    given_up, removed = state.begin_save("app:1"), state.begin_save("app:2")
+    given_up = state.begin_save("app:1")
+    removed = state.begin_save("app:2")
     state.run(EndLeases((given_up.lease,)), removed)
     state.remove(*removed.rows)
     for save in (given_up, removed):
@@ -78,7 +81,9 @@ def test_one_row_is_the_tombstone_of_all_that_a_leader_has_saved(state):
     state.remove(rows[-1])
     assert set(map(state.status, rows)) == {Status.TOMBSTONE}
     view = state.machine.snapshot_view()
-    assert (len(view.series), view.saved, view.leases) == (1, (), ())
+    assert len(view.series) == 1
+    assert view.saved == ()
+    assert view.leases == ()
 
 
 def test_the_old_image_of_a_node_that_was_away_is_garbage_and_no_sandbox_gets_it(state):
@@ -89,7 +94,8 @@ def test_the_old_image_of_a_node_that_was_away_is_garbage_and_no_sandbox_gets_it
         register(inventory=Inventory((ReportedObject(old.reference),))), create(image="app:1")
     )
     assert state.machine.catalogue.reported_as(Status.TOMBSTONE) == [old.reference]
-    assert (state.sandbox().pin, state.machine.catalogue.holders(new)) == (new.reference, [])
+    assert state.sandbox().pin == new.reference
+    assert state.machine.catalogue.holders(new) == []
 
 
 def test_what_an_older_state_does_not_know_keeps_its_node(state):
@@ -102,15 +108,18 @@ def test_what_an_older_state_does_not_know_keeps_its_node(state):
 
 
 def test_a_save_that_was_open_in_a_restored_backup_gets_no_tombstone(state):
-    save, removed = state.begin_save("app:1"), state.save("app:2")
+    save = state.begin_save("app:1")
+    removed = state.save("app:2")
     state.remove(removed)
     state.run(DistrustCopies(), EndLeases((save.lease,)))
     state.machine = restored(state.machine)
-    assert (state.status(*save.rows), state.status(removed)) == (Status.UNKNOWN, Status.TOMBSTONE)
+    assert state.status(*save.rows) == Status.UNKNOWN
+    assert state.status(removed) == Status.TOMBSTONE
 
 
 def test_the_name_of_an_unknown_object_opens_nothing_else(state):
-    removed, live = state.save("app:1", "n1"), state.save("app:1", "n1")
+    removed = state.save("app:1", "n1")
+    live = state.save("app:1", "n1")
     state.hold("n1", unknown := f"@{SERIES}-9-0")
     names = [
         f"localhost/prism/unknown:{it[1:]}" for it in (removed.reference, live.reference, unknown)
@@ -120,21 +129,25 @@ def test_the_name_of_an_unknown_object_opens_nothing_else(state):
 
 
 def test_a_late_removal_does_not_remove_the_successor(state):
-    old, new = state.save("app:1"), state.save("app:1")
+    old = state.save("app:1")
+    new = state.save("app:1")
     assert isinstance(state.remove(old), Refused)
     assert state.live() == [new.reference]
 
 
 def test_neither_a_snapshot_nor_a_copy_from_another_region_takes_a_name(state):
     for name, origin in (("snapshot://ready", ""), ("app:1", "west")):
-        first, second = state.save(name), state.begin_save(name, origin=origin)
+        first = state.save(name)
+        second = state.begin_save(name, origin=origin)
         assert isinstance(state.run_one(second), Refused)
-        assert (state.status(first), state.status(*second.rows)) == (Status.LIVE, Status.TOMBSTONE)
+        assert state.status(first) == Status.LIVE
+        assert state.status(*second.rows) == Status.TOMBSTONE
 
 
 def test_a_name_means_the_own_image_or_else_the_shared_one_whatever_the_command_says(state):
     state.add_owners("p.1")
-    other, shared = state.save("app:1"), state.save("shared//app:1")
+    other = state.save("app:1")
+    shared = state.save("shared//app:1")
     state.run(create("s1", image="p.1//app:1", project="p", image_object=other.reference))
     own = state.save("p.1//app:1")
     state.run(create("s2", image="p.1//app:1", project="p"))
@@ -217,7 +230,8 @@ def test_a_sandbox_keeps_its_snapshot_until_its_node_has_loaded_all_of_it(state)
 def test_a_late_pin_is_only_for_a_sandbox_that_has_no_image_yet(state):
     state.create_in_state(SandboxState.READY, "pulled", image="app:1")
     state.create_in_state(SandboxState.STARTING, "waits", image="app:1")
-    pin, first = PinSandboxes(("pulled", "waits", "gone")), state.save("app:1")
+    pin = PinSandboxes(("pulled", "waits", "gone"))
+    first = state.save("app:1")
     state.run(pin)
     state.save("app:1")
     state.run(pin)
@@ -231,8 +245,10 @@ def test_a_late_pin_deletes_a_sandbox_that_has_asked_for_another_snapshot(state)
         state.create_in_state(SandboxState.STARTING, name, image=row.name, snapshot_id=snapshot_id)
     state.run(save, PinSandboxes(("right", "wrong")))
     right, wrong = state.machine.sandboxes()
-    assert (right.pin, wrong.pin) == (row.reference, "")
-    assert (wrong.state, wrong.reason) == (SandboxState.DELETING, "SNAPSHOT_REPLACED")
+    assert right.pin == row.reference
+    assert wrong.pin == ""
+    assert wrong.state == SandboxState.DELETING
+    assert wrong.reason == "SNAPSHOT_REPLACED"
 
 
 def test_a_lease_and_then_the_snapshot_keep_the_image_of_a_deleted_sandbox(state):
@@ -275,13 +291,16 @@ def test_the_images_of_a_deleted_project_are_dropped(state):
 
 
 def test_a_snapshot_of_the_state_has_references_reports_and_tombstones(state):
-    old, pinned = state.save("app:1", "n1"), state.save("app:1", "n1")
+    old = state.save("app:1", "n1")
+    pinned = state.save("app:1", "n1")
     state.create_in_state(SandboxState.READY, image="app:1")
-    new, child = state.save("app:1"), state.save("snapshot://ready", base="sha256:1")
+    new = state.save("app:1")
+    child = state.save("snapshot://ready", base="sha256:1")
     save = state.begin_save("app:2", of="s1")
     state.machine = restored(state.machine)
     loaded = state.machine.catalogue
-    assert (loaded.named("app:1"), loaded.holders(pinned)) == (new, ["n1"])
+    assert loaded.named("app:1") == new
+    assert loaded.holders(pinned) == ["n1"]
     assert loaded.reported_as(Status.TOMBSTONE) == [old.reference]
     state.remove(new, child)
     state.report(ObservedState.DELETED)

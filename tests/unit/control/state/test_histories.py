@@ -65,9 +65,13 @@ def test_a_lost_replica_is_given_up_only_when_its_successor_has_caught_up(state:
     state.run(c.LoseNode("n2", "i1", 0))
     for _ in range(2):
         log = plan(state)
-        assert (log.holders, log.joining, log.stale) == (("n1", "n2"), ("n3",), ())
+        assert log.holders == ("n1", "n2")
+        assert log.joining == ("n3",)
+        assert log.stale == ()
     log = plan(state, ["n3"])
-    assert (log.holders, log.joining, log.stale) == (("n1", "n3"), (), ("n2",))
+    assert log.holders == ("n1", "n3")
+    assert log.joining == ()
+    assert log.stale == ("n2",)
     assert LogPlanner(state.machine).may_remove_stale(log)
     state.run(c.LoseNode("n3", "i1", 0))
     assert not LogPlanner(state.machine).may_remove_stale(log)
@@ -81,10 +85,12 @@ def test_a_replica_is_trusted_only_after_an_epoch_in_which_answers_wait_for_it(
     state.run(c.LoseNode("n3", "i1", 0))
     assert not plan(state).behind  # no answer waits
     alone = plan(state, (), None, True)
-    assert (alone.in_sync.holders, alone.optional) == (("n1",), ("n2",))
+    assert alone.in_sync.holders == ("n1",)
+    assert alone.optional == ("n2",)
     state.run(register("n2"))
     required = plan(state, ["n2"])
-    assert (required.in_sync.holders, required.optional) == (("n1",), ())
+    assert required.in_sync.holders == ("n1",)
+    assert required.optional == ()
     assert required.epoch > alone.epoch
     assert plan(state, ["n2"]).in_sync.holders == ("n1", "n2")
 
@@ -119,10 +125,12 @@ def test_a_log_goes_with_its_last_history_and_a_snapshot_with_its_own(state: Dri
     delete(state, "sb-2")
     assert state.machine.catalogue.is_kept_for_history(task)
     state.run(RemoveHistories(("sb-1", "sb-2")))  # the first sandbox still exists
-    assert (first_log(state).stale, state.machine.catalogue.rows) == ((), {})
+    assert first_log(state).stale == ()
+    assert state.machine.catalogue.rows == {}
     delete(state, "sb-1")
     state.run(RemoveHistories(("sb-1",)))
-    assert (first_log(state).holders, first_log(state).stale) == ((), ("n1", "n2"))
+    assert first_log(state).holders == ()
+    assert first_log(state).stale == ("n1", "n2")
 
 
 def test_no_name_shows_a_step_that_a_recovery_has_left_out(state: Driver) -> None:
@@ -134,7 +142,8 @@ def test_no_name_shows_a_step_that_a_recovery_has_left_out(state: Driver) -> Non
     state.place("sb-1", "n2")
 
     # A member that has loaded a snapshot of the state does the same.
-    original, state.machine = state.machine, restored(state.machine)
+    original = state.machine
+    state.machine = restored(state.machine)
     resume = ResumeHistory("sb-1", 2, ((stream.id, 5),), 5, kept.reference)
     assert state.run_one(resume) == Applied()
     original.apply(len(state.log), c.encode(state.log[-1]))
@@ -143,7 +152,9 @@ def test_no_name_shows_a_step_that_a_recovery_has_left_out(state: Driver) -> Non
     assert state.run_one(late).kind is RefusalKind.NOT_FOUND
     assert [*state.machine.catalogue.rows] == [kept.reference]
     row = state.sandbox("sb-1")
-    assert (row.state, row.recovery.step, row.next_step) == (SandboxState.SCHEDULED, 5, 6)
+    assert row.state == SandboxState.SCHEDULED
+    assert row.recovery.step == 5
+    assert row.next_step == 6
 
 
 def test_a_history_without_room_is_refused_at_the_create(

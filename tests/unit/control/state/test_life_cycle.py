@@ -30,7 +30,9 @@ def test_the_epoch_rises_with_each_start_on_any_node(state: Driver) -> None:
     state.run(c.StartSandbox("", b"", "s1"), c.LoseNode("n1", "i1", 0))
     start_on_n2(state, ObservedState.READY)
     row = state.sandbox()
-    assert (row.epoch, row.state, row.transition) == (3, SandboxState.READY, None)
+    assert row.epoch == 3
+    assert row.state == SandboxState.READY
+    assert row.transition is None
 
 
 def test_a_paused_sandbox_is_paused_on_its_next_node(state: Driver) -> None:

@@ -49,7 +49,8 @@ def test_a_request_id_with_other_contents_or_of_another_command_is_refused(drive
     driver.run(c.StopSandbox("r", b"f", "s1"))
     for command in (c.StopSandbox("r", b"other", "s1"), c.DeleteSandbox("r", b"f", "s1")):
         error = driver.run_one(command).error()
-        assert (error.reason, error.field) == ("REQUEST_ID_REUSED", "request_id")
+        assert error.reason == "REQUEST_ID_REUSED"
+        assert error.field == "request_id"
     assert driver.sandbox().state is SandboxState.STOPPING
 
 
@@ -129,7 +130,9 @@ def test_a_placement_is_refused_if_the_node_cannot_accept_it(driver):
     driver.run(c.ReviveNode("n1", "i1", 6))
     assert driver.place() == Assigned()
     row = driver.sandbox()
-    assert (row.node_id, row.node_name, row.schedule_ms) == ("n1", "name-n1", driver.now_ms)
+    assert row.node_id == "n1"
+    assert row.node_name == "name-n1"
+    assert row.schedule_ms == driver.now_ms
 
 
 @pytest.mark.parametrize("resource", ["cpu_millicores", "memory_bytes", "disk_bytes", "slots"])
@@ -138,7 +141,8 @@ def test_placement_never_overcommits_a_node(driver, resource):
     driver.run(
         register(capacity=replace(register().capacity, **for_one)), create("s1"), create("s2")
     )
-    assert (driver.place("s1"), driver.place("s2")) == (Assigned(), Assigned(("s2",)))
+    assert driver.place("s1") == Assigned()
+    assert driver.place("s2") == Assigned(("s2",))
 
 
 # ── Nodes ────────────────────────────────────────────────────────────────────────────────────
@@ -147,7 +151,8 @@ def test_placement_never_overcommits_a_node(driver, resource):
 def test_the_name_of_a_live_node_cannot_be_used_by_another(driver):
     driver.run(register("n1", name="a"))
     refused = driver.run_one(register("n2", name="a"))
-    assert (refused.kind, refused.field) == (RefusalKind.ALREADY_EXISTS, "name")
+    assert refused.kind == RefusalKind.ALREADY_EXISTS
+    assert refused.field == "name"
     driver.run(c.LoseNode("n1", "i1", 5))
     driver.run(register("n2", name="a"))
     assert isinstance(driver.events[0], NodeRemoved)
@@ -172,11 +177,9 @@ def test_a_failed_sandbox_keeps_its_reason_and_is_not_restarted(driver):
     driver.create_in_state(SandboxState.READY)
     driver.report(ObservedState.FAILED, reason="OUT_OF_MEMORY", message="x" * 9999)
     row = driver.sandbox()
-    assert (row.state, row.reason, row.desired) == (
-        SandboxState.FAILED,
-        "OUT_OF_MEMORY",
-        DesiredState.STOPPED,
-    )
+    assert row.state == SandboxState.FAILED
+    assert row.reason == "OUT_OF_MEMORY"
+    assert row.desired == DesiredState.STOPPED
     assert len(row.message) == 500
     assert driver.machine.allocated("n1") == ResourceAmounts(disk_bytes=256 * MIB)
 
@@ -189,7 +192,8 @@ def test_missing_sandboxes_are_lost_unless_the_node_never_acknowledged_them(driv
     driver.create_in_state(SandboxState.FAILED, "s5")
     driver.run(register(incarnation="i2"))
     lost = driver.sandbox("s1")
-    assert (lost.state, lost.reason) == (SandboxState.LOST, "NODE_FORGOT")
+    assert lost.state == SandboxState.LOST
+    assert lost.reason == "NODE_FORGOT"
     assert driver.sandbox("s2").state is SandboxState.SCHEDULED
     assert driver.sandbox("s3").state is SandboxState.DELETED
     assert driver.sandbox("s4").state is SandboxState.PENDING
@@ -217,15 +221,15 @@ def test_lost_sandboxes_are_recovered_when_their_node_returns(driver):
     assert found == replace(before, revision=found.revision, acknowledged=True)
     # The stop from before the loss is carried out now.
     stopping = driver.sandbox("s2")
-    assert (stopping.state, stopping.desired) == (SandboxState.STOPPING, DesiredState.STOPPED)
+    assert stopping.state == SandboxState.STOPPING
+    assert stopping.desired == DesiredState.STOPPED
     failed = driver.sandbox("s3")
-    assert (failed.state, failed.end_ms) == (SandboxState.FAILED, driver.now_ms)
+    assert failed.state == SandboxState.FAILED
+    assert failed.end_ms == driver.now_ms
     # The node deletes these: one was deleted in the meantime, the other was rescheduled.
     assert driver.sandbox("s4").state is SandboxState.DELETED
-    assert (driver.sandbox("s5").state, driver.sandbox("s5").placed_epoch) == (
-        SandboxState.PENDING,
-        2,
-    )
+    assert driver.sandbox("s5").state == SandboxState.PENDING
+    assert driver.sandbox("s5").placed_epoch == 2
     assert [row.id for row in driver.machine.sandboxes_on("n1")] == ["s1", "s2", "s3"]
 
 
@@ -253,14 +257,13 @@ def test_commands_from_before_a_loss_are_carried_out_after_it(driver):
     # Its idle timeout had passed. This report may be committed only after the loss.
     driver.run(reports(report(ObservedState.DELETED, "s2", reason="IDLE_TIMEOUT")))
     gone = driver.sandbox("s2")
-    assert (gone.state, gone.reason) == (SandboxState.DELETED, "IDLE_TIMEOUT")
+    assert gone.state == SandboxState.DELETED
+    assert gone.reason == "IDLE_TIMEOUT"
     driver.run(register(incarnation="i2", reports=(report(ObservedState.STOPPED, "s1"),)))
     started = driver.sandbox("s1")
-    assert (started.state, started.desired, started.epoch) == (
-        SandboxState.STARTING,
-        DesiredState.RUNNING,
-        2,
-    )
+    assert started.state == SandboxState.STARTING
+    assert started.desired == DesiredState.RUNNING
+    assert started.epoch == 2
 
 
 def test_only_a_lost_node_can_be_forgotten_and_it_may_come_back(driver):
@@ -291,7 +294,9 @@ def test_an_expired_pending_sandbox_is_deleted_immediately(driver):
     driver.run(create("s1", ttl_ms=1000), create("s2"), create("s3", ttl_ms=5000))
     driver.run(c.ExpireSandboxes(("s1", "s2", "s3", "gone")), after_ms=1000)
     (row,) = [event.row for event in driver.events]
-    assert (row.id, row.state, row.reason) == ("s1", SandboxState.DELETED, "TTL_EXPIRED")
+    assert row.id == "s1"
+    assert row.state == SandboxState.DELETED
+    assert row.reason == "TTL_EXPIRED"
 
 
 def test_tombstones_are_removed_after_an_hour_or_above_the_limit(driver, monkeypatch):

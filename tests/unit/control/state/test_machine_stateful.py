@@ -113,7 +113,8 @@ class Members(RuleBasedStateMachine):
                 if event.previous is None:
                     assert event.row.state is SandboxState.PENDING
                     continue
-                old, new = event.previous, event.row
+                old = event.previous
+                new = event.row
                 assert old.state == new.state or (old.state, new.state) in ALLOWED
                 assert new.placed_epoch >= old.placed_epoch
                 assert old.state is not SandboxState.DELETED

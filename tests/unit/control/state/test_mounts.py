@@ -61,7 +61,8 @@ def test_a_digest_finds_nothing_under_another_name_or_of_another_project() -> No
 
 
 def test_a_removed_shared_image_is_found_only_for_the_project_whose_snapshot_mounts_it() -> None:
-    state, of_evals = State(), "evals.17//data:1"
+    state = State()
+    of_evals = "evals.17//data:1"
     data = state.save(add_owner(SHARED, "data:1"))
     assert mount(state, "s1", "data:1") == (data.reference,)
     assert mount(state, "s2", of_evals, data.id) == (data.reference,)
@@ -97,7 +98,8 @@ def test_a_pulled_image_becomes_an_object_only_for_the_mounts_that_wait_for_it()
 
 def test_a_long_chain_of_mounted_snapshots_is_removed_with_its_last_one() -> None:
     state = State()
-    catalogue, rows = state.machine.catalogue, list[SavedRow]()
+    catalogue = state.machine.catalogue
+    rows = list[SavedRow]()
     first = state.save("snapshot://first")
     for number in range(3000):
         below = (rows[-1] if rows else first).reference

@@ -52,12 +52,14 @@ def test_the_data_belongs_to_the_source_until_the_move_is_finished():
     driver.machine = restored(driver.machine)
     assert driver.run_one(FinishMove("m1")) == Applied()
     assert places(driver) == ("n2", "n2")
-    assert (driver.sandbox().state, driver.machine.moves()) == (S.STOPPED, [])
+    assert driver.sandbox().state == S.STOPPED
+    assert driver.machine.moves() == []
     assert not driver.machine.only_copies().on(driver.machine.node("n1"))
     # The source reports that it has deleted its copy.
     driver.run(c.ReportSandboxes("n1", "i1", (c.Report("s1", 1, ObservedState.DELETED),)))
     driver.run(CancelMove("m1"))
-    assert (driver.sandbox().state, places(driver)) == (S.STOPPED, ("n2", "n2"))
+    assert driver.sandbox().state == S.STOPPED
+    assert places(driver) == ("n2", "n2")
 
 
 def test_a_state_that_has_lost_the_end_of_a_move_says_why_the_sandbox_is_gone():
@@ -108,7 +110,8 @@ def test_a_new_sandbox_with_the_volume_cancels_a_move_even_if_it_is_gone_again()
     driver = moving()
     driver.run(create("s2", volumes=DATA))
     driver.place("s2", "n2")
-    assert (driver.sandbox("s2").state, driver.machine.moves()) == (S.PENDING, [MOVE])
+    assert driver.sandbox("s2").state == S.PENDING
+    assert driver.machine.moves() == [MOVE]
     driver.place("s2", "n1")
     delete(driver, "s2")
     assert isinstance(driver.run_one(FinishMove("m1")), Refused)
@@ -129,7 +132,8 @@ def test_a_start_on_a_drained_node_waits_for_the_move():
     assert driver.sandbox().state is S.QUEUED
     assert driver.run_one(FinishMove("m1")) == Applied()
     driver.place("s1", "n2")
-    assert (driver.sandbox().state, places(driver)) == (S.STARTING, ("n2", "n2"))
+    assert driver.sandbox().state == S.STARTING
+    assert places(driver) == ("n2", "n2")
 
 
 @pytest.mark.parametrize("state", [S.STOPPING, S.STOPPED, S.QUEUED])
@@ -162,11 +166,13 @@ def test_a_move_does_not_finish_if_the_target_has_no_room_any_more():
     driver.run(create("large", disk_bytes=4000 * MIB))
     driver.place("large", "n2")
     assert "no room" in driver.run_one(FinishMove("m1")).message
-    assert (places(driver), driver.machine.moves()) == (("n1", "n1"), [])
+    assert places(driver) == ("n1", "n1")
+    assert driver.machine.moves() == []
 
 
 def test_sandboxes_that_need_different_nodes_do_not_meet():
-    driver, gang = two_nodes(), Gang("g", apart=True)
+    driver = two_nodes()
+    gang = Gang("g", apart=True)
     driver.create_in_state(S.STOPPED, gang=gang)
     driver.run(create("s2", gang=gang))
     driver.place("s2", "n2")
@@ -188,8 +194,11 @@ def test_in_any_order_of_events_no_move_finishes_after_its_data_could_change():
 
 def _walk(seed: int) -> int:
     """Apply random commands, and return the number of moves that have finished."""
-    choose, driver, finished = random.Random(seed).choice, two_nodes(), 0
-    machine, nodes = driver.machine, ("n1", "n2")
+    choose = random.Random(seed).choice
+    driver = two_nodes()
+    finished = 0
+    machine = driver.machine
+    nodes = ("n1", "n2")
     #: Ids of the moves whose data is still what it was at their beginning.
     unchanged: set[str] = set()
     for step in range(300):
@@ -235,4 +244,5 @@ def test_a_sandbox_that_leaves_its_node_keeps_the_reason(state: S):
     driver = Driver()
     reason = driver.create_in_state(state).reason
     driver.report(ObservedState.STOPPING, runtime="gvisor")  # the report has some news
-    assert (driver.sandbox().state, driver.sandbox().reason) == (state, reason)
+    assert driver.sandbox().state == state
+    assert driver.sandbox().reason == reason

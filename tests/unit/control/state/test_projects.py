@@ -102,7 +102,8 @@ def test_tokens_end_with_their_project() -> None:
 
 def test_only_a_repeated_request_can_create_a_project_again() -> None:
     again, other = driver_with("a").run(*(CreateProject(r, "a", NO_QUOTA, 1) for r in ("r-a", "r")))
-    assert (again.project.name, other.kind) == ("a", RefusalKind.ALREADY_EXISTS)
+    assert again.project.name == "a"
+    assert other.kind == RefusalKind.ALREADY_EXISTS
 
 
 def test_an_update_changes_only_what_it_names() -> None:

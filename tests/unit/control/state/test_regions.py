@@ -68,7 +68,8 @@ def test_a_project_with_sandboxes_stays_when_its_region_removes_it():
 
 
 def test_a_removed_project_stays_for_what_it_has_saved_here_but_its_tokens_end():
-    driver, own = Driver(), replace(TOKEN, id="tk-2", name="bob", digest=b"bob's secret")
+    driver = Driver()
+    own = replace(TOKEN, id="tk-2", name="bob", digest=b"bob's secret")
     driver.run(PutRegions((WEST,)), replace(ACCESS, needs_tokens=True), PutToken(own))
     assert driver.machine.tokens.find(own.id) is not None
     owner = driver.machine.image_owner("search")

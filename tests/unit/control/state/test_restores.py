@@ -11,7 +11,8 @@ from prism_control.state.results import Ok, RefusalKind
 from prism_control.state.specs import OnNodeLoss
 from tests.unit.control.state.builders import Driver, create, register, restored
 
-S, O = SandboxState, ObservedState  # noqa: E741
+S = SandboxState
+O = ObservedState  # noqa: E741
 
 
 class State(Driver):
@@ -48,17 +49,22 @@ def test_both_objects_stay_until_the_node_has_replaced_the_files(before):
     assert state.sandbox().state is S.STARTING
     assert state.live() == {state.old.reference, state.step.reference, state.step.parent}
     sent = assignment_proto(state.sandbox())
-    assert (sent.pin, sent.restore.pin) == (state.old.reference, state.step.reference)
+    assert sent.pin == state.old.reference
+    assert sent.restore.pin == state.step.reference
     assert not sent.resumes
 
     state.succeed(O.STARTING)
     assert state.live() == {state.step.reference, state.step.parent}
     state.succeed()
     row = state.sandbox()
-    assert (row.state, row.spec.image, row.message) == (S.READY, "snapshot://step", "")
-    assert (row.image_digest, row.restored_epoch) == ("sha256:2", asked.epoch)
+    assert row.state == S.READY
+    assert row.spec.image == "snapshot://step"
+    assert row.message == ""
+    assert row.image_digest == "sha256:2"
+    assert row.restored_epoch == asked.epoch
     sent = assignment_proto(row)
-    assert (sent.pin, sent.spec.without_memory) == (state.step.reference, True)
+    assert sent.pin == state.step.reference
+    assert sent.spec.without_memory
     assert not sent.HasField("restore")
 
 
@@ -83,7 +89,8 @@ def test_a_repeated_request_does_not_restore_again():
     state.succeed()
     done = state.sandbox()
     state.remove(state.step)
-    assert (state.restore("once"), state.sandbox()) == (first, done)
+    assert state.restore("once") == first
+    assert state.sandbox() == done
 
 
 @pytest.mark.parametrize("has_replaced", [False, True])
@@ -93,7 +100,9 @@ def test_the_node_decides_whether_a_stop_has_come_first(has_replaced):
     state.run(c.StopSandbox("", b"", "s1"))
     state.report(O.STOPPED, restored_epoch=count * has_replaced)
     row = state.sandbox()
-    assert (row.state, row.desired, row.restore) == (S.STOPPED, DesiredState.STOPPED, None)
+    assert row.state == S.STOPPED
+    assert row.desired == DesiredState.STOPPED
+    assert row.restore is None
     assert row.pin == (state.step if has_replaced else state.old).reference
 
 
@@ -102,7 +111,9 @@ def test_a_sandbox_that_loses_its_node_begins_anew_from_the_snapshot():
     state.restore()
     state.run(c.LoseNode("n1", "i1", 0))
     row = state.sandbox()
-    assert (row.state, row.pin, row.restore) == (S.PENDING, state.step.reference, None)
+    assert row.state == S.PENDING
+    assert row.pin == state.step.reference
+    assert row.restore is None
 
 
 def test_a_restore_goes_on_when_a_lost_node_returns():

@@ -209,7 +209,9 @@ def test_a_snapshot_with_programs_needs_their_runtime_and_kind_unless_they_are_l
         request = sandbox_pb2.CreateSandboxRequest(spec={"image": "snapshot://a", **spec})
         return create_command(request, driver.machine)[0].spec.memory_format
 
-    assert (kind_for(), kind_for(runtime="vm"), kind_for(without_memory=True)) == ("k", "k", "")
+    assert kind_for() == "k"
+    assert kind_for(runtime="vm") == "k"
+    assert kind_for(without_memory=True) == ""
     with pytest.raises(InvalidArgumentError, match="cannot start in gvisor: use the runtime 'vm'"):
         kind_for(runtime="gvisor")
 
@@ -221,7 +223,8 @@ def test_node_groups_learn_that_a_saved_sandbox_needs_a_node() -> None:
     scheduler = Scheduler(driver.machine, random.Random(0).random)
     scheduler.decide(driver.now_ms)
     ((shape, count),) = scheduler.waiting()
-    assert (shape.memory_format, count) == ("k", 1)
+    assert shape.memory_format == "k"
+    assert count == 1
     assert NODE_LABEL not in dict(shape.node_selector)
 
 
@@ -339,14 +342,16 @@ def test_after_a_failed_save_a_sandbox_is_treated_like_any_other() -> None:
     tell(driver, O.READY)  # sent earlier
     assert where(driver) == (S.SAVING, "n1")
     tell(driver, O.READY, **FAILURE)
-    assert (driver.sandbox().state, driver.sandbox().reason) == (S.READY, "PAUSE_FAILED")
+    assert driver.sandbox().state == S.READY
+    assert driver.sandbox().reason == "PAUSE_FAILED"
 
     preempt(driver)
     tell(driver, O.READY, **FAILURE)
     assert driver.sandbox().desired is DesiredState.STOPPED
     tell(driver, O.STOPPED)
     assert "no space, so its programs end" in driver.sandbox().preemption
-    assert (driver.sandbox().state, driver.sandbox().saved) == (S.QUEUED, None)
+    assert driver.sandbox().state == S.QUEUED
+    assert driver.sandbox().saved is None
 
     driver = running()
     driver.run(c.DrainNode("n1", 60_000))
@@ -377,7 +382,8 @@ def test_a_saved_sandbox_outlives_its_node_if_it_has_a_copy() -> None:
     schedule(driver)
     assignment = assignment_proto(driver.sandbox())
     assert where(driver) == (S.SCHEDULED, "n2")
-    assert (assignment.spec.image, assignment.placed_epoch) == (COPY, 2)
+    assert assignment.spec.image == COPY
+    assert assignment.placed_epoch == 2
     copy = driver.machine.catalogue.named(COPY)
     assert assignment.pin == copy.reference
     tell(driver, O.READY)
@@ -404,7 +410,9 @@ def test_resuming_from_a_copy_is_no_second_recovery() -> None:
     go_on()
     sent = assignment_proto(driver.sandbox())
     assert not driver.sandbox().awaits_history
-    assert (sent.spec.image, sent.resumes, sent.recovery.count) == (COPY, True, 1)
+    assert sent.spec.image == COPY
+    assert sent.resumes
+    assert sent.recovery.count == 1
 
 
 def test_without_a_copy_it_is_lost_until_its_node_returns() -> None:

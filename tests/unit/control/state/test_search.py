@@ -12,9 +12,10 @@ from prism_control.state.search import SandboxFilter
 from prism_control.state.specs import ResourceAmounts
 from tests.unit.control.state.builders import MIB, Driver, create, register
 
-READY, FAILED, LOST, DELETED = (
-    SandboxState.READY, SandboxState.FAILED, SandboxState.LOST, SandboxState.DELETED,
-)  # fmt: skip
+READY = SandboxState.READY
+FAILED = SandboxState.FAILED
+LOST = SandboxState.LOST
+DELETED = SandboxState.DELETED
 FILTERS = {
     "all": SandboxFilter(),
     "project": SandboxFilter(""),
@@ -98,4 +99,5 @@ def test_pages_have_all_sandboxes_that_match(
 def test_a_page_examines_a_limited_number_of_rows(driver: Driver, monkeypatch) -> None:
     monkeypatch.setattr(tables, "CANDIDATES_MAX", -1)
     rows, after = driver.machine.list_page(0, 9, FILTERS["unknown node"])
-    assert (rows, bool(after)) == ([], True)
+    assert rows == []
+    assert after

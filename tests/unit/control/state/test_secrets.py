@@ -62,7 +62,8 @@ def test_a_secret_is_replaced_only_on_request() -> None:
 
 
 def test_snapshots_have_all_texts_but_backups_only_encrypted_ones_and_logs_none() -> None:
-    replica, encrypted = Replica(), ENCRYPTED + "xyz"
+    replica = Replica()
+    encrypted = ENCRYPTED + "xyz"
     texts = {"a": "hunter2", "b": encrypted}
     items = (
         *(put(name, text) for name, text in texts.items()),
@@ -74,7 +75,8 @@ def test_snapshots_have_all_texts_but_backups_only_encrypted_ones_and_logs_none(
     assert restored(replica.machine).ticket_key == b"hunter2"
     assert b"hunter2" not in b"".join(replica.backup())
     backup = Machine.from_snapshot(replica.backup())
-    assert (backup.secret("a").value, backup.secret("b").value) == ("", encrypted)
+    assert backup.secret("a").value == ""
+    assert backup.secret("b").value == encrypted
     assert [each.password for each in backup.registry_logins()] == [encrypted]
 
 

@@ -104,4 +104,5 @@ def test_stored_answers_remain_after_their_sandbox_is_removed(driver, monkeypatc
     assert driver.machine.sandbox("w2") is None
     restored = Machine.from_snapshot(chunks_of(driver))
     (result,), _ = restored.apply(99, c.Proposal(1, (create("x", "r2", name="name-w2"),)))
-    assert (result.sandbox.id, result.sandbox.state) == ("w2", SandboxState.PENDING)
+    assert result.sandbox.id == "w2"
+    assert result.sandbox.state == SandboxState.PENDING

@@ -27,21 +27,25 @@ def test_an_update_is_refused_while_deleting_and_with_too_many_labels():
     assert driver.run_one(c.UpdateSandbox("", b"", "nobody")).kind is RefusalKind.NOT_FOUND
     driver.run(create("s2", labels=pairs({f"k{i}": "v" for i in range(LABELS_MAX)})))
     refused = driver.run_one(c.UpdateSandbox("", b"", "s2", (("more", "v"),)))
-    assert (refused.kind, refused.field) == (RefusalKind.INVALID, "labels")
+    assert refused.kind == RefusalKind.INVALID
+    assert refused.field == "labels"
 
 
 def test_a_failed_pause_or_resume_is_reported_and_can_be_repeated():
     driver = Driver()
     driver.create_in_state(S.READY)
-    pause, resume = c.PauseSandbox("", b"", "s1"), c.ResumeSandbox("", b"", "s1")
+    pause = c.PauseSandbox("", b"", "s1")
+    resume = c.ResumeSandbox("", b"", "s1")
     driver.run(pause)
     driver.report(ObservedState.READY, reason="PAUSE_FAILED", message="no cgroup")
     row = driver.sandbox()
-    assert (row.reason, row.message) == ("PAUSE_FAILED", "no cgroup")
+    assert row.reason == "PAUSE_FAILED"
+    assert row.message == "no cgroup"
     assert row.desired is DesiredState.RUNNING
     # The pause can be requested again, and a late report of the first attempt does not undo it.
     again = driver.run_one(pause).sandbox
-    assert (again.desired, again.reason) == (DesiredState.PAUSED, "")
+    assert again.desired == DesiredState.PAUSED
+    assert again.reason == ""
     assert again.revision > row.revision
     driver.report(ObservedState.PAUSED)
     driver.run(resume)
@@ -51,7 +55,8 @@ def test_a_failed_pause_or_resume_is_reported_and_can_be_repeated():
     assert driver.sandbox().message == "busy"
     driver.run(resume)
     driver.report(ObservedState.READY)
-    assert (driver.sandbox().state, driver.sandbox().reason) == (S.READY, "")
+    assert driver.sandbox().state == S.READY
+    assert driver.sandbox().reason == ""
 
 
 def test_a_failed_pause_after_a_resume_restores_the_desired_state():
@@ -62,7 +67,9 @@ def test_a_failed_pause_after_a_resume_restores_the_desired_state():
     driver.run(c.ResumeSandbox("", b"", "s1"), c.PauseSandbox("", b"", "s1"))
     driver.report(ObservedState.READY, reason="PAUSE_FAILED", message="busy")
     row = driver.sandbox()
-    assert (row.state, row.desired, row.reason) == (S.READY, DesiredState.RUNNING, "PAUSE_FAILED")
+    assert row.state == S.READY
+    assert row.desired == DesiredState.RUNNING
+    assert row.reason == "PAUSE_FAILED"
 
 
 def test_deleting_a_sandbox_long_after_its_stop_leaves_a_tombstone():
@@ -72,7 +79,8 @@ def test_deleting_a_sandbox_long_after_its_stop_leaves_a_tombstone():
     driver.report(ObservedState.DELETED)
     row = driver.machine.sandbox("s1")
     assert row is not None
-    assert (row.state, row.end_ms) == (S.DELETED, driver.now_ms)
+    assert row.state == S.DELETED
+    assert row.end_ms == driver.now_ms
 
 
 def test_a_refusal_for_lack_of_capacity_is_not_stored():
@@ -106,9 +114,11 @@ def test_a_sandbox_that_ended_with_its_lease_is_rescheduled():
     ended = [report(ObservedState.FAILED, f"s{n}", reason="LEASE_EXPIRED") for n in (1, 2, 3)]
     driver.run(register(reports=tuple(ended), incarnation="i2"))
     again = driver.sandbox("s1")
-    assert (again.state, again.placed_epoch) == (S.PENDING, 2)
+    assert again.state == S.PENDING
+    assert again.placed_epoch == 2
     # Not rescheduled: s2 has no such policy, and s3 was already stopping.
-    assert (driver.sandbox("s2").state, driver.sandbox("s3").state) == (S.FAILED, S.FAILED)
+    assert driver.sandbox("s2").state == S.FAILED
+    assert driver.sandbox("s3").state == S.FAILED
 
 
 def draining_node() -> Driver:
@@ -129,24 +139,26 @@ MOVE = c.MoveSandboxes("n1", ("s1", "s2", "nobody"))
 def test_a_drain_moves_sandboxes_and_deletes_the_rest_at_the_deadline():
     driver = draining_node()
     driver.run(MOVE)
-    moving, stays = driver.sandbox("s1"), driver.sandbox("s2")
-    assert (moving.state, moving.desired, moving.reason) == (
-        S.STOPPING_TO_RESCHEDULE, DesiredState.STOPPED, "NODE_DRAINED",
-    )  # fmt: skip
+    moving = driver.sandbox("s1")
+    stays = driver.sandbox("s2")
+    assert moving.state == S.STOPPING_TO_RESCHEDULE
+    assert moving.desired == DesiredState.STOPPED
+    assert moving.reason == "NODE_DRAINED"
     assert stays.state is S.READY
     # There are never two copies: it is placed again only when its node has reported its end.
     for observed in (ObservedState.READY, ObservedState.STOPPING):
         driver.report(observed)
-        assert (driver.sandbox().state, driver.sandbox().placed_epoch) == (
-            S.STOPPING_TO_RESCHEDULE,
-            1,
-        )
+        assert driver.sandbox().state == S.STOPPING_TO_RESCHEDULE
+        assert driver.sandbox().placed_epoch == 1
     driver.report(ObservedState.STOPPED)
     moved = driver.sandbox("s1")
-    assert (moved.state, moved.placed_epoch, moved.node_id) == (S.PENDING, 2, "")
+    assert moved.state == S.PENDING
+    assert moved.placed_epoch == 2
+    assert moved.node_id == ""
     driver.run(MOVE, after_ms=5000)
     ended = driver.sandbox("s2")
-    assert (ended.state, ended.reason) == (S.DELETING, "NODE_DRAINED")
+    assert ended.state == S.DELETING
+    assert ended.reason == "NODE_DRAINED"
 
 
 def test_a_moving_sandbox_outlives_the_deadline_and_is_rescheduled_if_its_node_is_lost():
@@ -154,7 +166,8 @@ def test_a_moving_sandbox_outlives_the_deadline_and_is_rescheduled_if_its_node_i
     driver.run(MOVE)
     driver.run(MOVE, after_ms=9000)
     driver.run(c.LoseNode("n1", "i1", driver.now_ms))
-    assert (driver.sandbox("s1").state, driver.sandbox("s1").placed_epoch) == (S.PENDING, 2)
+    assert driver.sandbox("s1").state == S.PENDING
+    assert driver.sandbox("s1").placed_epoch == 2
 
 
 def test_a_sandbox_that_is_stopped_while_it_moves_remains_stopped():
@@ -163,7 +176,9 @@ def test_a_sandbox_that_is_stopped_while_it_moves_remains_stopped():
     assert driver.run_one(c.StopSandbox("", b"", "s1")).sandbox.state is S.STOPPING
     driver.report(ObservedState.STOPPED)
     row = driver.sandbox("s1")
-    assert (row.state, row.placed_epoch, row.node_id) == (S.STOPPED, 1, "n1")
+    assert row.state == S.STOPPED
+    assert row.placed_epoch == 1
+    assert row.node_id == "n1"
 
 
 def test_a_drain_continues_after_a_registration_until_uncordon():

@@ -39,7 +39,8 @@ class State(Driver):
 
 def test_a_folder_stays_until_the_last_copy_that_needs_it_is_removed():
     state = State()
-    one, two = state.save("snapshot://one"), state.save("snapshot://two")
+    one = state.save("snapshot://one")
+    two = state.save("snapshot://two")
     state.store(one, "a")
     state.store(two, "b", "a")
     state.machine = restored(state.machine)
@@ -69,7 +70,8 @@ def test_the_removals_of_one_project_do_not_stop_the_uploads_of_another(
 ):
     monkeypatch.setattr(stored, "GARBAGE_MAX", 1)
     state = State()
-    one, two = state.save("snapshot://one"), state.save("snapshot://two")
+    one = state.save("snapshot://one")
+    two = state.save("snapshot://two")
     state.add_owners("other.1")
     state.store(one, "a")
     state.remove(one)
@@ -80,7 +82,8 @@ def test_the_removals_of_one_project_do_not_stop_the_uploads_of_another(
 
 def test_an_upload_does_not_count_if_its_base_was_removed_meanwhile():
     state = State()
-    one, two = state.save("snapshot://one"), state.save("snapshot://two")
+    one = state.save("snapshot://one")
+    two = state.save("snapshot://two")
     state.store(one, "a")
     state.begin(two, "b")
     state.remove(one)
@@ -90,7 +93,8 @@ def test_an_upload_does_not_count_if_its_base_was_removed_meanwhile():
 
 def test_only_the_latest_upload_of_the_current_row_counts():
     state = State()
-    one, image = state.save("snapshot://one"), state.save("app:1")
+    one = state.save("snapshot://one")
+    image = state.save("app:1")
     state.begin(one, "of-the-old-leader")
     state.begin(one, "of-the-new-leader")
     assert not state.finish(one, "of-the-old-leader")
@@ -112,12 +116,14 @@ def test_no_upload_begins_while_too_much_garbage_waits(monkeypatch: pytest.Monke
 
 @pytest.mark.parametrize("seed", range(20))
 def test_with_any_order_of_writers_garbage_is_never_needed_and_nothing_is_left(seed: int):
-    chance, state = random.Random(seed), State()
+    chance = random.Random(seed)
+    state = State()
     rows = [state.save(f"app:{number}") for number in range(4)]
     begun: list[tuple[SavedRow, str]] = []
     ever_garbage = set[str]()
     for step in range(300):
-        row, action = chance.choice(rows), chance.randrange(7)
+        row = chance.choice(rows)
+        action = chance.randrange(7)
         if action < 2:
             if state.begin(row, str(step)):
                 begun.append((row, str(step)))

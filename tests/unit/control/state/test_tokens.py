@@ -9,7 +9,8 @@ from prism_control.state.results import Applied, Refused
 from prism_control.state.tokens import PutToken, RemoveToken, TokenRow, TokenTable
 from tests.unit.control.state.builders import Driver, restored
 
-OPERATOR, USER = 4, 2
+OPERATOR = 4
+USER = 2
 
 
 def put(name: str, role: int = OPERATOR, secret: bytes = b"", *, rotate: bool = False) -> PutToken:

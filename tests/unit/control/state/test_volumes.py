@@ -47,7 +47,9 @@ def test_a_create_adds_missing_volumes_and_the_first_placement_gives_them_a_node
     driver.run(register("n1"), register("n2"), create_volume("old"))
     driver.run(create("sb-7", volumes=mounts("new", "old")))
     new = volume(driver, "new")
-    assert (new.id, new.size_bytes, new.node_id) == ("vol-7-0", SIZE, "")
+    assert new.id == "vol-7-0"
+    assert new.size_bytes == SIZE
+    assert new.node_id == ""
     assert [each.volume_id for each in driver.sandbox("sb-7").spec.volumes] == [new.id, "vol-old"]
     assert driver.place("sb-7", "n2") == Assigned()
     assert {row.node_id for row in driver.machine.volumes()} == {"n2"}
@@ -87,7 +89,8 @@ def test_projects_have_their_own_volumes_which_must_be_removed_first() -> None:
     assert refusal(driver.run_one(create_volume("p/data")))[0] is RefusalKind.NOT_FOUND
     driver.run(CreateProject("", "p", NO_QUOTA, 1), create_volume("data"), create_volume("p/data"))
     kind, message = refusal(driver.run_one(DeleteProject("p")))
-    assert (kind, "has 1 volume: remove it first" in message) == (RefusalKind.WRONG_STATE, True)
+    assert kind == RefusalKind.WRONG_STATE
+    assert "has 1 volume: remove it first" in message
     assert driver.run(RemoveVolume("p/data"), DeleteProject("p")) == (Applied(), Applied())
     assert [row.name for row in driver.machine.volumes()] == ["data"]
 
@@ -106,8 +109,9 @@ def test_volumes_count_towards_the_quota_of_their_project() -> None:
     assert driver.machine.used_by_project("p").volumes == 1
     driver.run(create("s2", project="p", volumes=mounts("p/b"), disk_bytes=SIZE))
     assert refusal(driver.run_one(create_volume("p/c"))) == (
-        RefusalKind.QUOTA_EXCEEDED, "project 'p': 2 of 2 volumes in use",
-    )  # fmt: skip
+        RefusalKind.QUOTA_EXCEEDED,
+        "project 'p': 2 of 2 volumes in use",
+    )
     waiting = create("s3", project="p", volumes=mounts("p/c"), disk_bytes=SIZE)
     assert driver.machine.quota_refusal("p", waiting.spec) is not None
     assert restored(driver.machine).used_by_project("p").volumes == 2
@@ -131,12 +135,14 @@ def test_a_network_volume_follows_its_sandboxes() -> None:
     driver.place("s1", "n1")
     assert driver.place("s2", "n2") == Assigned(("s2",))
     assert driver.place("s2", "n1") == Assigned()
-    assert (epochs(driver, "s1"), epochs(driver, "s2")) == ([1], [1])
+    assert epochs(driver, "s1") == [1]
+    assert epochs(driver, "s2") == [1]
     driver.run(c.LoseNode("n1", driver.machine.node("n1").incarnation, driver.now_ms))
     assert {driver.sandbox(key).state for key in ("s1", "s2")} == {SandboxState.PENDING}
     assert volume(driver, "data").node_id == ""
     driver.place("s1", "n2")
-    assert (epochs(driver, "s1"), volume(driver, "data").node_id) == ([2], "n2")
+    assert epochs(driver, "s1") == [2]
+    assert volume(driver, "data").node_id == "n2"
 
 
 def test_network_and_other_volumes_cannot_be_combined_or_confused() -> None:

@@ -100,7 +100,8 @@ class Model:
     ) -> None:
         self.hard_state = state or self.hard_state
         if snapshot is not None:
-            self.snapshot, self.entries = snapshot, []
+            self.snapshot = snapshot
+            self.entries = []
         if new:
             self.entries = [e for e in self.entries if e.index < new[0].index] + list(new)
 
@@ -117,7 +118,9 @@ def content(store: Store) -> tuple[HardState, SnapshotMeta, tuple[Entry, ...]]:
 def test_crash_at_any_moment_keeps_all_writes(tmp_path: Path, seed: int) -> None:
     """Runs random operations, with crashes and clean restarts in between."""
     chosen = random.Random(seed)
-    store, model, term = Store(tmp_path / "log"), Model(), 1
+    store = Store(tmp_path / "log")
+    model = Model()
+    term = 1
     for _ in range(60):
         last = model.entries[-1].index if model.entries else model.snapshot.index
         match chosen.choices(("append", "cut", "vote", "install", "compact"), (12, 3, 2, 1, 1))[0]:
@@ -154,7 +157,8 @@ def test_crash_at_any_moment_keeps_all_writes(tmp_path: Path, seed: int) -> None
                 model.entries = [e for e in model.entries if e.index >= first_kept]
         match chosen.random():
             case x if x < 0.1:
-                old, store = store, crashed_copy(store)
+                old = store
+                store = crashed_copy(store)
                 old.close()
                 shutil.rmtree(old.path)
             case x if x < 0.15:
@@ -236,7 +240,8 @@ def test_last_tail_record_is_flushed_again_after_a_crash(
     store.persist(HardState(1, 7, 0), None, entries(1, 1))
     store.persist(None, None, entries(2, 2))
     calls: list[tuple[str, int]] = []
-    write, flush = os.pwrite, os.fdatasync
+    write = os.pwrite
+    flush = os.fdatasync
 
     def record_write(file: int, data: bytes, offset: int) -> int:
         calls.append(("write", offset))
@@ -449,7 +454,8 @@ def test_full_disk_while_overwriting_the_tail_loses_nothing(
         with pytest.raises(DiskFullError):
             store.persist(HardState(2, 7, 0), None, entries(4, 4, term=2))
     crashed = crashed_copy(store).load()
-    assert (crashed.hard_state, crashed.entries) == (HardState(1, 7, 0), entries(1, 3))
+    assert crashed.hard_state == HardState(1, 7, 0)
+    assert crashed.entries == entries(1, 3)
     store.persist(HardState(3, 7, 0), None, entries(4, 5, term=3))
     assert crashed_copy(store).load().entries == entries(1, 3) + entries(4, 5, term=3)
 

@@ -23,7 +23,8 @@ def store(tmp_path: Path) -> SnapshotStore:
 def test_every_truncation_and_every_flipped_bit_is_detected(store: SnapshotStore) -> None:
     store.write(5, [b"abc", b"defgh"])
     whole = store.file(5).read_bytes()
-    number, size = int.from_bytes(whole), len(whole)
+    number = int.from_bytes(whole)
+    size = len(whole)
     flipped = [(number ^ 1 << bit).to_bytes(size) for bit in range(size * 8)]
     for damaged in (*flipped, *(whole[:length] for length in range(size)), whole + b"x"):
         store.file(5).write_bytes(damaged)

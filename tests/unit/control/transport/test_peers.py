@@ -100,7 +100,8 @@ async def test_link_reconnects_and_reports_lost_messages(harness: Harness) -> No
     await until(lambda: not harness.transport.is_connected(2))
     # Failed attempts to reconnect are not reported as disconnects.
     await until(lambda: len(harness.unreachable) >= 3)
-    assert (set(harness.unreachable), harness.disconnected) == ({2}, [2])
+    assert set(harness.unreachable) == {2}
+    assert harness.disconnected == [2]
     harness.unreachable.clear()
     harness.transport.send([HeartbeatReply(1, 2, 3)])
     assert harness.unreachable == [2]

@@ -49,7 +49,8 @@ async def send(file: Path, peer: Peer, cluster_id: str = "cl", receiver: int = 2
 async def test_broken_transfer_is_resumed_although_the_sender_has_deleted_the_file(
     receiver: Peer, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    original, offsets = IncomingSnapshot.write, []
+    original = IncomingSnapshot.write
+    offsets = []
 
     def write(incoming: IncomingSnapshot, offset: int, data: bytes) -> None:
         offsets.append(offset)
@@ -105,7 +106,8 @@ async def test_full_disk_is_reported_and_leaves_no_file(
 async def test_damaged_chunks_are_refused_and_a_restart_removes_the_others(
     tmp_path: Path, order: tuple[int, ...], message: str
 ) -> None:
-    content, directory = bytes(range(250)) * 2000, tmp_path / "receiver"
+    content = bytes(range(250)) * 2000
+    directory = tmp_path / "receiver"
 
     async def chunks() -> AsyncIterator[raft_pb2.InstallSnapshotRequest]:
         for number in order:

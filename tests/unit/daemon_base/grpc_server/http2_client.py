@@ -3,17 +3,17 @@
 import struct
 from collections.abc import Iterator
 
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = (
-    0,
-    1,
-    3,
-    4,
-    6,
-    7,
-    8,
-    9,
-)
-END_STREAM, ACK, END_HEADERS = 1, 1, 4
+DATA = 0
+HEADERS = 1
+RST_STREAM = 3
+SETTINGS = 4
+PING = 6
+GOAWAY = 7
+WINDOW_UPDATE = 8
+CONTINUATION = 9
+END_STREAM = 1
+ACK = 1
+END_HEADERS = 4
 ENHANCE_YOUR_CALM = 11
 
 
@@ -35,7 +35,8 @@ def text(value: bytes) -> bytes:
     size = len(value)
     if size < 127:
         return bytes([size]) + value
-    parts, size = bytearray([127]), size - 127
+    parts = bytearray([127])
+    size = size - 127
     while size >= 128:
         parts.append(size % 128 + 128)
         size //= 128
@@ -51,9 +52,13 @@ def request(
 ) -> bytes:
     """Return the headers of a call."""
     fields = (
-        (b":method", method), (b":scheme", b"http"), (b":path", path), (b":authority", b"a"),
-        (b"content-type", content_type), *more,
-    )  # fmt: skip
+        (b":method", method),
+        (b":scheme", b"http"),
+        (b":path", path),
+        (b":authority", b"a"),
+        (b"content-type", content_type),
+        *more,
+    )
     block = b"".join(b"\0" + text(name) + text(value) for name, value in fields)
     return frame(HEADERS, END_HEADERS, call, block)
 

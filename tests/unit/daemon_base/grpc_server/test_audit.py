@@ -123,7 +123,8 @@ async def test_changes_are_recorded_with_their_targets_and_reasons_only(server: 
     await failure(server.stub.RemoveFile(pb.RemoveFileRequest(sandbox="web", path="/a")))
     batch, failed = await server.lines(2)
     assert batch["target"] == {"sandboxes": ["sb-1"], "failed": 1}
-    assert (failed["reason"], failed["target"]) == ("NOT_FOUND", {"sandbox": "web", "path": "/a"})
+    assert failed["reason"] == "NOT_FOUND"
+    assert failed["target"] == {"sandbox": "web", "path": "/a"}
     assert SECRET not in server.path.read_text()
 
 
@@ -176,14 +177,17 @@ async def test_exec_is_recorded_when_it_starts_and_when_it_ends(server: Server) 
     await call.read()
     (line,) = await server.lines(1)
     target = {"sandbox": "web", "exec_id": "ex-1"}
-    assert (line["result"], line["target"]) == ("STARTED", target)
+    assert line["result"] == "STARTED"
+    assert line["target"] == target
     await call.write(pb.ExecRequest(stdin=SECRET.encode()))
     await call.done_writing()
     while await call.read() is not grpc.aio.EOF:
         pass
     assert await call.code() is grpc.StatusCode.OK
     _, line = await server.lines(2)
-    assert (line["result"], line["target"], line["caller"]) == ("OK", target, "ci")
+    assert line["result"] == "OK"
+    assert line["target"] == target
+    assert line["caller"] == "ci"
     assert SECRET not in server.path.read_text()
 
 
@@ -195,7 +199,8 @@ async def test_reads_are_recorded_only_on_request_or_if_refused(
     with pytest.raises(grpc.aio.AioRpcError):
         await server.stub.GetSandbox(request, timeout=30, metadata=((caller.PROJECT, "locked"),))
     (line,) = await server.lines(1)
-    assert (line["result"], line["caller"]) == ("PERMISSION_DENIED", "ci")
+    assert line["result"] == "PERMISSION_DENIED"
+    assert line["caller"] == "ci"
     assert line["target"] == {"sandbox": "web"}
     async with audited(tmp_path / "reads", with_reads=True) as other:
         await other.stub.GetSandbox(pb.GetSandboxRequest(sandbox="prism_abc"), timeout=30)

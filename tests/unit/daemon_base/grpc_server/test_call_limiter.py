@@ -48,7 +48,8 @@ def test_request_bytes_are_limited_per_client_and_in_total() -> None:
 
 
 def test_neither_the_default_project_nor_two_projects_together_take_all_calls() -> None:
-    limiter, counts = CallLimiter(calls_max=64), {"": 0, "a": 0, "b": 0}
+    limiter = CallLimiter(calls_max=64)
+    counts = {"": 0, "a": 0, "b": 0}
     for project in counts:
         with contextlib.suppress(TooManyCallsError):
             while True:

@@ -288,7 +288,9 @@ async def test_client_that_still_sends_gets_its_answers_when_the_server_stops(
         await bench.server.stop(20)
     kinds = [kind for kind, call, _ in client.frames(reading.result()) if call == 1]
     # The headers, the message and the status.
-    assert (kinds[0], kinds[1], kinds[-1]) == (client.HEADERS, client.DATA, client.HEADERS)
+    assert kinds[0] == client.HEADERS
+    assert kinds[1] == client.DATA
+    assert kinds[-1] == client.HEADERS
 
 
 def _read_slowly(address: Address, on_begin: Callable[[], object]) -> bytes:

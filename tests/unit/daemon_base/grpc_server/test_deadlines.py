@@ -10,7 +10,9 @@ from prism_daemon_base.grpc_server.deadlines import Deadlines
 
 def test_uvloop_ends_several_calls_that_are_late_from_the_beginning() -> None:
     async def end_all() -> list[str]:
-        deadlines, ended, done = Deadlines(), list[str](), asyncio.Event()
+        deadlines = Deadlines()
+        ended = list[str]()
+        done = asyncio.Event()
         now_s = asyncio.get_running_loop().time()
         deadlines.add(now_s, lambda: ended.append("first"))
         deadlines.add(now_s - 1, lambda: ended.append("second"))
@@ -26,7 +28,8 @@ def test_uvloop_ends_several_calls_that_are_late_from_the_beginning() -> None:
 
 
 async def test_work_is_late_at_its_deadline_but_not_if_others_cancel_it() -> None:
-    deadlines, now_s = Deadlines(), asyncio.get_running_loop().time()
+    deadlines = Deadlines()
+    now_s = asyncio.get_running_loop().time()
     with pytest.raises(TimeoutError):
         await deadlines.run(now_s + 0.01, asyncio.Event().wait())
     async with asyncio.TaskGroup() as tasks:

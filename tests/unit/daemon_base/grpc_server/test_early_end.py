@@ -59,7 +59,8 @@ async def test_call_that_has_succeeded_in_another_region_has_no_error(
     method: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(RegionCalls, "_open", lambda *_: method(endless(b"input")))
-    calls, region = RegionCalls(Mock()), Mock(api=["w1"])
+    calls = RegionCalls(Mock())
+    region = Mock(api=["w1"])
     for _ in range(30):
         responses = [each async for each in calls.stream(region, "", None, Mock())]
         assert responses == [b"output", b"exit"]

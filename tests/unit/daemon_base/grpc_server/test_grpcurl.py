@@ -83,7 +83,8 @@ async def test_grpcurl_and_server_understand_each_other(
     proxy: str, tmp_path: Path, slack: int
 ) -> None:
     server = RpcServer(Address("127.0.0.1", 0), "--api", CallMetrics(CollectorRegistry()), 4 * MIB)
-    address, process = server.bind(), None
+    address = server.bind()
+    process = None
     if proxy:
         text = (NGINX if proxy == "nginx" else HAPROXY).replace("SERVER", str(address))
         address = Address("127.0.0.1", free_port())
@@ -95,9 +96,18 @@ async def test_grpcurl_and_server_understand_each_other(
         """Return the gRPC status, and the texts of the answers."""
         proto = ("-import-path", tmp_path, "-proto", "test.proto")
         client = await asyncio.create_subprocess_exec(
-            "grpcurl", "-plaintext", "-d", "@", *proto, *flags, str(address), f"test.Test/{method}",
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
+            "grpcurl",
+            "-plaintext",
+            "-d",
+            "@",
+            *proto,
+            *flags,
+            str(address),
+            f"test.Test/{method}",
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+        )
         requests = "".join(json.dumps({"text": text}) for text in texts)
         output, _ = await client.communicate(requests.encode())
         answers = json.loads(f"[{output.decode()}]".replace("}\n{", "},{"))

@@ -18,4 +18,6 @@ def test_hostile_peers_cause_no_memory_error(tmp_path: Path) -> None:
     done = subprocess.run(
         [str(program), "1", str(_ROUNDS)], capture_output=True, text=True, check=False, timeout=100
     )
-    assert (done.stdout, done.stderr, done.returncode) == ("done\n", "", 0)
+    assert done.stdout == "done\n"
+    assert done.stderr == ""
+    assert done.returncode == 0

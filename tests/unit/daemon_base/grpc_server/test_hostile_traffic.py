@@ -223,7 +223,8 @@ async def test_client_that_disconnects_at_once_does_not_look_like_a_local_one(
 
 
 async def test_clients_that_are_silent_or_do_not_read_are_disconnected(server: Server) -> None:
-    silent, deaf = await RawClient.open(server), await RawClient.open(server)
+    silent = await RawClient.open(server)
+    deaf = await RawClient.open(server)
     await silent.echo(1, (b"a-bin", b"\xff\xfe"))  # damaged metadata do not end a connection
     deaf.writer.write(client.WIDE_WINDOWS + client.request(1, path=b"/test.Test/endless"))
     deaf.writer.write(client.message(1, b"", is_last=True))
@@ -283,7 +284,8 @@ async def test_messages_that_nobody_reads_are_limited(
     await raw.wait_ended(25)  # It would not come, because the handler does not end.
     raw.writer.close()
     await wait_until(lambda: not server.clients.connections)
-    assert (server.clients.stored_bytes.value, server.clients.calls) == (0, 0)
+    assert server.clients.stored_bytes.value == 0
+    assert server.clients.calls == 0
 
 
 async def test_idle_connections_make_room_for_new_ones(

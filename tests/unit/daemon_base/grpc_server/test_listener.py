@@ -43,7 +43,8 @@ def test_a_failed_tls_handshake_leaves_no_connection(caplog: pytest.LogCaptureFi
     caplog.set_level(logging.INFO)
 
     async def connect() -> None:
-        clients, bound = Clients([], 1024), socket.create_server(("127.0.0.1", 0))
+        clients = Clients([], 1024)
+        bound = socket.create_server(("127.0.0.1", 0))
         listener = Listener(bound, clients, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         listener.start()
         with socket.create_connection(bound.getsockname()) as plain:

@@ -106,7 +106,8 @@ async def test_end_of_the_call_keeps_its_status(bench: Bench) -> None:
     stream = await bench.open("refuse")
     await stream.write(b"hello")
     error = await failure(stream.read())
-    assert (error.reason, error.message) == ("GIVEN_UP", "not a member: ü")
+    assert error.reason == "GIVEN_UP"
+    assert error.message == "not a member: ü"
 
 
 async def test_server_without_the_role_is_refused(bench: Bench) -> None:

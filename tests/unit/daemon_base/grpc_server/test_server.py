@@ -70,7 +70,8 @@ class Connection(NamedTuple):
 
 @asynccontextmanager
 async def connected(**options: Any) -> AsyncIterator[Connection]:
-    registry, servicer = CollectorRegistry(), Servicer()
+    registry = CollectorRegistry()
+    servicer = Servicer()
     add = cluster_pb2_grpc.add_ClusterServiceServicer_to_server
     async with (
         serving(add, servicer, registry=registry, **options) as server,
@@ -114,7 +115,8 @@ async def test_unexpected_error_is_logged_and_the_client_gets_only_the_request_i
 async def test_expected_errors_reach_the_client_and_are_not_logged(
     connection: Connection, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stub, inner = connection.stub, ExceptionGroup("g", [WrongStateError("inner")])
+    stub = connection.stub
+    inner = ExceptionGroup("g", [WrongStateError("inner")])
     for error, reason in (
         (RemoteError(to_status(WrongStateError("far", reason="SANDBOX_PAUSED"))), "SANDBOX_PAUSED"),
         (BaseExceptionGroup("g", [ValueError("noise"), inner]), "WRONG_STATE"),
@@ -124,7 +126,9 @@ async def test_expected_errors_reach_the_client_and_are_not_logged(
         connection.servicer.error = error
         remote = await failure(stub.GetCluster(GET))
         assert remote.reason == reason
-    assert (remote.message, remote.retry_after_s, remote.metadata["a"]) == ("no leader", 0.5, "b")
+    assert remote.message == "no leader"
+    assert remote.retry_after_s == 0.5
+    assert remote.metadata["a"] == "b"
     assert (
         await failure(stub.DeleteControlNode(cluster_pb2.DeleteControlNodeRequest()))
     ).reason == "NOT_SERVED"
@@ -153,7 +157,8 @@ async def test_client_over_its_call_limit_is_refused_but_health_checks_work() ->
         stub = connection.stub
         for call in (stub.GetCluster(GET), stub.Backup(cluster_pb2.BackupRequest()).read()):
             error = await failure(call)
-            assert (error.reason, bool(error.retry_after_s)) == ("TOO_MANY_CALLS", True)
+            assert error.reason == "TOO_MANY_CALLS"
+            assert error.retry_after_s
         # Otherwise a load balancer would treat a busy server as dead.
         health = health_pb2_grpc.HealthStub(connection.channel)
         for is_serving, status in ((False, "NOT_SERVING"), (True, "SERVING")):

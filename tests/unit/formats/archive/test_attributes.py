@@ -12,7 +12,8 @@ from prism_formats.archive.unpack import Owners, Unpacker
 from tests import needs
 from tests.unit.formats.archive.trees import copy, pack, unpack
 
-ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"
+ACCESS = "system.posix_acl_access"
+DEFAULT = "system.posix_acl_default"
 CAPABILITY = "security.capability"
 #: CAP_NET_BIND_SERVICE, permitted and effective.
 CAPABILITIES = struct.pack("<5I", 0x0200_0001, 1 << 10, 0, 0, 0)
@@ -71,7 +72,9 @@ def test_rights_in_a_sandbox_are_not_valid_outside_of_it(tree: Path, tmp_path: P
     copied = attributes_of(tmp_path / "copy" / "file")
     assert copied[ACCESS] == acl(71_000)
     version, *masks, root = struct.unpack("<6I", copied[CAPABILITY])
-    assert (version, masks, root) == (0x0300_0001, [1 << 10, 0, 0, 0], 70_000)
+    assert version == 0x0300_0001
+    assert masks == [1 << 10, 0, 0, 0]
+    assert root == 70_000
 
 
 def write(directory: Path, attributes: dict[bytes, bytes]) -> Unpacker:
@@ -89,7 +92,8 @@ def write(directory: Path, attributes: dict[bytes, bytes]) -> Unpacker:
 )
 def test_invalid_rights_in_an_archive_are_left_out(tmp_path: Path, name: str, value: bytes) -> None:
     (problem,) = write(tmp_path, {name.encode(): value}).problems
-    assert (problem.path, problem.is_warning) == (b"file", True)
+    assert problem.path == b"file"
+    assert problem.is_warning
     assert attributes_of(tmp_path / "file") == {}
 
 

@@ -76,7 +76,9 @@ def test_nothing_is_written_or_linked_outside_of_the_destination(
     unpack(tmp_path / "here", [*entries, END], name)
     assert os.listdir(outside) == ["secret"]
     secret = (outside / "secret").stat()
-    assert (secret.st_nlink, secret.st_mode & 0o777, outside.stat().st_mode) == (1, 0o600, before)
+    assert secret.st_nlink == 1
+    assert secret.st_mode & 0o777 == 0o600
+    assert outside.stat().st_mode == before
     assert (outside / "secret").read_bytes() == b"secret"
     assert sorted(os.listdir(tmp_path)) == ["here", "outside"]
 
@@ -176,7 +178,8 @@ def test_an_interrupted_archive_leaves_nothing_in_memory(unpack: Unpack, tmp_pat
 
 
 def test_attributes_of_directories_in_each_other_are_limited(tmp_path: Path) -> None:
-    path, entries = b"", []
+    path = b""
+    entries = []
     for number in range(40):
         path += b"%d/" % number
         attributes = {b"user.%d" % each: b"a" * 60_000 for each in range(16)}
@@ -205,6 +208,8 @@ def test_names_of_waiting_directories_use_little_memory(
 
 def test_the_problems_that_are_kept_are_limited(unpack: Unpack, tmp_path: Path) -> None:
     result = unpack(tmp_path, [*[file(b"../x")] * 1500, END])
-    assert (result.failures, len(result.problems)) == (1500, 1000)
+    assert result.failures == 1500
+    assert len(result.problems) == 1000
     result = unpack(tmp_path, [*[file(b"../" + b"x" * 200_000)] * 20, END])
-    assert (result.failures, 0 < len(result.problems) < 11) == (20, True)
+    assert result.failures == 20
+    assert 0 < len(result.problems) < 11

@@ -37,7 +37,8 @@ def test_a_copy_is_like_the_original_in_both_directions(tree: Path, tmp_path: Pa
     uploaded = [part.data for part in portable.pack(str(tree), b"tree")]
     assert unpack(tmp_path, uploaded, b"up").problems == []
     downloaded = unpack_portably(tmp_path, [part.data for part in pack(tree)], b"down")
-    assert (downloaded.files, downloaded.problems) == (4, [])
+    assert downloaded.files == 4
+    assert downloaded.problems == []
     assert portable.data_bytes((tree / "big").stat()) == 2 * CHUNK_BYTES_MAX + 77
     expected = without_times_of_directories(tree)
     assert without_times_of_directories(tmp_path / "up") == expected

@@ -85,7 +85,8 @@ def test_holes_are_kept(tmp_path: Path, unpack: Callable[..., object]) -> None:
     assert sum(len(part.data) for part in parts) < MIB
     unpack(tmp_path, [part.data for part in parts], b"copy")
     status = (tmp_path / "copy" / "sparse").stat()
-    assert (status.st_size, status.st_blocks * 512 < MIB) == (size, True)
+    assert status.st_size == size
+    assert status.st_blocks * 512 < MIB
     with (tmp_path / "copy" / "sparse").open("rb") as file:
         file.seek((5 << 30) - 1)
         assert file.read(8) == b"\0middle\0"
@@ -104,7 +105,8 @@ def test_a_tree_can_be_deeper_than_the_longest_path(tmp_path: Path) -> None:
     os.close(os.open("file", os.O_CREAT | os.O_WRONLY, dir_fd=directory))
     os.close(directory)
     result = copy(tmp_path / "tree", tmp_path)
-    assert (result.files, result.problems) == (1, [])
+    assert result.files == 1
+    assert result.problems == []
     found = subprocess.run(
         ["find", tmp_path / "copy", "-name", "file", "-printf", "%d"],
         stdout=subprocess.PIPE,
@@ -118,7 +120,8 @@ def test_pipes_and_sockets_are_left_out_with_a_warning(tmp_path: Path) -> None:
     (tmp_path / "tree").mkdir()
     os.mkfifo(tmp_path / "tree" / "pipe")
     (problem,) = [each for part in pack(tmp_path / "tree") for each in part.problems]
-    assert (problem.path, problem.is_warning) == (b"pipe", True)
+    assert problem.path == b"pipe"
+    assert problem.is_warning
     assert copy(tmp_path / "tree", tmp_path).files == 0
 
 
@@ -133,7 +136,8 @@ def test_archives_of_tar_are_read(tree: Path, tmp_path: Path, format_name: str) 
     (tmp_path / "copy").mkdir()
     pieces = [data[at : at + 100_001] for at in range(0, len(data), 100_001)]
     assert unpack(tmp_path / "copy", pieces).problems == []
-    original, copied = shape(tree), shape(tmp_path / "copy")
+    original = shape(tree)
+    copied = shape(tmp_path / "copy")
     assert original.keys() == copied.keys()
     for path, (mode, _, *rest) in copied.items():
         if path:  # an existing directory keeps its attributes

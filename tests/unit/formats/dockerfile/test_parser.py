@@ -17,8 +17,10 @@ def test_lines_continue_across_comments_and_empty_lines() -> None:
 
 def test_escape_directive_allows_backslashes_at_the_end() -> None:
     assert texts("# escape=`\nRUN a `\nb\nCOPY a c:\\\nUSER x") == [
-        ("RUN", "a b"), ("COPY", "a c:\\"), ("USER", "x"),
-    ]  # fmt: skip
+        ("RUN", "a b"),
+        ("COPY", "a c:\\"),
+        ("USER", "x"),
+    ]
 
 
 def test_flags_and_lists() -> None:
@@ -26,9 +28,12 @@ def test_flags_and_lists() -> None:
         "COPY --from=build --link a b\nRUN --mount=type=cache,target=/x make --all\n"
         'HEALTHCHECK --interval=5s CMD true\nCMD ["a", "b c"]'
     )
-    assert (copy.flags, copy.text) == ((("from", "build"), ("link", "")), "a b")
-    assert (run.flag("mount"), run.text) == ("type=cache,target=/x", "make --all")
-    assert (check.flag("interval"), check.text) == ("5s", "CMD true")
+    assert copy.flags == (("from", "build"), ("link", ""))
+    assert copy.text == "a b"
+    assert run.flag("mount") == "type=cache,target=/x"
+    assert run.text == "make --all"
+    assert check.flag("interval") == "5s"
+    assert check.text == "CMD true"
     assert command.list_or_none == ["a", "b c"]
     assert parse_change("CMD [ -e x ]").list_or_none is None
 

@@ -10,7 +10,8 @@ import pytest
 from prism_gateway.e2b.access import Access, SignedUrl
 from prism_gateway.responses import RefusedError
 
-ONE, OTHER = "sb-1", "sb-2"
+ONE = "sb-1"
+OTHER = "sb-2"
 KEY = "tk-1-1000"
 KEYS = frozenset({"tk-2-1000", KEY})
 access = Access(b"secret", AsyncMock(valid=AsyncMock(return_value=KEYS)))
@@ -44,7 +45,8 @@ async def test_a_signature_is_valid_for_its_path_and_operation_only() -> None:
 
 
 async def test_a_signature_expires() -> None:
-    later, earlier = str(int(time.time()) + 60), str(int(time.time()) - 1)
+    later = str(int(time.time()) + 60)
+    earlier = str(int(time.time()) - 1)
     await access.check_url(ONE, url(expiration=later))
     with pytest.raises(RefusedError, match="already expired"):
         await access.check_url(ONE, url(expiration=earlier))

@@ -65,7 +65,8 @@ async def test_builds_that_start_at_the_same_time_have_a_limit_too(
 
     monkeypatch.setattr(records, "find_record", find_record)
     monkeypatch.setattr(records, "claim", claim)
-    builds, recipe = Builds("base", 4), make_recipe("a:1", {}, Details())
+    builds = Builds("base", 4)
+    recipe = make_recipe("a:1", {}, Details())
     connection: Any = None
     errors = []
 

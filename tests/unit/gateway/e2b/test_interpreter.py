@@ -139,4 +139,5 @@ def test_silent_code_keeps_its_connection(
     for event in bash.context.run("until [ -e done ]; do sleep 0.01; done", {}, lambda: True):
         kinds.append(event["type"])
         (tmp_path / "done").touch()
-    assert (kinds[0], kinds[-1]) == ("keepalive", "number_of_executions")
+    assert kinds[0] == "keepalive"
+    assert kinds[-1] == "number_of_executions"

@@ -30,7 +30,8 @@ def test_no_text_of_a_step_is_read_as_another_instruction() -> None:
     run, environment, user, _, before, _ = parse(recipe.dockerfile)[-6:]
     assert run.list_or_none == ["/bin/bash", "-l", "-c", command]
     assert environment.text == 'A="x \\"$B\\" \\\\"'
-    assert (user.text, before.text) == ("root", "user")
+    assert user.text == "root"
+    assert before.text == "user"
     assert recipe.step_of(run.line) == 1
 
 
@@ -68,7 +69,8 @@ def test_invalid_steps_are_refused(step: dict[str, Any], message: str) -> None:
 def test_files_are_copied_as_docker_does(
     source: str, target: str, expected: list[str], tmp_path: Path
 ) -> None:
-    uploaded, work = tmp_path / "uploaded", tmp_path / "work"
+    uploaded = tmp_path / "uploaded"
+    work = tmp_path / "work"
     (uploaded / "folder/inner").mkdir(parents=True)
     work.mkdir()
     for name in ("a.txt", "folder/.hidden", "folder/inner/c.txt"):

@@ -61,7 +61,8 @@ async def test_headers_of_an_accepted_websocket_are_removed() -> None:
         return head + b"Sec-WebSocket-Accept: %b\r\n%b\r\n" % (generate_accept_token(key), LINES)
 
     tunnel: Any = SimpleNamespace(write=AsyncMock(), read=read)
-    receive, send = AsyncMock(return_value={"type": "websocket.disconnect"}), AsyncMock()
+    receive = AsyncMock(return_value={"type": "websocket.disconnect"})
+    send = AsyncMock()
     await forward_websocket(tunnel, request(), receive, send)
     assert headers_of(send) == OWN
 

@@ -14,10 +14,12 @@ from prism_gateway.responses import DisconnectedError, RefusedError, Scope
 class Tunnel:
     """A connection to a program that sends these parts, and then ends or does nothing more."""
 
-    key, is_readable = "app", False
+    key = "app"
+    is_readable = False
 
     def __init__(self, *parts: bytes, ends: bool = False) -> None:
-        self.parts, self.ends = list(parts), ends
+        self.parts = list(parts)
+        self.ends = ends
         self.sent = b""
         self.closed = asyncio.Event()
 
@@ -42,14 +44,21 @@ class Tunnel:
 
 
 async def forward(
-    tunnel: Tunnel, method: str = "GET", fields: tuple[tuple[bytes, bytes], ...] = (),
-    body: bytes = b"", receive: Any = None,
-) -> tuple[int, bytes, bool]:  # fmt: skip
+    tunnel: Tunnel,
+    method: str = "GET",
+    fields: tuple[tuple[bytes, bytes], ...] = (),
+    body: bytes = b"",
+    receive: Any = None,
+) -> tuple[int, bytes, bool]:
     """Return the status and the body of an answer, and whether the connection is used again."""
     scope: Scope = {
-        "type": "http", "method": method, "scheme": "http", "raw_path": b"/", "query_string": b"",
+        "type": "http",
+        "method": method,
+        "scheme": "http",
+        "raw_path": b"/",
+        "query_string": b"",
         "headers": [(b"host", b"app"), *fields],
-    }  # fmt: skip
+    }
     received = SimpleNamespace(status=0, body=b"")
     messages = [{"type": "http.request", "body": body, "more_body": False}]
 

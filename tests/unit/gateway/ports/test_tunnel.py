@@ -160,11 +160,13 @@ async def test_a_node_cannot_keep_a_connection_that_the_control_plane_has_withdr
     setup: Setup, monkeypatch: pytest.MonkeyPatch, change: str | PrismError
 ) -> None:
     monkeypatch.setattr("prism_gateway.ports.direct._CONFIRM_S", 0.01)
-    agent, control = await start_agent(setup.control), setup.control
+    agent = await start_agent(setup.control)
+    control = setup.control
     tunnel = await setup.open()
     assert await tunnel.read() == b"direct"
     for harmless in (NoLeaderError("none"), WrongStateError("", metadata={"state": "PAUSED"}), ""):
-        control.node, control.calls = harmless, []
+        control.node = harmless
+        control.calls = []
         await wait_until(lambda: len(control.calls) > 1)
     assert tunnel.direct is not None
     assert not tunnel.direct.is_readable

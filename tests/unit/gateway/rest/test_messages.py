@@ -114,7 +114,8 @@ def test_answers_have_default_values_and_numbers() -> None:
 def _fill(message: Any, depth: int = 4) -> Any:
     """Give each field of a message a value that is not its default."""
     for field in message.DESCRIPTOR.fields:
-        target, kind = getattr(message, field.name), field.message_type
+        target = getattr(message, field.name)
+        kind = field.message_type
         if kind is None:
             value = {str: "ü", bytes: b"\xff", bool: True}.get(type(field.default_value), 1)
             if field.is_repeated:

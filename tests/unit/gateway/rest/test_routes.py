@@ -20,7 +20,8 @@ def test_path_leads_to_its_call(
     method: str, path: str, rpc: str, variables: dict[str, bytes]
 ) -> None:
     route, values = Router().find(method, path)
-    assert (route.rpc.name, values) == (rpc, variables)
+    assert route.rpc.name == rpc
+    assert values == variables
 
 
 @pytest.mark.parametrize(

@@ -21,10 +21,15 @@ NEVER = threading.Event()
 class Sender:
     """A source with one disk. From chunk `breaks_at` on, it fails or lies."""
 
-    name, kind, is_sequential, has_failed = "sender", "neighbour", False, False
+    name = "sender"
+    kind = "neighbour"
+    is_sequential = False
+    has_failed = False
 
     def __init__(self, blob: Blob, breaks_at: int = 1 << 32, *, lies: bool = False) -> None:
-        self.blob, self.breaks_at, self.lies = blob, breaks_at, lies
+        self.blob = blob
+        self.breaks_at = breaks_at
+        self.lies = lies
         self.sent: list[int] = []
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
@@ -82,7 +87,8 @@ def test_the_next_source_replaces_one_that_fails_or_lies(
 
 
 def test_the_index_of_another_disk_is_refused(tmp_path: Path, fetcher: Fetcher) -> None:
-    wanted, other = make_disk(tmp_path / "one"), make_disk(tmp_path / "two", (9, b"evil"))
+    wanted = make_disk(tmp_path / "one")
+    other = make_disk(tmp_path / "two", (9, b"evil"))
     with pytest.raises(DataUnavailableError, match="wrong data"):
         fetcher.read_index(wanted.id, [Sender(other)])
 

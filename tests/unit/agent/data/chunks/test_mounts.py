@@ -50,7 +50,8 @@ def kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.fixture
 def small_files(store: ChunkStore) -> Blob:
-    draft, archive = Draft(store), layer(file(*each) for each in FILES.items())
+    draft = Draft(store)
+    archive = layer(file(*each) for each in FILES.items())
     blob_id = index_layer(draft, (each for each in [archive]), lambda _: None).blob
     store.keep(draft.directory, blob_id)
     Path(store.open(blob_id).path, FIRST_READS).touch()  # notes would count as answers
@@ -117,7 +118,8 @@ def drop_from_page_cache(blob: Blob) -> None:
 
 
 def test_large_file_that_is_read_from_the_disk_is_cached_only_once(store: ChunkStore) -> None:
-    content, draft = random.Random(1).randbytes(12 * 1024 * 1024 + 5), Draft(store)
+    content = random.Random(1).randbytes(12 * 1024 * 1024 + 5)
+    draft = Draft(store)
     archive = layer([file("large", content)])
     blob_id = index_layer(draft, (each for each in [archive]), lambda _: None).blob
     store.keep(draft.directory, blob_id)
@@ -139,11 +141,14 @@ def test_large_file_that_is_read_from_the_disk_is_cached_only_once(store: ChunkS
 def test_extents_can_point_anywhere_into_the_chunks(
     store: ChunkStore, blob_mounts: mounts.BlobMounts, has_notes: bool
 ) -> None:
-    chance, draft = random.Random(1), Draft(store)
+    chance = random.Random(1)
+    draft = Draft(store)
     chunks = [chance.randbytes(chance.choice([1, 5000, 40_000, CHUNK_BYTES])) for _ in range(40)]
     for chunk in chunks:
         draft.add(chunk)
-    stream, expected, extents = b"".join(chunks), bytearray(), array("Q")
+    stream = b"".join(chunks)
+    expected = bytearray()
+    extents = array("Q")
     for _ in range(200):
         expected += bytes(chance.choice([0, 0, 7, 4096, 600_000]))
         size = chance.choice([1, 4096, 33_000, 33_000, 700_000])
@@ -172,7 +177,8 @@ def test_server_is_lost_as_soon_as_a_read_fails_because_it_was_killed(
         os.sched_setaffinity(0, cpu)
         with contextlib.suppress(PermissionError):
             os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
-        mounted_s, processes = time.time(), servers(store)
+        mounted_s = time.time()
+        processes = servers(store)
         assert not blob_mounts.is_lost(mounted_s)
         for each in processes:
             for thread in each.threads():

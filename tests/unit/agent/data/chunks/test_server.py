@@ -19,12 +19,14 @@ from prism_agent.data.chunks import server
 from prism_agent.data.chunks.blob import Blob, Index, blake3_digest, read_failure
 from prism_agent.data.chunks.store import ChunkStore
 
-_LOOKUP, _READ = 1, 15
+_LOOKUP = 1
+_READ = 15
 
 
 def add_blob(store: ChunkStore, byte: bytes, count: int = 1) -> Blob:
     """Add a blob with equal chunks of one byte, which are missing."""
-    ends, digests = array("Q", range(1, count + 1)), bytes.fromhex(blake3_digest(byte)) * count
+    ends = array("Q", range(1, count + 1))
+    digests = bytes.fromhex(blake3_digest(byte)) * count
     index = Index.encode(ends, digests, count, count, struct.pack("<3Q", 0, 0, count))
     return store.add_index(blake3_digest(index), index)
 

@@ -49,7 +49,8 @@ def test_a_temporary_fault_loses_no_data(tmp_path: Path) -> None:
     assert not store.link_chunk(blob, 0)
     damage(path.with_suffix(".damaged"))
     assert store.link_chunk(blob, 0)
-    assert (blob.read(0), store.used_bytes) == (b"only copy", blob.index.stored_bytes)
+    assert blob.read(0) == b"only copy"
+    assert store.used_bytes == blob.index.stored_bytes
 
 
 def test_the_removal_of_a_blob_frees_its_damaged_chunks(tmp_path: Path) -> None:
@@ -57,7 +58,8 @@ def test_the_removal_of_a_blob_frees_its_damaged_chunks(tmp_path: Path) -> None:
     damage(Path(blob.path, blob.index.name(0)))
     assert blob.read(0) is None
     store.remove(store.discard(blob.id))
-    assert (store.used_bytes, [*tmp_path.glob("*/*/*")]) == (0, [])
+    assert store.used_bytes == 0
+    assert [*tmp_path.glob("*/*/*")] == []
 
 
 @job()

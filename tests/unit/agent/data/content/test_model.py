@@ -25,7 +25,9 @@ from tests.sim.data.processes import Process, ProcessLoop, block, delay
 from tests.sim.plane.loop import VirtualTime
 
 SEEDS: Final = int(os.environ.get("PRISM_STORE_SEEDS", "6"))
-_CRASHES, _BLOBS, _BLOB_BYTES = 12, 5, 1000
+_CRASHES = 12
+_BLOBS = 5
+_BLOB_BYTES = 1000
 
 
 @dataclass
@@ -41,10 +43,17 @@ class Node(Kind):
     """A machine with clients that each change one record. Their blobs are often equal."""
 
     def __init__(self, path: Path, random: Random, patch: pytest.MonkeyPatch) -> None:
-        self.path, self.random, self.names = path, random, {each: Name() for each in "abcd"}
+        self.path = path
+        self.random = random
+        self.names = {each: Name() for each in "abcd"}
         self.sandboxes: dict[str, str] = {}
-        self.boot, self.synced, self.flushed, self.error_rate = 0, set[str](), (0, b""), 0.05
-        write, discard, self.writes = Database.write, ChunkStore.discard, 0
+        self.boot = 0
+        self.synced = set[str]()
+        self.flushed = (0, b"")
+        self.error_rate = 0.05
+        write = Database.write
+        discard = ChunkStore.discard
+        self.writes = 0
 
         def sync(_: Path) -> None:
             before = self.store.chunks.ids()
@@ -59,7 +68,8 @@ class Node(Kind):
         def write_or_fail(*arguments: Any) -> set[str]:
             if random.random() < self.error_rate:
                 raise OSError(errno.ENOSPC, "full")
-            released, self.writes = write(*arguments), self.writes + 1
+            released = write(*arguments)
+            self.writes = self.writes + 1
             block()
             return released
 
@@ -102,7 +112,8 @@ class Node(Kind):
         self.database.close()
         if self.random.random() < 0.4:
             return  # only the agent was killed
-        self.boot, self.sandboxes = self.boot + 1, {}
+        self.boot = self.boot + 1
+        self.sandboxes = {}
         for blob_id in self.store.chunks.ids() - self.synced:
             self.store.chunks.remove(self.store.chunks.discard(blob_id))
         if self.random.random() < 0.7:
@@ -113,7 +124,9 @@ class Node(Kind):
             model.committed = model.durable
 
     async def use(self, name: str) -> None:
-        model, store, draw = self.names[name], self.store, self.random.random
+        model = self.names[name]
+        store = self.store
+        draw = self.random.random
         while True:
             await delay()
             found = store.records.get("test", name)
@@ -132,7 +145,8 @@ class Node(Kind):
                 self.check_data(*lease.blobs)
 
     async def add(self, name: str) -> None:
-        store, draft = self.store, Draft(self.store.chunks)
+        store = self.store
+        draft = Draft(self.store.chunks)
         draft.add(bytes([self.random.randrange(_BLOBS)]) * _BLOB_BYTES)
         with store.lease([blob_id := draft.finish(_BLOB_BYTES)]):
             await asyncio.to_thread(store.chunks.keep, draft.directory, blob_id)
@@ -143,7 +157,8 @@ class Node(Kind):
             self.names[name].values.append(record)
 
     async def acknowledge(self, name: str) -> None:
-        model, level = self.names[name], self.random.randrange(4)
+        model = self.names[name]
+        level = self.random.randrange(4)
         last = len(model.values) - 1
         if level == 1:
             await self.store.records.persist("test", name)
@@ -164,7 +179,8 @@ class Node(Kind):
             agent.kill()
             self.crash()
         await self.start()
-        self.sandboxes, self.error_rate = {}, 0
+        self.sandboxes = {}
+        self.error_rate = 0
         for name in self.names:
             self.store.records.delete("test", name)
         await self.store.collector.collect()

@@ -177,11 +177,13 @@ async def test_the_gauge_of_a_share_counts_leases_as_its_check_does(tmp_path: Pa
 
 async def test_no_pull_finds_a_spare_layer_that_was_evicted(tmp_path: Path) -> None:
     async with opened(tmp_path) as store:
-        spare, draft = SpareLayers(store), Draft(store.chunks)
+        spare = SpareLayers(store)
+        draft = Draft(store.chunks)
         draft.add(b"x" * (size := 200 * KIB))
         with store.lease([blob_id := draft.finish(size)]):
             store.chunks.keep(draft.directory, blob_id)
             await spare.add("a", layer := Layer("sha256:1", blob_id, size, size))
-        assert (spare.find("a", layer.digest), spare.find("b", layer.digest)) == (layer, None)
+        assert spare.find("a", layer.digest) == layer
+        assert spare.find("b", layer.digest) is None
         await store.collector.make_room(850 * KIB)
         assert spare.find("a", layer.digest) is None

@@ -25,7 +25,8 @@ def test_new_disks_take_little_space_and_only_a_few_templates_are_kept(tmp_path:
     disks = Disks(tmp_path / "templates")
     disks.create(tmp_path / "disk", 10 * GIB)
     status = (tmp_path / "disk").stat()
-    assert (status.st_size, status.st_mode & 0o777) == (10 * GIB, 0o600)
+    assert status.st_size == 10 * GIB
+    assert status.st_mode & 0o777 == 0o600
     assert used_bytes(tmp_path / "disk") < 8 * MIB
     for number in range(20):
         disks.create(tmp_path / str(number), (16 + number) * MIB)
@@ -48,7 +49,8 @@ def test_second_mount_waits_until_the_disk_is_released(tmp_path: Path) -> None:
         released = threads.submit(wait_until_released, disk)
         is_early = bool(wait([released], 0.1).done)
         os.close(mount)
-    assert (is_early, released.exception()) == (False, None)
+    assert not is_early
+    assert released.exception() is None
     mount = disks.mount(disk)
     assert os.listdir(f"/proc/self/fd/{mount}/0/upper") == ["kept"]
     os.close(mount)
@@ -120,7 +122,8 @@ def test_disk_cannot_name_a_device_of_the_node(tmp_path: Path, setting: str) -> 
 
 @needs.root
 def test_repair_does_not_use_a_device_that_a_copy_of_the_superblock_names(tmp_path: Path) -> None:
-    disk, journal = tmp_path / "disk", tmp_path / "journal"
+    disk = tmp_path / "disk"
+    journal = tmp_path / "journal"
     mkfs = ["mkfs.ext4", "-q", "-b", "4096"]
     subprocess.run([*mkfs, "-O", "journal_dev", journal, "8M"], check=True)
     device = loop_device.attach(journal)

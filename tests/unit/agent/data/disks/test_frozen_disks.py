@@ -42,7 +42,8 @@ def test_disk_can_be_written_after_the_agent_was_killed(tmp_path: Path) -> None:
 
 
 def test_next_agent_process_thaws_the_disk_of_a_commit(tmp_path: Path) -> None:
-    disk, notes = tmp_path / "disk", tmp_path / "frozen"
+    disk = tmp_path / "disk"
+    notes = tmp_path / "frozen"
     notes.mkdir()
     (notes / "sb-1").write_bytes(os.fsencode(disk))
     with mounted(disk) as file:

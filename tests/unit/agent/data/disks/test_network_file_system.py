@@ -32,12 +32,14 @@ def nodes(tmp_path: Path) -> Iterator[list[Volumes]]:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         found = []
         for name in ("one", "two"):
-            mounted, data = tmp_path / f"{name}-mounted", tmp_path / name
+            mounted = tmp_path / f"{name}-mounted"
+            data = tmp_path / name
             mounted.mkdir()
             (data / "image").mkdir(parents=True)
             accepting = threading.Thread(target=_serve_one, args=(listener, stack))
             accepting.start()
-            source, port = f"127.0.0.1:{tmp_path}/served", listener.getsockname()[1]
+            source = f"127.0.0.1:{tmp_path}/served"
+            port = listener.getsockname()[1]
             command = ("sshfs", "-o", f"directport={port},{_OPTIONS}", source, mounted)
             subprocess.run(command, check=True, timeout=60)
             stack.callback(subprocess.run, ("umount", "--lazy", mounted), check=True)

@@ -51,12 +51,14 @@ def read(disk: Path, size: int = 3) -> bytes:
 
 
 def test_late_writes_of_a_lost_node_do_not_reach_the_next_one(tmp_path: Path) -> None:
-    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
+    one = Node(tmp_path, "one")
+    two = Node(tmp_path, "two")
     old = one.open(1)
     write(old, b"old")
     with old.open("r+b") as still_open:
         new = two.open(2)
-        assert (new != old, read(new)) == (True, b"old")
+        assert new != old
+        assert read(new) == b"old"
         still_open.write(b"BAD")
     assert read(new) == b"old"
     assert sorted(os.listdir(new.parent)) == ["claim-2", "disk-2"]
@@ -68,7 +70,8 @@ def test_late_writes_of_a_lost_node_do_not_reach_the_next_one(tmp_path: Path) ->
 def test_a_volume_is_not_copied_while_its_last_node_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
+    one = Node(tmp_path, "one")
+    two = Node(tmp_path, "two")
     disk = one.open(1)
 
     def write_meanwhile(_source: int, _target: int) -> bool:
@@ -86,7 +89,8 @@ def test_a_volume_is_not_copied_while_its_last_node_writes(
 def test_a_node_that_is_late_does_not_use_the_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    late, other = Node(tmp_path, "late"), Node(tmp_path, "other")
+    late = Node(tmp_path, "late")
+    other = Node(tmp_path, "other")
     create = network_volumes.create_empty
 
     def overtake(path: Path, size_bytes: int) -> None:
@@ -100,7 +104,8 @@ def test_a_node_that_is_late_does_not_use_the_volume(
 
 
 def test_nodes_remove_their_own_volumes_and_those_that_clients_have_removed(tmp_path: Path) -> None:
-    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
+    one = Node(tmp_path, "one")
+    two = Node(tmp_path, "two")
 
     def found() -> list[str]:
         return sorted(path.name for path in tmp_path.glob("vol-*"))
@@ -121,7 +126,8 @@ def test_nodes_remove_their_own_volumes_and_those_that_clients_have_removed(tmp_
 def test_a_node_releases_a_volume_for_which_the_next_one_waits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
+    one = Node(tmp_path, "one")
+    two = Node(tmp_path, "two")
     disk = one.open(1)
     monkeypatch.setattr(network_volumes, "_RELEASE_TIMEOUT_S", 30.0)
     with ThreadPoolExecutor(1) as threads:
@@ -142,7 +148,8 @@ def test_a_node_does_not_create_volumes_where_nothing_is_mounted(tmp_path: Path)
 def test_a_claim_that_is_damaged_does_not_make_an_empty_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
+    one = Node(tmp_path, "one")
+    two = Node(tmp_path, "two")
     disk = one.open(1)
     (disk.parent / "claim-1").write_text('{"node_id": "nd-')
     monkeypatch.setattr(network_volumes, "_RELEASE_INTERVAL_S", 0.0)
@@ -178,7 +185,8 @@ def test_file_server_that_hangs_keeps_no_thread(
 
 
 async def test_a_volume_that_the_leader_may_have_forgotten_is_set_aside(tmp_path: Path) -> None:
-    node, data = Node(tmp_path, "one"), DataDirectory(tmp_path / "data")
+    node = Node(tmp_path, "one")
+    data = DataDirectory(tmp_path / "data")
     write(disk := node.open(1), b"old")
     save_state(data, must_rescue_network_volumes=True)
     Rescue(data, Mock(), Mock(network=node.volumes)).apply_volume_list(VolumeList())

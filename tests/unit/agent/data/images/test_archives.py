@@ -64,7 +64,8 @@ async def test_root_file_system_gives_the_same_image_however_it_is_compressed(
         (tmp_path / "file").write_bytes(content)
         await import_rootfs(store, tmp_path / "file", f"localhost/minimal:{number}")
     (stored,) = store.list()
-    assert (len(stored.references), read(stored.image, "etc/issue")) == (5, b"hello")
+    assert len(stored.references) == 5
+    assert read(stored.image, "etc/issue") == b"hello"
 
 
 @pytest.mark.parametrize(
@@ -91,7 +92,8 @@ async def test_headers_cannot_take_the_memory_of_the_agent(
     store: ImageStore, tmp_path: Path
 ) -> None:
     header = tarfile.TarInfo("x")
-    header.type, header.size = tarfile.XHDTYPE, 1 << 30
+    header.type = tarfile.XHDTYPE
+    header.size = 1 << 30
     (tmp_path / "file").write_bytes(header.tobuf())
     os.truncate(tmp_path / "file", 2 << 30)
     with refused("IMAGE_INVALID", "docker save.*headers are too large"):

@@ -23,7 +23,8 @@ from tests.stores import open_images
 from tests.unit.agent.data.images.conftest import blobs, read, refused
 
 ARCHIVE: Final = layer([file("first", "a" * 512), file("second", "b")])
-RED, BLUE = add_owner("red", "data:1"), add_owner("blue", "data:1")
+RED = add_owner("red", "data:1")
+BLUE = add_owner("blue", "data:1")
 
 
 @pytest.fixture
@@ -78,7 +79,8 @@ async def test_base_of_an_endless_import_counts_for_the_share_of_its_project(
         await asyncio.Event().wait()
         yield ImportImageRequest()
 
-    store.content.accounts.limit_bytes, has_begun = 16 * MIB, asyncio.Event()
+    store.content.accounts.limit_bytes = 16 * MIB
+    has_begun = asyncio.Event()
     with refused("IMPORT_BROKEN") if is_spare else contextlib.nullcontext():
         await send_large(RED, missing_bytes=is_spare)
     (base,) = await data_sets.find_bases(store, RED, RED)

@@ -69,7 +69,8 @@ async def test_least_recently_used_images_make_room_unless_no_registry_has_them(
 async def test_used_images_stay_and_one_that_does_not_fit_is_refused(
     registry: Registry, push: Push, tmp_path: Path
 ) -> None:
-    reference, used = push(noise("used", 10)), set[str]()
+    reference = push(noise("used", 10))
+    used = set[str]()
     settings = open_registries(registry.address, disk_bytes=20 * MIB)
     async with open_images(tmp_path / "images", settings, lambda: used) as store:
         used.add((await store.pull(reference)).digest)
@@ -92,7 +93,8 @@ async def test_equal_files_of_different_layers_are_stored_once_and_stay_until_th
     store: ImageStore, push: Push, tmp_path: Path
 ) -> None:
     """They are at other positions in their archives."""
-    first, second = push(noise("same", 4)), push(file("before", "x" * 700), noise("same", 4))
+    first = push(noise("same", 4))
+    second = push(file("before", "x" * 700), noise("same", 4))
     await store.pull(first)
     image = await store.pull(second)
     assert 4 * MIB < store.chunks.used_bytes <= stored_bytes(tmp_path / "images") < 5 * MIB
@@ -118,7 +120,8 @@ async def test_full_disk_makes_room_or_is_reported(
 ) -> None:
     """The limit for images can be larger than the space that the disk really has."""
     first, second, large = (push(noise("a", size_mib)) for size_mib in (15, 16, 40))
-    settings, disk = open_registries(registry.address, disk_bytes=100 * MIB), tmp_path / "disk"
+    settings = open_registries(registry.address, disk_bytes=100 * MIB)
+    disk = tmp_path / "disk"
     disk.mkdir()
     mount_tmpfs(disk, 30 * MIB, 0)
     try:
@@ -139,7 +142,8 @@ async def test_the_metadata_and_the_index_of_a_layer_count_like_its_archive(
 ) -> None:
     """The archive has no entries for these directories."""
     members = [file(f"{number}/{'d/' * 400}f", "x") for number in range(10)]
-    reference, settings = push(*members), open_registries(registry.address)
+    reference = push(*members)
+    settings = open_registries(registry.address)
     async with open_images(tmp_path / "images", settings) as store:
         with refused("QUOTA_EXCEEDED"):
             await store.pull(reference, size_bytes_max=2 * len(layer(members)))
@@ -157,7 +161,8 @@ async def test_a_project_leaves_a_quarter_of_the_space_to_others(tmp_path: Path)
         (tmp_path / "root.tar").write_bytes(layer([noise(content, size_mib), file("bin/sh")]))
         return (await import_rootfs(store, tmp_path / "root.tar", reference)).image.digest
 
-    used, settings = set[str](), StoreSettings(disk_bytes=12 * MIB)
+    used = set[str]()
+    settings = StoreSettings(disk_bytes=12 * MIB)
     async with open_images(tmp_path / "images", settings, lambda: used) as store:
         used.add(await save("greedy.1//localhost/a:1", "first", 6))
         # The sandbox keeps the first image, which has no name any more.
@@ -171,7 +176,8 @@ async def test_the_share_of_a_project_has_its_unfinished_transfers_and_its_image
     registry: Registry, push: Push, tmp_path: Path
 ) -> None:
     first, second = (f"greedy.1//{push(noise(name, 5))}" for name in "ab")
-    used, settings = set[str](), open_registries(registry.address, disk_bytes=12 * MIB)
+    used = set[str]()
+    settings = open_registries(registry.address, disk_bytes=12 * MIB)
     async with open_images(tmp_path / "images", settings, lambda: used) as store:
         async with store.begin(OwnedName.parse(first), 0) as stalled:
             await store.transfers.store(stalled, lambda: (it for it in [layer([noise("a", 5)])]))
@@ -190,8 +196,10 @@ async def test_the_share_of_a_project_has_its_unfinished_transfers_and_its_image
 async def test_the_share_of_a_project_lacks_an_image_that_only_another_one_uses(
     registry: Registry, push: Push, tmp_path: Path
 ) -> None:
-    large, small = push(noise("a", 8)), push(noise("b", 1))
-    used, settings = dict[str, str](), open_registries(registry.address, disk_bytes=12 * MIB)
+    large = push(noise("a", 8))
+    small = push(noise("b", 1))
+    used = dict[str, str]()
+    settings = open_registries(registry.address, disk_bytes=12 * MIB)
     async with open_images(tmp_path / "images", settings, lambda: used) as store:
         store.retention.uses = used.items
         await store.pull(f"modest.2//{large}")

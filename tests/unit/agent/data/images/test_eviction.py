@@ -35,7 +35,8 @@ pytestmark = needs.mounted_layers
 
 LIMIT_BYTES: Final = 16 * MIB
 #: Objects, with the names of their files of 2 MiB.
-LARGE, SMALL = "@0123456789ab-1-0", "@0123456789ab-2-0"
+LARGE = "@0123456789ab-1-0"
+SMALL = "@0123456789ab-2-0"
 NAMES: Final = {LARGE: "abcdefghijklmnop", SMALL: "awxy"}
 
 
@@ -75,7 +76,8 @@ async def leader(tmp_path: Path) -> AsyncIterator[Leader]:
             await data_sets.receive(
                 store, first, requests_of(image_pb2.ImportImageRequest(data=data))
             )
-        server, service = grpc.aio.server(), Leader(store, open_store(tmp_path / "s"), None, "o")
+        server = grpc.aio.server()
+        service = Leader(store, open_store(tmp_path / "s"), None, "o")
         image_pb2_grpc.add_ImageTransferServiceServicer_to_server(service, server)
         image_pb2_grpc.add_ChunkServiceServicer_to_server(service, server)
         service.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
@@ -158,7 +160,8 @@ async def test_chunks_stay_while_the_leader_knows_no_replica(
         # Without an answer, the last one counts.
         leader.refusals = (NoLeaderError("election"),) * 1000
         await check_files(image, "kl")
-        leader.refusals, leader.has_replica = (), False
+        leader.refusals = ()
+        leader.has_replica = False
         before = chunk_names(node, image)
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             await check_files(image, "mnop")

@@ -148,21 +148,30 @@ def describe(root: Path, listed: set[bytes]) -> dict[bytes, tuple[object, ...]]:
         root: The directory.
         listed: The paths that have an entry in the archive. Others have the time of the pull.
     """
-    found, first_names, top = {}, dict[int, bytes](), os.fsencode(root)
+    found = {}
+    first_names = dict[int, bytes]()
+    top = os.fsencode(root)
     walked = (os.path.join(at, name) for at, some, more in os.walk(top) for name in (*some, *more))
     for path in sorted(walked):
-        name, status, content = os.path.relpath(path, top), os.lstat(path), b""
+        name = os.path.relpath(path, top)
+        status = os.lstat(path)
+        content = b""
         if stat.S_ISREG(status.st_mode):
             content = hashlib.sha256(Path(os.fsdecode(path)).read_bytes()).digest()
         elif stat.S_ISLNK(status.st_mode):
             content = os.readlink(path)
         names = os.listxattr(path, follow_symlinks=False)
         found[name] = (
-            stat.filemode(status.st_mode), status.st_uid, status.st_gid, status.st_rdev, content,
-            status.st_nlink, first_names.setdefault(status.st_ino, name),
+            stat.filemode(status.st_mode),
+            status.st_uid,
+            status.st_gid,
+            status.st_rdev,
+            content,
+            status.st_nlink,
+            first_names.setdefault(status.st_ino, name),
             status.st_mtime_ns if name in listed else 0,
             {each: os.getxattr(path, each, follow_symlinks=False) for each in names},
-        )  # fmt: skip
+        )
     return found
 
 
@@ -204,7 +213,9 @@ def as_estargz(members: list[Member]) -> bytes:
     table of these. The footer is an empty member, whose header says where the table is.
     """
     members = [members[0], file(".prefetch.landmark", b"\x0f"), *members[1:]]
-    packed, pending, table = b"", b"", list[dict[str, object]]()
+    packed = b""
+    pending = b""
+    table = list[dict[str, object]]()
     for each in members:
         pending += each.info.tobuf()
         for start in range(0, len(each.content), 50_000):
@@ -227,10 +238,15 @@ def as_estargz(members: list[Member]) -> bytes:
 async def test_an_estargz_layer_has_the_files_that_podman_has(
     store: ImageStore, registry: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    packed = as_estargz([
-        *(file(str(n), random.Random(n).randbytes(n)) for n in _SIZES), directory("d"),
-        *(file(f"d/{n}", str(n)) for n in range(1000)), link("l", "d"), hard_link("h", "d/1"),
-    ])  # fmt: skip
+    packed = as_estargz(
+        [
+            *(file(str(n), random.Random(n).randbytes(n)) for n in _SIZES),
+            directory("d"),
+            *(file(f"d/{n}", str(n)) for n in range(1000)),
+            link("l", "d"),
+            hard_link("h", "d/1"),
+        ]
+    )
     monkeypatch.setattr("tests.image_builder._compress", lambda *_: packed)
     layout = small_image(tmp_path / "layout", gzip.decompress(packed))
     (expected,) = unpack_as_podman(layout, tmp_path / "podman")

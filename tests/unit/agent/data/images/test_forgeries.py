@@ -40,9 +40,11 @@ FORGERIES: Final = {"a file": (2, 0), "a header of the archive": (0, 0), "the me
 
 def forge(store: ImageStore, what: str) -> None:
     """Change one byte of the only layer of a node."""
-    (record,), draft = store.records(), Draft(store.chunks)
+    (record,) = store.records()
+    draft = Draft(store.chunks)
     real = store.chunks.open(record.layers[0].blob)
-    index, (number, position) = real.index, FORGERIES[what]
+    index = real.index
+    (number, position) = FORGERIES[what]
     chunks = [bytearray(real.read(each) or b"") for each in range(index.count)]
     chunks[number][position] ^= 1
     for each in chunks:
@@ -66,14 +68,16 @@ async def test_a_forged_layer_is_removed_and_not_taken_again(
 ) -> None:
     forge(store, what)
     async with run_node(tmp_path, other) as node:
-        hooks, image = watch(node.store), await node.fetch()
+        hooks = watch(node.store)
+        image = await node.fetch()
         with refused("IMAGE_FORGED"):
             await node.store.complete(image)
         hooks.stop_users.assert_called_once_with(image.digest)
         assert hooks.report.call_args.args[0].content_digest == image.content_digest
         with refused("IMAGE_FORGED"):
             await node.fetch()
-        assert (node.store.list(), node.store.chunks.ids()) == ([], set())
+        assert node.store.list() == []
+        assert node.store.chunks.ids() == set()
 
 
 async def test_a_node_that_loads_whole_images_takes_the_layers_of_the_registry_instead(
@@ -81,17 +85,22 @@ async def test_a_node_that_loads_whole_images_takes_the_layers_of_the_registry_i
 ) -> None:
     forge(store, "a file")
     async with run_node(tmp_path, other, store.settings) as node:
-        hooks, node.store.files.unpack_reason = watch(node.store), "a test"
+        hooks = watch(node.store)
+        node.store.files.unpack_reason = "a test"
         image = await node.store.pull(registry.push(tmp_path / "layout", "lazy:1"))
         assert await read_file(image, "a") == FILES["a"]
         assert node.store.record(image).is_complete
-        assert (hooks.report.call_count, hooks.stop_users.call_count) == (1, 0)
+        assert hooks.report.call_count == 1
+        assert hooks.stop_users.call_count == 0
 
 
 async def test_a_forger_cannot_hide_by_holding_back_chunks(
-    registry: Registry, store: ImageStore, other: OtherNode, tmp_path: Path,
+    registry: Registry,
+    store: ImageStore,
+    other: OtherNode,
+    tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-) -> None:  # fmt: skip
+) -> None:
     monkeypatch.setattr("prism_agent.data.content.loader._COMPLETION_DELAY_S", 0.01)
     forge(store, "a file")
     async with run_node(tmp_path, other, store.settings) as node:
@@ -110,7 +119,8 @@ async def test_neither_a_false_report_nor_a_killed_worker_removes_an_image(
 
     monkeypatch.setattr("prism_agent.data.content.loader._COMPLETION_DELAY_S", 0.01)
     async with run_node(tmp_path, other) as node:
-        hooks, image = watch(node.store), await node.fetch()
+        hooks = watch(node.store)
+        image = await node.fetch()
         with monkeypatch.context() as patch, refused("IMAGE_INVALID", "cannot be checked"):
             patch.setattr("prism_agent.data.images.checks.index_layer", killed)
             await node.store.complete(image)
@@ -135,7 +145,8 @@ async def test_a_checked_layer_serves_other_images_too(
 async def test_a_digest_opens_an_image_only_for_projects_that_have_had_its_name(
     store: ImageStore, tmp_path: Path, owner: str
 ) -> None:
-    layout, projects = small_image(tmp_path / "layout", layer([file("a")])), {"", "blue.7", "red.8"}
+    layout = small_image(tmp_path / "layout", layer([file("a")]))
+    projects = {"", "blue.7", "red.8"}
     names = add_owner(owner, LOCAL), add_owner("green.9", LOCAL)
     for name in names:
         digest = (await import_layout(store, layout, name)).image.digest
@@ -149,11 +160,13 @@ async def test_a_digest_opens_an_image_only_for_projects_that_have_had_its_name(
 async def test_the_genuine_image_replaces_a_forged_one_and_inherits_none_of_its_projects(
     store: ImageStore, other: OtherNode, tmp_path: Path
 ) -> None:
-    (record,), request = store.records(), image_pb2.FindImageRequest(image=LOCAL)
+    (record,) = store.records()
+    request = image_pb2.FindImageRequest(image=LOCAL)
     genuine = record.layers
     forge(store, "a file")
     async with run_node(tmp_path, other) as node:
-        hooks, found = watch(node.store), await other.FindImage(request, None)
+        hooks = watch(node.store)
+        found = await other.FindImage(request, None)
         planted = OwnedName.parse("red.8//bait:1")
         await node.store.adopt(planted, found.config, node.offer(found), False, lambda _: None)
         record.layers = genuine

@@ -67,11 +67,13 @@ def test_directories_of_a_container_are_copied_once_for_each_version(
 ) -> None:
     """Their file system is an overlay, which has no idmapped mounts."""
     monkeypatch.setattr(host, "is_overlay", lambda path: True)
-    usr, cache = etc.parent / "usr", etc.parent / "cache"
+    usr = etc.parent / "usr"
+    cache = etc.parent / "cache"
     for content in ("first", "not copied"):
         write(usr / "program", content, 0o755)
         copy = load_host_image(cache).directories[str(usr)] / "program"
-        assert (copy.read_text(), copy.stat().st_mode & 0o777) == ("first", 0o755)
+        assert copy.read_text() == "first"
+        assert copy.stat().st_mode & 0o777 == 0o755
     write(usr / "program", "later")
     write(etc.parent / "dpkg/status", "other packages")
     image = load_host_image(cache)

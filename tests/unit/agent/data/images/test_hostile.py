@@ -36,7 +36,9 @@ def attacks(outside: Path) -> dict[str, list[Member]]:
         "link": [link("out", str(outside)), file("out/new", "x")],
         "relative link": [link("out", f"{up}{outside}"), file("out/new", "x")],
         "link over directory": [
-            directory("a"), link("a/b", str(outside)), file("a/b/new", "x"),
+            directory("a"),
+            link("a/b", str(outside)),
+            file("a/b/new", "x"),
             file("a/b/secret", "x"),
         ],
         "hard link": [member("mine", tarfile.LNKTYPE, target=f"{outside}/secret")],
@@ -45,7 +47,7 @@ def attacks(outside: Path) -> dict[str, list[Member]]:
         "whiteout up": [file(f"{up}{outside}/.wh.secret")],
         "whiteout of parent": [file(".wh..."), file(".wh..")],
         "opaque": [link("out", str(outside)), file("out/.wh..wh..opq")],
-    }  # fmt: skip
+    }
 
 
 @pytest.fixture
@@ -60,12 +62,14 @@ def outside(tmp_path: Path) -> Path:
 async def test_layer_cannot_reach_files_of_the_host(
     store: ImageStore, push: Push, outside: Path, *, is_unpacked: bool
 ) -> None:
-    secret, store.files.unpack_reason = outside / "secret", "a test" * is_unpacked
+    secret = outside / "secret"
+    store.files.unpack_reason = "a test" * is_unpacked
     for name, members in attacks(outside).items():
         with contextlib.suppress(ImageUnusableError):
             assert read(await store.pull(push(*members)), "mine") is None, name
         assert os.listdir(outside) == ["secret"], name
-        assert (secret.read_text(), secret.stat().st_nlink) == ("secret", 1), name
+        assert secret.read_text() == "secret", name
+        assert secret.stat().st_nlink == 1, name
 
 
 async def test_image_without_directories_for_mount_points_is_refused(
@@ -121,7 +125,8 @@ async def test_damaged_layer_is_never_used(
     registry: Registry, store: ImageStore, tmp_path: Path
 ) -> None:
     layout = small_image(tmp_path / "layout", layer([file("srv/damaged", "content")]))
-    reference, name = registry.push(layout, "hostile/damaged:1"), layer_blob(layout).name
+    reference = registry.push(layout, "hostile/damaged:1")
+    name = layer_blob(layout).name
     blob = registry.directory / "docker/registry/v2/blobs/sha256" / name[:2] / name / "data"
     # A valid layer of the same size.
     blob.write_bytes(

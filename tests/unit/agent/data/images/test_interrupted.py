@@ -78,7 +78,8 @@ async def test_pull_shows_its_progress_and_survives_a_broken_connection(
     async with open_images(tmp_path / "images", open_registries(proxy.address)) as store:
         pull = asyncio.get_running_loop().create_task(store.pull(large, seen.append))
         await wait_until(lambda: seen[-1].total_bytes > seen[-1].done_bytes > MIB or pull.done())
-        assert (seen[-1].done_bytes // MIB, seen[-1].total_bytes // MIB) == (1, 2)
+        assert seen[-1].done_bytes // MIB == 1
+        assert seen[-1].total_bytes // MIB == 2
         proxy.hold = None
         proxy.break_connections()
         image = await pull
@@ -116,9 +117,11 @@ async def test_killed_agent_loses_no_finished_layer(
     agent.kill()
     await agent.wait()
     await wait_until(has_ended)
-    proxy.hold, proxy.sent_bytes = None, 0
+    proxy.hold = None
+    proxy.sent_bytes = 0
     async with open_images(images, open_registries(proxy.address)) as store:
-        assert (list(images.glob("**/tmp/*")), store.list()) == ([], [])
+        assert list(images.glob("**/tmp/*")) == []
+        assert store.list() == []
         image = await store.pull(large)
         assert [read(image, name) for name in "ab"] == [*map(_content, "ab")]
     assert proxy.sent_bytes < 2 * MIB, "a finished layer was sent again"
@@ -176,7 +179,8 @@ async def test_an_import_is_synced_although_the_node_knows_the_image(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may have replaced lost chunks."""
-    layout, syncs = small_image(tmp_path / "layout"), list[Path]()
+    layout = small_image(tmp_path / "layout")
+    syncs = list[Path]()
     monkeypatch.setattr("prism_agent.data.content.records.sync_path", syncs.append)
     monkeypatch.setattr("prism_agent.data.content.records._WRITE_INTERVAL_S", 600.0)
     async with open_images(tmp_path / "images", ImageSettings()) as store:

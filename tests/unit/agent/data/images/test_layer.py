@@ -27,7 +27,8 @@ def read_changes(
         chunks[digest := blake3(data).digest()] = data
         return digest
 
-    source, chunks = SourceDisk(disk, None, threading.Event()), dict[bytes, bytes]()
+    source = SourceDisk(disk, None, threading.Event())
+    chunks = dict[bytes, bytes]()
     with DiskReader("", {}).reading(source, DiskAccess(source, disk), store) as tree:
         levels = Mock(tree=lambda _: tree)
     levels.read = lambda _, it: chunks[it.chunk][it.start : it.start + it.size]
@@ -47,7 +48,8 @@ def test_files_that_each_sandbox_gets_anew_are_left_out(tmp_path: Path) -> None:
 def test_a_file_that_cannot_be_read_fails_the_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    upper, open_file = tmp_path / "0/upper", os.open
+    upper = tmp_path / "0/upper"
+    open_file = os.open
     upper.mkdir(parents=True)
     for number in range(300):
         (upper / str(number)).write_text(str(number))

@@ -15,7 +15,8 @@ from tests.registry import Registry
 from tests.unit.agent.data.images.conftest import blobs, import_layout, layer_blob, small_image
 
 _SECRET = layer([file("srv/secret", "only blue knows")])
-_BLUE, _RED = "blue.7//localhost/app:1", "red.8//localhost/app:1"
+_BLUE = "blue.7//localhost/app:1"
+_RED = "red.8//localhost/app:1"
 
 
 def save_without_the_secret(layout: Path, files: Path) -> str:

@@ -46,7 +46,8 @@ def describe(root: Path) -> dict[str, tuple[int, bytes]]:
 def change(root: Path, chance: random.Random) -> None:
     """Make a random change. There are few names, so new files often take the paths of old ones."""
     directories = [root, *sorted(each for each in root.rglob("*") if each.is_dir())]
-    source, path = chance.choice(directories), chance.choice(directories) / chance.choice("abc")
+    source = chance.choice(directories)
+    path = chance.choice(directories) / chance.choice("abc")
     if path.is_dir():
         if chance.random() < 0.15:
             shutil.rmtree(path)
@@ -78,7 +79,8 @@ def unpack(data: bytes, layer: Path) -> Path:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_layer_of_random_changes_gives_the_same_files(tmp_path: Path, seed: int) -> None:
-    chance, layers = random.Random(seed), [tmp_path / "empty"]
+    chance = random.Random(seed)
+    layers = [tmp_path / "empty"]
     layers[0].mkdir()
     expected = describe(layers[0])
     for step in range(10):

@@ -8,7 +8,8 @@ from prism_agent.data.images.packaged_files import find_packaged_files
 
 def install(etc: Path, **files: str) -> tuple[Path, Path]:
     """Write files below /etc, and return the records of dpkg and ucf about them."""
-    dpkg, ucf = ["Package: one", "Status: install ok installed", "Conffiles:"], []
+    dpkg = ["Package: one", "Status: install ok installed", "Conffiles:"]
+    ucf = []
     for number, (name, content) in enumerate(files.items()):
         path = etc / "d" / name
         path.parent.mkdir(parents=True, exist_ok=True)

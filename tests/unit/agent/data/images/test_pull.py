@@ -46,7 +46,8 @@ async def test_pulled_image_has_its_configuration_and_layers(
     assert image.config == config
     owner = owner_in_sandboxes(1000)
     with mounted(image) as (top, bottom):
-        assert ((top / "srv/a").read_text(), (top / "srv/a").stat().st_uid) == ("1", owner)
+        assert (top / "srv/a").read_text() == "1"
+        assert (top / "srv/a").stat().st_uid == owner
         assert stat.S_ISCHR((top / "bin/sed").lstat().st_mode), "a whiteout of overlayfs"
         assert os.getxattr(top / "home", overlay_prefix() + "opaque") == b"y"
         assert (bottom / "bin/sed").is_file()
@@ -58,7 +59,8 @@ async def test_pulled_image_has_its_configuration_and_layers(
 async def test_layers_can_be_compressed_with_zstd(
     registry: Registry, store: ImageStore, tmp_path: Path, kind: str
 ) -> None:
-    name, content = kind.replace(":", "-"), kind.encode() * 512_000
+    name = kind.replace(":", "-")
+    content = kind.encode() * 512_000
     # As builders write it, with only two empty blocks at the end. This format drops further ones.
     ImageLayout(tmp_path).add_image([layer([file("a", content)]).rstrip(b"\0") + bytes(1024)])
     reference = f"{registry.address}/{name}:1"
@@ -70,7 +72,8 @@ async def test_layers_can_be_compressed_with_zstd(
     image = await store.pull(reference)
     (stored,) = store.record(image).layers
     assert stored.packed is not None
-    assert (stored.packed.media_type[-5:], read(image, "a")) == ("+zstd", content)
+    assert stored.packed.media_type[-5:] == "+zstd"
+    assert read(image, "a") == content
     # A push to the same repository names the layer as it is there.
     pushed = await store.pull(await sending.push(store, reference, f"{reference}b"))
     assert store.record(pushed).layers == [stored]
@@ -79,7 +82,8 @@ async def test_layers_can_be_compressed_with_zstd(
 async def test_a_layer_can_be_many_gzip_streams_as_in_estargz(
     registry: Registry, store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    content, compress = os.urandom(3 << 20), gzip.compress
+    content = os.urandom(3 << 20)
+    compress = gzip.compress
     # An empty stream whose header says where the table of the files is.
     extra = b"\x1a\0SG\x16\0" + b"%016xSTARGZ" % 0
     footer = b"\x1f\x8b\x08\x04\0\0\0\0\0\xff" + extra + b"\x01\0\0\xff\xff" + bytes(8)
@@ -92,7 +96,8 @@ async def test_a_layer_can_be_many_gzip_streams_as_in_estargz(
         layout = small_image(tmp_path / "layout", layer([file("a", content), file("b", "end")]))
     assert layer_blob(layout).read_bytes().endswith(footer)
     image = await store.pull(registry.push(layout, "pull/estargz:1"))
-    assert (read(image, "a"), read(image, "b")) == (content, b"end")
+    assert read(image, "a") == content
+    assert read(image, "b") == b"end"
 
 
 async def test_images_with_the_same_layer_download_it_once(

@@ -35,7 +35,8 @@ async def test_private_image_needs_credentials_of_the_node_or_the_cluster(
         (tmp_path / f"docker-credential-{name}").write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / f"docker-credential-{name}").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    file, images = tmp_path / "config.json", tmp_path / "images"
+    file = tmp_path / "config.json"
+    images = tmp_path / "images"
     with run_registry(tmp_path, needs_login=True) as registry:
         address = registry.address
         reference = registry.push(small_image(tmp_path / "layout"), "private:1")

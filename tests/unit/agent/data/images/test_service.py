@@ -12,7 +12,9 @@ from prism_agent.data.content.progress import PullProgress
 
 async def test_pull_can_end_while_its_progress_is_being_sent() -> None:
     """A call allows one write at a time, also if the task of the first one was cancelled."""
-    is_sending, has_ended, written = asyncio.Event(), asyncio.Event(), []
+    is_sending = asyncio.Event()
+    has_ended = asyncio.Event()
+    written = []
 
     async def pull(_: str, on_progress: Any, **__: object) -> Mock:
         on_progress(PullProgress(1, 2))

@@ -63,7 +63,8 @@ class OtherNode(ImageTransferService):
 
     async def FindImage(self, request: Any, context: Any) -> image_pb2.FindImageResponse:
         if self.refusals:
-            status, self.refusals = to_status(self.refusals[0]), self.refusals[1:]
+            status = to_status(self.refusals[0])
+            self.refusals = self.refusals[1:]
             details = ((DETAILS_KEY, status.SerializeToString()),)
             await context.abort(grpc.StatusCode.ABORTED, status.message, details)
         found = await super().FindImage(request, context)
@@ -89,10 +90,8 @@ async def other(store: ImageStore, tmp_path: Path) -> AsyncIterator[OtherNode]:
     """Return a node that has the image `LOCAL`."""
     layout = small_image(tmp_path / "layout", layer(file(*each) for each in FILES.items()))
     await import_layout(store, layout, LOCAL)
-    server, service = (
-        grpc.aio.server(),
-        OtherNode(store, open_store(tmp_path / "snapshots"), None, "other"),
-    )
+    server = grpc.aio.server()
+    service = OtherNode(store, open_store(tmp_path / "snapshots"), None, "other")
     image_pb2_grpc.add_ImageTransferServiceServicer_to_server(service, server)
     image_pb2_grpc.add_ChunkServiceServicer_to_server(service, server)
     service.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
@@ -147,7 +146,8 @@ def servers(directory: Path) -> list[psutil.Process]:
 async def test_only_objects_are_kept_and_reported_and_a_node_waits_while_another_gets_one(
     store: ImageStore, other: OtherNode, tmp_path: Path
 ) -> None:
-    reference, snapshots = "@0123456789ab-1-0", open_store(tmp_path / "snapshots")
+    reference = "@0123456789ab-1-0"
+    snapshots = open_store(tmp_path / "snapshots")
     await store.save_as(store.list()[0].image, reference)
     async with run_node(tmp_path, other) as node:
         record = node.store.record(image := await node.fetch())
@@ -222,8 +222,10 @@ async def test_read_fails_if_no_source_has_the_right_data_and_works_again_later(
 ) -> None:
     monkeypatch.setattr("prism_agent.data.chunks.fetcher._FAIL_FAST_S", 0.0)
     async with run_node(tmp_path, other) as node:
-        image, failures = await node.fetch(), {}
-        node.store.fetcher.on_failure, other.fault = failures.__setitem__, fault
+        image = await node.fetch()
+        failures = {}
+        node.store.fetcher.on_failure = failures.__setitem__
+        other.fault = fault
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             await read_file(image, "a")
         assert reason in failures[blobs(image)[0]]
@@ -260,7 +262,8 @@ async def test_read_goes_on_if_a_process_of_the_chunk_server_is_killed_meanwhile
     other: OtherNode, tmp_path: Path, victim: int
 ) -> None:
     async with run_node(tmp_path, other) as node, asyncio.TaskGroup() as tasks:
-        image, other.fault = await node.fetch(), "hold"
+        image = await node.fetch()
+        other.fault = "hold"
         reading = tasks.create_task(read_file(image, "a"))
         await wait_until(lambda: other.held)
         servers(tmp_path)[victim].send_signal(signal.SIGKILL)
@@ -355,7 +358,8 @@ async def test_read_does_not_wait_for_ever_for_a_slow_registry(
         run_node(tmp_path, other, open_registries(proxy.address)) as node,
     ):
         image = await node.store.pull(f"{proxy.address}/lazy:1")
-        other.fault, proxy.hold = "fail", "/blobs/"
+        other.fault = "fail"
+        proxy.hold = "/blobs/"
         with pytest.raises(PrismError, match="too slow"):
             await node.store.complete(image)
 
@@ -401,7 +405,8 @@ async def test_node_that_cannot_mount_gets_all_and_unpacks_it(
 ) -> None:
     async with run_node(tmp_path, other) as node:
         node.store.files.unpack_reason = "a test"
-        image, other.fault = await node.fetch(), "fail"
+        image = await node.fetch()
+        other.fault = "fail"
         assert {name: await read_file(image, name) for name in FILES} == FILES
         assert not servers(tmp_path)
 
@@ -410,10 +415,8 @@ async def test_node_sends_chunks_only_to_who_knows_the_id_of_their_blob(
     store: ImageStore, other: OtherNode, tmp_path: Path
 ) -> None:
     layout = small_image(tmp_path / "secret", layer([file("secret")]))
-    secret, known = (
-        (await import_layout(store, layout, "blue.7//secret:1")).image,
-        store.find(LOCAL),
-    )
+    secret = (await import_layout(store, layout, "blue.7//secret:1")).image
+    known = store.find(LOCAL)
     assert known is not None
     async with grpc.aio.insecure_channel(other.address) as channel:
         for digest, blob_id in ((secret.digest, blobs(known)[0]), (known.digest, blobs(secret)[0])):
@@ -426,7 +429,8 @@ async def test_node_sends_chunks_only_to_who_knows_the_id_of_their_blob(
 async def test_shared_layer_still_comes_after_the_other_image_with_it_was_removed(
     store: ImageStore, other: OtherNode, tmp_path: Path, *, restarts: bool
 ) -> None:
-    base, second = layer(file(*each) for each in FILES.items()), "registry.invalid/second:v1"
+    base = layer(file(*each) for each in FILES.items())
+    second = "registry.invalid/second:v1"
     await import_layout(store, small_image(tmp_path / "second", base, layer([file("x")])), second)
     async with contextlib.AsyncExitStack() as stack:
         node = await stack.enter_async_context(run_node(tmp_path, other))

@@ -90,7 +90,8 @@ def test_tasks_work_after_the_parent_of_the_workers_has_ended() -> None:
 
 
 async def test_a_project_with_slow_archives_keeps_no_other_waiting(tmp_path: Path) -> None:
-    turns, slow = FairWorkerPool(4), tmp_path / "slow"
+    turns = FairWorkerPool(4)
+    slow = tmp_path / "slow"
     # Without content, so the worker returns nothing for much longer than this test takes.
     slow.write_bytes(gzip.compress(b"") * (64 * MIB // 20))
 
@@ -115,7 +116,8 @@ async def test_a_node_without_memory_kills_the_worker_that_has_taken_it(
 ) -> None:
     window = zstandard.ZstdCompressionParameters(window_log=26, strategy=zstandard.STRATEGY_FAST)
     bomb = zstandard.ZstdCompressor(compression_params=window).compress(bytes(64 * MIB))
-    has_grown, is_over = threading.Event(), threading.Event()
+    has_grown = threading.Event()
+    is_over = threading.Event()
 
     def read() -> None:
         with pytest.raises(WorkerError, match="node ran out of memory"):

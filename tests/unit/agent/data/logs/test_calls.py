@@ -47,7 +47,8 @@ def test_a_gap_is_a_loss_that_names_its_command(log: LogWriter) -> None:
     calls.report(0, 1)
     assert "`make all` has run, but its changes are lost" in describe(calls.last_report.losses)
     assert "are there" not in describe(calls.last_report.losses)
-    assert (calls.failed, calls.must_report(0)) == ({2}, False)
+    assert calls.failed == {2}
+    assert not calls.must_report(0)
 
 
 @pytest.mark.parametrize("changes", [0, segment.HAS_CHANGES])

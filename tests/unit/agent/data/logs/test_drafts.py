@@ -12,7 +12,8 @@ from prism_agent.data.logs.store import LogStore
 
 
 async def test_a_draft_is_durable_before_the_leader_seals_it(tmp_path: Path) -> None:
-    store, key = LogStore(tmp_path, None), "log-" + 24 * "0"
+    store = LogStore(tmp_path, None)
+    key = "log-" + 24 * "0"
     async with asyncio.TaskGroup() as group:
         running = group.create_task(store.run())
         await asyncio.sleep(0)

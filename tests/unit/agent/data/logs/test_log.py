@@ -45,7 +45,10 @@ def write_half(file: int, data: bytes) -> None:
 def test_a_log_is_like_a_list_through_restarts_full_disks_and_torn_writes(
     tmp_path: Path, seed: int
 ) -> None:
-    choice, log, model, committed = random.Random(seed), writer(tmp_path), list[bytes](), 0
+    choice = random.Random(seed)
+    log = writer(tmp_path)
+    model = list[bytes]()
+    committed = 0
     for _ in range(80):
         match choice.choice(["append"] * 6 + ["commit", "restart", "full", "crash"]):
             case "append":
@@ -78,7 +81,8 @@ def test_the_index_of_many_segments_takes_few_reads(tmp_path: Path) -> None:
             reads.extend(places)
             return super().read(places)
 
-    log, reads = writer(tmp_path), list[Place]()
+    log = writer(tmp_path)
+    reads = list[Place]()
     for number in range(255):
         append(log, b"%d" % number, f"s{number % 5}")
         log.commit()

@@ -76,4 +76,5 @@ def test_steps_that_are_read_at_the_same_time_store_each_chunk_once(tmp_path: Pa
 def test_a_step_that_fails_leaves_nothing_in_the_log(tmp_path: Path) -> None:
     with reading(log := writer(tmp_path), "s", random_chunks(60)):
         pass
-    assert (log.size_bytes, [*tmp_path.iterdir()]) == (0, [])
+    assert log.size_bytes == 0
+    assert [*tmp_path.iterdir()] == []

@@ -82,17 +82,24 @@ def test_usage_comes_from_the_index_and_paths_from_all_steps(tmp_path: Path) -> 
     request = steps_pb2.SummarizeLogRequest(streams=streams)
     with mock.patch("os.pread", side_effect=AssertionError):
         it = summarize(replica, request).streams[0]
-    assert (it.cpu_us, it.peak_memory_bytes, it.lacked_data, it.has_ended) == (7, 5, True, True)
-    request.with_paths, request.changed = True, "*/test.py"
+    assert it.cpu_us == 7
+    assert it.peak_memory_bytes == 5
+    assert it.lacked_data
+    assert it.has_ended
+    request.with_paths = True
+    request.changed = "*/test.py"
     found = summarize(replica, request).streams
     assert [(it.has_match, it.has_unknown_changes, it.changed_paths[-1:]) for it in found] == [
-        (True, False, ["/z/test.py"]), (False, False, []), (False, True, ["/one"]),
+        (True, False, ["/z/test.py"]),
+        (False, False, []),
+        (False, True, ["/one"]),
         (False, True, ["/two"]),
-    ]  # fmt: skip
+    ]
 
 
 def test_responses_fit_into_a_message_and_say_what_they_lack(tmp_path: Path) -> None:
-    log, top = writer(tmp_path), "/" + "x" * 1000
+    log = writer(tmp_path)
+    top = "/" + "x" * 1000
     append(log, "few", FILES, installed(top, 8))
     streams = [steps_pb2.StreamRange(id="few")] * 2048
     request = steps_pb2.SummarizeLogRequest(streams=streams, with_paths=True)
@@ -108,6 +115,7 @@ def test_responses_fit_into_a_message_and_say_what_they_lack(tmp_path: Path) -> 
         for it in (0, 2)
     )
     assert [len(it.changed_paths) for it in first.steps] == [2000]
-    assert (first.next_page_token, first.warning) == ("1", "")
+    assert first.next_page_token == "1"
+    assert first.warning == ""
     assert last.ByteSize() < 4_000_000
     assert "step 2 has more changed paths" in last.warning

@@ -16,9 +16,17 @@ from prism_contract.limits import MIB
 
 def snapshot(name: str = "ready", number: int = 1, **fields: Any) -> Snapshot:
     return Snapshot(
-        id=f"snap-{number:020}", name=name, image="host", disk_bytes=0, data_bytes=0,
-        sandbox_id="sb-1", sandbox_name="web", create_time_s=1.0, spec=b"", **fields,
-    )  # fmt: skip
+        id=f"snap-{number:020}",
+        name=name,
+        image="host",
+        disk_bytes=0,
+        data_bytes=0,
+        sandbox_id="sb-1",
+        sandbox_name="web",
+        create_time_s=1.0,
+        spec=b"",
+        **fields,
+    )
 
 
 def open_store(directory: Path) -> SnapshotStore:

@@ -41,7 +41,8 @@ async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(
 
 
 async def test_a_snapshot_that_needs_a_disk_is_found_only_with_all_its_data(tmp_path: Path) -> None:
-    store, host = open_store(tmp_path / "snapshots"), HostImage()
+    store = open_store(tmp_path / "snapshots")
+    host = HostImage()
     images = ImagesAndSnapshots(host, store, AsyncMock(), Mock())
     for number, is_partial in enumerate((True, False)):
         fields = {"needs_disk": True, "is_partial": is_partial}

@@ -119,7 +119,8 @@ def test_a_large_report_delays_no_other_runtime(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_machine_is_not_blamed_for_its_wait_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    guest, lock = LyingGuest(HONEST), Mock()
+    guest = LyingGuest(HONEST)
+    lock = Mock()
     for module in (budget, guest_disk):
         monkeypatch.setattr(module, "time", Mock(monotonic=lambda: 3600 * lock.acquire.call_count))
     monkeypatch.setattr(budget, "_LARGE_BYTES", 0)

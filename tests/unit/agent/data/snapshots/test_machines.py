@@ -72,10 +72,12 @@ def node(tmp_path: Path) -> Node:
 async def test_a_second_snapshot_stores_only_the_blocks_that_differ(node: Node) -> None:
     first = await node.save(node.disk)
     assert node.read(first).rstrip(b"\0") == node.disk.read_bytes()
-    assert (first.memory_format, first.memory_bytes) == ("kind", 2 * MIB + 5)
+    assert first.memory_format == "kind"
+    assert first.memory_bytes == 2 * MIB + 5
     used_bytes = node.store.layers.chunks.used_bytes
     same = await node.save(node.disk, quota=1)
-    assert (same.blobs, same.added_bytes) == (first.blobs, 0)
+    assert same.blobs == first.blobs
+    assert same.added_bytes == 0
     with node.disk.open("r+b") as file:
         os.pwrite(file.fileno(), b"changed", MIB)
     with pytest.raises(SnapshotQuotaError):
@@ -87,10 +89,12 @@ async def test_a_second_snapshot_stores_only_the_blocks_that_differ(node: Node) 
 
 
 async def test_blocks_count_once_for_the_quota_as_long_as_anything_keeps_them(node: Node) -> None:
-    first, used = await node.save(node.disk), list[tuple[str, tuple[str, ...]]]()
+    first = await node.save(node.disk)
+    used = list[tuple[str, tuple[str, ...]]]()
     with node.disk.open("r+b") as file:
         os.pwrite(file.fileno(), b"changed", MIB)
-    second, meter = await node.save(node.disk), SnapshotMeter(node.store, lambda: used)
+    second = await node.save(node.disk)
+    meter = SnapshotMeter(node.store, lambda: used)
     estimates = meter.sizes()
     assert estimates == {first.reference: first.data_bytes, second.reference: second.added_bytes}
     node.store.content.collector.is_enabled = False  # a sandbox keeps layers
@@ -112,7 +116,8 @@ async def test_a_copy_gets_neither_the_blocks_nor_the_memory_of_its_snapshot(nod
     disk = node.copy(*saved.blobs)
     assert sum(each.stat().st_blocks * 512 for each in disk.parent.iterdir()) < 2 * BLOCK_BYTES
     ticket = ticket_of(disk)
-    assert (find_saved(ticket), find_saved(disk)) == (SAVED, None)
+    assert find_saved(ticket) == SAVED
+    assert find_saved(disk) is None
     assert ticket.read_bytes().endswith(b"state")
     assert saved_machine.saved_blocks(ticket, SAVED, is_ticket=True) == [MIB]
     saved_machine.use_up(disk, disk.with_name("memory"))
@@ -130,7 +135,9 @@ async def test_a_snapshot_without_memory_has_none_of_its_own_or_of_its_base(node
 async def test_snapshots_and_a_rescue_have_what_qemu_has_written_to_a_copy(node: Node) -> None:
     base = await node.save(node.disk)
     os.truncate(disk := node.copy(*base.blobs), 8 * MIB)
-    expected, commands, dice = bytearray(FILES.ljust(8 * MIB, b"\0")), "", random.Random(2)
+    expected = bytearray(FILES.ljust(8 * MIB, b"\0"))
+    commands = ""
+    dice = random.Random(2)
     for value in range(20):
         size = dice.choice((512, 4096, 600 * 1024))
         start = dice.randrange(len(GUEST_HEADER), len(expected) - size, 512)
@@ -155,19 +162,29 @@ def run_qemu(base: Path, disk: Path, commands: str) -> None:
         open(loop_device.attach(base, read_only=True), "rb") as attached,
         open(loop_device.device_path(attached.fileno()), "rb") as device,
     ):
-        size_bytes, files = disk.stat().st_size, [it.fileno() for it in (own, blocks, device)]
+        size_bytes = disk.stat().st_size
+        files = [it.fileno() for it in (own, blocks, device)]
         prepare_map(blocks.fileno(), size_bytes)
         hardware = qemu.Hardware(
-            qemu.EMULATION, 0, 1, own_disk=files[0], block_map=files[1], base=files[2],
-            base_bytes=SAVED.disk_bytes, disk_bytes=size_bytes,
-        )  # fmt: skip
+            qemu.EMULATION,
+            0,
+            1,
+            own_disk=files[0],
+            block_map=files[1],
+            base=files[2],
+            base_bytes=SAVED.disk_bytes,
+            disk_bytes=size_bytes,
+        )
         given = qemu.arguments(hardware)
         options = given[given.index("-add-fd") : given.index("-blockdev") + 2]
         command = [qemu.QEMU, "-nodefaults", "-M", "none", "-display", "none", "-monitor", "stdio"]
         subprocess.run(
-            [*command, *options], input=f"{commands}quit\n".encode(), pass_fds=files,
-            capture_output=True, check=True,
-        )  # fmt: skip
+            [*command, *options],
+            input=f"{commands}quit\n".encode(),
+            pass_fds=files,
+            capture_output=True,
+            check=True,
+        )
 
 
 async def test_a_hostile_map_harms_only_the_snapshot_of_its_machine(node: Node) -> None:
@@ -175,7 +192,8 @@ async def test_a_hostile_map_harms_only_the_snapshot_of_its_machine(node: Node) 
     disk = node.copy(*base.blobs)
     map_of(disk).write_bytes(random.Random(3).randbytes(2 * MIB - 3))
     device = node.read(await node.save(disk, base))
-    assert (device[: len(GUEST_HEADER)], len(device)) == (GUEST_HEADER, SAVED.disk_bytes)
+    assert device[: len(GUEST_HEADER)] == GUEST_HEADER
+    assert len(device) == SAVED.disk_bytes
 
 
 @pytest.mark.parametrize(
@@ -185,8 +203,10 @@ async def test_a_hostile_map_harms_only_the_snapshot_of_its_machine(node: Node) 
 def test_a_blob_that_is_no_machine_within_the_limit_is_refused(
     node: Node, device_bytes: int, extents: tuple[int, ...]
 ) -> None:
-    chunks, chunk = node.store.layers.chunks, FILES[:BLOCK_BYTES]
-    digest, listed = bytes.fromhex(blake3_digest(chunk)), array("Q", extents).tobytes()
+    chunks = node.store.layers.chunks
+    chunk = FILES[:BLOCK_BYTES]
+    digest = bytes.fromhex(blake3_digest(chunk))
+    listed = array("Q", extents).tobytes()
     index = Index.encode(array("Q", [BLOCK_BYTES]), digest, 0, device_bytes, listed)
     chunks.add_chunk(chunks.add_index(blake3_digest(index), index), 0, chunk)
     with pytest.raises(OSError, match="is damaged"):

@@ -43,7 +43,9 @@ from prism_contract.limits import MIB
 from tests import needs
 
 pytestmark = needs.root
-_AT_FDCWD, _RENAME_EXCHANGE, _CLOCK_REALTIME_COARSE = -100, 2, 5
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
+_CLOCK_REALTIME_COARSE = 5
 
 
 @pytest.fixture
@@ -78,7 +80,8 @@ def change(top: Path, choice: random.Random) -> None:
         with path.open("r+b") as file, mmap.mmap(file.fileno(), 1) as page:
             page[0] = choice.randrange(256)
 
-    path, other = some_path(), some_path()
+    path = some_path()
+    other = some_path()
     names = ctypes.c_char_p(bytes(path)), ctypes.c_char_p(bytes(other))
     changes = (
         *[lambda: path.mkdir(parents=True), lambda: path.write_text("x" * choice.randint(1, 9))]
@@ -97,7 +100,9 @@ def change(top: Path, choice: random.Random) -> None:
 
 
 def test_scans_after_random_changes_equal_those_of_all_files(disk: int) -> None:
-    top, scanner, choice = Path(f"/proc/self/fd/{disk}/0/upper"), Scanner(), random.Random(1)
+    top = Path(f"/proc/self/fd/{disk}/0/upper")
+    scanner = Scanner()
+    choice = random.Random(1)
     for _ in range(300):
         for _ in range(choice.randint(1, 6)):
             change(top, choice)
@@ -105,7 +110,8 @@ def test_scans_after_random_changes_equal_those_of_all_files(disk: int) -> None:
 
 
 def test_only_the_directory_of_a_changed_file_is_listed_again(disk: int) -> None:
-    top, scanner = Path(f"/proc/self/fd/{disk}/0/upper"), Scanner()
+    top = Path(f"/proc/self/fd/{disk}/0/upper")
+    scanner = Scanner()
     for name in "ab":
         (top / name).mkdir()
         (top / name / "file").touch()

@@ -139,7 +139,8 @@ async def test_a_snapshot_pays_for_the_layers_that_it_takes_from_a_diff(
 async def test_a_paused_sandbox_pays_for_the_data_of_a_removed_snapshot(
     store: SnapshotStore, disk: SourceDisk
 ) -> None:
-    meter, first = SnapshotMeter(store, tuple), await store.save(snapshot("a.1/first"), disk)
+    meter = SnapshotMeter(store, tuple)
+    first = await store.save(snapshot("a.1/first"), disk)
     await store.save(snapshot("a.1/paused", 2, kind=SNAPSHOT_KIND_PAUSED), disk)
     assert sum(it.size_bytes for it in store.charges()) == first.data_bytes
     assert [*meter.sizes()] == [first.reference]

@@ -129,4 +129,5 @@ def test_a_hard_link_to_a_symbolic_link_leads_nowhere(tmp_path: Path) -> None:
     }
     root = Change(b"0/upper", Directory(File(stat.S_IFDIR), b"", files), is_new=True)
     receive(Sender(FilesBlob(Path(), *layer_format.encode_files([root]))), tmp_path / "new")
-    assert (outside.stat().st_mode & 0o7777, outside.stat().st_uid) == (0o600, 0)
+    assert outside.stat().st_mode & 0o7777 == 0o600
+    assert outside.stat().st_uid == 0

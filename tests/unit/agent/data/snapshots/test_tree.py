@@ -27,8 +27,10 @@ from prism_agent.data.snapshots.tree import (
 from prism_contract.limits import MIB
 from tests import needs
 
-ROOT, PLAIN = b"0/upper", File(stat.S_IFDIR | 0o755)
-EMPTY, LINKED = File(stat.S_IFREG), File(stat.S_IFREG, link=7)
+ROOT = b"0/upper"
+PLAIN = File(stat.S_IFDIR | 0o755)
+EMPTY = File(stat.S_IFREG)
+LINKED = File(stat.S_IFREG, link=7)
 
 
 def new(path: bytes, files: dict[bytes, File], origin: bytes | None = None) -> Change:
@@ -47,7 +49,8 @@ def listed(old: Tree, later: Tree) -> dict[bytes, dict[bytes, File]]:
 
 
 def test_a_layer_has_only_the_changes_and_the_directories_above_them() -> None:
-    same, old = new(b"/same", {b"f": EMPTY}), new(b"/a", {b"kept": EMPTY, b"gone": EMPTY})
+    same = new(b"/same", {b"f": EMPTY})
+    old = new(b"/a", {b"kept": EMPTY, b"gone": EMPTY})
     later = tree(same, new(b"/a", {b"kept": EMPTY, b"added": EMPTY}))
     assert listed(tree(same, old), later) == {b"": {}, b"/a": {b"added": EMPTY, b"gone": WHITEOUT}}
     assert listed(later, later) == {}
@@ -95,16 +98,15 @@ def test_a_link_in_a_layer_leads_nowhere_when_its_files_are_written(tmp_path: Pa
         fill(NewDisk(disk), files, lambda _: b"")
     finally:
         os.close(disk)
-    assert (os.listdir(outside), outside.stat().st_uid, outside.stat().st_mode & 0o777) == (
-        [],
-        0,
-        0o700,
-    )
+    assert os.listdir(outside) == []
+    assert outside.stat().st_uid == 0
+    assert outside.stat().st_mode & 0o777 == 0o700
 
 
 def stored(chunks: ChunkStore, *frames: bytes) -> str:
     """Store a layer that has only a manifest, and return its id."""
-    data, draft = b"".join(len(it).to_bytes(8, "little") + it for it in frames), Draft(chunks)
+    data = b"".join(len(it).to_bytes(8, "little") + it for it in frames)
+    draft = Draft(chunks)
     data = len(data).to_bytes(8, "little") + data
     for start in range(0, len(data), CHUNK_BYTES):
         draft.add(data[start : start + CHUNK_BYTES])
@@ -113,10 +115,8 @@ def stored(chunks: ChunkStore, *frames: bytes) -> str:
 
 
 def test_a_layer_must_have_the_chunks_of_its_files(tmp_path: Path) -> None:
-    chunks, file = (
-        ChunkStore(tmp_path),
-        File(stat.S_IFREG, size=1, pieces=(Piece(0, 1, bytes(32), 1),)),
-    )
+    chunks = ChunkStore(tmp_path)
+    file = File(stat.S_IFREG, size=1, pieces=(Piece(0, 1, bytes(32), 1),))
     with pytest.raises(OSError, match="lacks a chunk"):
         read_level(chunks, stored(chunks, msgspec.msgpack.encode([new(b"", {b"f": file})])), {})
 
@@ -142,7 +142,8 @@ def test_a_hostile_manifest_is_refused_before_it_is_in_memory(
 ) -> None:
     """Each of these files has 7 bytes. All of them would take over 50 MiB."""
     monkeypatch.setattr(layer_format, "MEMORY_BYTES_MAX", 4 * MIB)
-    chunks, files = ChunkStore(tmp_path), {it.to_bytes(3): [0] for it in range(400_000 // frames)}
+    chunks = ChunkStore(tmp_path)
+    files = {it.to_bytes(3): [0] for it in range(400_000 // frames)}
     paths = (b"%d" % number for number in range(frames))
     blob_id = stored(
         chunks, *(msgspec.msgpack.encode([[it, [[0], None, files], True]]) for it in paths)

@@ -11,7 +11,9 @@ from prism_agent.data.views.lines import hunks, split_lines
 
 
 def apply(old: bytes, patch: bytes) -> bytes:
-    lines, result, position = split_lines(old), list[bytes](), 0
+    lines = split_lines(old)
+    result = list[bytes]()
+    position = 0
     for hunk in re.split(rb"(?m)^(?=@@)", patch)[1:]:
         header, *body = split_lines(hunk)
         start, count = re.findall(rb"-(\d+)(?:,(\d+))?", header)[0]

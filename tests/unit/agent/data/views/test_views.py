@@ -27,7 +27,9 @@ from prism_agent.linux.user_namespace import owner_in_sandboxes
 from tests import needs
 
 pytestmark = needs.agent_rights
-DIRECTORY, REGULAR, LINK = File(stat.S_IFDIR | 0o755), stat.S_IFREG | 0o644, stat.S_IFLNK | 0o777
+DIRECTORY = File(stat.S_IFDIR | 0o755)
+REGULAR = stat.S_IFREG | 0o644
+LINK = stat.S_IFLNK | 0o777
 Make = Callable[..., View]
 
 
@@ -141,7 +143,8 @@ def test_a_patch_makes_the_new_files_of_the_old_ones(
     after = {b"was a file/a": b"a\n", b"was a directory": b"a\n"}
     if program != "git apply":  # `patch` cannot do that with the patches of git either
         swapped = after = {}
-    old, new = fill(tmp_path / "old", OLD | swapped), fill(tmp_path / "new", NEW | after)
+    old = fill(tmp_path / "old", OLD | swapped)
+    new = fill(tmp_path / "new", NEW | after)
     (new / "only mode").chmod(0o700)
     os.chown(new / "only mode", owner_in_sandboxes(0), -1)
     fill(new / ".git", {b"index": b"git would refuse it"})
@@ -158,9 +161,13 @@ def test_a_patch_makes_the_new_files_of_the_old_ones(
 def shell(directory: Path, script: str, data: bytes = b"") -> bytes:
     git = 'git() { command git -c user.name=a -c user.email=a@b "$@"; }'
     done = subprocess.run(
-        ["sh", "-ec", f"{git}; {script}"], input=data, cwd=directory, capture_output=True,
-        env={"PATH": os.environ["PATH"]}, check=False,
-    )  # fmt: skip
+        ["sh", "-ec", f"{git}; {script}"],
+        input=data,
+        cwd=directory,
+        capture_output=True,
+        env={"PATH": os.environ["PATH"]},
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -178,7 +185,8 @@ def shell(directory: Path, script: str, data: bytes = b"") -> bytes:
     ],
 )
 def test_a_patch_has_the_same_effect_as_that_of_git(tmp_path: Path, view: Make, use: str) -> None:
-    old, new = fill(tmp_path / "old", OLD), fill(tmp_path / "new", NEW | {b"binary": b"\0"})
+    old = fill(tmp_path / "old", OLD)
+    new = fill(tmp_path / "new", NEW | {b"binary": b"\0"})
     shell(old, "git init -q; git add .; git commit -qm old; cp -r .git ../new")
     ours = b"".join(write_patch(Comparison(view(old), view(new)), b"/", Binaries.ENCODED))
     theirs = shell(new, "git add -A; git diff --cached --binary --no-renames")
@@ -333,16 +341,19 @@ def test_a_comparison_costs_what_is_different(tmp_path: Path, view: Make) -> Non
 
 
 def test_holes_cost_nothing_and_are_no_part_of_a_patch(tmp_path: Path, view: Make) -> None:
-    layer, size = fill(tmp_path / "layer", {}), 1 << 40
+    layer = fill(tmp_path / "layer", {})
+    size = 1 << 40
     old, new = (view(layer, tree=root_with({b"a": saved(it, size)})) for it in (b"a", b"b"))
     (found,) = Comparison(old, new).below(b"/")
     assert found.new is not None
     data = b"".join(write_archive(new, [(b"a", found.new)]))
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
-        assert (archive.getmember("a").size, len(data) < 5000) == (size + 1, True)
+        assert archive.getmember("a").size == size + 1
+        assert len(data) < 5000
     with pytest.raises(OSError, match="too large") as raised:
         list(write_patch(Comparison(old, new), b"/", Binaries.ENCODED))
-    assert (raised.value.errno, raised.value.filename) == (errno.EFBIG, b"a")
+    assert raised.value.errno == errno.EFBIG
+    assert raised.value.filename == b"a"
     assert b"Binary files" in b"".join(write_patch(Comparison(old, new), b"/", Binaries.NAMED))
 
 

@@ -28,7 +28,8 @@ from prism_gateway.ports.direct import DirectStream, Permission
 from prism_gateway.responses import RefusedError
 from tests import certificates
 
-SANDBOX, PORT = "sb-1", 8000
+SANDBOX = "sb-1"
+PORT = 8000
 ENCRYPTED = pytest.mark.parametrize("context", ["tls"], indirect=True)
 
 
@@ -188,7 +189,8 @@ async def test_connections_need_a_secret_that_is_allowed(node: Node) -> None:
 
 async def test_connections_end_with_their_permission_and_their_sandbox(node: Node) -> None:
     with node.allow(SANDBOX, PORT) as secret:
-        first, second = await node.connect(secret), await node.connect(secret)
+        first = await node.connect(secret)
+        second = await node.connect(secret)
         assert await first.wait_open()
         assert await second.wait_open()
         for forward in tuple(node.forwards):
@@ -271,7 +273,8 @@ async def test_data_are_complete_only_if_the_agent_says_so(context: ssl.SSLConte
 
 @ENCRYPTED
 async def test_a_connection_ends_if_the_gateway_has_gone_before(context: ssl.SSLContext) -> None:
-    certificate, loop = tls.current_certificate(), asyncio.get_running_loop()
+    certificate = tls.current_certificate()
+    loop = asyncio.get_running_loop()
     assert certificate is not None
     secret = new_secret()
     gateway = DirectStream(secret, lambda _: None)

@@ -74,7 +74,8 @@ class Supervised:
         listen = "3"
         if listen_in is not None:
             mount = ("sh", "-ec", _MOUNT, str(directory / "dev"), str(listen_in), str(program))
-            program, listen = Path(SUPERVISOR_INSIDE), SHARED
+            program = Path(SUPERVISOR_INSIDE)
+            listen = SHARED
         self.log_path = directory / "supervisor.log"
         start = ("--net", "sh", "-c", _START, str(self.log_path), *mount)
         argv = [*ISOLATED, *start, str(program), "supervise", listen, "256", "0", self.tag]
@@ -118,7 +119,8 @@ class Supervised:
             while not any(each.kind == Event.ERROR for each in self.events):
                 self.changed.clear()
                 await self.changed.wait()
-        events, self.events = self.events, []
+        events = self.events
+        self.events = []
         return next(each for each in events if each.kind == Event.ERROR)
 
     def pid(self) -> int:

@@ -114,7 +114,8 @@ async def test_a_guest_cannot_forge_a_ring_or_fill_the_disk(bridge: Bridge) -> N
     await bridge.send(STDOUT, 1, b"last")
     await bridge.end(capacity=2**40, head=2**63, tail=2**62, exit_ns=2**64 - 1, exit_code=3)
     header = bridge.ring.header()
-    assert (header.capacity, header.exit_code) == (RING_BYTES, 3)
+    assert header.capacity == RING_BYTES
+    assert header.exit_code == 3
     assert header.sequence == 40 * 65_536 + 4
     assert output_of(bridge.ring).endswith(b"\0last")
     assert os.fstat(bridge.ring.fileno()).st_size == wire.RING_HEADER_BYTES + RING_BYTES

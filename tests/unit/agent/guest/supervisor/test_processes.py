@@ -42,10 +42,8 @@ def test_programs_of_the_own_pid_namespace_are_not_killed() -> None:
     done = subprocess.run(
         [*ISOLATED, "sh", "-c", script, str(SUPERVISOR)], capture_output=True, check=False
     )
-    assert (done.returncode, done.stderr) == (
-        0,
-        b"prism-launch: kill the programs: Invalid argument\n",
-    )
+    assert done.returncode == 0
+    assert done.stderr == b"prism-launch: kill the programs: Invalid argument\n"
 
 
 def test_process_that_got_the_pid_of_an_ended_supervisor_is_not_killed(

@@ -138,7 +138,8 @@ async def test_exit_status_that_could_not_be_written_is_written_later(
     assert ring.header().state is State.RUNNING
     resource.prlimit(pid, resource.RLIMIT_FSIZE, unlimited)
     header = await supervised.wait(1, State.DRAINED)
-    assert (header.signal, header.killed) == (9, True)
+    assert header.signal == 9
+    assert header.killed
 
 
 async def test_exec_does_not_run_if_its_ring_cannot_be_written(supervised: Supervised) -> None:

@@ -129,4 +129,6 @@ def test_exit_status_with_a_reason_of_a_newer_supervisor_is_read() -> None:
     newer = fields._replace(reason=max(Reason) + 1, exit_code=3)
     header = protocol.decode_header(protocol.RING_HEADER.pack(*newer))
     assert header is not None
-    assert (header.state, header.exit_code, header.reason) == (State.DRAINED, 3, Reason.NONE)
+    assert header.state == State.DRAINED
+    assert header.exit_code == 3
+    assert header.reason == Reason.NONE

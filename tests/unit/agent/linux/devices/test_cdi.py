@@ -80,16 +80,21 @@ def test_a_file_of_nvidia_is_read(tmp_path: Path, caplog: pytest.LogCaptureFixtu
     assert edits.links == {"/lib/a/libcuda.so": "libcuda.so.1"}
     assert edits.library_directories == ["/lib/a", "/lib/a/vdpau"]
     assert list(launcher_settings(edits)) == [
-        "device=/dev/full", "device-at=666 0 0 nvidiactl",
-        "device=/dev/null", "device-at=666 0 0 nvidia0",
-        "device=/dev/zero", "device-at=666 0 0 nvidia1",
-        "file=/etc/hostname", "volume-at=/lib/a/libcuda.so.999.88.77",
-    ]  # fmt: skip
+        "device=/dev/full",
+        "device-at=666 0 0 nvidiactl",
+        "device=/dev/null",
+        "device-at=666 0 0 nvidia0",
+        "device=/dev/zero",
+        "device-at=666 0 0 nvidia1",
+        "file=/etc/hostname",
+        "volume-at=/lib/a/libcuda.so.999.88.77",
+    ]
     assert not caplog.records
 
 
 def test_a_later_directory_counts_and_invalid_files_do_not(tmp_path: Path) -> None:
-    first, second = tmp_path / "1", tmp_path / "2"
+    first = tmp_path / "1"
+    second = tmp_path / "2"
     write(first, "a.b/c", {"0": {"env": ["X=1"]}, "1": {}})
     write(second, "a.b/c", {"0": {"env": ["X=2"]}})
     (second / "broken.json").write_text("{")

@@ -53,7 +53,8 @@ class Node:
     """The downloads of a node, whose cluster the test plays."""
 
     def __init__(self, content: ContentStore) -> None:
-        self.cluster, self.logs = AsyncMock(), MagicMock()
+        self.cluster = AsyncMock()
+        self.logs = MagicMock()
         self.cluster.find.return_value = pb.FindAnswerResponse()
         self.logs.read = AsyncMock(return_value=sandbox_pb2.ListConnectionsResponse())
         self.answers = ResponseCache(content)
@@ -109,7 +110,8 @@ async def test_an_impossible_head_of_another_node_is_not_stored(node: Node, head
     async def read(*_: object) -> AsyncIterator[bytes]:
         yield msgspec.json.encode(head)
 
-    node.cluster.read, node.cluster.save.return_value = read, VERSIONS
+    node.cluster.read = read
+    node.cluster.save.return_value = VERSIONS
     node.cluster.find.return_value = pb.FindAnswerResponse(ticket="a", versions=VERSIONS)
     node.add("one")
     async with node.ask("one") as proxy:
@@ -150,7 +152,9 @@ def test_a_flood_of_gaps_takes_little_room_and_one_host_hides_no_other() -> None
         flooded.add_gap(Gap(f"b{number}.org: \x1b\n" + "x" * 9999))
     assert len(msgspec.json.encode(flooded.unsaved_gaps)) < 200_000
     lines = describe_gaps(flooded.unsaved_gaps)
-    assert (len(lines), lines[0], lines[1][:11]) == (21, "a.org: 503", "b0.org: ??x")
+    assert len(lines) == 21
+    assert lines[0] == "a.org: 503"
+    assert lines[1][:11] == "b0.org: ??x"
 
 
 def test_imported_gaps_cannot_control_a_terminal() -> None:
@@ -182,7 +186,8 @@ async def test_answers_are_saved_while_their_sandbox_runs(
     node.cluster.find.return_value = pb.FindAnswerResponse(versions=VERSIONS)
     node.add("one")
     await node.download("one")
-    loop, passed_s = asyncio.get_running_loop(), 0.0
+    loop = asyncio.get_running_loop()
+    passed_s = 0.0
     start_s = loop.time()
     monkeypatch.setattr(loop, "time", lambda: start_s + passed_s)
     while node.cluster.save.call_count < 2:  # the first save only creates the recording
@@ -244,7 +249,8 @@ async def test_a_refusal_for_an_ended_sandbox_keeps_the_answers_of_a_new_one(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manager, "_FINAL_SAVE_TIMEOUT_S", 0)
-    calls, refusals = asyncio.Queue[str](), asyncio.Queue[Exception]()
+    calls = asyncio.Queue[str]()
+    refusals = asyncio.Queue[Exception]()
 
     async def save(sandbox_id: str) -> None:
         calls.put_nowait(sandbox_id)

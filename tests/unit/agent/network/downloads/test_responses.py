@@ -105,7 +105,8 @@ async def test_the_next_agent_has_only_complete_answers(tmp_path: Path) -> None:
     async with ContentStore(tmp_path, 100 * LIMIT) as content:
         cache = ResponseCache(content)
         assert kept(cache, "team") == "a"
-        answer, body = cache.find(TEAM, "a"), random.Random("a").randbytes(1_600_000)
+        answer = cache.find(TEAM, "a")
+        body = random.Random("a").randbytes(1_600_000)
         assert await read(cache, answer) == body
         assert await read(cache, answer, 262_127, 700_000) == body[262_127:700_000]
         # A power failure has damaged a chunk.
@@ -124,7 +125,8 @@ async def test_an_answer_for_a_recording_stays_until_it_is_saved(tmp_path: Path)
         cache.drop(answer)
 
     async with ContentStore(tmp_path, LIMIT) as content:
-        cache, content.collector.is_enabled = ResponseCache(content), True
+        cache = ResponseCache(content)
+        content.collector.is_enabled = True
         with pytest.raises(OSError, match="more space"):
             await content.collector.make_room(2 * LIMIT)
         (answer,) = await cache.recover()

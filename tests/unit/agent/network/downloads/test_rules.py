@@ -49,10 +49,8 @@ def test_a_secret_is_found_in_base64_at_any_position(before: str) -> None:
 def test_a_range_is_cut_from_the_whole_answer(
     asked: str, if_range: str, expected: tuple[int, int, int]
 ) -> None:
-    head, conditions = (
-        Head(200, [("etag", '"a"')], 10),
-        sharing.RequestConditions(asked, if_range, "", ""),
-    )
+    head = Head(200, [("etag", '"a"')], 10)
+    conditions = sharing.RequestConditions(asked, if_range, "", "")
     fitted = sharing.fit(head, b"GET", conditions)
     assert (fitted.status, fitted.start, fitted.end) == expected
 

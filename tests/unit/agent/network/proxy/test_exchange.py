@@ -37,7 +37,8 @@ def test_secrets_are_hidden_however_the_stream_is_divided() -> None:
     data = b"sk-" + SECRET + SECRET + b"s token\n" + SECRET[3:] + SECRET[:-1]
     expected = data.replace(SECRET, b"*" * len(SECRET)).replace(b"token", b"*****")
     for first, second in itertools.combinations_with_replacement(range(len(data)), 2):
-        redaction, other = Redaction([SECRET, b"token"]), Redaction([b"?" * len(SECRET)])
+        redaction = Redaction([SECRET, b"token"])
+        other = Redaction([b"?" * len(SECRET)])
         parts = (data[:first], data[first:second], data[second:])
         passed = [redaction.feed(part) for part in parts]
         assert b"".join(passed) + redaction.flush() == expected

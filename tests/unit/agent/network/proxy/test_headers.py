@@ -99,12 +99,19 @@ def test_secrets_cannot_fill_the_memory() -> None:
 
 def test_headers_of_the_connection_stay_on_it() -> None:
     headers = sent(
-        [HOST, (b"Connection", b"close, authorization"), (b"TE", b"trailers"), (b"Upgrade", b"h2c"),
-         (b"Accept-Encoding", b"gzip")], TOKEN,
-    )  # fmt: skip
+        [
+            HOST,
+            (b"Connection", b"close, authorization"),
+            (b"TE", b"trailers"),
+            (b"Upgrade", b"h2c"),
+            (b"Accept-Encoding", b"gzip"),
+        ],
+        TOKEN,
+    )
     assert set(headers) == {b"Host", b"Authorization", b"Accept-Encoding"}
     headers = sent([HOST, (b"Connection", b"upgrade"), (b"Upgrade", b"WebSocket")], TOKEN)
-    assert (headers[b"Connection"], headers[b"Upgrade"]) == (b"Upgrade", b"websocket")
+    assert headers[b"Connection"] == b"Upgrade"
+    assert headers[b"Upgrade"] == b"websocket"
 
 
 def test_compressed_answers_are_refused() -> None:

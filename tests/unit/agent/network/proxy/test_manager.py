@@ -121,7 +121,8 @@ async def test_each_project_has_a_process_with_its_own_secrets_and_its_share_of_
 
     monkeypatch.setattr(resource, "getrlimit", lambda _: (64, 64))
     monkeypatch.setattr(manager, "_IDLE_TIMEOUT_S", 0.0)
-    proxy, ends = SecretProxy(SecretStore()), []
+    proxy = SecretProxy(SecretStore())
+    ends = []
     async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
         running = tasks.create_task(proxy.run())
         for name, share in (("first", 12), ("second", 3)):
@@ -132,7 +133,8 @@ async def test_each_project_has_a_process_with_its_own_secrets_and_its_share_of_
             for number in range(share + 1):
                 await channel.send(Connect(number, name, "a.org"))
             values, refusal = await until_answer(channel)
-            assert (values, refusal.number) == ([f"key-of-{name}"], share)
+            assert values == [f"key-of-{name}"]
+            assert refusal.number == share
         # A process without sandboxes ends, and the next sandbox gets a new one.
         for name, end in zip(("first", "second"), ends, strict=True):
             proxy.remove(name)

@@ -26,9 +26,11 @@ from prism_agent.network.proxy.control_channel import (
 )
 from prism_agent.network.proxy.process import Proxy, client_context, server_context
 
-HOST, OTHER = "api.example.org", "other.example.org"
+HOST = "api.example.org"
+OTHER = "other.example.org"
 VALUE = "sk-0123456789"
-Reader, Writer = asyncio.StreamReader, asyncio.StreamWriter
+Reader = asyncio.StreamReader
+Writer = asyncio.StreamWriter
 
 
 def request(path: str = "/", host: str = HOST, extra: str = "", method: str = "GET") -> bytes:
@@ -260,8 +262,10 @@ async def test_connections_that_a_program_does_not_close_count(
 async def test_a_sandbox_with_many_busy_connections_does_not_hold_up_another_one(
     world: World,
 ) -> None:
-    heads, has_ended = asyncio.Queue[str](), asyncio.Event()
-    chunks, received = 200, Counter[str]()
+    heads = asyncio.Queue[str]()
+    has_ended = asyncio.Event()
+    chunks = 200
+    received = Counter[str]()
 
     async def count(reader: Reader, writer: Writer) -> None:
         heads.put_nowait(head := await read_head(reader))
@@ -327,7 +331,8 @@ async def test_request_needs_its_secret_and_a_host_with_a_valid_certificate(worl
         assert head.startswith(f"HTTP/1.1 {status} ")
         assert re.search(problem, body.decode())
         await world.channel.send(PutSecret("MISSING", VALUE))
-    assert (world.dialled, world.received) == ([OTHER], [])
+    assert world.dialled == [OTHER]
+    assert world.received == []
 
 
 async def test_the_connections_of_a_sandbox_end_with_it(world: World) -> None:
@@ -365,4 +370,5 @@ async def test_an_authority_stays_and_is_valid_for_its_hosts_only(world: World) 
 def test_the_proxy_checks_certificates_and_names_of_hosts() -> None:
     # The other tests give the proxy a context of their own, which trusts their server.
     context = client_context()
-    assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
+    assert context.verify_mode == ssl.CERT_REQUIRED
+    assert context.check_hostname

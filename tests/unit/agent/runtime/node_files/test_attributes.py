@@ -30,7 +30,8 @@ def test_attributes_are_read_as_they_were_written(tmp_path: Path) -> None:
 
 
 def test_attributes_of_a_link_to_a_file_are_not_those_of_the_file(tmp_path: Path) -> None:
-    file, link = tmp_path / "file", tmp_path / "link"
+    file = tmp_path / "file"
+    link = tmp_path / "link"
     file.touch()
     os.setxattr(file, "user.secret", b"1")
     link.symlink_to(file)

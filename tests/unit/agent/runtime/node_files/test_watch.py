@@ -175,7 +175,8 @@ def _change(path: Path, outside: Path, numbers: random.Random) -> None:
     def place() -> Path:
         return path.joinpath(*numbers.choices("abc", k=numbers.randint(1, 3)))
 
-    one, other = place(), place()
+    one = place()
+    other = place()
     with contextlib.suppress(OSError):
         match numbers.randint(0, 7):
             case 0 | 1 | 2:

@@ -13,7 +13,8 @@ DAY_S = 86_400.0
 def test_setting_the_wall_clock_does_not_change_the_idle_time(
     monkeypatch: pytest.MonkeyPatch, step_s: float
 ) -> None:
-    activity, wall = Activity(), time.time
+    activity = Activity()
+    wall = time.time
     activity.reset(wall() - 100)
     monkeypatch.setattr(time, "time", lambda: wall() + step_s)
     assert 100 <= activity.idle_s() < 110

@@ -30,7 +30,8 @@ from prism_contract.errors import NotServedError
 def test_the_wait_in_ten_seconds(
     limit: float, used: list[float], idle: float, runnable: bool, wait_s: float
 ) -> None:
-    wait, footprint = cpu.CpuWait(IdleTime(0, 0), 0), Mock(cpu_limit_cores=lambda: limit)
+    wait = cpu.CpuWait(IdleTime(0, 0), 0)
+    footprint = Mock(cpu_limit_cores=lambda: limit)
     for step in range(1, 101):
         footprint.cpu_ns.return_value = wait.cpu_ns + int(used[step % len(used)] * 1e8)
         wait.add(IdleTime(idle * step / 10, step / 10), footprint, lambda: runnable)
@@ -40,9 +41,18 @@ def test_the_wait_in_ten_seconds(
 def limited_exec(directory: Path) -> Exec:
     """Return an exec with a timeout of 10 s, and 9 s of CPU time."""
     record = ExecRecord(
-        exec_id="ex", number=1, request_id="", digest="", argv=[], start_time_s=0, oom_kills=0,
-        stdin=False, timeout_s=10, cpu_time_ns=9 * 10**9, usage=ExecUsage(0, 0, 0, 0, False),
-    )  # fmt: skip
+        exec_id="ex",
+        number=1,
+        request_id="",
+        digest="",
+        argv=[],
+        start_time_s=0,
+        oom_kills=0,
+        stdin=False,
+        timeout_s=10,
+        cpu_time_ns=9 * 10**9,
+        usage=ExecUsage(0, 0, 0, 0, False),
+    )
     return Exec(RingStore(directory), record)
 
 
@@ -58,7 +68,8 @@ def limited_exec(directory: Path) -> Exec:
 async def test_the_verdict_on_a_busy_node(
     tmp_path: Path, used_s: int, ended: Reason, reason: str, origin: str
 ) -> None:
-    exec_, watcher = limited_exec(tmp_path), cpu.CpuWatcher(Mock())
+    exec_ = limited_exec(tmp_path)
+    watcher = cpu.CpuWatcher(Mock())
     watcher.footprint = footprint = Mock(cpu_limit_cores=lambda: 1, cpu_ns=lambda: 10**9)
     code = 137 if ended is Reason.TIMEOUT else 0
     exec_.header = Mock(
@@ -70,11 +81,13 @@ async def test_the_verdict_on_a_busy_node(
         watcher.end(exec_, exec_.header)
     status = exec_.exit()
     assert status is not None
-    assert (status.exit_code, status.usage.cpu_wait.seconds) == (137, 10 - used_s)
+    assert status.exit_code == 137
+    assert status.usage.cpu_wait.seconds == 10 - used_s
     assert status.usage.run_time.seconds == 9
     with pytest.raises(ExecTimeoutError) as raised:
         check_time_limits(Result(status.exit_code, reason=status.reason), 10)
-    assert (raised.value.reason, raised.value.origin) == (reason, origin)
+    assert raised.value.reason == reason
+    assert raised.value.origin == origin
 
 
 @pytest.mark.parametrize(
@@ -83,7 +96,9 @@ async def test_the_verdict_on_a_busy_node(
 def test_a_long_exec_without_a_time_limit_is_measured_for_the_operator(
     tmp_path: Path, is_long: bool, limit: float, wait_s: float
 ) -> None:
-    exec_, watcher, loop = limited_exec(tmp_path), cpu.CpuWatcher(Mock()), Mock()
+    exec_ = limited_exec(tmp_path)
+    watcher = cpu.CpuWatcher(Mock())
+    loop = Mock()
     exec_.record.timeout_s = exec_.record.cpu_time_ns = 0
     exec_.record.usage = usage = ExecUsage(10**9, 0, 0, 0, False)
     watcher.footprint = Mock(cpu_limit_cores=lambda: limit, cpu_ns=Mock(side_effect=[0, 10**9]))

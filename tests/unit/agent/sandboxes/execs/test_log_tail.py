@@ -20,7 +20,8 @@ class WrittenRing(Ring):
 
     def write(self, pieces: list[bytes]) -> bytes:
         """Write the pieces as records, and return what the ring still has of them."""
-        records, sequence = [], 0
+        records = []
+        sequence = 0
         for number, data in enumerate(pieces):
             sequence += len(data)
             records.append(RECORD.pack(len(data), 1 + number % 2, sequence, number) + data)

@@ -40,7 +40,8 @@ async def test_exec_requested_during_a_reconnect_runs_once(
 async def test_connect_fails_at_once_if_the_supervisor_disconnects_before_reporting_its_execs(
     supervisor: Supervisor, execs: ExecManager
 ) -> None:
-    supervisor.unreported, supervisor.closes_after_hello = 2, True
+    supervisor.unreported = 2
+    supervisor.closes_after_hello = True
     with pytest.raises(SandboxGoneError):
         async with asyncio.timeout(30):
             await execs.connect(supervisor.running, None)

@@ -194,10 +194,21 @@ def test_no_text_breaks_a_session(tmp_path: Path, shell: str) -> None:
     run = Session(tmp_path, shell)
     assert run("A=1; exit 3") == "[3]"
     for text, status in {
-        "": 0, "echo 'open": 2, "}": 2, "cat <<END": 0, "--help": 127, "tr\0ue": 0, "cat": 0,
-        "exec >&- 2>&- 9>&-": 0, "A=2; exec true": 0, "A=2; kill -9 $$": -9, "set -n": 0,
-        "command() { :; }": 0, "alias eval=: set=: command=: '['=:": 0, f": {'🙂' * 40_000}": 0,
-    }.items():  # fmt: skip
+        "": 0,
+        "echo 'open": 2,
+        "}": 2,
+        "cat <<END": 0,
+        "--help": 127,
+        "tr\0ue": 0,
+        "cat": 0,
+        "exec >&- 2>&- 9>&-": 0,
+        "A=2; exec true": 0,
+        "A=2; kill -9 $$": -9,
+        "set -n": 0,
+        "command() { :; }": 0,
+        "alias eval=: set=: command=: '['=:": 0,
+        f": {'🙂' * 40_000}": 0,
+    }.items():
         assert run(text).endswith(f"[{status}]"), text
         assert run("echo $A") == "1\n[0]", text
     assert run("trap 'echo end' EXIT; A=2") == "end\n[0]"
@@ -245,7 +256,8 @@ def test_a_command_does_not_run_in_the_wrong_directory(tmp_path: Path, shell: st
 @ALL_SHELLS
 @pytest.mark.parametrize("form", ["sk-{}-long", "a$b''{}\"\\`&*'", "é\n{}\t'x\n", "é{}ééé"])
 def test_copies_of_secrets_are_not_saved(tmp_path: Path, shell: str, form: str) -> None:
-    run, file = Session(tmp_path, shell), tmp_path / "secret"
+    run = Session(tmp_path, shell)
+    file = tmp_path / "secret"
     run.secrets = [pb.SecretUse(env="KEY"), pb.SecretUse(path=str(file))]
     copy = f'export A="Bearer $KEY" B="$KEY"; . {file}; alias a="$KEY"; unset KEY; '
     for word in ("FIRST", "LATER"):

@@ -29,7 +29,8 @@ async def test_endless_empty_records_do_not_block_the_event_loop(execs: ExecMana
         await asyncio.wait_for(read_all(), 0.2)
 
 
-OUT, ERR = sandbox_pb2.OUTPUT_STREAM_STDOUT, sandbox_pb2.OUTPUT_STREAM_STDERR
+OUT = sandbox_pb2.OUTPUT_STREAM_STDOUT
+ERR = sandbox_pb2.OUTPUT_STREAM_STDERR
 
 
 @pytest.mark.parametrize("size", [1, 100, 127, 128, 16_384, 300_000])

@@ -150,4 +150,5 @@ def test_half_written_record_leaves_the_previous_one_valid(tmp_path: Path) -> No
     # The exec of an unreadable record may run, so its number is not used again.
     (tmp_path / "0.records").write_bytes(b'\n1 {"version":1')
     again = ExecTable(RingStore(tmp_path))
-    assert (again.all(), again.next_number) == ([], 2)
+    assert again.all() == []
+    assert again.next_number == 2

@@ -37,7 +37,8 @@ class Bench:
 
     def __init__(self, directory: Path) -> None:
         self.table = TokenTable()
-        self.confirm, self.sleep = AsyncMock(side_effect=self._catch_up), AsyncMock()
+        self.confirm = AsyncMock(side_effect=self._catch_up)
+        self.sleep = AsyncMock()
         #: Tokens that other control nodes have created, and this one does not know yet.
         self.missing: list[TokenRow] = []
         wrong_tokens = AuthFailureLimiter(
@@ -203,11 +204,13 @@ def ticket_for(secret: str, valid_s: int) -> str:
 async def test_open_and_new_calls_end_when_the_time_is_over(
     tmp_path: Path, clocks: Clocks, token_s: int, ticket_s: int
 ) -> None:
-    bench, secret = Bench(tmp_path), tokens.create_token()
+    bench = Bench(tmp_path)
+    secret = tokens.create_token()
     expire_ms = int(time.time() + token_s) * 1000
     row = TokenRow("tk-1", "ci", Role.OPERATOR, "", tokens.digest(secret), 0, expire_ms)
     bench.table.put(PutToken(row), 0)
-    proof, call = ticket_for(secret, ticket_s) if ticket_s else secret, Mock(peer=CALL.peer)
+    proof = ticket_for(secret, ticket_s) if ticket_s else secret
+    call = Mock(peer=CALL.peer)
     await bench.identify(proof, FORWARD_PORT, call)
     for clocks.ahead_s in (300, 600):
         call.fail.assert_not_called()
@@ -221,7 +224,8 @@ async def test_open_and_new_calls_end_when_the_time_is_over(
 
 
 async def test_a_ticket_opens_one_port_until_its_token_is_rotated(tmp_path: Path) -> None:
-    bench, secret = Bench(tmp_path), tokens.create_token()
+    bench = Bench(tmp_path)
+    secret = tokens.create_token()
     bench.table.put(PutToken(TokenRow("tk-1", "ci", Role.OPERATOR, "", tokens.digest(secret))), 0)
     ticket = ticket_for(secret, 600)
     holder = await bench.identify(ticket, FORWARD_PORT)
@@ -251,7 +255,8 @@ async def test_a_revocation_on_another_control_node_counts_after_a_second(
 async def test_a_token_allows_its_role_in_its_project(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.add("root")
-    viewer, call = bench.add("ann", Role.VIEWER), Mock(peer=CALL.peer, edit_response=None)
+    viewer = bench.add("ann", Role.VIEWER)
+    call = Mock(peer=CALL.peer, edit_response=None)
     await bench.identify(viewer, call=call)
     assert call.edit_response is not None, "it hides the values of variables"
     for method in (FORWARD_PORT, "/prism.sandbox.v1.SandboxService/NotInTheTable"):

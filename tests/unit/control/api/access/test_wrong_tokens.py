@@ -18,7 +18,8 @@ class Bench:
     """A limit with a clock that the test moves."""
 
     def __init__(self) -> None:
-        self.now_s, self.sleep = 0.0, AsyncMock()
+        self.now_s = 0.0
+        self.sleep = AsyncMock()
         self.limit = AuthFailureLimiter(
             AccessMetrics(CollectorRegistry()), lambda: self.now_s, self.sleep
         )

@@ -146,7 +146,8 @@ async def test_a_device_waits_for_the_person_whose_groups_can_be_in_the_user_inf
     idp.claims = {"email": "alice@example.org"}
     idp.user_info = {"groups": ["ml"], "email": "other@example.org"}
     claims, _ = await client.redeem_device_code("device")
-    assert (claims["groups"], claims["email"]) == (["ml"], "alice@example.org")
+    assert claims["groups"] == ["ml"]
+    assert claims["email"] == "alice@example.org"
     idp.user_info["sub"] = "2"
     with pytest.raises(IdentityProviderError):
         await client.redeem_device_code("device")
@@ -163,7 +164,8 @@ async def test_the_secret_is_sent_as_the_provider_wants_it(
 async def test_a_login_uses_no_token_of_the_one_before(
     idp: IdentityProvider, client: Provider
 ) -> None:
-    idp.claims, idp.user_info = {}, {"groups": ["ml"]}
+    idp.claims = {}
+    idp.user_info = {"groups": ["ml"]}
     assert (await client.refresh("refresh"))[0]["groups"] == ["ml"]
     idp.token_fields = {"access_token": "another"}
     with pytest.raises(IdentityProviderError, match="status 401"):
@@ -186,7 +188,8 @@ async def test_a_login_uses_no_token_of_the_one_before(
 async def test_a_large_or_invalid_answer_is_an_error_of_the_provider(
     idp: IdentityProvider, client: Provider, fields: dict[str, Any]
 ) -> None:
-    idp.claims, idp.token_fields = {}, fields
+    idp.claims = {}
+    idp.token_fields = fields
     with pytest.raises(IdentityProviderError):
         await client.refresh("refresh")
 
@@ -233,7 +236,8 @@ async def test_a_person_has_few_logins_and_expired_ones_are_removed(
 async def test_a_login_expires_after_the_minutes_of_a_session(
     idp: IdentityProvider, tmp_path: Path, line: str, minutes: int
 ) -> None:
-    leader, path = Leader(), write_login_config(idp, tmp_path)
+    leader = Leader()
+    path = write_login_config(idp, tmp_path)
     leader.run(PutToken(TokenRow("tk-0", "root", Role.OPERATOR, "", b"0")))
     idp.claims["groups"] = ["platform"]
     servicer = LoginServicer(leader.api, LoginConfigFile(path))

@@ -57,7 +57,8 @@ async def test_a_sandbox_without_a_runtime_gets_that_of_its_project() -> None:
 
 
 async def test_a_privileged_sandbox_gets_a_machine_if_its_project_demands_less() -> None:
-    leader, privileged = Leader(), request("")
+    leader = Leader()
+    privileged = request("")
     leader.run(demand("gvisor"))
     privileged.spec.privileged = True
     await leader.sandboxes.CreateSandbox(privileged, CALL)

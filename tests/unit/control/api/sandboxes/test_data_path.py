@@ -70,7 +70,8 @@ async def test_new_network_rules_are_in_force_when_the_update_returns() -> None:
 
     leader = Leader()
     leader.create_in_state(SandboxState.READY, name="web", egress=Egress((), ()))
-    old, new = network("old.example.org"), network("new.example.org")
+    old = network("old.example.org")
+    new = network("new.example.org")
     answers = [pb.SandboxUsage(network=each) for each in (old, None, new)]
     leader.agents["MeasureSandboxes"] = lambda *_: pb.MeasureSandboxesResponse(
         usages=[answers.pop(0)]

@@ -89,10 +89,12 @@ async def test_a_fork_gets_the_spec_of_the_original_but_not_its_public_ports(
     leader.report(ObservedState.READY, first.id)
     leader.disk_bytes = 2 * first.spec.limits.disk_bytes
     (second,) = await leader.fork("first", spec={"env": {"B": "2"}})
-    assert (second.spec.env, second.spec.labels) == ({"A": "1", "B": "2"}, {"team": "x"})
+    assert second.spec.env == {"A": "1", "B": "2"}
+    assert second.spec.labels == {"team": "x"}
     assert second.spec.limits.disk_bytes == leader.disk_bytes
     (plain,) = await leader.fork("first", spec={"env": {"B": "2"}}, only_disk=True)
-    assert (plain.spec.env, plain.spec.labels) == ({"B": "2"}, {})
+    assert plain.spec.env == {"B": "2"}
+    assert plain.spec.labels == {}
 
 
 async def test_a_refusal_leaves_no_fork_and_no_snapshot(leader: Forking) -> None:
@@ -137,7 +139,8 @@ async def test_forks_over_the_quota_are_refused_before_the_disk_is_copied(leader
 async def test_the_late_commit_of_a_cancelled_call_makes_no_fork_without_its_snapshot(
     leader: Forking, has_lease: bool
 ) -> None:
-    proposed, catalogue = asyncio.Future[CreateGang](), leader.machine.catalogue
+    proposed = asyncio.Future[CreateGang]()
+    catalogue = leader.machine.catalogue
 
     async def submit(command: Any, _size: int) -> Any:
         if isinstance(command, CreateGang):
@@ -148,7 +151,8 @@ async def test_the_late_commit_of_a_cancelled_call_makes_no_fork_without_its_sna
     leader.api.submit.side_effect = submit
     async with asyncio.TaskGroup() as tasks:
         call = tasks.create_task(leader.fork(name="late"))
-        late, end = await proposed, EndLeases(tuple(catalogue.leases))
+        late = await proposed
+        end = EndLeases(tuple(catalogue.leases))
         call.cancel()
     leader.run(*((late, end) if has_lease else (end, late)))
     assert (leader.machine.sandbox("late") is not None) == has_lease
@@ -175,7 +179,8 @@ async def test_the_forks_of_forks_keep_an_image_that_was_removed_before(
 
 
 async def test_an_image_stays_while_its_fork_is_committed(leader: Forking) -> None:
-    image, save = leader.save("app:1", id="sha256:1"), leader.agents["CreateSnapshot"]
+    image = leader.save("app:1", id="sha256:1")
+    save = leader.agents["CreateSnapshot"]
     leader.create_in_state(SandboxState.READY, "s2", image="app:1")
     leader.remove(image)
 

@@ -49,7 +49,8 @@ async def test_later_pages_need_a_read_barrier_only_on_a_member_with_an_older_st
 
 
 async def test_a_prepared_page_is_only_used_for_the_same_state() -> None:
-    member, token = Member(5), ""
+    member = Member(5)
+    token = ""
     for _ in range(2):
         token = (await member.page(page_size=2, page_token=token)).next_page_token
     member.add(5)
@@ -72,7 +73,8 @@ async def test_long_search_lets_others_work_and_returns_in_time(
         assert not searching.done()
         member.add(100)
     page = searching.result()
-    assert ([each.id for each in page.sandboxes], page.next_page_token) == (["sb-0"], "")
+    assert [each.id for each in page.sandboxes] == ["sb-0"]
+    assert page.next_page_token == ""
     assert page.revision == 100, "a watch would miss the change"
 
 

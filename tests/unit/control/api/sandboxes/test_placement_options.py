@@ -95,7 +95,8 @@ def cluster() -> Leader:
         leader.run(register(node, capacity=capacity, runtimes=runtimes, labels=(*labels.items(),)))
     leader.run(CreateVolume("network", "vol-1", 1 << 30, "dir"))
     for node in "ab":
-        key, name = f"on-{node}", f"of-{node}"
+        key = f"on-{node}"
+        name = f"of-{node}"
         leader.run(create(key, volumes=(VolumeMount(name, "/v"),), private=PrivateNetwork(name)))
         leader.place(key, node)
         leader.report(ObservedState.STOPPED, key)
@@ -104,7 +105,8 @@ def cluster() -> Leader:
 
 async def outcome(names: tuple[str, ...], count: int) -> tuple[tuple[str, ...], bool]:
     """Return the nodes of the placed sandboxes, and whether all others were refused."""
-    leader, request = cluster(), pb.CreateSandboxRequest(wait_until=pb.WAIT_UNTIL_COMMITTED)
+    leader = cluster()
+    request = pb.CreateSandboxRequest(wait_until=pb.WAIT_UNTIL_COMMITTED)
     for name in names:
         request.MergeFrom(pb.CreateSandboxRequest(**OPTIONS[name].fields))
     batch = pb.BatchCreateSandboxesRequest(

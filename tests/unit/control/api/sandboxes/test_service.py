@@ -37,7 +37,8 @@ from tests.unit.control.state.builders import create, report, reports, with_env
 async def test_a_sandbox_that_never_started_or_is_being_deleted_gives_up_its_name(
     state: SandboxState, then: ObservedState | None, request_id: str, holder: str
 ) -> None:
-    leader, command = Leader(), create("s2", request_id, name="name-s1")
+    leader = Leader()
+    command = create("s2", request_id, name="name-s1")
     leader.create_in_state(state, request_id="rq-1")
     if then is not None:
         leader.report(then)
@@ -51,7 +52,8 @@ async def test_a_sandbox_that_never_started_or_is_being_deleted_gives_up_its_nam
 
 
 async def test_a_large_batch_lets_others_work_and_its_response_fits_into_a_message() -> None:
-    leader, keys = Leader(), [f"s{number}" for number in range(1000)]
+    leader = Leader()
+    keys = [f"s{number}" for number in range(1000)]
     leader.run(*(create(key, for_agent=with_env(5000)) for key in keys))
     request = pb.BatchDeleteSandboxesRequest(requests=[{"sandbox": key} for key in keys])
     async with asyncio.TaskGroup() as tasks:

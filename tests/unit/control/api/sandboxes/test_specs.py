@@ -156,19 +156,32 @@ def test_every_field_of_a_spec_is_stored() -> None:
     """A new field needs a value here, and a check in `specs.py`; otherwise it would be lost."""
     amounts = {field.name: 2**26 if "bytes" in field.name else 64 for field in LIMITS}
     given = Spec(
-        image="a", limits=amounts, env={"A": "1"}, labels={"a": "b"}, ttl=seconds(1),
-        idle_timeout=seconds(2), runtime="namespaces", on_node_loss="ON_NODE_LOSS_RESCHEDULE",
-        priority=1, node_selector={"c": "d"}, network=egress().network, start_command={},
+        image="a",
+        limits=amounts,
+        env={"A": "1"},
+        labels={"a": "b"},
+        ttl=seconds(1),
+        idle_timeout=seconds(2),
+        runtime="namespaces",
+        on_node_loss="ON_NODE_LOSS_RESCHEDULE",
+        priority=1,
+        node_selector={"c": "d"},
+        network=egress().network,
+        start_command={},
         volumes=[{"name": "v", "path": "/v", "size_bytes": limits.VOLUME_BYTES_DEFAULT}],
         parent={"sandbox_id": "sb-" + "0" * 20, "step": 1},
         mounts=[{"path": "/m", "seal": True, "no_copy": True, "file": True}],
-        secrets=[{"name": "S", "env": "S"}], on_preemption="ON_PREEMPTION_DELETE",
-        devices={"a.b/c": 1}, downloads="record:a", privileged=True, without_memory=True,
+        secrets=[{"name": "S", "env": "S"}],
+        on_preemption="ON_PREEMPTION_DELETE",
+        devices={"a.b/c": 1},
+        downloads="record:a",
+        privileged=True,
+        without_memory=True,
         history=seconds(3),
         history_output_bytes=0,
         mark_port=7000,
         repeat_with_network=True,
-    )  # fmt: skip
+    )
     not_stored = ("reset", "default_on_node_loss", "unprotected_reason")
     assert len(given.ListFields()) == len(Spec.DESCRIPTOR.fields) - len(not_stored)
     assert spec_proto(parse(given)) == given

@@ -30,7 +30,8 @@ def test_a_name_is_resolved_only_once(
 ) -> None:
     """Otherwise it could have another address after the check."""
     port = server.getsockname()[1]
-    resolve, answers = socket.getaddrinfo, ["127.0.0.1", "127.0.0.2"]
+    resolve = socket.getaddrinfo
+    answers = ["127.0.0.1", "127.0.0.2"]
 
     def rebind(host: Any, *arguments: Any, **options: Any) -> Any:
         return resolve(answers.pop(0) if host == b"registry.test" else host, *arguments, **options)
@@ -127,4 +128,5 @@ def test_no_proxy_has_the_same_meaning_as_in_other_programs(
     assert (found is not None) == uses_proxy
     assert find_proxy(host, 443, variables, plain_http=True) is None
     if found:
-        assert (found.hostname, found.port) == ("proxy.example.com", 3128)
+        assert found.hostname == "proxy.example.com"
+        assert found.port == 3128

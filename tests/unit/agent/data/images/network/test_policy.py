@@ -73,7 +73,11 @@ def test_public_addresses_of_the_node_itself_are_closed(policy: AddressPolicy) -
 
 def test_plain_http_is_open_only_for_insecure_registries(policy: AddressPolicy) -> None:
     servers = [
-        ("old.example.com", 80), ("old.example.com", 443), ("localhost", 5000),
-        ("registry.example.com", 80), ("example.org", 80), ("old.example.com", 8080),
-    ]  # fmt: skip
+        ("old.example.com", 80),
+        ("old.example.com", 443),
+        ("localhost", 5000),
+        ("registry.example.com", 80),
+        ("example.org", 80),
+        ("old.example.com", 8080),
+    ]
     assert [policy.allows_plain_http(*server) for server in servers] == [True] * 3 + [False] * 3
