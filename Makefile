@@ -51,6 +51,7 @@ status: install ## Show the processes of the cluster.
 check: install-dev ## Check style, types and imports, and run the unit tests of what you changed: under a minute.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/python deploy/check_style.py
 	$(BIN)/mypy
 	@output=$$($(BIN)/lint-imports) || { echo "$$output"; exit 1; }
 	$(BIN)/python -m pytest -q -n $(WORKERS) $$($(BIN)/python -m tests.affected)
@@ -85,6 +86,7 @@ lint: ## Check style, types, imports, protos and generated code.
 	@deploy/install.sh lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/python deploy/check_style.py
 	$(BIN)/mypy
 	$(BIN)/mypy --python-version 3.10 --platform win32 --cache-dir .mypy_cache/sdk \
 	  --no-warn-return-any --no-warn-unused-ignores -p prism_client

@@ -1,0 +1,127 @@
+"""Checks that each statement does one thing: `python deploy/check_style.py [FILE ...]`.
+
+ruff has no rules for `a, b = x, y`, for `assert (a, b) == (x, y)` and for `fmt: skip`. Its rule
+PT018 finds `assert a and b`.
+"""
+
+import ast
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+#: The comments that turn the formatter off.
+SKIP: Final = re.compile(r"\s*# fmt: (?:skip|off)(?=$|  #)")
+#: A shorter collection is easy to read with one entry on each line.
+_TABLE_ENTRIES_MIN: Final = 6
+
+
+def source_files() -> list[Path]:
+    """Return the Python files of the checkout, without the generated protos."""
+    command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.py", ":!proto"]
+    names = subprocess.check_output(command, text=True).splitlines()
+    return [Path(name) for name in names if Path(name).exists()]
+
+
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the statements below a node. This is much faster than `ast.walk`."""
+    for field in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for child in getattr(node, field, ()):
+            yield child
+            yield from statements(child)
+
+
+def packed_pairs(node: ast.AST) -> list[tuple[ast.expr, ast.expr]]:
+    """Return each target of `a, b = x, y` with its value, and nothing for other statements."""
+    match node:
+        case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
+            if not any(isinstance(each, ast.Starred) for each in targets + values):
+                return list(zip(targets, values, strict=True))
+    return []
+
+
+def reads(value: ast.expr, target: ast.expr) -> bool:
+    """Return whether an expression names something that an assignment to a target changes."""
+    if isinstance(target, ast.Tuple | ast.List):
+        return any(reads(value, each) for each in target.elts)
+    if isinstance(target, ast.Subscript | ast.Starred):
+        return reads(value, target.value)
+    text = ast.unparse(target)
+    return any(type(each) is type(target) and ast.unparse(each) == text for each in ast.walk(value))
+
+
+def is_swap(pairs: list[tuple[ast.expr, ast.expr]]) -> bool:
+    """Return whether a value needs the old value of an earlier target."""
+    return any(
+        reads(value, target)
+        for index, (_, value) in enumerate(pairs)
+        for target, _ in pairs[:index]
+    )
+
+
+def _compares_tuples(node: ast.AST) -> bool:
+    match node:
+        case ast.Assert(ast.Compare(ast.Tuple(found), [ast.Eq()], [ast.Tuple(expected)])):
+            return not any(isinstance(each, ast.Starred) for each in found + expected)
+    return False
+
+
+def _is_table(node: ast.AST | None) -> bool:
+    match node:
+        case ast.Tuple(elts=rows) | ast.List(elts=rows) | ast.Set(elts=rows):
+            return len(rows) >= _TABLE_ENTRIES_MIN or any(map(_is_table, rows))
+        case ast.Dict(values=rows):
+            return len(rows) >= _TABLE_ENTRIES_MIN or any(map(_is_table, rows))
+        case ast.Call(args=arguments):
+            return any(map(_is_table, arguments))
+        case ast.BinOp(left=left, right=right):
+            return _is_table(left) or _is_table(right)
+    return False
+
+
+def _table_ends(scope: ast.Module | ast.ClassDef) -> Iterator[int]:
+    """Yield the last line of each table: a long collection in a constant or in a decorator."""
+    for node in scope.body:
+        if isinstance(node, ast.ClassDef):
+            yield from _table_ends(node)
+        is_constant = isinstance(node, ast.Assign | ast.AnnAssign) and not packed_pairs(node)
+        if is_constant and _is_table(node.value):
+            yield node.end_lineno
+        for decorator in getattr(node, "decorator_list", ()):
+            if _is_table(decorator):
+                yield decorator.end_lineno
+
+
+def needless_skips(source: str, tree: ast.Module) -> list[int]:
+    """Return the numbers of the lines that turn the formatter off for something but a table."""
+    lines = enumerate(source.split("\n"), 1)
+    skips = {number for number, line in lines if "fmt:" in line and SKIP.search(line)}
+    return sorted(skips - set(_table_ends(tree)))
+
+
+def problems(source: str) -> Iterator[tuple[int, str]]:
+    """Yield the line number and the advice for each problem in a file."""
+    tree = ast.parse(source)
+    for node in statements(tree):
+        pairs = packed_pairs(node)
+        if pairs and not is_swap(pairs):
+            yield node.lineno, "write one assignment on each line"
+        if _compares_tuples(node):
+            yield node.lineno, "check one thing in each assertion"
+    for number in needless_skips(source, tree):
+        yield number, "turn the formatter off only for a table in a constant or a decorator"
+
+
+def main(names: list[str]) -> int:
+    status = 0
+    for file in list(map(Path, names)) or source_files():
+        for number, advice in problems(file.read_text(encoding="utf-8")):
+            print(f"{file}:{number}: {advice}")
+            status = 1
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,33 @@
+"""`make lint` finds statements that do several things."""
+
+import pytest
+
+from deploy.check_style import problems
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "a, b = 1, 2",
+        "old, self.rows = self.rows, []",
+        "try: pass\nexcept OSError: a, b = 1, 2",
+        "call(1, 2)  # fmt: skip",
+        "PAIR = (1, 2)  # fmt: skip",
+        "# fmt: off",
+    ],
+)
+def test_packed_code_is_refused(source: str) -> None:
+    assert len(list(problems(source))) == 1
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "a, b = b, a",
+        "rows[0], rows[1] = rows[1], rows[0]",
+        "a, b = pair()",
+        "TABLE = frozenset({1, 2, 3, 4, 5, 6})  # fmt: skip",
+    ],
+)
+def test_swaps_and_tables_are_allowed(source: str) -> None:
+    assert not list(problems(source))
