@@ -137,8 +137,10 @@ class _Writer:
             changed_paths=paths,
             changed_count=len(paths),
         )
-        step.exit.exit_code, step.output_bytes = code, len(step.output)
-        step.start_time.seconds, step.end_time.seconds = row.create_ms // 1000, end_ms // 1000
+        step.exit.exit_code = code
+        step.output_bytes = len(step.output)
+        step.start_time.seconds = row.create_ms // 1000
+        step.end_time.seconds = end_ms // 1000
         entry = segment.Entry(0, self._entry.flags | _COMMAND, code, end_ms, 0, cpu_us=cpu_us)
         record = msgspec.msgpack.encode(replace(self._record, message=step.SerializeToString()))
         log.append_step(row.streams[0].id, entry, record)

@@ -76,7 +76,9 @@ def _phases(
             }
         )
 
-    sandboxes, began_s, available = [], time.monotonic(), psutil.virtual_memory().available
+    sandboxes = []
+    began_s = time.monotonic()
+    available = psutil.virtual_memory().available
     while size := min(_BATCH, count - len(sandboxes)):
         sandboxes += run(
             target.async_prism.create_many(size, history="1h", disk="1Gi", labels=target.labels)

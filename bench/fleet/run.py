@@ -129,7 +129,8 @@ class _Fleet:
         for name in names:
             ask = partial(self._leader.call, "ListSandboxes", node=name, page_size=1000, **query)
             trainer.started.update(it.id for it in (await asyncio.to_thread(ask)).sandboxes)
-        trainer.dead_nodes, hit = names, trainer.started & trainer.playing.keys()
+        trainer.dead_nodes = names
+        hit = trainer.started & trainer.playing.keys()
         doomed.process.kill()
         term = (leader := self._cluster.leader()).metric("prism_raft_term")
         leader.kill()

@@ -122,7 +122,8 @@ class Services(
         response = steps_pb2.UpdateLogsResponse(removed=range(len(request.removals)))
         for order in request.orders:
             status = response.logs[key := order.log.id]
-            status.epoch, status.is_complete = order.epoch, not self._sandboxes.writers[key]
+            status.epoch = order.epoch
+            status.is_complete = not self._sandboxes.writers[key]
             status.size_bytes = (1 + self._sandboxes.streams[key]) * _STREAM_BYTES
             for target in (status.targets[it.place] for it in order.targets):
                 target.segments = 1

@@ -49,7 +49,8 @@ class Load:
     @contextmanager
     def _measured(self) -> Iterator[None]:
         """Measure the time of the block, and the CPU usage of this process."""
-        self._started, cpu_s = time.perf_counter(), time.process_time()
+        self._started = time.perf_counter()
+        cpu_s = time.process_time()
         yield
         cpu_s = time.process_time() - cpu_s
         self._client_cpu = cpu_s / (time.perf_counter() - self._started)

@@ -114,7 +114,9 @@ class Box:
 
     async def start_exec(self, start: pb.ExecStart) -> ExecStream:
         """Start a command, and return its stream."""
-        start.sandbox, start.request_id, start.wait_ready = self.sandbox.id, new_request_id(), True
+        start.sandbox = self.sandbox.id
+        start.request_id = new_request_id()
+        start.wait_ready = True
         start.groups[:] = self._groups
         stream = ExecStream(
             self.connection, self.sandbox.id, start, may_lose_input=start.HasField("terminal")

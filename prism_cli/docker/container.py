@@ -183,7 +183,8 @@ class Container:
         request = pb.CreateSandboxRequest()
         request.CopyFrom(self._context.template)
         # As in Docker, the host name is the beginning of the id.
-        request.name, spec = self.id[:12], request.spec
+        request.name = self.id[:12]
+        spec = request.spec
         spec.image = self._reference
         spec.env["HOSTNAME"] = self.settings.config["Hostname"] or request.name
         spec.MergeFrom(self.settings.spec)

@@ -262,7 +262,8 @@ class Call:
             if self.has_begun:
                 # Closing the connection tells the client that the response is incomplete.
                 return False
-            value, status = {"message": error.message}, status_of(error)
+            value = {"message": error.message}
+            status = status_of(error)
         except (ConnectionError, h11.RemoteProtocolError):
             raise
         except Exception as error:

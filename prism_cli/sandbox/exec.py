@@ -173,7 +173,8 @@ def exec_(
     start.sandbox = name
     start.detach = detach
     if session:
-        start.session, start.command = session, argv[0] if len(argv) == 1 else shlex.join(argv)
+        start.session = session
+        start.command = argv[0] if len(argv) == 1 else shlex.join(argv)
         del start.argv[:]
     if on_disconnect == "kill":
         start.on_disconnect = sandbox_pb2.ON_DISCONNECT_KILL

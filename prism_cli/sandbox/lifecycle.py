@@ -77,7 +77,8 @@ def change_each(
     what = names[0] if len(names) == 1 else f"{len(names)} sandboxes"
     with Client(settings.client_config()) as client, spinner(f"{activity} {what}") as show:
         for name in names:
-            request.sandbox, request.request_id = name, new_request_id()
+            request.sandbox = name
+            request.request_id = new_request_id()
             with collect_failure(name):
                 changed[name] = client.call(method, request)
         if wanted is not None:

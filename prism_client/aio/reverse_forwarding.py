@@ -129,7 +129,8 @@ class ReverseForwarder:
                 if not may_retry:
                     return error
             if self._recoveries >= 0:
-                self._recoveries, backoff = -1, Backoff()
+                self._recoveries = -1
+                backoff = Backoff()
             await asyncio.sleep(backoff.next_s())
 
     async def _listen(self, group: TaskGroup) -> None:

@@ -185,7 +185,8 @@ def _forget() -> None:
     global _current, _lock
     if _current is not None:
         _current.stop_at_exit.detach()
-    _current, _lock = None, threading.Lock()
+    _current = None
+    _lock = threading.Lock()
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows

@@ -73,10 +73,14 @@ def _make_archive(number: int, files: dict[str, tuple[str, int]]) -> bytes:
         for name, (text, mode) in files.items():
             content = text.encode(errors="surrogateescape")
             entry = tarfile.TarInfo(name)
-            entry.size, entry.mode, entry.mtime = len(content), mode, int(time.time())
+            entry.size = len(content)
+            entry.mode = mode
+            entry.mtime = int(time.time())
             archive.addfile(entry, io.BytesIO(content))
         entry = tarfile.TarInfo(HOME.removeprefix("/"))
-        entry.type, entry.mode, entry.mtime = tarfile.DIRTYPE, 0o755, int(time.time())
+        entry.type = tarfile.DIRTYPE
+        entry.mode = 0o755
+        entry.mtime = int(time.time())
         entry.uid = entry.gid = number
         archive.addfile(entry)
     return buffer.getvalue()

@@ -225,7 +225,8 @@ def test_no_request_works_on_files_of_this_machine() -> None:
 
 async def test_an_upload_that_loses_its_client_does_not_replace_the_file() -> None:
     calls: Any = Calls()
-    calls.cancel, file = Mock(), writer(calls)
+    file = writer(calls)
+    calls.cancel = Mock()
     await file.write(0, bytes(4 << 20))
     await SandboxFiles(Mock(is_closing=lambda: True), calls, "/", {}).close(file)
     assert calls.cancel.called

@@ -42,7 +42,8 @@ class SimulatedApi(Service):
 
     def answer(self, request: Request) -> Answer:
         try:
-            status, content = 200, self._call(request)
+            content = self._call(request)
+            status = 200
         except RefusedError as error:
             status, message = error.args
             content = {"kind": "Status", "status": "Failure", "message": message, "code": status}

@@ -96,7 +96,8 @@ def _decode(data: bytes, kind: str) -> Any:
     while data[:4] in (b"\1\0\0\0", b"\2\0\0\0"):
         name = "stdout" if data[0] == 1 else "stderr"
         end = 8 + int.from_bytes(data[4:8])
-        streams[name], data = streams.get(name, "") + data[8:end].decode(), data[end:]
+        streams[name] = streams.get(name, "") + data[8:end].decode()
+        data = data[end:]
     return streams or data.decode()
 
 

@@ -144,8 +144,7 @@ def main() -> None:
     threads = ["--threads=2", "--timeout=0", "--keep-alive=999999"]
     subprocess.Popen(["gunicorn", "--bind=127.0.0.1:8002", *threads, "counter:app"])
     programs = {"tmux": tmux(), "node": web(8001), "gunicorn": web(8002), "jupyter": jupyter()}
-    # last, because its load slows the other starts
-    programs["postgres"] = postgres()
+    programs["postgres"] = postgres()  # last, because its load slows the other starts
     first = {}
     for number in itertools.count(1):
         for name, ask in programs.items():

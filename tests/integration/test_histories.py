@@ -295,7 +295,8 @@ async def test_each_call_reports_a_recovery_of_which_another_client_has_got_the_
         for name in calls:
             prism = await stack.enter_async_context(AsyncPrism(cluster.control.api))
             sandbox = await prism.connect(created.id)
-            clients[name], diffs[prism] = (sandbox, prism), await sandbox.diff(path="/workspace")
+            clients[name] = (sandbox, prism)
+            diffs[prism] = await sandbox.diff(path="/workspace")
         cluster.run(f"node drain {(await created.info()).node} --wait")
 
         with run_gateway(cluster.control.api) as gateway:

@@ -215,7 +215,8 @@ async def test_a_fork_keeps_the_image_that_was_removed_before_it_was_made(
                 await first.snapshot("ready")
             wait_until_stored(cluster, "ready")
         await lose(cluster, "one")
-        store.fault, store.fault_at = "breaks", MARK.encode()  # so the image stays incomplete
+        store.fault = "breaks"  # so the image stays incomplete
+        store.fault_at = MARK.encode()
         image = APP if source == "image" else "snapshot://ready"
         async with prism.create(image, node_selector={"n": "three"}) as original:
             cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node two")
@@ -243,7 +244,8 @@ async def test_a_snapshot_keeps_a_removed_image_of_which_its_node_has_only_a_par
         wait_until_stored(cluster, APP)
         await sandbox.delete()
         await lose(cluster, "one")
-        store.fault, store.fault_at = "breaks", MARK.encode()  # so the image stays incomplete
+        store.fault = "breaks"  # so the image stays incomplete
+        store.fault_at = MARK.encode()
         async with prism.create(APP, node_selector={"n": "two"}) as lazy:
             await lazy.snapshot("ready")
             cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node two")
@@ -279,7 +281,8 @@ async def test_programs_never_see_wrong_data_from_the_store(
         await sandbox.snapshot("ready")
         wait_until_stored(cluster, APP, "ready")
         await lose(cluster, "one")
-        store.fault, store.fault_at = fault, MARK.encode()
+        store.fault = fault
+        store.fault_at = MARK.encode()
         # It starts, because it loads its image on demand.
         async with cluster.prism.create(APP) as lazy:
             with pytest.raises(PrismError, match=r"Input/output error \(DATA_UNAVAILABLE"):

@@ -236,7 +236,9 @@ async def test_gvisor_kernel_is_unprivileged_on_the_host(
         for pid in cgroup_pids(agent, name):
             try:
                 process = psutil.Process(pid)
-                uids, status, command = process.uids(), _status(pid), "".join(process.cmdline())
+                uids = process.uids()
+                status = _status(pid)
+                command = "".join(process.cmdline())
                 user, net = (os.readlink(f"/proc/{pid}/ns/{each}") for each in ("user", "net"))
             except (psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):
                 continue  # a helper of gVisor that has ended

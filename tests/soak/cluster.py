@@ -50,7 +50,8 @@ class Node(Machine):
         self.is_up = False
 
     async def install(self, api: str, *flags: str) -> None:
-        self.name, image = next(self._names), self.disk.with_suffix(".img")
+        self.name = next(self._names)
+        image = self.disk.with_suffix(".img")
         self.agent = AgentProcess(
             self.disk / "data",
             api,

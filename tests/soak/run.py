@@ -72,7 +72,8 @@ class Soak:
     async def run(self) -> None:
         options = self._options
         async with soak_cluster(options.directory, options.store == "yes", self._hour_s) as cluster:
-            self._cluster, self._meter = cluster, Meter(cluster)
+            self._cluster = cluster
+            self._meter = Meter(cluster)
             try:
                 with run_prometheus(cluster):
                     async with asyncio.TaskGroup() as group:

@@ -137,5 +137,6 @@ def test_a_series_that_is_never_measured_is_found() -> None:
 
 def test_an_alert_that_outlasts_its_fault_is_found() -> None:
     alerts = Alerts(Mock())
-    alerts.expected, alerts.firing = {"a", "b"}, {("b", ""): Mock(), ("c", ""): Mock()}
+    alerts.expected = {"a", "b"}
+    alerts.firing = {("b", ""): Mock(), ("c", ""): Mock()}
     assert alerts.find_stuck() == ["b"]

@@ -11,6 +11,7 @@ from deploy.check_style import problems
         "a, b = 1, 2",
         "old, self.rows = self.rows, []",
         "try: pass\nexcept OSError: a, b = 1, 2",
+        "assert (a, b) == (1, 2)",
         "call(1, 2)  # fmt: skip",
         "PAIR = (1, 2)  # fmt: skip",
         "# fmt: off",
@@ -26,6 +27,7 @@ def test_packed_code_is_refused(source: str) -> None:
         "a, b = b, a",
         "rows[0], rows[1] = rows[1], rows[0]",
         "a, b = pair()",
+        "assert pair() == (1, 2)",
         "TABLE = frozenset({1, 2, 3, 4, 5, 6})  # fmt: skip",
     ],
 )

@@ -33,7 +33,8 @@ async def changes(engine: Engine, call: Call, name: str) -> None:
             continue
         kinds[change.path] = _KINDS.get(change.type, _MODIFIED)
         while parent != "/" and parent not in kinds:
-            kinds[parent], parent = _MODIFIED, posixpath.dirname(parent)
+            kinds[parent] = _MODIFIED
+            parent = posixpath.dirname(parent)
     listed = [
         {"Path": path, "Kind": kind}
         for path, kind in sorted(kinds.items())

@@ -180,10 +180,12 @@ def _pack(source: Source, owner: Owner, names: dict[tuple[int, int], bytes]) -> 
         entry.kind = Kind.DIRECTORY
         yield _encode(entry, owner.mode)
     elif stat.S_ISLNK(status.st_mode):
-        entry.kind, entry.target = Kind.SYMLINK, os.fsencode(os.readlink(source.content))
+        entry.kind = Kind.SYMLINK
+        entry.target = os.fsencode(os.readlink(source.content))
         yield _encode(entry, owner.mode)
     elif status.st_nlink > 1 and (status.st_dev, status.st_ino) in names:
-        entry.kind, entry.target = Kind.HARD_LINK, names[status.st_dev, status.st_ino]
+        entry.kind = Kind.HARD_LINK
+        entry.target = names[status.st_dev, status.st_ino]
         yield _encode(entry, owner.mode)
     elif stat.S_ISREG(status.st_mode):
         if status.st_nlink > 1:

@@ -64,7 +64,8 @@ class Result:
             self.sequences.append(response.output.sequence)
             self.pieces.setdefault(response.output.stream, []).append(response.output.data)
         else:
-            self.exit, self.usage = response.exit, copy.copy(response.exit.usage)
+            self.exit = response.exit
+            self.usage = copy.copy(response.exit.usage)
             self.exit.ClearField("usage")
 
     @property

@@ -74,7 +74,8 @@ def test_members_are_upgraded_one_by_one_while_clients_write(
 
             # Now a downgrade is refused, since the log may contain new commands.
             assert first.stop() == 0
-            first.code, logged = ROOT, len(first.log)
+            logged = len(first.log)
+            first.code = ROOT
             first.start()
             assert first.wait() == 1
             assert "upgrade it" in first.log[logged:]

@@ -266,7 +266,8 @@ class Agent(Process):
             if known.row.placed_epoch != row.placed_epoch and known.state is ObservedState.DELETED:
                 known = sandboxes[row.id] = Sandbox(row, to_wanted(sent), epoch=row.placed_epoch)
             if known.row.placed_epoch == row.placed_epoch:
-                assigned[row.id], known.wanted = row, to_wanted(sent)
+                assigned[row.id] = row
+                known.wanted = to_wanted(sent)
         for key, sandbox in list(sandboxes.items()):
             row = assigned.get(key)
             if row is None:

@@ -331,8 +331,8 @@ async def test_only_volumes_that_the_leader_does_not_list_are_removed(
         ("ln -s / .prism-copy; ln -s /etc .prism-copied", "lib main out"),
         ("mkdir .prism-copy; exec 9< .prism-copy; flock 9; sleep 1000 >&- 2>&- &", "lib main out"),
         (
-            "mkdir -p .prism-copy/$(seq -s/ 900)/x; mv .prism-copy a; mkdir -p .prism-copy/$(seq -s/"
-            " 900); mv a .prism-copy/$(seq -s/ 900)",
+            "mkdir -p .prism-copy/$(seq -s/ 900)/x; mv .prism-copy a; "
+            "mkdir -p .prism-copy/$(seq -s/ 900); mv a .prism-copy/$(seq -s/ 900)",
             ".prism-copy",
         ),  # too deep to be removed
         ("mkdir -p .prism-copied/rest moved", "moved rest"),  # as after a kill during the last step

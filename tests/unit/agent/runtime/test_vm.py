@@ -208,8 +208,7 @@ async def test_a_file_call_ends_although_the_guest_lists_files_without_end(
 
 
 async def test_machines_that_stall_delay_no_read_of_another_sandbox() -> None:
-    # so a turn or a shared thread would fail
-    layers = Mock()
+    layers = Mock()  # so a turn or a shared thread would fail
     release = threading.Event()
     read = partial(SnapshotLayers.run_save, layers, "project", source=Mock(is_of_guest=True))
     await asyncio.gather(*(read(release.wait) for _ in range(TURNS_MAX)), read(release.set))

@@ -93,7 +93,8 @@ async def test_a_writer_waits_for_a_machine_that_is_ending(end: Phase | Desired)
     if isinstance(end, Phase):
         known.phase = end
     else:
-        known.wanted.desired, first.running = end, Mock()
+        known.wanted.desired = end
+        first.running = Mock()
     async with asyncio.TaskGroup() as group:
         later = group.create_task(launch(VolumeWriters(node), second))
         await asyncio.sleep(0)  # it runs until its first wait

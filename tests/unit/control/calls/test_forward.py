@@ -73,7 +73,8 @@ class Member:
         self._here = Node(HERE)
 
     def lead(self, *outcomes: Outcome) -> None:
-        self.leads, self._here = True, Node(*outcomes)
+        self.leads = True
+        self._here = Node(*outcomes)
         self.changed.notify()
 
     async def follow(self, *outcomes: Outcome) -> Node:

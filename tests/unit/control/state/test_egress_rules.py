@@ -28,7 +28,7 @@ def test_additions_follow_the_earlier_rules_and_have_the_limit_of_a_new_sandbox(
     driver.run(add("b.org", "b.org"), add("a.org", "z.org"))
     assert driver.sandbox("s1").spec.egress == names("z.org", "b.org", "a.org")
     full, refused = driver.run(add(*(f"n{n}.org" for n in range(29))), add("more.org"))
-    assert type(full) == Ok
+    assert type(full) is Ok
     assert refused.kind == RefusalKind.INVALID
     assert len(driver.sandbox("s1").spec.egress.names) == 32
 

@@ -61,7 +61,8 @@ class Node(Kind):
             self.synced |= before & self.store.chunks.ids()
 
         def flush(opened: Any) -> None:
-            self.database, before = opened, (self.writes, vars(opened)["_writer"].serialize())
+            before = (self.writes, vars(opened)["_writer"].serialize())
+            self.database = opened
             block()
             self.flushed = max(before, self.flushed, key=lambda each: each[0])
 

@@ -58,7 +58,8 @@ def forge(store: ImageStore, what: str) -> None:
 
 
 def watch(store: ImageStore) -> Any:
-    store.forgeries.report, store.forgeries.stop_users = AsyncMock(), AsyncMock()
+    store.forgeries.report = AsyncMock()
+    store.forgeries.stop_users = AsyncMock()
     return store.forgeries
 
 

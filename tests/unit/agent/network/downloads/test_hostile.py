@@ -236,7 +236,9 @@ async def test_answers_that_outlast_their_sandbox_keep_the_node(
         await asyncio.Event().wait()
 
     monkeypatch.setattr(manager, "_FINAL_SAVE_TIMEOUT_S", 0)
-    node.cluster.save, node.downloads.on_unsaved = save, (report := MagicMock())
+    node.cluster.save = save
+    report = MagicMock()
+    node.downloads.on_unsaved = report
     node.add("one")
     await node.download("one")
     assert node.downloads.describe_unsaved() == []

@@ -229,7 +229,8 @@ def test_only_the_changes_of_commands_are_saved(tmp_path: Path, shell: str) -> N
     run = Session(tmp_path, shell)
     run("export A=1 B=1", cwd="/usr")
     assert run("echo $A $C $OLD", env={"A": "2", "B": "1", "C": "3", "OLD": "4"}) == "2 3 4\n[0]"
-    run.env["OLD"], inode = "new", (tmp_path / "0/main").stat().st_ino
+    run.env["OLD"] = "new"
+    inode = (tmp_path / "0/main").stat().st_ino
     assert run("echo $A $B ${C-none} $OLD $PWD") == "1 1 none new /usr\n[0]"
     assert (tmp_path / "0/main").stat().st_ino == inode
     assert {*re.findall(r"__prism_(\w+)", run.saved())} == {"options", "is_loaded"}
