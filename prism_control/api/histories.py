@@ -206,7 +206,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
             try:
                 await commit(self._api, command := make(found), len(msgpack.encode(command)))
             except NotFoundError:
-                earlier, found = found, await self._resolve(found.row.owner, found.row.id)
+                earlier = found
+                found = await self._resolve(found.row.owner, found.row.id)
                 if found == earlier:  # it has expired
                     raise _no_history(found.row.id) from None
             else:

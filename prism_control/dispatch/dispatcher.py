@@ -412,7 +412,8 @@ class Dispatcher:
         """Propose the images of a node. If this fails, the next heartbeat tries again."""
         node_id = session.agent.node_id
         while session.has_new_images and session.error is None:
-            session.has_new_images, (new, gone) = False, session.inventory.take_changes()
+            new, gone = session.inventory.take_changes()
+            session.has_new_images = False
             command = commands.SetNodeImages(
                 node_id, session.incarnation, session.images, new, gone
             )

@@ -226,7 +226,8 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
     if row.preemption:
         proto.preemption = row.preemption
     if row.memory_format:
-        proto.can_save_memory, proto.has_saved_memory = True, is_saved_or_saving(row)
+        proto.can_save_memory = True
+        proto.has_saved_memory = is_saved_or_saving(row)
     for name, ms in (
         ("schedule_time", row.schedule_ms),
         ("ready_time", row.ready_ms),

@@ -131,7 +131,8 @@ class RegionServicer(
         summary = Summary()
         access = machine.region_access(row.cluster_id)
         if row.cluster_id == self._cluster_id():
-            region.is_here, summary = True, self._own.summary()[0]
+            region.is_here = True
+            summary = self._own.summary()[0]
             region.tokens = len(machine.tokens.rows)
             region.projects = sum(
                 bool(each.name and not each.region) for each in machine.projects()

@@ -76,7 +76,8 @@ class Drafts:
         request = steps_pb2.WriteDraftRequest(log=key)
         timeout_s = _TIMEOUT_S
         if isinstance(content, bytes):
-            request.part, begin = content, BeginDraft(key, owner, node.id)
+            request.part = content
+            begin = BeginDraft(key, owner, node.id)
         else:
             request.source.CopyFrom(log_proto(content, node.id))
             begin = BeginDraft(key, owner, node.id, content.id, content.streams)

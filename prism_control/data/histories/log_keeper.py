@@ -189,7 +189,9 @@ class LogKeeper:
             for key, places in self._avoided.items()
             if (left := {place: end_s for place, end_s in places.items() if end_s > now_s})
         }
-        news, self._news, changes = self._news, {}, list[tuple[ChangeLog, int]]()
+        news = self._news
+        self._news = {}
+        changes: list[tuple[ChangeLog, int]] = []
         copies = sum(logs.rows[it].is_complete and bool(logs.rows[it].joining) for it in logs.busy)
         for _ in range(min(len(self._unchecked), _CHANGES_MAX)):
             self._watched.add(self._unchecked.popitem()[0])
@@ -433,7 +435,8 @@ class LogKeeper:
     def _count_bytes(self) -> None:
         logs = self._api.machine().histories.logs
         reported = self._open_bytes
-        self._open_bytes, totals = {}, logs.complete_bytes.copy()
+        self._open_bytes = {}
+        totals = logs.complete_bytes.copy()
         for log in map(logs.rows.__getitem__, logs.busy):
             if log.holders and log.counts_for_quota and not log.is_complete:
                 self._open_bytes[log.id] = max(log.size_bytes, reported.get(log.id, 0))

@@ -45,8 +45,10 @@ async def _commit(
     name = add_owner(owner, client_request.image)
     bytes_max = await quota.room_for_image(row.project, client_request.image)
     async with records.leased(api, row.id) as lease:
-        request.sandbox, request.image = row.id, object_reference(owner, lease)
-        request.size_bytes_max, request.is_cache = bytes_max, records.is_build_cache(name)
+        request.sandbox = row.id
+        request.image = object_reference(owner, lease)
+        request.size_bytes_max = bytes_max
+        request.is_cache = records.is_build_cache(name)
         call = agent_of(api, node).CommitSandbox(request, **call_options(context.time_remaining()))
         with known_as(name):
             image: image_pb2.Image = await call_agent(call, node.name)

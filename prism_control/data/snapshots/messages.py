@@ -37,7 +37,8 @@ def position(snapshot: pb.Snapshot) -> str:
 
 def without_owners(snapshot: pb.Snapshot) -> pb.Snapshot:
     """Return a snapshot as clients see it. This changes the message."""
-    snapshot.name, snapshot.parent = plain_name(snapshot.name), plain_name(snapshot.parent)
+    snapshot.name = plain_name(snapshot.name)
+    snapshot.parent = plain_name(snapshot.parent)
     snapshot.image = without_owner(snapshot.image)
     if snapshot.HasField("spec"):
         snapshot.spec.image = without_owner(snapshot.spec.image)
