@@ -121,7 +121,8 @@ class ReportedUsage:
 
     def restart(self) -> None:
         """Report all totals in the next heartbeat, because a new session begins."""
-        self._reported, self._reported_s = {}, float("-inf")
+        self._reported = {}
+        self._reported_s = float("-inf")
 
     def changes(self) -> agent_pb2.NodeUsage | None:
         """Return the usage for a heartbeat; None if there is nothing to report yet."""

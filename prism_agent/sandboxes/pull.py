@@ -134,10 +134,8 @@ class PullHandler:
                 reason = error.reason
                 message = str(error)
             except OSError as error:
-                reason, message = (
-                    "IMAGE_FAILED",
-                    f"image {without_owner(image)}: the node cannot store it: {error}",
-                )
+                reason = "IMAGE_FAILED"
+                message = f"image {without_owner(image)}: the node cannot store it: {error}"
             finally:
                 reporter.cancel()
         # A machine needs all files on its disk, so no other node could do better.

@@ -48,7 +48,8 @@ def build_report(sandbox: Sandbox, phase: Phase | None = None) -> agent_pb2.Sand
     report.state = _OBSERVED_STATES[phase or sandbox.phase]
     if sandbox.is_frozen and report.state == agent_pb2.OBSERVED_STATE_PAUSED:
         report.state = agent_pb2.OBSERVED_STATE_READY
-    report.runtime, report.epoch = sandbox.runtime, max(0, sandbox.epoch)
+    report.runtime = sandbox.runtime
+    report.epoch = max(0, sandbox.epoch)
     if sandbox.memory_format:
         report.memory_format = sandbox.memory_format
     if sandbox.has_memory and report.state == agent_pb2.OBSERVED_STATE_STOPPED:

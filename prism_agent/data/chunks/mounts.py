@@ -301,7 +301,8 @@ class BlobMounts:
             if status:
                 raise OSError(errno.EIO, f"the chunk server has ended with status {status}")
             undo.pop_all()
-        self._fuse_mount, self._liveness_socket = files, agent_end.detach()
+        self._fuse_mount = files
+        self._liveness_socket = agent_end.detach()
         # In a container, /sys can be read-only. The kernel then reads 128 KiB ahead.
         with contextlib.suppress(OSError):
             # `fstat` waits for FUSE_INIT, after which the kernel no longer resets read_ahead_kb.

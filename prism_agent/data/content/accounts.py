@@ -161,7 +161,8 @@ class Accounts:
             share = project_limit(self.limit_bytes, others)
             uses.append(LimitUse("store", own, share, project_of_owner(owner)))
         # With thousands of snapshots, this still takes only a 500th of the agent's time.
-        self._use, self._use_until_s = fullest(uses), now_s + 500 * (time.thread_time() - cpu_s)
+        self._use = fullest(uses)
+        self._use_until_s = now_s + 500 * (time.thread_time() - cpu_s)
         return self._use
 
     def _charges(self) -> list[Charge]:

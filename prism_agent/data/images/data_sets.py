@@ -89,7 +89,8 @@ async def receive(
         store.content.accounts.check_size(first.data_set_bytes)
         _hold_bases(store, transfer, name, first.bases)
         bases = {each: await asyncio.to_thread(store.chunks.open, each) for each in first.bases}
-        transfer.on_break, loop = keep_beginning, asyncio.get_running_loop()
+        transfer.on_break = keep_beginning
+        loop = asyncio.get_running_loop()
         layer = await store.transfers.store(
             transfer, lambda: _archive(name, first, _in_thread(loop, requests), bases)
         )

@@ -475,7 +475,9 @@ class LogWriter(LogReader):
         self._footers = [*earlier, footer]
         self._number = self._number + 1
         self.packs.sealed(footer.number, confirmed)
-        self._open_bytes, self._open_entries, self._hash = 0, [], blake3()
+        self._open_bytes = 0
+        self._open_entries = []
+        self._hash = blake3()
 
     def commit(self) -> None:
         """Make all steps so far durable: the group commit. Raises an OSError."""

@@ -49,7 +49,8 @@ def summarize(
         first = (first_unsent or {}).get(stream.id)
         unsent = [it for it in entries if first is not None and it.number >= first]
         if unsent:
-            summary.unsent_steps, summary.unsent_ms = len(unsent), unsent[0].time_ms
+            summary.unsent_steps = len(unsent)
+            summary.unsent_ms = unsent[0].time_ms
         if request.with_paths or request.changed:
             own = [it for it in entries if it.flags & segment.HAS_PATHS]
             summary.has_unknown_changes = has_unknown_changes(entries) or len(own) > _STEPS_MAX

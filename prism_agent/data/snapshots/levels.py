@@ -82,7 +82,9 @@ class Levels:
         known = self._cached.get(blobs) or (level, memory_bytes_of(level.tree))
         with self._lock:
             self._cached.pop(blobs, None)
-            self._cached[blobs], sizes, total_bytes = known, dict[str, int](), 0
+            self._cached[blobs] = known
+            sizes = dict[str, int]()
+            total_bytes = 0
             for count, (key, (_, size_bytes)) in enumerate(reversed([*self._cached.items()])):
                 if count >= _LEVELS_MAX or total_bytes > _CACHE_BYTES_MAX:
                     del self._cached[key]

@@ -51,7 +51,8 @@ class _Writer:
         entry = Entry(path, kind, stat.S_IMODE(file.mode), file.uid, file.gid, time_ns)
         entry.target = file.target
         if kind is Kind.FILE and file.link and self._hard_links.setdefault(file.link, path) != path:
-            entry.kind, entry.target = Kind.HARD_LINK, self._hard_links[file.link]
+            entry.kind = Kind.HARD_LINK
+            entry.target = self._hard_links[file.link]
         else:
             entry.attributes = dict(self._view.attributes(node))
         if not with_privileges:

@@ -91,7 +91,8 @@ class RingStore:
         """Return the path of the prepared ring, or None if it was used already."""
         if not self._may_have_prepared or self.in_memory:
             return None
-        self._may_have_prepared, path = False, self.records / _PREPARED
+        self._may_have_prepared = False
+        path = self.records / _PREPARED
         return path if path.exists() else None
 
     def move_output_to_disk(self) -> None:

@@ -237,7 +237,9 @@ class ResponseCache:
         if label.ticket in self._open:
             return self._open[label.ticket][0]
         answer = CachedResponse(label, self._content.chunks)
-        answer.head, answer.blob_id, answer.size_bytes = head, record.blobs[0], head.size
+        answer.head = head
+        answer.blob_id = record.blobs[0]
+        answer.size_bytes = head.size
         answer.is_complete = True
         return answer
 

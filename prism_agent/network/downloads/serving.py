@@ -172,7 +172,8 @@ class Request:
         lookup = await self._proxy.receive()
         if not isinstance(lookup, Lookup):
             return
-        self._lookup, self._key = lookup, rules.key_of(self._host, self._port, lookup)
+        self._key = rules.key_of(self._host, self._port, lookup)
+        self._lookup = lookup
         try:
             try:
                 await self._serve()
@@ -454,7 +455,8 @@ class Request:
             await self._proxy.send(store_link.Accepted(answer.label.ticket))
             await self._store(answer, body)
         except (_BypassError, NoRoomError) as error:
-            answer.is_uncacheable, is_full = True, isinstance(error, NoRoomError)
+            answer.is_uncacheable = True
+            is_full = isinstance(error, NoRoomError)
             if is_full and self._mode is Mode.RECORD:
                 raise self._not_saved_error(
                     "the node has no room: raise its --store-disk"

@@ -204,7 +204,8 @@ class Exchange:
         request = await self._program.receive(_KEEP_ALIVE_S)
         if not isinstance(request, h11.Request):
             return False
-        self.is_used, headers = True, request.headers.raw_items()
+        headers = request.headers.raw_items()
+        self.is_used = True
         check_request(request.method, request.target, headers, self._host, self._port)
         return await self._answer(request)
 

@@ -198,7 +198,8 @@ class GvisorRuntime(CgroupRuntime):
         runtime_state = RuntimeState(record)
         self._ids.release(runtime_state.uid)
         runtime_state.uid = self._ids.take()
-        runtime_state.cgroup, record.boot_id = record.sandbox_id, boot_id()
+        record.boot_id = boot_id()
+        runtime_state.cgroup = record.sandbox_id
         # Write the record first: a restarted agent needs it to find the cgroup and the mounts.
         self._journal.save(record)
         loop = asyncio.get_running_loop()

@@ -97,7 +97,8 @@ class Editor(Unpacker):
         with contextlib.suppress(FileNotFoundError):
             old = system.stat(name, dir_fd=directory, follow_symlinks=False)
             if stat.S_ISREG(old.st_mode) and ids.owns(old):
-                self._inherited, mode = (old.st_uid, old.st_gid), stat.S_IMODE(old.st_mode)
+                self._inherited = (old.st_uid, old.st_gid)
+                mode = stat.S_IMODE(old.st_mode)
                 execute_bits = mode & 0o111 or (mode & 0o044) >> 2 | 0o100
                 entry.mode = mode | execute_bits if entry.mode & 0o111 else mode & ~0o111
                 if is_touch:

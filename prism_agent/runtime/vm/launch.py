@@ -156,7 +156,8 @@ class Launch:
         Args:
             resolv: The /etc/resolv.conf of such a program.
         """
-        self._hardware.has_network, self._hardware.has_ipv6 = True, namespace.has_ipv6()
+        self._hardware.has_ipv6 = namespace.has_ipv6()
+        self._hardware.has_network = True
         self._drivers += ("virtio_net", "tcp_diag")
         self.guest_settings += (f"address={qemu.ADDRESS}", f"gateway={qemu.GATEWAY}")
         if self._hardware.has_ipv6:

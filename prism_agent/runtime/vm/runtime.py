@@ -242,8 +242,10 @@ class VmRuntime(CgroupRuntime):
         runtime_state = RuntimeState(record)
         self._ids.release(runtime_state.uid)
         runtime_state.uid = self._ids.take()
-        runtime_state.cgroup, record.boot_id = record.sandbox_id, boot_id()
-        runtime_state.memory_bytes, runtime_state.shape = limits.memory_bytes, sizes.shape(limits)
+        record.boot_id = boot_id()
+        runtime_state.cgroup = record.sandbox_id
+        runtime_state.shape = sizes.shape(limits)
+        runtime_state.memory_bytes = limits.memory_bytes
         if saved:  # a resumed VM keeps the hardware with which it has booted
             runtime_state.memory_bytes = min(limits.memory_bytes, saved.memory_bytes + MIB - 1)
         runtime_state.is_frozen = 0

@@ -184,7 +184,8 @@ class ExecTracker(ExecControl):
         self.link.complete_connect(client)
         self.ended = self.is_saved = False
         self._stop_s = math.inf
-        self._ended_execs, self.has_orphans = None, bool(self._table.all())
+        self._ended_execs = None
+        self.has_orphans = bool(self._table.all())
         bounds = self._spec.limits
         client.send(
             Message(Request.LIMITS, 0, bounds.open_files_max, bounds.output_bytes_per_second)
@@ -260,7 +261,8 @@ class ExecTracker(ExecControl):
             reason: An explanation for users; empty means that the stop was requested.
         """
         self.stop_reason = reason or "it was stopped or deleted"
-        self._stop_s, self._ended_execs = time.time(), self.last_running()
+        self._ended_execs = self.last_running()
+        self._stop_s = time.time()
 
     def mark_ended(self, out_of_memory: bool = False) -> None:
         """Record that all processes of the sandbox have ended.
@@ -270,7 +272,8 @@ class ExecTracker(ExecControl):
         Args:
             out_of_memory: They ended because the sandbox had used up its memory.
         """
-        self.ended, self._ended_execs = True, self.last_running()
+        self._ended_execs = self.last_running()
+        self.ended = True
         self.ended_out_of_memory = out_of_memory
         self._disconnect()
         for exec_ in self._table.all():

@@ -92,7 +92,9 @@ def list_changed_paths(
     `is_cut` is `DiskReader.is_cut` for the new tree.
     """
     old, new, read = trees
-    paths, size_bytes, end_s = list[bytes](), 0, time.thread_time() + _CPU_S_MAX
+    paths = list[bytes]()
+    size_bytes = 0
+    end_s = time.thread_time() + _CPU_S_MAX
 
     # The clock for CPU time needs a system call, and cannot run faster than this one.
     earliest_end_s = time.monotonic() + _CPU_S_MAX

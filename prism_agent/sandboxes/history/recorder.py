@@ -495,7 +495,8 @@ class Recorder:
         step = _new_step(pb.STEP_KIND_MARK)
         step.argv.extend(claim)
         step.end_time.CopyFrom(step.start_time)
-        step.message, step.overlaps = "claimed by a program in the sandbox", self._running.split()
+        step.overlaps = self._running.split()
+        step.message = "claimed by a program in the sandbox"
         self._mark_unread_as_overlapping()
         self._add(step)
         await self.wait_until_stored()

@@ -50,7 +50,8 @@ class _PrefixedStream(io.RawIOBase):
         if not self._start:
             return int(self._rest.readinto1(buffer))
         size = min(len(buffer), len(self._start))
-        buffer[:size], self._start = self._start[:size], self._start[size:]
+        buffer[:size] = self._start[:size]
+        self._start = self._start[size:]
         return size
 
 
