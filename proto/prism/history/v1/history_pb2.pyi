@@ -305,7 +305,7 @@ class Step(_message.Message):
     PROGRAMS_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    """Steps are numbered in the order in which they end. A missing number is a step that was lost."""
+    """Steps are numbered in the order in which they end. The numbers jump after a recovery."""
     kind: Global___StepKind.ValueType
     """The event that caused the step."""
     message: _builtins.str
