@@ -37,11 +37,12 @@ _WARM_UP: Final = 50
 _SETTLE_S: Final = 3.0
 #: Parts into which the comparison divides a round.
 _TURNS: Final = 10
-#: The bars: CPU time of the last round over that of the first, with room for noise; and what an
-#: episode keeps on the nodes and the control node together.
-_CPU_RATIO_MAX = 1.1
-_KEPT_KB_MAX = 10
-_KEPT_INODES_MAX = 1
+#: The bar for the CPU time of the last round over that of the first, with room for noise.
+_CPU_RATIO_MAX: Final = 1.1
+#: The bar for the space that an episode keeps on the nodes and the control node together.
+_KEPT_KB_MAX: Final = 10
+#: The bar for the files and directories that an episode keeps there.
+_KEPT_INODES_MAX: Final = 1
 
 
 @dataclass(frozen=True)

@@ -41,8 +41,10 @@ from tests.integration.agent.process import VM_ACCELERATOR, AgentProcess
 from tests.integration.agent.steps import cgroup_pids
 
 _IMAGE: Final = "bench/machine:1"
-_SMALL_MIB = 512
-_LARGE_MIB = 2048
+#: The memory of the machines whose starts and idle costs are measured.
+_SMALL_MIB: Final = 512
+#: The memory of the machine that is filled, saved and forked.
+_LARGE_MIB: Final = 2048
 #: With the kernel, the large machine then uses 1 GiB.
 _FILLED_MIB: Final = 920
 _FILL: Final = (
@@ -52,12 +54,16 @@ _FILL: Final = (
 _READ: Final = "for each in /dev/shm/*; do dd if=$each of=/dev/null bs=64k 2>/dev/null; done"
 #: Two of its lines are some milliseconds apart, unless the machine stands still.
 _TICK: Final = "mkfifo /tmp/never; exec <>/tmp/never; while :; do echo; read -t 0.005 x; done"
-_STARTS = 15
-_SAVES = 5
-_FORKS = 8
+#: How many times a machine is restored from one snapshot.
+_STARTS: Final = 15
+#: How many times the large machine is saved.
+_SAVES: Final = 5
+#: The copies of the large machine that one call makes.
+_FORKS: Final = 8
 #: The guest gives free memory back some seconds after it was freed.
 _SETTLE_S = 10.0
-_IDLE_S = 20.0
+#: The longest time for which machines without work are watched.
+_IDLE_S: Final = 20.0
 
 
 class _Machines(LocalTarget):

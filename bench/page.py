@@ -25,9 +25,12 @@ ROOT: Final = Path(__file__).parents[1]
 RESULTS: Final = ROOT / "bench" / "results.json"
 PAGE: Final = ROOT / "docs" / "benchmarks.md"
 _GENERATED: Final = re.compile(r"(<!-- make bench: ([\w ]+) -->\n).*?(<!-- end -->)", re.S)
-_MET = "met"
-_MISSED = "**missed**"
-_INVALID = "**invalid**"
+#: The verdict if the median reaches its target, and there was no error.
+_MET: Final = "met"
+#: The verdict for any other valid measurement. It is bold, so that nobody overlooks it.
+_MISSED: Final = "**missed**"
+#: The verdict for a measurement that cannot be judged.
+_INVALID: Final = "**invalid**"
 
 
 class Run(msgspec.Struct, frozen=True):

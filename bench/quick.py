@@ -42,8 +42,10 @@ _ROUNDS_MIN: Final = 4
 _STUDENT_T: Final = {
     2: 63.66, 3: 9.92, 4: 5.84, 5: 4.60, 6: 4.03, 7: 3.71, 8: 3.50, 10: 3.25, 14: 3.01, 20: 2.86,
 }  # fmt: skip
-WORSE = "WORSE"
-BETTER = "better"
+#: The verdict if the whole confidence interval is above 1. It makes the run fail.
+WORSE: Final = "WORSE"
+#: The verdict if the whole confidence interval is below 1.
+BETTER: Final = "better"
 _BASELINE: Final = "bench/baseline.txt"
 #: A higher ratio keeps the baseline where it is, even within the noise. Otherwise a gain in one
 #: figure would hide the losses in others from all later comparisons.

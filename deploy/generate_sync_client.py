@@ -13,7 +13,9 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
+#: The asynchronous client, which is written by hand.
 SOURCE = ROOT / "prism_client/aio"
+#: The package in which each run overwrites the generated modules.
 TARGET = ROOT / "prism_client/sync"
 #: Modules with public classes. A module may use those before it.
 MODULES = (

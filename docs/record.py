@@ -19,14 +19,18 @@ COMMANDS: Final = (
     "prismctl ls",
     "prismctl rm -f -l try=1",
 )
-#: Seconds for a character, before a command, and before the recording begins again.
-_KEY_S = 0.025
-_THINK_S = 0.9
-_END_S = 5.0
-#: Pixels of a character, of a line, and around the text.
-_WIDTH = 8.4
-_HEIGHT = 19
-_MARGIN = 16
+#: The time to type one character.
+_KEY_S: Final = 0.025
+#: The pause before a command.
+_THINK_S: Final = 0.9
+#: The pause before the recording begins again.
+_END_S: Final = 5.0
+#: Pixels of a character.
+_WIDTH: Final = 8.4
+#: Pixels of a line.
+_HEIGHT: Final = 19
+#: Pixels around the text.
+_MARGIN: Final = 16
 
 
 class Line(NamedTuple):

@@ -12,8 +12,10 @@ _NAMES: Final = (  # noqa: SIM905
     "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP "
     "TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
 ).split()
-_REALTIME_FIRST = 34
-_REALTIME_LAST = 64
+#: SIGRTMIN as programs see it: glibc keeps 32 and 33 for its threads.
+_REALTIME_FIRST: Final = 34
+#: SIGRTMAX, the highest signal number of Linux.
+_REALTIME_LAST: Final = 64
 #: The signals of Linux with these names.
 SIGKILL: Final = 9
 SIGPIPE: Final = 13

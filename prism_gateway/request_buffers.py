@@ -6,10 +6,11 @@ from typing import ClassVar, Final
 
 from prism_contract.limits import MIB
 
-#: The high and the low watermark for the data of all clients. Above the first, requests are aborted
-#: until the total is below the second. So a few clients cannot lock all others out.
-_HIGH_WATERMARK_BYTES = 64 * MIB
-_LOW_WATERMARK_BYTES = 48 * MIB
+#: Requests are aborted when the data of all clients exceeds this. So a few clients cannot lock all
+#: others out.
+_HIGH_WATERMARK_BYTES: Final = 64 * MIB
+#: The aborts go on until the total is below this, which leaves room for new requests.
+_LOW_WATERMARK_BYTES: Final = 48 * MIB
 #: The age at which a request reaches its maximum weight for eviction.
 _AGE_MAX_S: Final = 30.0
 

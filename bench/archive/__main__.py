@@ -32,11 +32,14 @@ Figures = Iterator[tuple[str, float]]
 #: A new leader checks all logs once. That is over after this time.
 _SETTLE_S: Final = 12.0
 _EPISODES: Final = 60
-#: The addresses of two pages, and an element that each has when it is complete.
-_RUN_PAGE = "/#/histories?label=run%3D"
-_RUN_SHOWN = ".results[aria-busy=false]:has(.chart) td"
-_EPISODE_PAGE = "/#/histories/"
-_EPISODE_SHOWN = "tr.step"
+#: The address of a run in the console, without the run's name.
+_RUN_PAGE: Final = "/#/histories?label=run%3D"
+#: An element that the page of a run has when it is complete.
+_RUN_SHOWN: Final = ".results[aria-busy=false]:has(.chart) td"
+#: The address of an episode in the console, without its id.
+_EPISODE_PAGE: Final = "/#/histories/"
+#: An element that the page of an episode has when it is complete.
+_EPISODE_SHOWN: Final = "tr.step"
 
 
 def _cpu_s(cluster: Running) -> float:

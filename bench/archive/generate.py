@@ -29,11 +29,14 @@ from prism_control.state.logs import LogRow, Phase
 from prism_control.state.snapshot import SnapshotView, decode_snapshot, encode_snapshot
 from prism_control.storage.snapshots import SnapshotStore
 
-#: Runs in the archive, attempts at a task in a row, different tasks, and time between episodes.
-RUNS = 20
-_ATTEMPTS = 16
-_TASKS = 20_000
-_INTERVAL_MS = 30
+#: The episodes of the archive belong to this many training runs.
+RUNS: Final = 20
+#: This many episodes in a row work on the same task.
+_ATTEMPTS: Final = 16
+#: How many different tasks the episodes work on.
+_TASKS: Final = 20_000
+#: The time between the starts of two episodes.
+_INTERVAL_MS: Final = 30
 _COMMAND: Final = segment.COMMAND | segment.HAS_EXIT_CODE | segment.HAS_PATHS
 _PATHS: Final = [f"/repo/src/module_{it}.py" for it in range(400)]
 

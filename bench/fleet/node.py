@@ -26,8 +26,10 @@ from prism_daemon_base.grpc_server.server import RpcServer
 
 #: The name of the object store that all simulated nodes have.
 STORE_NAME: Final = "simulated-object-store-of-the-benchmark/prism"
-_SLOTS = 256
-_UNUSED_PORT = 9
+#: How many sandboxes fit on a simulated node. Its other resources follow from this.
+_SLOTS: Final = 256
+#: The direct service needs a port number. This is the discard port.
+_UNUSED_PORT: Final = 9
 _CAPACITY: Final = ResourceAmounts(
     cpu_millicores=_SLOTS * 1000,
     memory_bytes=_SLOTS * 2 * GIB,

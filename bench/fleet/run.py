@@ -20,15 +20,18 @@ from bench.fleet.trainer import Trainer, for_each
 from prism_client import AsyncSandbox, PrismError
 from tests.integration import harness
 
-#: The targets: the leader's cores, the growth of its memory in the second half of the run, and the
-#: share of the wanted rate.
-_CORES_MAX = 0.7
-_GROWTH_MAX = 1.05
-_RATE_MIN = 0.98
+#: The target for the CPU usage of the leader.
+_CORES_MAX: Final = 0.7
+#: The target for the leader's memory at the end, relative to the middle of the run.
+_GROWTH_MAX: Final = 1.05
+#: The share of the wanted rate that the run must reach.
+_RATE_MIN: Final = 0.98
 #: A shorter run has no targets, because the tables of a new cluster are still filling.
 _JUDGED_S: Final = 1200
-_SAMPLES = 30
-_SAMPLE_MIN_S = 10.0
+#: A long run is measured in this many intervals.
+_SAMPLES: Final = 30
+#: A short run has fewer intervals of at least this length, but never fewer than two.
+_SAMPLE_MIN_S: Final = 10.0
 _RECOVERY_TIMEOUT_S: Final = 600.0
 
 

@@ -29,8 +29,10 @@ RUNTIME: Final = "namespaces"
 _CHANGE_S: Final = 0.01, 0.08
 #: A real node fetches the data of a snapshot this long after its metadata.
 _COMPLETION_S: Final = 4.5
-_RETRY_S = 1.0
-_WAIT_S = 30.0
+#: The pause before a node asks the leader for an image again.
+_RETRY_S: Final = 1.0
+#: The timeout of each wait for the leader.
+_WAIT_S: Final = 30.0
 
 
 class Snapshots:
@@ -94,8 +96,9 @@ class Sandboxes:
         self.ledger = SimpleNamespace(id=secrets.token_hex(8), projects={"": UsageTotals()})
         self.expiry = SimpleNamespace(set_time=lambda _: None)
         self.by_id = self.reconciler.sandboxes
-        #: By the id of a log: how many sandboxes write to it, and how many have ever done so.
+        #: By the id of a log: how many sandboxes write to it now.
         self.writers = Counter[str]()
+        #: By the id of a log: how many sandboxes have ever written to it.
         self.streams = Counter[str]()
         #: By the id of a stream that continues another stream: the number of its first step.
         self.first_steps: dict[str, int] = {}

@@ -20,11 +20,14 @@ from prism_contract.names import generate_id
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
-#: The commands of an episode (the median of recorded ones), and the file that they change.
-COMMANDS = 42
-DIRECTORY = "/workspace/task"
-FILE = "log"
-CONTENT = b"solved\n"
+#: The length of an episode: the median of recorded ones.
+COMMANDS: Final = 42
+#: Where an episode works.
+DIRECTORY: Final = "/workspace/task"
+#: The only file that an episode changes.
+FILE: Final = "log"
+#: What that file holds when the episode is graded.
+CONTENT: Final = b"solved\n"
 _STREAM_BYTES: Final = 20_000
 _ENTRY: Final = Entry(
     FILE.encode(), Kind.FILE, 0o644, size=len(CONTENT), modified_ns=time.time_ns()

@@ -17,15 +17,18 @@ from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 from tests.object_store import run_object_store
 
-_NODES = 2
-_TASKS = 2
-#: Episodes at a time and in a second: slow enough for real nodes on two cores.
-_SANDBOXES = 16
-_RATE = 2.0
-#: The range for the ratio of the simulated side to the real side. A busy real node puts more
-#: reports into one message.
-_RATIO_MIN = 0.9
-_RATIO_MAX = 1.2
+#: The size of both the real and the simulated cluster.
+_NODES: Final = 2
+#: How many different tasks the trainer prepares for its episodes.
+_TASKS: Final = 2
+#: Episodes at a time: few enough for real nodes on two cores.
+_SANDBOXES: Final = 16
+#: Episodes in a second: slow enough for real nodes on two cores.
+_RATE: Final = 2.0
+#: The simulated side must cause at least this share of the real side's traffic.
+_RATIO_MIN: Final = 0.9
+#: The simulated side may cause more, because a busy real node puts more reports into one message.
+_RATIO_MAX: Final = 1.2
 #: A session joins the changes of a few milliseconds into one message. With fewer groups than this,
 #: the number of these messages varies too much, so only their bytes are compared.
 _GROUPS_FOR_BATCHES: Final = 4

@@ -65,8 +65,9 @@ class Trainer:
         self._first: list[tuple[AsyncSandbox, str]] = []
         #: By id: the sandboxes whose models still work.
         self.playing: dict[str, AsyncSandbox] = {}
-        #: The names of the nodes that were killed, and the ids of their READY sandboxes.
+        #: The names of the nodes that were killed.
         self.dead_nodes = set[str]()
+        #: The ids of the sandboxes that were READY on those nodes.
         self.started = set[str]()
         #: By the id of a restored sandbox: the monotonic time of its first successful call.
         self.restored_s: dict[str, float] = {}

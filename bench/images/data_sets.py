@@ -25,14 +25,18 @@ from prism_cli.bench.runner import Size
 from prism_client import AsyncPrism, AsyncSandbox
 
 SIZE_MB: Final = int(os.environ.get("DATA_SET_MB") or 5000)
-SANDBOXES = 100
-FILES = 1_000_000
+#: How many sandboxes mount the data set, on all nodes together.
+SANDBOXES: Final = 100
+#: The size of the data set that has many small files.
+FILES: Final = 1_000_000
 _FILE_BYTES: Final = 50_000_000
 #: So many sandboxes of a node read each file, at the same time.
 _READERS: Final = 4
 _ROUNDS: Final = 3
-_V1 = "data/bench:v1"
-_V2 = "data/bench:v2"
+#: The data set as it is first imported.
+_V1: Final = "data/bench:v1"
+#: The same directory, imported again after a change.
+_V2: Final = "data/bench:v2"
 _READ: Final = "for file in {}; do dd if=$file of=/dev/null bs=1M status=none || exit; done"
 _UNCACHE: Final = "for file in {}; do dd if=$file iflag=nocache count=0 status=none || exit; done"
 

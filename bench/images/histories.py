@@ -13,12 +13,16 @@ from prism_cli.bench.runner import Size
 from prism_client import AsyncSandbox
 
 _FILES: Final = 20_000
-#: Rounds of steps without a pause, the steps in each, and the steps of an episode.
-_ROUNDS = 7
-_STEPS = 50
-_EPISODE_STEPS = 20
-_THINK_S = 1.0
-_IDLE_S = 10.0
+#: How often each sandbox runs a series of steps without a pause.
+_ROUNDS: Final = 7
+#: The length of such a series.
+_STEPS: Final = 50
+#: The length of a series with pauses.
+_EPISODE_STEPS: Final = 20
+#: The pause between two steps of an episode, in which a model would answer.
+_THINK_S: Final = 1.0
+#: The longest time for which the CPU usage of agents without work is measured.
+_IDLE_S: Final = 10.0
 
 
 async def steps(lab: Lab, size: Size) -> Figures:

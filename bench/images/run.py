@@ -30,10 +30,12 @@ from tests.integration import harness
 from tests.nemesis.network import enter_namespaces
 
 _Measure = Callable[[Lab, Size], Awaitable[Figures]]
-#: The programs that all workloads need, and those of the two comparisons.
+#: The programs without which no workload runs.
 _NEEDED: Final = ("docker-registry", "ip", "mmdebstrap", "nsenter", "skopeo", "tc", "unshare")
-_PODMAN = ("podman",)
-_DOWNLOAD = ("curl", "igzip", "openssl")
+#: The programs for the comparison with a container engine.
+_PODMAN: Final = ("podman",)
+#: The programs for the comparison with a plain download.
+_DOWNLOAD: Final = ("curl", "igzip", "openssl")
 
 
 @dataclass(frozen=True, slots=True)

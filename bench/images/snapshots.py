@@ -13,9 +13,10 @@ from bench.images.lab import TIMEOUT_S, Lab, Node
 from prism_cli.bench.runner import Size
 from prism_client import AsyncPrism, AsyncSandbox
 
-#: Files of 10 MiB: alone, and beside a copy of /usr.
-_LARGE_FILES = 125
-_BESIDE_USR = 35
+#: Files of 10 MiB in a sandbox that writes nothing else.
+_LARGE_FILES: Final = 125
+#: Files of 10 MiB in a sandbox that also has a copy of /usr.
+_BESIDE_USR: Final = 35
 _STEPS: Final = 500
 #: The early and the late figures are the medians of this many steps.
 _SAMPLES: Final = 9

@@ -20,10 +20,13 @@ from urllib.parse import urlsplit
 from prism_client.sync.sandbox import Sandbox
 
 FILES = {"small": 200, "large": 64 * 1024 * 1024}
+#: Where the web server in the sandbox listens.
 SERVER_PORT = 17490
+#: Where the proxy listens that the gateway is compared with.
 PROXY_PORT = 17491
 #: Both proxies take turns, because other programs disturb.
 TURNS = 5
+#: The length of one run of wrk.
 SECONDS = 2
 CONFIG = """
 worker_processes 1; daemon off; pid {directory}/nginx.pid; error_log /dev/null;

@@ -31,8 +31,11 @@ from prism_daemon_base.direct_ports import GREETING_BYTES, new_secret, prove
 SANDBOX = "sb-0123456789abcdef0123"
 GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 SECRET = new_secret()
+#: The first byte of a WebSocket frame: FIN and opcode 9.
 PING = 0x89
+#: The first byte of the reply: FIN and opcode 10.
 PONG = 0x8A
+#: The bit in the second byte that each frame of a client must have.
 MASKED = 0x80
 
 

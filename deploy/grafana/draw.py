@@ -27,9 +27,11 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator, MultipleLocator
 from PIL import Image
 
-#: Inches of a cell of Grafana's grid, which has 24 columns.
+#: Inches of a column of Grafana's grid.
 CELL_WIDTH = 0.5
+#: Inches of a row of that grid.
 CELL_HEIGHT = 0.34
+#: Grafana divides the width of each dashboard into this many cells.
 COLUMNS = 24
 #: Values of a series.
 STEPS = 250

@@ -36,10 +36,12 @@ _Result = TypeVar("_Result")
 #: status when its daemon loses a container.
 EXIT_LOST: Final = 255
 _EXIT_NOT_STARTED: Final = 128
-#: Minimum and maximum backoff before a restart, and the run time after which the backoff is reset.
-_RESTART_MIN_S = 0.1
-_RESTART_MAX_S = 60.0
-_RESTART_RESET_S = 10.0
+#: The delay before the first restart, as in Docker.
+_RESTART_MIN_S: Final = 0.1
+#: The delay grows up to this while a container keeps exiting.
+_RESTART_MAX_S: Final = 60.0
+#: After a container has run for this long, the delay returns to its minimum.
+_RESTART_RESET_S: Final = 10.0
 #: Maximum number of execs per container that can still be inspected.
 _EXECS_MAX: Final = 1000
 #: Maximum total size of the archives that are buffered in memory until a container has a sandbox.

@@ -15,13 +15,18 @@ from prism_client.aio.options import to_duration
 from prism_contract.causes import ALL_RECOVERIES, TIMEOUT_REASONS
 from prism_contract.errors import PrismError
 
-#: Docker's defaults and limits.
-_INTERVAL_NS = 30 * 10**9
-_TIMEOUT_NS = 30 * 10**9
-_START_INTERVAL_NS = 5 * 10**9
-_RETRIES = 3
-_RESULTS_MAX = 5
-_OUTPUT_BYTES_MAX = 4096
+#: Docker's default for the time between two checks.
+_INTERVAL_NS: Final = 30 * 10**9
+#: Docker's default for the time after which a check counts as failed.
+_TIMEOUT_NS: Final = 30 * 10**9
+#: Docker's default for the time between two checks during the start period.
+_START_INTERVAL_NS: Final = 5 * 10**9
+#: Docker's default for the failures in a row that make a container unhealthy.
+_RETRIES: Final = 3
+#: `docker inspect` shows this many of the latest checks.
+_RESULTS_MAX: Final = 5
+#: Docker keeps this much of what a check prints.
+_OUTPUT_BYTES_MAX: Final = 4096
 #: The minimum interval, so that an image cannot overload the engine with health checks.
 _INTERVAL_NS_MIN: Final = 10**8
 _SHELL: Final = ("/bin/sh", "-c")

@@ -33,9 +33,10 @@ _HEADERS: Final = (
 )
 #: Maximum size of a JSON body, and of the head of a request, which can contain build arguments.
 _JSON_BYTES_MAX: Final = 4 * MIB
-#: How long a raw stream waits for the client to read the response headers, and the poll interval.
-_HEAD_READ_S = 0.1
-_HEAD_POLL_S = 0.001
+#: How long a raw stream waits for the client to read the response headers.
+_HEAD_READ_S: Final = 0.1
+#: How often the stream checks whether the client has read them.
+_HEAD_POLL_S: Final = 0.001
 _STATUS_OF: Final = (
     (errors.InvalidArgumentError, 400),
     (errors.NotFoundError, 404),

@@ -10,8 +10,10 @@ from typing import Final, NamedTuple
 
 from prism_contract.limits import MIB
 
-STDOUT = 1
-STDERR = 2
+#: The first byte of a frame with standard output in Docker's multiplexed stream.
+STDOUT: Final = 1
+#: The first byte of a frame with standard error.
+STDERR: Final = 2
 #: Maximum size of a container's log. A node keeps the same amount of output for an exec.
 _LOG_BYTES_MAX: Final = 16 * MIB
 #: The memory overhead of a piece, in addition to its data.

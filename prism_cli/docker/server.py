@@ -51,9 +51,12 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: build does not delay the others.
 _THREADS_MAX: Final = 4096
 _BACKLOG: Final = 1024
-_EXIT_NOT_FOUND = 127
-_EXIT_NOT_EXECUTABLE = 126
-_EXIT_SIGNAL = 128
+#: What a shell returns for a command that does not exist.
+_EXIT_NOT_FOUND: Final = 127
+#: What a shell returns for a command that exists, but cannot run.
+_EXIT_NOT_EXECUTABLE: Final = 126
+#: A shell adds this to the number of the signal that ended a command.
+_EXIT_SIGNAL: Final = 128
 
 
 async def run_engine(

@@ -45,9 +45,12 @@ def _duration_s(step: pb.Step) -> float:
     return (step.end_time.ToNanoseconds() - step.start_time.ToNanoseconds()) / 1e9
 
 
-_TEXT = Column("VARCHAR")
-_INTEGER = Column("BIGINT")
-_FLOAT = Column("DOUBLE")
+#: A column that copies the string field of the same name.
+_TEXT: Final = Column("VARCHAR")
+#: A column that copies the integer field of the same name.
+_INTEGER: Final = Column("BIGINT")
+#: A column that copies the floating-point field of the same name.
+_FLOAT: Final = Column("DOUBLE")
 EPISODES: Final = {
     "sandbox_id": _TEXT,
     "sandbox_name": _TEXT,

@@ -17,10 +17,12 @@ from prism_client.aio.histories import command_of
 from prism_contract.errors import SandboxRestoredError
 from prism_contract.limits import UNCOPIED_STEPS_MAX
 
-#: Maximum lengths of a command, a file name and a task in a list.
-_COMMAND_LENGTH = 100
-_FILE_LENGTH = 20
-_TASK_LENGTH = 40
+#: A list cuts a command after this many characters.
+_COMMAND_LENGTH: Final = 100
+#: A list cuts a file name after this many characters.
+_FILE_LENGTH: Final = 20
+#: A list cuts the name of a task after this many characters.
+_TASK_LENGTH: Final = 40
 #: ANSI color sequences. They are removed, because in escaped form they make the text hard to read.
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 #: Explains the jump in the numbers of a list of steps.

@@ -25,8 +25,10 @@ _DETACH: Final = re.compile(
 #: Output that sets or resets modes, or that turns on one of the two keyboard protocols.
 _MODES: Final = re.compile(rb"\x1b\[(?:\?([\d;]{1,40})([hl])|>\d{1,3}(u)|>4;[12](m))")
 _MODES_BYTES_MAX: Final = 44
-_ALTERNATE_SCREEN = b"1049"
-_CURSOR = b"25"
+#: The mode in which a full-screen program hides the shell's screen.
+_ALTERNATE_SCREEN: Final = b"1049"
+#: The mode that makes the cursor visible. It must be on in a shell.
+_CURSOR: Final = b"25"
 #: Modes that must be off in a shell: mouse, focus and colour reporting, and bracketed paste.
 _REPORTS: Final = (b"1000", b"1002", b"1003", b"1004", b"1006", b"2004", b"2031")
 #: Rows and columns of a terminal that does not know its size.

@@ -31,9 +31,10 @@ _READ_BYTES: Final = 64 * 1024
 _READ_AHEAD_BYTES: Final = 128 * 1024
 #: A value of SO_LINGER: closing the socket resets the connection.
 _LINGER_RESET: Final = struct.pack("ii", 1, 0)
-#: Minimum and maximum backoff between two checks whether a program listens on the port.
-_PROBE_MIN_S = 0.02
-_PROBE_MAX_S = 0.5
+#: The first delay between two checks whether a program listens on the port.
+_PROBE_MIN_S: Final = 0.02
+#: The longest such delay, so that a slow program is noticed soon after it listens.
+_PROBE_MAX_S: Final = 0.5
 #: Time to wait for the program to close its side during a graceful close.
 _GRACEFUL_CLOSE_S: Final = 0.5
 

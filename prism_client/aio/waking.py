@@ -17,9 +17,10 @@ _Opened = TypeVar("_Opened")
 
 #: Time for a sandbox to run again, and for its program to listen after that.
 _WAKE_TIMEOUT_S: Final = 30.0
-#: Minimum and maximum backoff between two attempts to connect.
-_PROBE_MIN_S = 0.02
-_PROBE_MAX_S = 0.5
+#: The first delay between two attempts to connect to the program.
+_PROBE_MIN_S: Final = 0.02
+#: The longest such delay. It is short, because a client waits for the connection.
+_PROBE_MAX_S: Final = 0.5
 _ENDED: Final = (
     pb.SANDBOX_STATE_FAILED,
     pb.SANDBOX_STATE_LOST,

@@ -18,9 +18,10 @@ from prism_client.errors import ClientError
 from prism_contract.errors import PrismError
 from prism_contract.image_names import parse_image
 
-#: Default and maximum number of concurrent pulls. Registries limit the pulls of one client.
-JOBS = 8
-JOBS_MAX = 256
+#: Default number of concurrent pulls. Registries limit the pulls of one client.
+JOBS: Final = 8
+#: The most concurrent pulls that a caller may ask for.
+JOBS_MAX: Final = 256
 #: The default budget, as a fraction of a node's image cache. The size of an image
 #: is known only after its pull, and a node that runs out of space evicts the images of earlier
 #: pulls.

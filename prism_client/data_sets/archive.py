@@ -27,9 +27,10 @@ from prism_formats.archive.entry import BLOCK, END, TIME_MARKER, Entry, Kind, en
 #: The time in the headers of all files: 2000-01-01. With their real times, a copy of a data set
 #: would share few chunks with the original. Sandboxes see the time of `_time_marker` instead.
 _HEADER_NS: Final = 946_684_800 * 10**9
-#: The minimum target size of a part, and the number of parts above which that size doubles.
-_PART_BYTES = 4 * 1024 * 1024
-_PARTS = 8192
+#: The minimum target size of a part.
+_PART_BYTES: Final = 4 * 1024 * 1024
+#: Above this number of parts, their target size doubles.
+_PARTS: Final = 8192
 #: A row of the table: the key and the size of a part.
 _ROW: Final = struct.Struct("<16sQ")
 #: Whiteouts: in the layer of an image, a name with this prefix removes a file.
@@ -41,10 +42,11 @@ _TABLE: Final = b".wh..wh.prism-parts-2"
 _CUT: Final = encode(Entry(b".wh..wh.prism-cut", Kind.FILE, size=OWN_CHUNKS_BYTES)) + bytes(
     OWN_CHUNKS_BYTES
 )
+#: The size of a chunk on a node, for the estimate of the size of its index.
+_CHUNK_BYTES: Final = 256 * 1024
 #: A node's index takes 40 bytes for each chunk and 24 for each file. Its limit is 128 MiB, which
 #: includes the chunks of the metadata and of the filler entries.
-_CHUNK_BYTES = 256 * 1024
-_INDEX_BYTES_MAX = 124 * 1024 * 1024
+_INDEX_BYTES_MAX: Final = 124 * 1024 * 1024
 #: A header takes one block if the path and the link target are shorter than this.
 _SHORT_BYTES: Final = 100
 

@@ -12,11 +12,13 @@ from prism_client.aio.connection import Connection
 
 logger = logging.getLogger(__name__)
 
-#: The limits of AnnotateHistory. One value beyond them would make it refuse all values.
-_SCORES_MAX = 64
-_KEY_LENGTH_MAX = 63
-_TEXT_LENGTH_MAX = 500
-#: Its limit for the size of a score.
+#: AnnotateHistory refuses the whole call if it has more scores, so the rest is dropped.
+_SCORES_MAX: Final = 64
+#: Longer keys are shortened, because AnnotateHistory would refuse them.
+_KEY_LENGTH_MAX: Final = 63
+#: Longer metadata values are shortened, because AnnotateHistory would refuse them.
+_TEXT_LENGTH_MAX: Final = 500
+#: The largest absolute value that AnnotateHistory accepts. Larger scores are dropped.
 _SCORE_MAX: Final = 1e100
 _NOT_IN_KEYS: Final = re.compile(r"[^-\w./@]")
 #: Surrogates, which UTF-8 cannot encode.

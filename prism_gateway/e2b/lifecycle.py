@@ -38,9 +38,10 @@ from prism_gateway.e2b.records import (
 logger = logging.getLogger(__name__)
 
 TIMEOUT_DEFAULT_S: Final = 300
-#: Retention of a paused sandbox: E2B's minimum and Prism's maximum.
-_RETENTION_MIN_S = 3600
-_RETENTION_MAX_S = 365 * 24 * 3600
+#: The shortest time for which E2B keeps a paused sandbox.
+_RETENTION_MIN_S: Final = 3600
+#: The longest time for which Prism keeps a paused sandbox.
+_RETENTION_MAX_S: Final = 365 * 24 * 3600
 #: Tolerance for clock skew: the TTL is extended only if it is too short by more than this.
 _CLOCK_SKEW_TOLERANCE: Final = timedelta(minutes=5)
 #: Maximum number of concurrent pauses.

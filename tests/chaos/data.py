@@ -25,8 +25,9 @@ from tests.chaos.waiting import wait_until
 from tests.image_builder import busybox_image, file, layer
 from tests.nemesis.network import CLIENTS, run
 
-#: With these, the file needs five seconds.
+#: Large enough that a fault can hit its transfer.
 _FILE_BYTES = 24 * MIB
+#: At this rate, the file needs five seconds.
 _MBIT_PER_S = 40
 _READ: Final = "busybox sha256sum </large"
 _NO_LIMIT: Final = 100_000

@@ -27,8 +27,9 @@ from tests.registry import Registry
 from tests.stores import query, records_in
 
 pytestmark = needs.sandboxes
-#: No registry has them: nothing listens on port 9.
+#: No registry has this image: nothing listens on port 9.
 BASE = "127.0.0.1:9/base:1"
+#: A second image that no registry has.
 APP = "127.0.0.1:9/app:1"
 #: For agents whose transfers must fail: they make all attempts, but ten times as fast.
 QUICK_RETRIES = """

@@ -22,8 +22,9 @@ _DESCRIBE = (
     "done"
 )
 _PERL_LINKS = [it for it in Path("/usr/bin").glob("perl5*") if it.lstat().st_nlink > 1]
-#: A flag in the superblock of ext4, which only a clean unmount clears.
+#: The place of `s_feature_incompat` in the superblock of ext4.
 _FEATURES_OFFSET = 1024 + 0x60
+#: A flag in that field, which only a clean unmount clears.
 _NEEDS_RECOVERY = 4
 #: For agents: all reading happens in workers.
 _WORKERS = "from prism_agent.data.workers import allowance; allowance.SMALL_BYTES = 0"

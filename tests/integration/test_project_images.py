@@ -39,6 +39,7 @@ pytestmark = [
 ]
 #: An image that only the team blue has, because it was imported. Nothing listens on port 9.
 APP = "127.0.0.1:9/blue/app:1"
+#: A name of the same length, which no team has.
 UNKNOWN_APP = "127.0.0.1:9/blue/apq:1"
 
 

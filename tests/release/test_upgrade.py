@@ -23,9 +23,9 @@ from tests.release import files
 pytestmark = pytest.mark.timeout(1200)
 
 _TREE = ROOT / ".venv"
-#: In the order of docs/operations/maintenance.md. Before the last control node, there is a way
-#: back.
+#: Upgraded first, as in docs/operations/maintenance.md. After them, there is still a way back.
 _FIRST = ("control1", "control2")
+#: After the upgrade of this control node, there is no way back.
 _LAST = "control3"
 _OTHERS = ("agent1", "agent2", "gateway")
 _COUNT = "i=0; until [ -e /tmp/end ]; do i=$((i + 1)); echo $i; sleep 0.05; done; exit 7"

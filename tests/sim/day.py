@@ -27,6 +27,7 @@ from tests.unit.control.state.builders import register
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+#: The simulated clock counts milliseconds.
 SECOND = 1000
 MINUTE = 60_000
 HOUR = 3_600_000

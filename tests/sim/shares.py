@@ -26,8 +26,9 @@ NODE = ResourceAmounts(64_000, 256 * GIB, 1000 * GIB, 400)
 #: Sandboxes of each project that wait at any time.
 _WAITING = 5
 _LIFETIME_MS = 60_000.0
-#: Simulated time, in lifetimes: before the shares are measured, and while they are.
+#: Simulated time before the shares are measured, in lifetimes.
 _WARM_UP = 5
+#: Simulated time for which the shares are measured, in lifetimes.
 _MEASURED = 6
 
 

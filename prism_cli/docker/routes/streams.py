@@ -31,8 +31,10 @@ from prism_contract.errors import PrismError, SandboxRestoredError
 
 #: The keys with which a person detaches from a terminal. The command keeps running.
 _DETACH_KEYS: Final = "ctrl-p,ctrl-q"
-_EXIT_NOT_STARTED = 126
-_EXIT_KILLED = 137
+#: What Docker reports for an exec whose command could not run.
+_EXIT_NOT_STARTED: Final = 126
+#: 128 + SIGKILL, for an exec that ended together with its container.
+_EXIT_KILLED: Final = 137
 #: Number of log lines that are sent before yielding to the event loop.
 _YIELD_AFTER_LINES: Final = 256
 

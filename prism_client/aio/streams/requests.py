@@ -58,8 +58,9 @@ class RequestStream:
         self._connection = connection
         self._link = link
         self._call = call
-        #: gRPC allows one write and one read at a time.
+        #: gRPC allows one write at a time.
         self._writing = asyncio.Lock()
+        #: gRPC allows one read at a time, which may overlap with a write.
         self._reading = asyncio.Lock()
         self._end = CallEnd(call)
         self.has_answered = False

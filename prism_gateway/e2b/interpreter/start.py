@@ -35,9 +35,10 @@ _DIRECTORY: Final = f"/opt/prism/interpreter-{_DIGEST[:12]}"
 #: again, because the first process may have ended.
 _START_WINDOW_S: Final = 10
 _START_TIMEOUT_S: Final = 30.0
-#: Minimum and maximum backoff between two attempts to connect.
-_PROBE_MIN_S = 0.02
-_PROBE_MAX_S = 0.2
+#: The first delay between two attempts to connect to the interpreter.
+_PROBE_MIN_S: Final = 0.02
+#: The longest such delay. It is short, because a caller waits for the start.
+_PROBE_MAX_S: Final = 0.2
 
 
 async def prestart_interpreter(connection: Connection, sandbox_id: str) -> None:

@@ -31,10 +31,10 @@ logger = logging.getLogger(__name__)
 
 #: Maximum number of builds that run, or wait until the gateway has a process for them.
 _RUNNING_MAX: Final = 50
-#: The interval between updates of a build's record, and the time without an update after which its
-#: gateway counts as dead.
-_UPDATE_INTERVAL_S = 2.0
-_SILENCE_MAX_S = 60.0
+#: How often a gateway writes the record of a running build.
+_UPDATE_INTERVAL_S: Final = 2.0
+#: After this time without an update of the record, the gateway of a build counts as dead.
+_SILENCE_MAX_S: Final = 60.0
 #: Maximum number of output lines. The process of the build limits their length.
 _LINES_MAX: Final = 10_000
 _PAGE_MAX: Final = 100

@@ -26,9 +26,10 @@ from prism_gateway.responses import RefusedError
 CPU_RANGE: Final = (1, 256)
 MEMORY_RANGE: Final = (16, 4 * 1024 * 1024)
 _READY_TIMEOUT_S: Final = 50.0
-#: Minimum and maximum backoff between two attempts.
-_PROBE_MIN_S = 0.05
-_PROBE_MAX_S = 1.0
+#: The first delay between two readiness checks. It doubles after each failure.
+_PROBE_MIN_S: Final = 0.05
+#: The longest such delay, so that a slow program is noticed soon after it is ready.
+_PROBE_MAX_S: Final = 1.0
 #: TTL of the sandbox that makes a node group scale up, in case the gateway does not delete it.
 _SCALE_UP_TTL_S: Final = 600
 

@@ -20,7 +20,9 @@ from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
 #: The beginning of `struct call` in supervisor/src/vm/agent.h.
 _CALL = struct.Struct("=6I")
+#: The number of the system call getdents64 on x86-64.
 _GETDENTS = 217
+#: The size of `struct stat` on x86-64.
 _STATUS_BYTES = 144
 _KINDS = (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK, stat.S_IFCHR)
 _IDS = SandboxIds(0)

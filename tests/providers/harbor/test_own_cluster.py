@@ -33,8 +33,9 @@ ROOT = Path(__file__).parents[3]
 PROGRAMS = ROOT / ".venv" / "bin"
 API = "127.0.0.1:8008,127.0.0.1:8009,127.0.0.1:8010"
 GPU = "nvidia.com/gpu"
-#: Addresses of a server for sandboxes.
+#: An address of a server for sandboxes.
 FIRST = "198.51.100.1"
+#: Another address of the same server.
 SECOND = "198.51.100.2"
 #: Waits for `release`.
 GATE = "touch /tmp/waits; until [ -e /tmp/go ]; do sleep 0.1; done; rm /tmp/waits"

@@ -48,8 +48,9 @@ class SimCluster:
         self._copies = copies
         self._delays = ArchiveDelays(0.5, 2) if archives else ArchiveDelays(1800, 3600)
         self._changed = Notifier()
-        #: The references that have rows, and those that have lost them.
+        #: The references that have rows.
         self._live = set[str]()
+        #: The references that have lost their rows.
         self.removed = set[str]()
         #: The time at which the last outage so far ends.
         self.outages_end_s = 0.0

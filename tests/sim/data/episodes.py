@@ -29,8 +29,9 @@ class Episodes:
         self._random = running_loop().random
         #: By id: the keys of the acknowledged scores. Each call sets another key.
         self._scores: dict[str, set[str]] = {}
-        #: The ids of the histories that may be removed, and of those that are.
+        #: The ids of the histories that may be removed.
         self._removing = set[str]()
+        #: The ids of the histories that are removed.
         self._removed = set[str]()
 
     async def record(self, count: int) -> None:

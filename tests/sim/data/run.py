@@ -32,8 +32,8 @@ from tests.sim.data.replacements import replaced
 from tests.sim.data.steps import PULLED, Step, draw_steps
 from tests.sim.run import Result, Trace
 
-#: Short runs find as much in the same time, and are easier to read.
 _STEPS_MIN = 5
+#: Short runs find as much in the same time, and are easier to read.
 _STEPS_MAX = 16
 #: Virtual time after which a run counts as hanging.
 _RUN_S = 2000

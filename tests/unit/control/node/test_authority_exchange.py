@@ -25,8 +25,9 @@ from prism_daemon_base import certificates, tokens
 from tests.integration.harness import until
 from tests.unit.control.state.builders import Driver
 
-#: Fingerprints of this control node and of the other one.
+#: The fingerprint of this control node.
 MINE = "1" * 32
+#: The fingerprint of the other control node.
 THEIRS = "2" * 32
 SECRET = "twenty random characters"
 PEER = "peer:4200"

@@ -20,9 +20,11 @@ from tests.unit.control.scheduler.test_gangs import ends, seconds_until_placed
 from tests.unit.control.scheduler.test_holds import NODE, almost_empty, member, sandbox
 from tests.unit.control.state.builders import MIB
 
-#: The project `a` wants this much of the node n0. Less than `TAKEN_DISK` remains.
+#: The project `a` wants this much memory of the node n0.
 MEMORY_MIB = 985
+#: The project `a` wants this much of that node's disk.
 DISK = NODE.disk_bytes * 99 // 100
+#: What the project `b` asks for: more than `DISK` leaves.
 TAKEN_DISK = NODE.disk_bytes // 50
 MOVE = MoveRow("m", "n1", "n0", ("far",))
 GROW = c.UpdateSandbox("", b"", "running", project="b", reserved_memory_bytes=100 * MIB)

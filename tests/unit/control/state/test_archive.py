@@ -24,8 +24,9 @@ class World(Driver):
         super().__init__()
         self.run(register("n1"), register("n2"))
         self.scores: dict[str, dict[str, float]] = {}
-        #: By the id of a log: the rows of a part, and the streams that a copy lacks.
+        #: By the id of a log: the rows of a part.
         self.files = dict[str, list[HistoryRow]]()
+        #: By the id of a log: the streams that a copy lacks.
         self.left_out = dict[str, bytes]()
         self.numbers = itertools.count()
 

@@ -34,9 +34,11 @@ from tests.unit.agent.data.snapshots.conftest import open_store
 pytestmark = needs.mounted_layers
 
 LIMIT_BYTES: Final = 16 * MIB
-#: Objects, with the names of their files of 2 MiB.
+#: An object of 32 MiB.
 LARGE = "@0123456789ab-1-0"
+#: An object of 8 MiB.
 SMALL = "@0123456789ab-2-0"
+#: By object: the names of its files of 2 MiB.
 NAMES: Final = {LARGE: "abcdefghijklmnop", SMALL: "awxy"}
 
 
