@@ -177,7 +177,7 @@ def main(
         ("inodes that an episode keeps", _mean(rows, "_inodes"), _KEPT_INODES_MAX),
     )
     for name, value, limit in bars:
-        print(f"{name}: {value:.2f} (bar: {limit}){' MISSED' * (value >= limit)}")
+        print(f"{name}: {value:.2f} (bar: {limit}){' MISSED' if value >= limit else ''}")
     sys.exit(any(value >= limit for _, value, limit in bars))
 
 

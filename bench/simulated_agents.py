@@ -107,14 +107,14 @@ class SimulatedAgent:
         )
         self.session = Session(
             control,
-            self._data,
-            self._sandboxes,
-            reports,
-            self._load,
-            metrics,
-            Credentials(None),
-            Volumes(directory),
-            _NoMoves(),
+            data=self._data,
+            sandboxes=self._sandboxes,
+            reports=reports,
+            load=self._load,
+            metrics=metrics,
+            credentials=Credentials(None),
+            volumes=Volumes(directory),
+            moves=_NoMoves(),
         )
         self._identity = agent_pb2.Register(
             name=name,

@@ -63,7 +63,7 @@ async def _send_commands(sandboxes: Sequence[AsyncSandbox], turns: int) -> list[
     """Run commands at a fixed rate, and return their latencies from the time they were due."""
 
     async def send(sandbox: AsyncSandbox, writes: bool, due_s: float) -> float:
-        await sandbox.exec(f"echo {due_s}{' >>log' * writes}", check=True)
+        await sandbox.exec(f"echo {due_s}{' >>log' if writes else ''}", check=True)
         return time.monotonic() - due_s
 
     tasks = []

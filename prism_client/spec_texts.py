@@ -56,8 +56,6 @@ _IMAGE_MOUNT: Final = re.compile(
     rf"(?P<image>{SNAPSHOT}[^:]+|(?!{SNAPSHOT}).+?):(?P<path>/[^:]*)"
     r"(?::ro|:(?:ro,)?subpath=(?P<subpath>.+))?"
 )
-_READ_ONLY = ":ro"
-_WRITABLE = ":rw"
 
 
 def parse_network(allow: Sequence[str], allow_dns: Sequence[str]) -> pb.Network:

@@ -113,11 +113,11 @@ async def serve(settings: GatewaySettings) -> int:
     e2b = Settings(
         access,
         keys,
-        settings.e2b_image,
-        domain,
-        settings.e2b_internet,
-        settings.e2b_image_key,
-        settings.e2b_history_s,
+        image=settings.e2b_image,
+        domain=domain,
+        has_internet=settings.e2b_internet,
+        image_key=settings.e2b_image_key,
+        history_s=settings.e2b_history_s,
     )
     run_code = RunCodeService(
         cluster, settings.domain, settings.secret, settings.languages, settings.run_code_wait_s

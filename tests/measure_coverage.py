@@ -102,7 +102,9 @@ def _report(blocks: list[Block], hits: bytes, listing: Path) -> None:
             total[name] += block.statements
             run[name] += block.statements * hit
         if not hit:
-            missed.append((block.path, block.line, f" {block.function}()" * bool(block.function)))
+            missed.append(
+                (block.path, block.line, f" {block.function}()" if block.function else "")
+            )
     for name in sorted(total):
         print(f"{name:20}{run[name]:8,} of {total[name]:6,}{run[name] / total[name]:8.1%}")
     listing.write_text("".join(f"{path}:{line}{name}\n" for path, line, name in sorted(missed)))

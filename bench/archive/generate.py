@@ -121,7 +121,7 @@ class _Writer:
             expire_ms=create_ms + 900_000 + spec.history_ms,
             scores=() if has_fault else (("reward", float(is_solved)),),
             metadata=(("task", f"SWE/{task}"),),
-            cluster_fault="NODE_LOST" * has_fault,
+            cluster_fault="NODE_LOST" if has_fault else "",
         )
         return parts.Episode(row, "host", (self._step(log, row, is_solved).SerializeToString(),))
 
@@ -129,7 +129,8 @@ class _Writer:
         draw = self._random.random
         code = int(not is_solved)
         paths = sorted({_PATHS[int(len(_PATHS) * draw() ** 3)] for _ in range(4)})
-        paths += ["/repo/tests/conftest.py"] * (draw() < 0.001)
+        if draw() < 0.001:
+            paths.append("/repo/tests/conftest.py")
         end_ms = row.create_ms + int(900_000 * draw())
         cpu_us = int(1e8 * draw() ** 2)
         step = pb.Step(

@@ -65,13 +65,13 @@ def _copy_archive(source: Path, cluster: harness.Cluster) -> None:
         replace(it, holders=(STORE + STORE_NAME,)) for it in old.logs if it.phase is Phase.CLOSED
     ]
     view = SnapshotView(
-        old.index,
-        old.revision,
-        old.now_ms,
-        (),
-        (),
-        (),
-        old.command_version,
+        index=old.index,
+        revision=old.revision,
+        now_ms=old.now_ms,
+        sandboxes=(),
+        nodes=(),
+        requests=(),
+        command_version=old.command_version,
         logs=logs,
         parts=old.parts,
     )

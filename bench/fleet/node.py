@@ -60,14 +60,14 @@ class EpisodeAgent:
         self._sandboxes = Sandboxes(reports, self._snapshots)
         self._session = Session(
             control,
-            self._data,
-            self._sandboxes,
-            reports,
-            self._load,
-            AgentMetrics(CollectorRegistry()),
-            Credentials(None),
-            Volumes(directory),
-            SimpleNamespace(update=lambda *_: None),
+            data=self._data,
+            sandboxes=self._sandboxes,
+            reports=reports,
+            load=self._load,
+            metrics=AgentMetrics(CollectorRegistry()),
+            credentials=Credentials(None),
+            volumes=Volumes(directory),
+            moves=SimpleNamespace(update=lambda *_: None),
         )
         self._server = RpcServer(Address("127.0.0.1", 0), "", CallMetrics(CollectorRegistry()))
         services = Services(self._sandboxes, self._snapshots, store)

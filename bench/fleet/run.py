@@ -156,7 +156,7 @@ class _Fleet:
             f"elections since the kill: {self._cluster.leader().metric('prism_raft_term') - term:g}"
         )
         is_late = time.monotonic() - killed_s >= _RECOVERY_TIMEOUT_S
-        return ["some sandboxes were not restored in time"] * is_late
+        return ["some sandboxes were not restored in time"] if is_late else []
 
     async def check(self, kept_before: int) -> list[str]:
         """Check that each sandbox runs a command, and that each reward is stored."""

@@ -31,7 +31,7 @@ _CHANGE_S: Final = 0.01, 0.08
 _COMPLETION_S: Final = 4.5
 #: The pause before a node asks the leader for an image again.
 _RETRY_S: Final = 1.0
-#: The timeout of each wait for the leader.
+#: The timeout of a call to the leader, and of the wait for a change of a sandbox.
 _WAIT_S: Final = 30.0
 
 

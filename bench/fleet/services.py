@@ -103,7 +103,7 @@ class Services(
         if (stored := self._snapshots.stored.get(SNAPSHOT + request.name)) is None:
             raise NotFoundError("no such snapshot", reason="SNAPSHOT_NOT_FOUND")
         is_complete = not self._snapshots.is_partial[SNAPSHOT + request.name]
-        snapshot = snapshot_pb2.Snapshot(copies=[{}] * is_complete)
+        snapshot = snapshot_pb2.Snapshot(copies=[{}] if is_complete else [])
         snapshot.MergeFrom(stored)
         return snapshot
 
@@ -150,7 +150,7 @@ class Services(
                 cpu_us=50_000,
                 peak_memory_bytes=1 << 20,
                 has_ended=request.with_paths,
-                changed_paths=[f"{DIRECTORY}/{FILE}"] * request.with_paths,
+                changed_paths=[f"{DIRECTORY}/{FILE}"] if request.with_paths else [],
             )
         return response
 

@@ -138,7 +138,13 @@ class Engine:
         self.parents: dict[str, str] = {}
         self.created: set[str] = set()
         self.context = Context(
-            connection, template, self.events, self.networks, self.spawn, self.warn, self._forget
+            connection,
+            template,
+            events=self.events,
+            networks=self.networks,
+            spawn=self.spawn,
+            warn=self.warn,
+            forget=self._forget,
         )
         self._tasks: set[asyncio.Task[None]] = set()
         self._warnings: set[str] = set()

@@ -114,7 +114,8 @@ class LocalTree:
                     child = posixpath.join(path, name)
                     if not is_hidden(child) and (entry := _read_entry(directory, name)):
                         tree[child] = entry
-                        waiting += [child] * (entry.kind == DIRECTORY)
+                        if entry.kind == DIRECTORY:
+                            waiting.append(child)
             if len(tree) > FILES_MAX:
                 raise ClientError(f"{self.source} has more than {FILES_MAX:,} files; use a volume")
         return tree

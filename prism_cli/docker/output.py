@@ -60,7 +60,7 @@ def last_lines(pieces: list[Piece], count: int) -> list[Piece]:
     if not count or not pieces:
         return []
     # Search backwards for the newline that precedes the first of these lines.
-    newlines_left = count + pieces[-1].data.endswith(b"\n")
+    newlines_left = count + 1 if pieces[-1].data.endswith(b"\n") else count
     for index in reversed(range(len(pieces))):
         data = pieces[index].data
         if data.count(b"\n") >= newlines_left:

@@ -402,11 +402,11 @@ def _parse_mount(mount: Fields) -> Mount:
     return Mount(
         kind,
         source,
-        _target(mount.get("Target", "")),
-        mount.get("ReadOnly", False) or kind == "image",
-        is_empty,
-        mount.part("VolumeOptions").labels(),
-        subpath,
+        target=_target(mount.get("Target", "")),
+        is_read_only=mount.get("ReadOnly", False) or kind == "image",
+        is_empty=is_empty,
+        labels=mount.part("VolumeOptions").labels(),
+        subpath=subpath,
     )
 
 

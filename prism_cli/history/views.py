@@ -49,7 +49,7 @@ def _scores(history: pb.History) -> list[str]:
 
 def _first_scores(history: pb.History) -> str:
     scores = _scores(history)
-    return ",".join(scores[:2] + ["…"] * (len(scores) > 2))
+    return ",".join([*scores[:2], "…"] if len(scores) > 2 else scores)
 
 
 def _fault(history: pb.History) -> str:
@@ -87,16 +87,24 @@ def history_facts(history: pb.History) -> list[tuple[str, str]]:
     """Return the lines of `history info` as titles and texts."""
     expires = history.HasField("expire_time")
     parent = history.parent
-    return [
-        *([("Warning", f"the numbers may be too low: {history.warning}")] * bool(history.warning)),
+    facts: list[tuple[str, str]] = []
+    if history.warning:
+        facts.append(("Warning", f"the numbers may be too low: {history.warning}"))
+    facts += [
         ("Sandbox", f"{history.sandbox_name} ({history.sandbox_id})"),
         ("Image", history.image or "host"),
         *titled_lines("Labels", _pairs(history.labels)),
         *titled_lines("Scores", _scores(history)),
         *titled_lines("Metadata", _pairs(history.metadata)),
-        *([("Parent", f"step {parent.step} of {parent.sandbox_id}")] * bool(parent.sandbox_id)),
-        *([("Cluster fault", history.cluster_fault)] * bool(history.cluster_fault)),
-        *([("Recoveries", _recoveries(history))] * bool(history.recoveries)),
+    ]
+    if parent.sandbox_id:
+        facts.append(("Parent", f"step {parent.step} of {parent.sandbox_id}"))
+    if history.cluster_fault:
+        facts.append(("Cluster fault", history.cluster_fault))
+    if history.recoveries:
+        facts.append(("Recoveries", _recoveries(history)))
+    return [
+        *facts,
         ("Last step", str(history.last_step)),
         ("Commands", f"{history.commands}, of which {history.failed_commands} failed"),
         ("Last exit", _last_status(history) or "-"),
@@ -183,7 +191,7 @@ def _command_or_message(step: pb.Step) -> str:
 
 
 STEP_COLUMNS: Final = (
-    Column("STEP", lambda step: f"{step.number}{'*' * step.overlaps}"),
+    Column("STEP", lambda step: f"{step.number}{'*' if step.overlaps else ''}"),
     Column("TIME", _start_time),
     Column("TOOK", _duration),
     Column("EXIT", _status),
@@ -231,7 +239,9 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
         ("Gap", step.gap),
         ("Snapshot", step.snapshot),
         ("Before it", step.previous_snapshot),
-        *titled_lines("Changed", [*step.changed_paths, *([f"and {more:,} more"] * (more > 0))]),
+        *titled_lines(
+            "Changed", [*step.changed_paths, *([f"and {more:,} more"] if more > 0 else [])]
+        ),
     ]
     return [(title, text) for title, text in lines if text]
 

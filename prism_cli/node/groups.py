@@ -105,7 +105,16 @@ def create(
     snapshot or an image is not stopped.
     """
     group = pb.NodeGroup(name=name, provider=provider, nodes_max=maximum)
-    _apply_options(group, None, minimum, option, idle, start_timeout, price, schedule)
+    _apply_options(
+        group,
+        maximum=None,
+        minimum=minimum,
+        option=option,
+        idle=idle,
+        start_timeout=start_timeout,
+        price=price,
+        schedule=schedule,
+    )
     _write(settings, _call(settings, "CreateNodeGroup", pb.CreateNodeGroupRequest(group=group)))
 
 
@@ -144,7 +153,16 @@ def change(
                 f"the group has no option {key!r}", param_hint="'--remove-option'"
             )
         del group.options[key]
-    _apply_options(group, *changes)
+    _apply_options(
+        group,
+        maximum=maximum,
+        minimum=minimum,
+        option=option,
+        idle=idle,
+        start_timeout=start_timeout,
+        price=price,
+        schedule=schedule,
+    )
     _write(settings, _call(settings, "UpdateNodeGroup", pb.UpdateNodeGroupRequest(group=group)))
 
 

@@ -161,7 +161,8 @@ class AttachedExec:
         if is_removed:
             return f"{text}, add {' '.join(map(shlex.join, options))}"
         region = self._client.connection.region
-        return f"{text}: {allow_command(f'{region}/' * bool(region) + self._sandbox, options)}"
+        sandbox = f"{region}/{self._sandbox}" if region else self._sandbox
+        return f"{text}: {allow_command(sandbox, options)}"
 
     def _refused(self) -> list[pb.Connection]:
         """Return the connections that were refused since the command has started."""

@@ -127,7 +127,7 @@ def _suggesting_since(path: str) -> Iterator[None]:
 
 
 def _line(change: pb.Change) -> str:
-    slash = "/" * (change.file_type == FILE_TYPE_DIRECTORY and change.path != "/")
+    slash = "/" if change.file_type == FILE_TYPE_DIRECTORY and change.path != "/" else ""
     return f"{LETTERS.get(change.type, 'C')} {change.path}{slash}"
 
 

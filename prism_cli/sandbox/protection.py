@@ -14,7 +14,7 @@ _WARNINGS_MAX: Final = 3
 
 def describe_lag(lag: ProtectionLag) -> str:
     """Return the size and the reason of a lag, such as `lags by 3 steps and 40s: REASON`."""
-    amounts = [f"{lag.steps} step{'s' * (lag.steps > 1)}"] if lag.steps else []
+    amounts = [f"{lag.steps} step{'s' if lag.steps > 1 else ''}"] if lag.steps else []
     if lag.HasField("since_time"):
         amounts.append(format_age(lag.since_time))
     size = f"lags by {' and '.join(amounts)}" if amounts else "incomplete"

@@ -93,7 +93,14 @@ def ls(
     labels = quantities.parse_selector(selector)
     with Client(settings.client_config()) as client:
         listing = Listing(
-            client, settings.format, labels, state or [], node, sort, stale, all_projects
+            client,
+            output=settings.format,
+            labels=labels,
+            states=state or [],
+            node=node,
+            sort=sort,
+            stale=stale,
+            all_projects=all_projects,
         )
         listing.run(watch, all_regions=all_regions)
 

@@ -329,7 +329,13 @@ async def start_all(
         position_by_id = {batch.succeeded[position].id: position for position in range(count)}
         new = list(batch.succeeded.values())
         waiting = wait_for_all(
-            connection, new, READY, report_refusals(), waits_for_node, starts_now, timeout_s
+            connection,
+            new,
+            READY,
+            on_change=report_refusals(),
+            waits_for_node=waits_for_node,
+            is_enough=starts_now,
+            timeout_s=timeout_s,
         )
         async for sandbox, error in waiting:
             if error is not None:

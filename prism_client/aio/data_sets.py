@@ -139,7 +139,8 @@ def _read_ahead(source: Source, pieces: Iterable[_Piece | Read]) -> Generator[_P
                 waiting.append(piece)
             while waiting and (piece is None or reads >= source.readers or not reads):
                 oldest = waiting.popleft()
-                reads -= isinstance(oldest, Future)
+                if isinstance(oldest, Future):
+                    reads -= 1
                 yield oldest.result() if isinstance(oldest, Future) else oldest
     finally:
         threads.shutdown(wait=False, cancel_futures=True)

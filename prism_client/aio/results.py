@@ -82,13 +82,13 @@ class Usage:
         wait_s = used.cpu_wait.ToNanoseconds() / 1e9 if used.HasField("cpu_wait") else None
         run_s = used.run_time.ToNanoseconds() / 1e9 if used.HasField("run_time") else None
         return cls(
-            cpu_s,
-            used.peak_memory_bytes,
-            used.written_bytes,
-            used.oom_kills,
-            used.overlaps,
-            wait_s,
-            run_s,
+            cpu_s=cpu_s,
+            peak_memory_bytes=used.peak_memory_bytes,
+            written_bytes=used.written_bytes,
+            oom_kills=used.oom_kills,
+            overlaps=used.overlaps,
+            cpu_wait_s=wait_s,
+            run_s=run_s,
         )
 
     @classmethod

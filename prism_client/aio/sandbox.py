@@ -716,11 +716,11 @@ class AsyncSandbox(HintsMixin):
             taken = await take_submission(
                 self._connection,
                 self.id,
-                self._snapshot_name(since),
-                paths,
-                exclude,
-                size_bytes,
-                self._origin,
+                since=self._snapshot_name(since),
+                paths=paths,
+                exclude=exclude,
+                limit=size_bytes,
+                origin=self._origin,
             )
         return replace(taken, history_s=self._sandbox.spec.history.ToNanoseconds() / 1e9)
 

@@ -184,7 +184,13 @@ async def wait_for_all(
     for region in sorted({sandbox.region for sandbox in sandboxes}):
         part = [sandbox for sandbox in sandboxes if sandbox.region == region]
         async for sandbox, error in _wait_in_region(
-            connection.to(part[0]), part, wanted, on_change, waits_for_node, is_enough, limit_s
+            connection.to(part[0]),
+            part,
+            wanted,
+            on_change=on_change,
+            waits_for_node=waits_for_node,
+            is_enough=is_enough,
+            limit_s=limit_s,
         ):
             sandbox.region = region
             yield sandbox, error

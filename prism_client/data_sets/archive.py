@@ -219,7 +219,18 @@ def _header(file: File) -> bytes:
         # LMDB reads without its lock file only after EROFS, and gVisor checks the mode first.
         mode = 0o666
     target = file.version if file.kind is Kind.SYMLINK else b""
-    return encode(Entry(file.path, file.kind, mode, 0, 0, _HEADER_NS, file.size, target))
+    return encode(
+        Entry(
+            file.path,
+            file.kind,
+            mode=mode,
+            uid=0,
+            gid=0,
+            modified_ns=_HEADER_NS,
+            size=file.size,
+            target=target,
+        )
+    )
 
 
 def _time_marker(table: bytes, changed_ns: int) -> bytes:

@@ -38,7 +38,7 @@ from prism_gateway.e2b.records import (
 logger = logging.getLogger(__name__)
 
 TIMEOUT_DEFAULT_S: Final = 300
-#: The shortest time for which E2B keeps a paused sandbox.
+#: The shortest time that a caller may ask to keep a paused sandbox, as in E2B.
 _RETENTION_MIN_S: Final = 3600
 #: The longest time for which Prism keeps a paused sandbox.
 _RETENTION_MAX_S: Final = 365 * 24 * 3600

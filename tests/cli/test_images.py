@@ -118,7 +118,7 @@ def test_login_lists_the_registries_that_it_stored_before_an_error(
             raise NotFoundError("no")
         return image_pb2.RegistryLogin(registry=REGISTRY)
 
-    vars(fake)["Login"] = login
+    fake.Login = login
     auths = {name: {"username": "me", "password": "1"} for name in (REGISTRY, "127.0.0.1:8")}
     file = tmp_path / "config.json"
     file.write_text(json.dumps({"auths": auths}))

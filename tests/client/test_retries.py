@@ -98,7 +98,7 @@ async def test_the_time_to_connect_begins_when_the_connection_is_lost(
     fake: FakePrism, sandbox: AsyncSandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A call has waited long for a recovery, and then its control node dies."""
-    clock = type("Clock", (), {"monotonic": lambda: 200 * bool(fake.requests("GetSandbox"))})
+    clock = type("Clock", (), {"monotonic": lambda: 200 if fake.requests("GetSandbox") else 0})
     monkeypatch.setattr("prism_client.failures.time", clock)
     refused = status_pb2.Status(code=code_pb2.UNAVAILABLE, message="failed to connect")
     fake.fail("GetSandbox", BROKEN, RemoteError(refused))

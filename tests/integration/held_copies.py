@@ -82,8 +82,8 @@ def install() -> None:
             wait(threading.Event(), "layer")
             super().keep(directory, blob_id)
 
-    vars(layers)["DiskAccess"] = HeldAccess
-    vars(store)["ChunkStore"] = HeldChunks
-    vars(layers)["is_unchanged"] = lambda *_: False
-    vars(tracking)["DiskAccess"] = HeldAccess
-    vars(moves)["receive_files"] = receive
+    layers.DiskAccess = HeldAccess
+    store.ChunkStore = HeldChunks
+    layers.is_unchanged = lambda *_: False
+    tracking.DiskAccess = HeldAccess
+    moves.receive_files = receive

@@ -230,7 +230,7 @@ async def test_a_copy_that_was_on_its_way_does_not_bring_a_removed_image_back(
 ) -> None:
     mark = tmp_path / "on-its-way"
     prelude = _ARRIVES_LATE.format(mark=str(mark)) + QUICK_RETRIES
-    shared = "--shared" * (kind == "shared")
+    shared = "--shared" if kind == "shared" else ""
     async with start(tmp_path, "one", "two", flags=("--copies=1",), prelude=prelude) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one {shared}")
         digest = cluster.control.call("GetImage", image=APP).digest

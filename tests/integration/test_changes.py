@@ -28,7 +28,8 @@ _LOOK = "cd /w; stat -c '%N %A %u %g %h %s %Y' a d/b l p hole; cat a; ls /bin/ba
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Cluster]:
     flags = [f"--runtime={needs.runtime(_RUNTIME)}", "--on-exit=delete"]
-    flags += [f"--vm-accelerator={VM_ACCELERATOR}"] * (_RUNTIME == "vm")
+    if _RUNTIME == "vm":
+        flags.append(f"--vm-accelerator={VM_ACCELERATOR}")
     with harness.cluster(tmp_path / "control", 1) as made:
         control = made.leader()
         async with (

@@ -81,7 +81,7 @@ async def start(
                     "--runtime=namespaces",
                     *flags,
                 )
-                agent.program = f"{SMALL * (name == 'small')}\n{agent.program}"
+                agent.program = f"{SMALL if name == 'small' else ''}\n{agent.program}"
                 agents[name] = await stack.enter_async_context(running(agent))
             control.wait_for_nodes(len(names))
             prism = await stack.enter_async_context(AsyncPrism(control.api, request_timeout=90))
@@ -278,7 +278,7 @@ async def test_sandbox_reads_a_data_set_that_is_larger_than_the_space_of_its_nod
 ) -> None:
     data = write(tmp_path / "data", dict.fromkeys("abcde", 16 * MIB))
     with run_object_store() as store:
-        flags = (f"--object-store={store.url}",) * (source != "node")
+        flags = (f"--object-store={store.url}",) if source != "node" else ()
         async with start(tmp_path, "one", "small", flags=flags) as cluster:
             with pytest.raises(PrismError, match="raise --store-disk"):
                 await cluster.prism.images.import_dir(data, "data/set:v1", node="small")

@@ -158,7 +158,7 @@ async def _failures(lab: Lab, change: str, *, is_direct: bool) -> list[object]:
     async with lab.client() as prism, lab.client() as other:
         sandbox = await prism.create()
         idle = await other.connect(sandbox.id)
-        for each in (sandbox, idle) * is_direct:
+        for each in (sandbox, idle) if is_direct else ():
             await wait_until_direct(each, *lab.cluster.nodes)
         watch = await sandbox.files.watch("/tmp")
         lab.cluster.leader().call(change, sandbox=sandbox.id)

@@ -27,7 +27,7 @@ def count(leader: harness.ControlNode) -> Counter[str]:
     counts = Counter[str]()
     sample = r'^(?:grpc_server_handled_total.*method|.*batcher_batch_size_sum.op)="(\w+)".* (.+)'
     for name, value in re.findall(sample, leader.get("/metrics")[1], re.MULTILINE):
-        counts[name] += int(float(value)) * (name not in NOT_COUNTED)
+        counts[name] += 0 if name in NOT_COUNTED else int(float(value))
     return counts
 
 

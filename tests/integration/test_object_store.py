@@ -49,7 +49,8 @@ async def start(
             agents = {}
             for name in names:
                 flags = [f"--name={name}", f"--label=n={name}", "--runtime=namespaces"]
-                flags += [f"--object-store={store.url}"] * (name != "plain")
+                if name != "plain":
+                    flags.append(f"--object-store={store.url}")
                 agent = AgentProcess(directory / name, control.api, *flags)
                 agent.program = f"{prelude}\n{agent.program}"
                 agents[name] = await stack.enter_async_context(running(agent))

@@ -33,7 +33,9 @@ async def run_agents(
     async with contextlib.AsyncExitStack() as stack:
         found = {}
         for name in names:
-            own = (f"--name={name}", "--runtime=namespaces", *[f"--label=n={name}"] * is_labeled)
+            own = (f"--name={name}", "--runtime=namespaces")
+            if is_labeled:
+                own += (f"--label=n={name}",)
             agent = AgentProcess(directory / name, control.api, *own, *flags)
             agent.program = f"{prelude}\n{agent.program}"
             found[name] = await stack.enter_async_context(running(agent))

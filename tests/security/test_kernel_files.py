@@ -93,7 +93,9 @@ async def test_programs_that_read_these_files_work(
 ) -> None:
     script = "set -e; ps aux; free; top -bn1; df; uptime; script -qec 'ps -o tty= $$' /dev/null"
     # gVisor has no /proc/vmstat.
-    result = await agent.run(sandbox, ["sh", "-c", script + "; vmstat" * (runtime != "gvisor")])
+    result = await agent.run(
+        sandbox, ["sh", "-c", script if runtime == "gvisor" else f"{script}; vmstat"]
+    )
     assert result.code == 0
     assert result.stderr == b""
     assert runtime == "gvisor" or b"pts/0" in result.stdout

@@ -91,7 +91,8 @@ began, answers = time.monotonic(), 0
 while time.monotonic() < began + 1:
     one.send(question([b"refused"]))
     try:
-        answers += bool(one.recv(4096))
+        if one.recv(4096):
+            answers += 1
     except BlockingIOError:
         pass
 print(answers, time.monotonic() - began)

@@ -179,7 +179,7 @@ def _parse_set(text: str) -> tuple[list[tuple[str, str]], bool]:
     """Return the ranges of a character class such as `^a-z_`, and whether it is negated."""
     is_negated = text.startswith("^")
     ranges = []
-    rest = iter(text[is_negated:])
+    rest = iter(text.removeprefix("^"))
     #: In this list, None stands for the `-` of a range.
     parts = [next(rest) if each == _ESCAPE else None if each == "-" else each for each in rest]
     while parts:

@@ -208,7 +208,13 @@ class StageBuilder:
         environment = {**self.proxies, **self.variables()}
         async with AsyncExitStack() as mounts:
             await mount_all(
-                step, self.files, self.settings, environment, self._secrets, self.caches, mounts
+                step,
+                files=self.files,
+                config=self.settings,
+                environment=environment,
+                secrets=self._secrets,
+                caches=self.caches,
+                stack=mounts,
             )
             command = await self._command(step, mounts)
             await self.files.make_directories(self.settings.get("WorkingDir") or "/", Owner())

@@ -117,12 +117,12 @@ def _unpack(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Iterator[Part]
     entry = Entry(
         name.encode("utf-8", "surrogateescape"),
         kind,
-        member.mode & 0o7777,
-        member.uid,
-        member.gid,
-        int(member.mtime * 1e9),
-        member.size if kind is Kind.FILE else 0,
-        member.linkname.encode("utf-8", "surrogateescape"),
+        mode=member.mode & 0o7777,
+        uid=member.uid,
+        gid=member.gid,
+        modified_ns=int(member.mtime * 1e9),
+        size=member.size if kind is Kind.FILE else 0,
+        target=member.linkname.encode("utf-8", "surrogateescape"),
     )
     yield Part(encode(entry))
     file = archive.extractfile(member) if kind is Kind.FILE else None

@@ -383,7 +383,8 @@ class ExecStream:
                 if ready_s := sandbox.spec.start_command.ready_timeout.ToNanoseconds() / 1e9:
                     # The node holds the command until the readiness check has a result.
                     has_more_time |= sandbox.state == READY and checked_s < ready_s + _LAST_CHECK_S
-                    checked_s += timeout_s * (sandbox.state == READY)
+                    if sandbox.state == READY:
+                        checked_s += timeout_s
                 limit_s = wait_limit_s(self._connection, sandbox)
                 has_more_time |= time.monotonic() < began_s + limit_s
                 # A command that is checkpointed with its sandbox continues afterwards, however long

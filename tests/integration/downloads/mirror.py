@@ -109,7 +109,8 @@ class Handler(http.server.SimpleHTTPRequestHandler):
                 {name.lower(): value for name, value in self.headers.items()}
             ).encode()
         body += bytes.fromhex(one.get("text", ""))
-        headers += [("Transfer-Encoding", "chunked")] * ("chunked" in one)
+        if "chunked" in one:
+            headers += [("Transfer-Encoding", "chunked")]
         self.close_connection = "cut" in one or ("hold" in one and count == 1)
         sent = len(body) // 2 if self.close_connection else None
         self._send(int(one.get("status", 200)), headers, body, sent)

@@ -193,7 +193,7 @@ def command_of(example: Example) -> str:
     program = example.code
     if example.language == "call":
         has_sandbox = program.startswith("sandbox.")
-        program = PRELUDE + 'sandbox = prism.connect("web")\n' * has_sandbox + program
+        program = PRELUDE + ('sandbox = prism.connect("web")\n' if has_sandbox else "") + program
     else:
         assert example.language == "python", f"the test cannot run {example.language}"
     return f"python -c {shlex.quote(program)}"

@@ -72,7 +72,9 @@ class Clients:
     def fault(self, *, is_election: bool = False) -> Iterator[None]:
         """Let calls fail during the block, and a moment longer."""
         span = Span(now_s())
-        lists = [self.model.faults, *[self.model.elections] * is_election]
+        lists = [self.model.faults]
+        if is_election:
+            lists.append(self.model.elections)
         for each in lists:
             each.append(span)
         yield

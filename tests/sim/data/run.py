@@ -107,7 +107,7 @@ async def _simulate(seed: int, steps: list[Step], registry: Registry, counts: Co
 
     await cluster.wait_for_sessions()
     episodes = Episodes(cluster, clients)
-    await episodes.record(3 * has_archive(seed))
+    await episodes.record(3 if has_archive(seed) else 0)
     using = loop.create_task(episodes.use())
     await clients.run(steps, perform)
     await using

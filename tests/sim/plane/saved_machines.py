@@ -197,5 +197,5 @@ class SavedMachines:
         if not self._agent(move.target_id).receive(move.id, arrived, memory):
             return False
         is_done = isinstance(await member.submit(FinishMove(move.id), 64), Applied)
-        self.counts["moved"] += is_done and memory is not None
+        self.counts["moved"] += 1 if is_done and memory is not None else 0
         return is_done

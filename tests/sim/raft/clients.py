@@ -149,7 +149,8 @@ class Clients:
             try:
                 if not is_linearizable(history, steps_max=20_000):
                     raise ViolationError(f"register {key} is not linearizable: {history}")
-                self.histories_checked += bool(history)
+                if history:
+                    self.histories_checked += 1
             except TooHardError:
                 self._cluster.trace("history too hard", key, len(history))
 

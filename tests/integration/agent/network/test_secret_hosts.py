@@ -142,7 +142,7 @@ async def test_stock_clients_use_a_secret_that_the_sandbox_does_not_have(
     result = await agent.run(sandbox, [*curl, f"https://{HOST}/again"])
     assert result.stdout.decode() == HIDDEN, result.stderr
     received = [line.split(maxsplit=1) for line in lines(log)[1:]]
-    paths = ["/one", "/two", *["/node"] * with_node, "/curl", "/away", "/again"]
+    paths = ["/one", "/two", *(["/node"] if with_node else []), "/curl", "/away", "/again"]
     assert received == [[path, f"Bearer {VALUE}"] for path in paths]
     assert VALUE not in agent.log.read_text()
 

@@ -183,7 +183,7 @@ class RandomKills:
             self._control_plane.assign(
                 sandbox, spec=sandbox_pb2.SandboxSpec(limits=limits, runtime=runtime)
             )
-            self.counts["failed"] += not await self._use(sandbox)
+            self.counts["failed"] += 0 if await self._use(sandbox) else 1
             self._control_plane.set_desired(sandbox, agent_pb2.DESIRED_STATE_DELETED, grace_s=0)
             await self._reach(sandbox, DELETED)
             del self._control_plane.assignments[sandbox]

@@ -141,7 +141,8 @@ async def test_a_project_that_takes_all_its_ports_leaves_some_to_another(tmp_pat
             for port in range(5000, 5200):
                 relay.device.send(_packet(_UDP, _LOOPBACK, struct.pack(">4H", port, 80, 8, 0)))
                 _, _, answer = relay.ask(_packet(_TCP, _LOOPBACK, _tcp(port, 80, _SYN)))
-                connections += not answer[13] & _RST
+                if not answer[13] & _RST:
+                    connections += 1
                 while select.select([udp], [], [], 0)[0]:
                     udp.recv(1)
                     datagrams += 1

@@ -28,7 +28,8 @@ async def test_sandbox_stays_if_memory_becomes_free_while_the_sandboxes_are_meas
 
     def virtual_memory() -> Mock:
         nonlocal reads_afterwards
-        reads_afterwards += bool(available_bytes)
+        if available_bytes:
+            reads_afterwards += 1
         return Mock(total=400 * MIB, available=available_bytes)
 
     monkeypatch.setattr(psutil, "virtual_memory", virtual_memory)

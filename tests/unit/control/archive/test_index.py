@@ -31,16 +31,18 @@ PATHS = "/repo/tests/a.py", "/repo/tests2", "/repo/a.py", "/venv/lib/", "/a.(b)%
 def episode(number: int, owner: str = "") -> Episode:
     random = Random(number)
     spec = Spec("", 0, 0, 0, 0, labels=(("run", random.choice(("7", "77"))),))
+    task = random.choice(TASKS)
+    reward = random.choice((-1, 0.1, 1))
     row = HistoryRow(
         f"sb-{number}",
         f"name-{number % 10}",
         owner,
         spec,
         1000 * (number // 2),
-        expire_ms=NOW_MS + (number != 27),
-        metadata=(("task", random.choice(TASKS)),),
-        scores=(("reward", random.choice((-1, 0.1, 1))),) * (number % 4 > 0),
-        cluster_fault="NODE_LOST" * (number % 8 == 0),
+        expire_ms=NOW_MS if number == 27 else NOW_MS + 1,
+        metadata=(("task", task),),
+        scores=(("reward", reward),) if number % 4 else (),
+        cluster_fault="NODE_LOST" if number % 8 == 0 else "",
     )
     summary = StreamSummary(
         steps=1,
@@ -48,7 +50,7 @@ def episode(number: int, owner: str = "") -> Episode:
         cpu_us=random.randrange(9) * 333_333,
         changed_paths=random.sample(PATHS, 2),
         has_unknown_changes=number == 5,
-        problem="node one is LOST" * (number == 6),
+        problem="node one is LOST" if number == 6 else "",
     )
     return Episode(row, "host", (summary.SerializeToString(),))
 

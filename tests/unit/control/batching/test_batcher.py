@@ -226,7 +226,8 @@ async def test_reports_and_deletes_of_50_episodes_a_second_share_commits(clock: 
         waiting |= {bench.submit_all(*it): now_ms for it, n in load if source.random() < n / 1000}
         await settle()
         in_flight.append(bench.batcher.take())
-        commits += bool(in_flight[-1])
+        if in_flight[-1]:
+            commits += 1
         bench.commit(in_flight.pop(0))
         waiting = {task: since_ms for task, since_ms in waiting.items() if not task.done()}
         assert now_ms - min(waiting.values(), default=now_ms) < 28

@@ -141,7 +141,7 @@ def test_a_burst_from_a_snapshot_spreads_unless_it_needs_whole_disks(count, runt
     leader = Leader()
     labels = ((PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, ""))
     capacity = ResourceAmounts(10**7, 2**44, 2**44, 1000)
-    runtimes = (RuntimeRow(runtime, True, capabilities=("privileged",) * (runtime == "vm")),)
+    runtimes = (RuntimeRow(runtime, True, capabilities=("privileged",) if runtime == "vm" else ()),)
     for node in ("n0", "n1"):
         leader.run(register(node, labels=labels, capacity=capacity, runtimes=runtimes))
     leader.scheduler.cluster.expect_image("n0", "snapshot://task")

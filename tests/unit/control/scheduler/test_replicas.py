@@ -172,7 +172,7 @@ def test_the_next_snapshot_of_a_sandbox_goes_where_the_previous_one_is():
 def cluster_with(**stores: str) -> Cluster:
     cluster = Cluster()
     for name, store in stores.items():
-        labels = (*[(OBJECT_STORE_LABEL, store)] * bool(store), *LABELS)
+        labels = ((OBJECT_STORE_LABEL, store), *LABELS) if store else LABELS
         cluster.run(register(name, name=name, labels=labels))
     return cluster
 

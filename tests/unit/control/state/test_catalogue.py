@@ -197,8 +197,8 @@ def test_a_failed_sandbox_keeps_its_image_only_if_it_has_got_it(state, has_start
     row = state.save("app:1")
     state.create_in_state(SandboxState.SCHEDULED, image="app:1")
     state.remove(row)
-    state.report(ObservedState.FAILED, image_digest=row.id * has_started)
-    assert state.live() == [row.reference] * has_started
+    state.report(ObservedState.FAILED, image_digest=row.id if has_started else "")
+    assert state.live() == ([row.reference] if has_started else [])
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,7 @@ def test_a_first_network_needs_a_node_and_a_runtime_that_can_give_it(
     state: SandboxState, status: str, is_live: bool, spec: dict[str, Any], error: str
 ):
     driver = Driver()
-    runtime = RuntimeRow("", True, capabilities=("live-network",) * is_live)
+    runtime = RuntimeRow("", True, capabilities=("live-network",) if is_live else ())
     driver.run(register(labels=(("prism/egress", status),), runtimes=(runtime,)))
     driver.create_in_state(state, **spec)
     result = driver.run_one(add("a.org"))

@@ -98,7 +98,7 @@ def test_the_node_decides_whether_a_stop_has_come_first(has_replaced):
     state = State()
     count = state.restore().sandbox.epoch
     state.run(c.StopSandbox("", b"", "s1"))
-    state.report(O.STOPPED, restored_epoch=count * has_replaced)
+    state.report(O.STOPPED, restored_epoch=count if has_replaced else 0)
     row = state.sandbox()
     assert row.state == S.STOPPED
     assert row.desired == DesiredState.STOPPED

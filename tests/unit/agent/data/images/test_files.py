@@ -195,9 +195,11 @@ def paths_in(archive: bytes) -> set[bytes]:
 async def test_odd_layers_have_the_files_that_podman_has(
     store: ImageStore, tmp_path: Path, *, is_unpacked: bool
 ) -> None:
-    store.files.unpack_reason = "a test" * is_unpacked
+    store.files.unpack_reason = "a test" if is_unpacked else ""
     # Unpacked layers have no devices. Sandboxes cannot open those of images anyway.
-    layers = {key: make(tmp_path) for key, make in ODD.items() if key != "devices" * is_unpacked}
+    layers = {
+        key: make(tmp_path) for key, make in ODD.items() if key != "devices" or not is_unpacked
+    }
     layout = small_image(tmp_path / "layout", *layers.values())
     expected = unpack_as_podman(layout, tmp_path / "podman")
     with mounted((await import_layout(store, layout, "odd:1")).image) as found:

@@ -63,7 +63,7 @@ async def test_layer_cannot_reach_files_of_the_host(
     store: ImageStore, push: Push, outside: Path, *, is_unpacked: bool
 ) -> None:
     secret = outside / "secret"
-    store.files.unpack_reason = "a test" * is_unpacked
+    store.files.unpack_reason = "a test" if is_unpacked else ""
     for name, members in attacks(outside).items():
         with contextlib.suppress(ImageUnusableError):
             assert read(await store.pull(push(*members)), "mine") is None, name

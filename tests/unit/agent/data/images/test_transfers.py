@@ -74,7 +74,8 @@ class OtherNode(ImageTransferService):
     async def ReadChunks(self, request: Any, context: Any) -> AsyncIterator[Any]:
         if self.fault == "fail":
             await context.abort(grpc.StatusCode.UNAVAILABLE, "gone")
-        self.held += self.fault == "hold"
+        if self.fault == "hold":
+            self.held += 1
         await wait_until(lambda: self.fault != "hold")
         try:
             async for each in super().ReadChunks(request, context):

@@ -26,7 +26,8 @@ def apply(old: bytes, patch: bytes) -> bytes:
             if line[:1] in b" -":
                 assert lines[position] == text
                 position += 1
-            result += [text] * (line[:1] in b" +")
+            if line[:1] in b" +":
+                result.append(text)
     return b"".join(result + lines[position:])
 
 

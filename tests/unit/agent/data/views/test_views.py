@@ -362,7 +362,9 @@ def test_deep_trees_are_compared_as_far_as_programs_can_name_them(
 ) -> None:
     def deep(levels: int) -> Comparison:
         tree = {
-            b"0/upper" + b"/d" * n: Directory(DIRECTORY, None, {}, frozenset([b"d"] * (n < levels)))
+            b"0/upper" + b"/d" * n: Directory(
+                DIRECTORY, None, {}, frozenset([b"d"] if n < levels else [])
+            )
             for n in range(levels + 1)
         }
         return Comparison(view(tmp_path), view(tmp_path, tree=tree))

@@ -45,7 +45,7 @@ echo $PATH ${VIRTUAL_ENV-none}; type -t deactivate
 @ALL_SHELLS
 def test_a_session_answers_as_one_long_lived_shell(tmp_path: Path, shell: str) -> None:
     venv.create(tmp_path / "venv", symlinks=True)
-    commands = [it for it in (PORTABLE + BASH * (shell == "bash")).splitlines() if it]
+    commands = [it for it in (PORTABLE + BASH if shell == "bash" else PORTABLE).splitlines() if it]
     expected = run_in_one_shell(tmp_path, commands, shell)
     assert [*map(Session(tmp_path, shell), commands)] == expected
 
