@@ -41,7 +41,7 @@ from prism_contract.names import generate_id, validate_name
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base import listening, log, memory, process, settings, tracing
 
-_HELP = """Run sandboxes on this machine for a Prism control plane.
+_HELP: Final = """Run sandboxes on this machine for a Prism control plane.
 
 SIGTERM and SIGINT end prism-agent, but its sandboxes keep running. The next prism-agent with the
 same --data-dir takes over the sandboxes and their execs. To remove them instead, use

@@ -36,12 +36,14 @@ _ZSTD_LEVEL: Final = 1
 #: Threads that read and compress chunks. The pool is separate, so that requests from many nodes
 #: cannot use up the agent's other threads.
 _THREADS_MAX: Final = pool_size(4)
-#: Maximum chunks in one request, and chunks that one thread reads at a time.
-_CHUNKS_MAX = 4096
-_BATCH_CHUNKS = 4
-#: Object store folders whose tables are cached, and chunks in one request to the object store.
-_FOLDERS_MAX = 8
-_OBJECT_STORE_BATCH_CHUNKS = 32
+#: A request that asks for more is refused.
+_CHUNKS_MAX: Final = 4096
+#: How much one thread reads at a time.
+_BATCH_CHUNKS: Final = 4
+#: Object store folders whose tables are cached.
+_FOLDERS_MAX: Final = 8
+#: Larger than a local batch, because each request to the object store costs a round trip.
+_OBJECT_STORE_BATCH_CHUNKS: Final = 32
 
 
 class ImageTransferService(

@@ -2,6 +2,7 @@
 
 import time
 from pathlib import Path
+from typing import Final
 
 import psutil
 from prism.node.v1 import node_pb2
@@ -13,12 +14,12 @@ from prism_agent.network.namespace import has_ipv6
 from prism_agent.storage.journal import Journal
 from prism_daemon_base.capabilities import Capability
 
-_OK = node_pb2.HEALTH_STATUS_OK
-_WARNING = node_pb2.HEALTH_STATUS_WARNING
-_CRITICAL = node_pb2.HEALTH_STATUS_CRITICAL
+_OK: Final = node_pb2.HEALTH_STATUS_OK
+_WARNING: Final = node_pb2.HEALTH_STATUS_WARNING
+_CRITICAL: Final = node_pb2.HEALTH_STATUS_CRITICAL
 
 #: If the clock shows an earlier time (in 2023), it was never set.
-_CLOCK_MIN_S = 1_700_000_000
+_CLOCK_MIN_S: Final = 1_700_000_000
 
 
 def _check(name: str, status: node_pb2.HealthStatus.ValueType, text: str) -> node_pb2.HealthCheck:

@@ -37,9 +37,10 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 _PROGRESS_INTERVAL_S: Final = 0.5
 #: The free disk space is checked each time that this much of an archive has arrived.
 _SPACE_CHECK_INTERVAL_BYTES: Final = 64 * MIB
-#: Limits for the instructions and the excluded paths of a commit, and for all its texts together.
-_CHANGES_MAX = 1000
-_COMMIT_BYTES_MAX = 512 * KIB
+#: Limits the instructions of a commit, and separately its excluded paths.
+_CHANGES_MAX: Final = 1000
+#: Limits all texts in the request for a commit together.
+_COMMIT_BYTES_MAX: Final = 512 * KIB
 
 
 class ObjectFetcher(Protocol):

@@ -39,11 +39,12 @@ from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.objects import files_in_disk
 
-#: The scheduler does not count these machines, so they are small and few: on the node, and of one
-#: project.
+#: The scheduler does not count these machines, so they are small.
 _MEMORY_BYTES: Final = 384 * MIB
-_MACHINES_MAX = 4
-_PROJECT_MACHINES_MAX = 1
+#: For the same reason, only a few run at a time on the node.
+_MACHINES_MAX: Final = 4
+#: One project cannot take all turns.
+_PROJECT_MACHINES_MAX: Final = 1
 #: The kind of the cache records, which are named after the blob of a machine.
 _KIND: Final = "machine-files"
 #: Nobody waits for the sync of a cache.

@@ -30,15 +30,18 @@ from prism_contract.names import shorten
 from prism_daemon_base import caller
 
 _Context = grpc.aio.ServicerContext[Any, Any]
-#: Target size of one message with changes, and the overhead of each change besides its path.
-_MESSAGE_BYTES = 128 * KIB
-_CHANGE_OVERHEAD_BYTES = 32
-#: How much is listed outside `required_paths`: in one subtree of the compared path, and in all.
-_OPTIONAL_SUBTREE_BYTES = 2 * MIB
-_OPTIONAL_BYTES = 16 * MIB
-#: The range of a Timestamp: the years 1 to 9999.
-_TIME_NS_MIN = -62_135_596_800 * 10**9
-_TIME_NS_MAX = 253_402_300_799 * 10**9
+#: Target size of one message with changes.
+_MESSAGE_BYTES: Final = 128 * KIB
+#: An estimate of what a change takes in a message besides its path.
+_CHANGE_OVERHEAD_BYTES: Final = 32
+#: How much is listed outside `required_paths` in one subtree of the compared path.
+_OPTIONAL_SUBTREE_BYTES: Final = 2 * MIB
+#: The same for all subtrees together.
+_OPTIONAL_BYTES: Final = 16 * MIB
+#: A protobuf Timestamp begins with the year 1. A file's time may be earlier.
+_TIME_NS_MIN: Final = -62_135_596_800 * 10**9
+#: A protobuf Timestamp ends with the year 9999.
+_TIME_NS_MAX: Final = 253_402_300_799 * 10**9
 _TYPES: Final = {
     stat.S_IFREG: sandbox_pb2.FILE_TYPE_REGULAR,
     stat.S_IFDIR: sandbox_pb2.FILE_TYPE_DIRECTORY,

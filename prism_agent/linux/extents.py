@@ -11,9 +11,12 @@ _FS_IOC_FIEMAP: Final = 0xC020_660B
 _REQUEST: Final = struct.Struct("=QQIII4x")
 #: struct fiemap_extent: position in the file, position on the device, size, and flags.
 _EXTENT: Final = struct.Struct("=QQQ16xI12x")
-_LAST = 0x1
-_UNWRITTEN = 0x800
-_MERGED = 0x1000
+#: FIEMAP_EXTENT_LAST: the file has no further extent.
+_LAST: Final = 0x1
+#: FIEMAP_EXTENT_UNWRITTEN: the space is allocated, but reads as zeros.
+_UNWRITTEN: Final = 0x800
+#: FIEMAP_EXTENT_MERGED: the file system has no extents, so the kernel has joined adjacent blocks.
+_MERGED: Final = 0x1000
 #: Python passes up to 1 KiB to an ioctl without another buffer.
 _EXTENTS_PER_CALL: Final = 16
 

@@ -45,10 +45,11 @@ _STEP_CPU_S: Final = 30.0
 _STATUS: Final = struct.Struct("=QQQIII4xQq8xq6q24x")
 #: `struct linux_dirent64` up to the name: its size, and the type of the file.
 _ENTRY: Final = struct.Struct("=16xHB")
-_AT_FDCWD = -100
-_AT_SYMLINK_NOFOLLOW = 0x100
-_AT_REMOVEDIR = 0x200
-_AT_SYMLINK_FOLLOW = 0x400
+#: From <linux/fcntl.h>.
+_AT_FDCWD: Final = -100
+_AT_SYMLINK_NOFOLLOW: Final = 0x100
+_AT_REMOVEDIR: Final = 0x200
+_AT_SYMLINK_FOLLOW: Final = 0x400
 #: The numbers of the calls on x86-64, and CALL_SCAN.
 _SYSCALL_NUMBERS: Final = {
     "read": 0, "write": 1, "close": 3, "fstat": 5, "poll": 7, "lseek": 8, "ioctl": 16, "pread": 17,

@@ -11,18 +11,20 @@ import time
 from pathlib import Path
 from typing import Final
 
-#: Numbers of ioctl requests, and flags, from <linux/loop.h>.
-_LOOP_CTL_GET_FREE = 0x4C82
-_LOOP_CONFIGURE = 0x4C0A
-_LOOP_GET_STATUS64 = 0x4C05
-_LOOP_SET_DIRECT_IO = 0x4C08
-_BLKRASET = 0x1262
+#: Numbers of ioctl requests, from <linux/loop.h>.
+_LOOP_CTL_GET_FREE: Final = 0x4C82
+_LOOP_CONFIGURE: Final = 0x4C0A
+_LOOP_GET_STATUS64: Final = 0x4C05
+_LOOP_SET_DIRECT_IO: Final = 0x4C08
+#: Sets the read-ahead of a block device (<linux/fs.h>).
+_BLKRASET: Final = 0x1262
 #: How far the kernel reads ahead in files. It is always set, because a device keeps its last value.
 AHEAD_BYTES: Final = 2560 * 1024
 #: Size of struct loop_info64, which begins with the device and the inode of the file.
 _STATUS_BYTES: Final = 232
-_LO_FLAGS_AUTOCLEAR = 4
-_LO_FLAGS_DIRECT_IO = 16
+#: From <linux/loop.h>.
+_LO_FLAGS_AUTOCLEAR: Final = 4
+_LO_FLAGS_DIRECT_IO: Final = 16
 #: struct loop_config: descriptor, block size, five 64-bit fields, three 32-bit fields, the flags.
 #: All other fields are 0.
 _CONFIGURATION: Final = struct.Struct("=II40x12xI240x")

@@ -10,26 +10,32 @@ from typing import Final
 
 from prism_agent.linux.libc import check, libc, syscall
 
-_MS_NOSUID = 2
-_MS_NODEV = 4
-_MS_REMOUNT = 32
+#: From <sys/mount.h>.
+_MS_NOSUID: Final = 2
+_MS_NODEV: Final = 4
+_MS_REMOUNT: Final = 32
 _MNT_DETACH: Final = 2
 #: System calls without functions in glibc before 2.36. All architectures have the same numbers.
 _SYS_OPEN_TREE: Final = 428
-_SYS_FSOPEN = 430
-_SYS_FSCONFIG = 431
-_SYS_FSMOUNT = 432
-_SYS_FSPICK = 433
+_SYS_FSOPEN: Final = 430
+_SYS_FSCONFIG: Final = 431
+_SYS_FSMOUNT: Final = 432
+_SYS_FSPICK: Final = 433
+#: FSOPEN_CLOEXEC, FSMOUNT_CLOEXEC and FSPICK_CLOEXEC have the same value.
 _CLOEXEC: Final = 1
-_AT_FDCWD = -100
-_AT_EMPTY_PATH = 0x1000
-_OPEN_TREE_CLONE = 1
+#: From <linux/fcntl.h>.
+_AT_FDCWD: Final = -100
+_AT_EMPTY_PATH: Final = 0x1000
+#: From <linux/mount.h>.
+_OPEN_TREE_CLONE: Final = 1
 _FSPICK_EMPTY_PATH: Final = 8
+#: OVERLAYFS_SUPER_MAGIC in <linux/magic.h>.
 _OVERLAY: Final = 0x794C7630
-_FSCONFIG_SET_FLAG = 0
-_FSCONFIG_SET_STRING = 1
-_FSCONFIG_CREATE = 6
-_FSCONFIG_RECONFIGURE = 7
+#: Values of `enum fsconfig_command` in <linux/mount.h>.
+_FSCONFIG_SET_FLAG: Final = 0
+_FSCONFIG_SET_STRING: Final = 1
+_FSCONFIG_CREATE: Final = 6
+_FSCONFIG_RECONFIGURE: Final = 7
 #: MOUNT_ATTR_NOSUID, MOUNT_ATTR_NODEV, MOUNT_ATTR_NOATIME.
 _MOUNT_ATTRIBUTES: Final = 2 | 4 | 16
 

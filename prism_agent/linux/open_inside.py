@@ -3,18 +3,20 @@
 import contextlib
 import errno
 import os
+from typing import Final
 
 from prism_agent.linux.kernel import current
 from prism_formats.archive.system import system
 
-_RESOLVE_NO_XDEV = 0x01
-_RESOLVE_NO_MAGICLINKS = 0x02
-_RESOLVE_NO_SYMLINKS = 0x04
-_RESOLVE_BENEATH = 0x08
-_RESOLVE_IN_ROOT = 0x10
+#: From <linux/openat2.h>.
+_RESOLVE_NO_XDEV: Final = 0x01
+_RESOLVE_NO_MAGICLINKS: Final = 0x02
+_RESOLVE_NO_SYMLINKS: Final = 0x04
+_RESOLVE_BENEATH: Final = 0x08
+_RESOLVE_IN_ROOT: Final = 0x10
 #: openat2 refuses `..` with EAGAIN if anything on the machine was renamed or mounted meanwhile.
-_ATTEMPTS = 1024
-_PATH_BYTES_MAX = 4095
+_ATTEMPTS: Final = 1024
+_PATH_BYTES_MAX: Final = 4095
 
 
 def open_below(directory: int, path: str | bytes, flags: int) -> int:

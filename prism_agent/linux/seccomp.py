@@ -75,12 +75,14 @@ _PERSONALITIES: Final = (0x0, 0x0008, 0x20000, 0x20008, 0x40000, 0xFFFFFFFF)
 _NAMESPACE_FLAGS: Final = (
     0x00020000, 0x02000000, 0x04000000, 0x08000000, 0x10000000, 0x20000000, 0x40000000,
 )  # fmt: skip
-_S_IFMT = 0o170000
-_S_IFCHR = 0o020000
-_S_IFBLK = 0o060000
-#: Values of `which` that select all processes of a user, for setpriority and for ioprio_set.
-_PRIO_USER = 2
-_IOPRIO_WHO_USER = 3
+#: From <linux/stat.h>.
+_S_IFMT: Final = 0o170000
+_S_IFCHR: Final = 0o020000
+_S_IFBLK: Final = 0o060000
+#: The value of `which` with which setpriority selects all processes of a user.
+_PRIO_USER: Final = 2
+#: The same for ioprio_set.
+_IOPRIO_WHO_USER: Final = 3
 #: Calls that change the limits of a process, or how it is scheduled, with the index of the argument
 #: for its pid.
 _SUPERVISOR_CALLS: Final = {

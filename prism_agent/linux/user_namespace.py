@@ -27,13 +27,16 @@ IDS: Final = 1 << 16
 FIRST_ID: Final = 1
 #: The files in which the node's root gives subordinate user and group ids to users.
 ID_FILES: Final = (Path("/etc/subuid"), Path("/etc/subgid"))
-_CLONE_NEWUSER = 0x1000_0000
-_CLONE_NEWNS = 0x0002_0000
-_CLONE_NEWUTS = 0x0400_0000
-_MS_REC = 0x4000
-_MS_SLAVE = 0x8_0000
-_PR_SET_PDEATHSIG = 1
-_PR_SET_DUMPABLE = 4
+#: From <linux/sched.h>.
+_CLONE_NEWUSER: Final = 0x1000_0000
+_CLONE_NEWNS: Final = 0x0002_0000
+_CLONE_NEWUTS: Final = 0x0400_0000
+#: From <linux/mount.h>.
+_MS_REC: Final = 0x4000
+_MS_SLAVE: Final = 0x8_0000
+#: From <linux/prctl.h>.
+_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_DUMPABLE: Final = 4
 #: ioctl request for the namespace above another one, from <linux/nsfs.h>.
 _NS_GET_PARENT: Final = 0xB702
 _TIMEOUT_S: Final = 10.0

@@ -37,10 +37,10 @@ _CACHE_MAX: Final = 512
 #: The maximum number of addresses in one answer. Further addresses are neither returned nor opened.
 #: So each answer has at most 512 bytes, which every program can receive by UDP.
 _ADDRESSES_MAX: Final = 8
-#: Bounds of an answer's time to live, whatever the DNS server says. The firewall closes an address
-#: later (`policy.py`).
-_TTL_MIN_S = 5
-_TTL_MAX_S = 300
+#: An answer is valid for at least this time, whatever the DNS server says.
+_TTL_MIN_S: Final = 5
+#: No answer is valid for longer. The firewall closes an address later (`policy.py`).
+_TTL_MAX_S: Final = 300
 #: The TTL for peers is short, because a sandbox's private address changes when it restarts.
 _PEER_TTL_S: Final = 1
 #: Types of records that sandboxes may ask for. Others, such as TXT, could carry data out.
@@ -112,8 +112,9 @@ class DnsResponder:
         self._resolver = resolver
         #: Lookups in progress. Further queries with the same question wait for the same result.
         self._lookups: dict[_Question, asyncio.Future[_Result]] = {}
-        #: A token bucket: the lookups that may start now, and when they were counted.
+        #: A token bucket: the lookups that may start now.
         self._tokens = _LOOKUP_RATE[1]
+        #: The monotonic time at which the bucket was last refilled.
         self._counted_s = time.monotonic()
         #: Addresses by question, and when they expire.
         self._cache: OrderedDict[_Question, tuple[list[Address], float]] = OrderedDict()

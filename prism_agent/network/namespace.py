@@ -37,9 +37,10 @@ _BACKLOG: Final = 512
 #: Packets do not leave the node in this form, so they can be as large as IPv4 allows.
 _MTU: Final = 65_535
 _TUN: Final = Path("/dev/net/tun")
-_TUNSETIFF = 0x4004_54CA
-_IFF_TUN = 0x0001
-_IFF_NO_PI = 0x1000
+#: From <linux/if_tun.h>.
+_TUNSETIFF: Final = 0x4004_54CA
+_IFF_TUN: Final = 0x0001
+_IFF_NO_PI: Final = 0x1000
 _INTERFACE_REQUEST: Final = struct.Struct("16sH22x")
 #: The level and number of IP_RECVERR and of IPV6_RECVERR.
 _REPORT_ERRORS: Final = {

@@ -8,18 +8,26 @@ from typing import Final
 
 from prism_agent.network.policy import LOG_GROUP
 
+#: From <linux/netlink.h> and <sys/socket.h>.
 _NETLINK_NETFILTER: Final = 12
-_SOL_NETLINK = 270
-_NETLINK_NO_ENOBUFS = 5
+_SOL_NETLINK: Final = 270
+_NETLINK_NO_ENOBUFS: Final = 5
 #: Length, type, flags, sequence number and sender of a netlink message.
 _HEADER: Final = struct.Struct("=IHHII")
-_CONFIGURE = 0x0401
-_NLM_F_REQUEST_ACK = 0x0005
-_COMMAND = 1
-_MODE = 2
-_QUEUE_LENGTH = 5
-_BIND = 1
-_COPY_PACKET = 2
+#: The message type NFULNL_MSG_CONFIG of NFNL_SUBSYS_ULOG (<linux/netfilter/nfnetlink_log.h>).
+_CONFIGURE: Final = 0x0401
+#: NLM_F_REQUEST with NLM_F_ACK: the kernel also replies after a success.
+_NLM_F_REQUEST_ACK: Final = 0x0005
+#: The attribute NFULA_CFG_CMD.
+_COMMAND: Final = 1
+#: The attribute NFULA_CFG_MODE: how much of a packet is reported.
+_MODE: Final = 2
+#: The attribute NFULA_CFG_QTHRESH: how many packets the kernel collects before it reports them.
+_QUEUE_LENGTH: Final = 5
+#: NFULNL_CFG_CMD_BIND subscribes the socket to a log group.
+_BIND: Final = 1
+#: NFULNL_COPY_PACKET reports the bytes of a packet, besides its metadata.
+_COPY_PACKET: Final = 2
 #: Enough for the longest IPv4 header and a TCP header.
 _COPIED_BYTES: Final = 80
 

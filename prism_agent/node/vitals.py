@@ -22,9 +22,10 @@ from prism_daemon_base.metrics_server import LimitGauges, open_files
 
 logger = logging.getLogger(__name__)
 
-#: The time between two samples, and the number of samples that span a minute.
-_INTERVAL_S = 5.0
-_SAMPLES = 13
+#: The time between two samples.
+_INTERVAL_S: Final = 5.0
+#: The oldest and the newest of this many samples are a minute apart.
+_SAMPLES: Final = 13
 #: The counters of work. Each is a field of `RecentWork`, and a metric.
 _COUNTERS: Final = {
     "command_seconds": "Run time of the commands that have ended, except detached ones.",

@@ -7,6 +7,7 @@ the handlers need no locks between them. All calls are idempotent by sandbox ID 
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Final
 
 from prism_agent.reconciler.actions import (
     Action,
@@ -37,7 +38,7 @@ from prism_agent.reconciler.model import (
 from prism_agent.reconciler.transitions import Transitions
 
 #: Desired states without processes.
-_NOT_RUNNING = frozenset({Desired.STOPPED, Desired.SAVED})
+_NOT_RUNNING: Final = frozenset({Desired.STOPPED, Desired.SAVED})
 
 
 @dataclass(slots=True)

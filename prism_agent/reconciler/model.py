@@ -2,6 +2,7 @@
 
 from enum import StrEnum
 from operator import attrgetter
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -47,7 +48,7 @@ class Phase(StrEnum):
 
 
 #: An action is in progress. Its handler will call the reconciler with the outcome.
-BUSY = frozenset(
+BUSY: Final = frozenset(
     {
         Phase.STARTING,
         Phase.PAUSING,
@@ -59,17 +60,17 @@ BUSY = frozenset(
     }
 )
 #: The sandbox has started and is not ending: it has processes, running or frozen.
-UP = frozenset({Phase.READY, Phase.PAUSING, Phase.PAUSED, Phase.RESUMING, Phase.SAVING})
+UP: Final = frozenset({Phase.READY, Phase.PAUSING, Phase.PAUSED, Phase.RESUMING, Phase.SAVING})
 #: From the beginning of a pause to the end of the resume.
-_PAUSE_PHASES = frozenset({Phase.PAUSING, Phase.PAUSED, Phase.RESUMING})
+_PAUSE_PHASES: Final = frozenset({Phase.PAUSING, Phase.PAUSED, Phase.RESUMING})
 #: The sandbox may have processes.
-LIVE = UP | {Phase.STARTING, Phase.RESTORING, Phase.STOPPING}
+LIVE: Final = UP | {Phase.STARTING, Phase.RESTORING, Phase.STOPPING}
 #: Reason of a running sandbox whose new limits are not set yet.
-LIMITS_NOT_HELD = "LIMITS_NOT_HELD"
+LIMITS_NOT_HELD: Final = "LIMITS_NOT_HELD"
 #: Reason of a sandbox whose image is being fetched. The message is the progress.
-PULLING_IMAGE = "PULLING_IMAGE"
+PULLING_IMAGE: Final = "PULLING_IMAGE"
 #: Reason of a sandbox that has ended with the lease of its node, because it was not frozen in time.
-LEASE_EXPIRED = "LEASE_EXPIRED"
+LEASE_EXPIRED: Final = "LEASE_EXPIRED"
 
 
 class WantedRestore(msgspec.Struct, frozen=True):

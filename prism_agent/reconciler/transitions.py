@@ -3,6 +3,7 @@
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import Final
 
 from prism_agent.reconciler.actions import (
     Action,
@@ -27,9 +28,9 @@ from prism_agent.reconciler.model import (
 )
 
 #: Reasons that a sandbox can have while it runs. They do not explain why it ends.
-_RUNNING_REASONS = frozenset({LIMITS_NOT_HELD, "PAUSE_FAILED", "RESUME_FAILED"})
+_RUNNING_REASONS: Final = frozenset({LIMITS_NOT_HELD, "PAUSE_FAILED", "RESUME_FAILED"})
 #: Phases whose action is not interrupted. A stop or delete begins when the outcome is known.
-UNINTERRUPTIBLE = frozenset(
+UNINTERRUPTIBLE: Final = frozenset(
     {Phase.STARTING, Phase.PAUSING, Phase.RESUMING, Phase.SAVING, Phase.RESTORING}
 )
 

@@ -76,7 +76,7 @@ from prism_agent.storage.record import Record
 from prism_contract.image_names import split_owner
 
 #: Polling interval for the sandboxes whose reads may have failed.
-_READS_POLL_INTERVAL_S = 1.0
+_READS_POLL_INTERVAL_S: Final = 1.0
 #: Polling interval for a sandbox that must be stopped as soon as it has started.
 _STARTS_POLL_INTERVAL_S: Final = 0.05
 

@@ -35,9 +35,10 @@ from prism_contract.errors import (
 from prism_contract.names import generate_id
 from prism_daemon_base.hedging import check_hedged
 
-#: The pause between two checks is a tenth of the time so far, within these limits.
-_PAUSE_MIN_S = 0.01
-_PAUSE_MAX_S = 0.25
+#: The pause between two checks is a tenth of the time so far, but at least this long.
+_PAUSE_MIN_S: Final = 0.01
+#: Bounds that pause, so that the end of a slow start is noticed soon.
+_PAUSE_MAX_S: Final = 0.25
 #: A check gets this time even if the timeout is nearly over.
 _CHECK_MIN_S: Final = 1.0
 #: The end of an output in an error, which must fit into the headers of a response.

@@ -1,6 +1,7 @@
 """Reports the state of sandboxes to the leader, and to clients that wait on this node."""
 
 from collections.abc import Callable
+from typing import Final
 
 from prism.agent.v1 import agent_pb2
 
@@ -11,7 +12,7 @@ from prism_agent.sandboxes.state import AgentState
 from prism_contract.causes import DATA_UNAVAILABLE
 from prism_daemon_base.notifier import KeyedNotifier
 
-_OBSERVED_STATES = {
+_OBSERVED_STATES: Final = {
     Phase.QUEUED: agent_pb2.OBSERVED_STATE_STARTING,
     Phase.PULLING: agent_pb2.OBSERVED_STATE_STARTING,
     Phase.STARTING: agent_pb2.OBSERVED_STATE_STARTING,

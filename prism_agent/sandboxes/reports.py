@@ -64,8 +64,9 @@ class ReportQueue:
         self._due_s = math.inf
         #: Loop times of the last batch, and of the last batch with an urgent report.
         self._last_batch_s = self._last_urgent_batch_s = -math.inf
-        #: Loop time at which the last urgent report was added, and the mean interval between two.
+        #: Loop time at which the last urgent report was added.
         self._last_urgent_put_s = -math.inf
+        #: The average time between two urgent reports.
         self._mean_interval_s = _INTERVAL_MAX_S
         self._projects = QuietOwners()
 

@@ -12,13 +12,14 @@ from prism_contract.names import generate_id, generate_name
 from prism_daemon_base.files import write_atomically
 from prism_daemon_base.process import take_lock
 
-VERSION = 1
+VERSION: Final = 1
 #: Size of the file `node`: one sector, which disks write completely or not at all.
 _NODE_BYTES: Final = 512
-#: Saved data and copies leave a reserve of the disk free: the smaller of a size and a fraction.
-#: With less free space, the node would stop sandboxes (sandboxes/disk_pressure.py).
-_RESERVE_BYTES = 2 << 30
-RESERVE_FRACTION = 0.05
+#: Saved data and copies leave this much of the disk free. With less free space, the node would stop
+#: sandboxes (sandboxes/disk_pressure.py).
+_RESERVE_BYTES: Final = 2 << 30
+#: On a small disk, the reserve is only this part of its size.
+RESERVE_FRACTION: Final = 0.05
 
 
 class NodeState(msgspec.Struct, kw_only=True):

@@ -44,10 +44,10 @@ _DELETE: Final = "DELETE FROM records WHERE sandbox_id = ?"
 #: After this many transactions, `sync` runs a checkpoint, which copies them from `journal-wal` into
 #: the database. They need 16 to 32 MiB, which the next agent process reads in less than 0.1 s.
 _TRANSACTIONS_MAX: Final = 4096
-#: Checkpoints in a row that writes may overtake. If `journal-wal` then has more than this many
-#: pages (64 MiB), writes wait for one more.
-_CHECKPOINTS_MAX = 4
-_PAGES_MAX = 16_384
+#: Checkpoints in a row that writes may overtake.
+_CHECKPOINTS_MAX: Final = 4
+#: If `journal-wal` still has more pages (64 MiB) after those, writes wait for one more checkpoint.
+_PAGES_MAX: Final = 16_384
 _SAFE_ID: Final = re.compile("[-_]*[A-Za-z0-9][A-Za-z0-9_-]*")
 
 _encoder: Final = msgspec.msgpack.Encoder()

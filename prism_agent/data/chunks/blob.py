@@ -21,10 +21,12 @@ from blake3 import blake3
 CHUNK_BYTES: Final = 256 * 1024
 #: Maximum size of an index: enough for a layer with two million files and 250 GiB.
 INDEX_BYTES_MAX: Final = 128 * 1024 * 1024
-#: Names of files in the directory of a blob. All other files there are chunks.
-INDEX = "index"
-FIRST_READS = "first-reads"
-FAILURE = "failure"
+#: The file in a blob's directory that lists its chunks. All files not named here are chunks.
+INDEX: Final = "index"
+#: The file that lists the chunks to prefetch.
+FIRST_READS: Final = "first-reads"
+#: The file with the reason for the last failed read. Its mtime is the time of that read.
+FAILURE: Final = "failure"
 #: The suffix of a chunk's file that has failed verification. The file stays until the chunk is
 #: repaired, because it may be the only copy, and the fault may be temporary.
 DAMAGED: Final = ".damaged"

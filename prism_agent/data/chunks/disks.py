@@ -19,15 +19,18 @@ from typing import Final
 from prism_agent.data.chunks.blob import CHUNK_BYTES, Blob, Index, blake3_digest
 from prism_agent.data.chunks.fetcher import Fetcher, Source
 
-#: Concurrent requests, and chunks per request. That is 32 MiB in flight, which saturates a link of
-#: 2 Gbit/s between regions that are 100 ms apart.
-LANES = 4
-_CHUNKS_PER_REQUEST = 32
+#: Concurrent requests for one disk.
+LANES: Final = 4
+#: All lanes together have 32 MiB in flight, which saturates a link of 2 Gbit/s between regions that
+#: are 100 ms apart.
+_CHUNKS_PER_REQUEST: Final = 32
 #: Threads that compute an index. Each reads more than 1 GB a second.
 _INDEX_THREADS: Final = 2
 _BLOCK_BYTES: Final = 4096
-_ZERO_BLOCK = bytes(_BLOCK_BYTES)
-_ZERO_CHUNK = bytes(CHUNK_BYTES)
+#: Such a block is not written, so it stays a hole.
+_ZERO_BLOCK: Final = bytes(_BLOCK_BYTES)
+#: Finds a chunk without data in one comparison.
+_ZERO_CHUNK: Final = bytes(CHUNK_BYTES)
 
 
 class DiskBlob(Blob):

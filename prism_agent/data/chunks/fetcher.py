@@ -23,10 +23,10 @@ from prism_contract.errors import PrismError, WrongStateError
 
 logger = logging.getLogger(__name__)
 
-#: Worker threads per blob, and chunks per request. The limit is per blob, so a blob
-#: with slow sources does not delay other blobs.
-_WORKERS_MAX = 4
-_ON_DEMAND_BATCH_CHUNKS = 16
+#: Threads for each blob. So a blob with slow sources does not delay other blobs.
+_WORKERS_MAX: Final = 4
+#: How many of the wanted chunks a thread takes for one request.
+_ON_DEMAND_BATCH_CHUNKS: Final = 16
 #: Chunks in one request of `read_content`. A larger request would delay on-demand reads.
 _BULK_CHUNKS: Final = 32
 #: After all sources of a blob have failed for a program, reads fail immediately for this long. The

@@ -17,9 +17,10 @@ from prism_contract.rpc import tls
 from prism_contract.rpc.channels import CHANNEL_OPTIONS
 from prism_contract.rpc.tls import PeerRole
 
-#: Timeouts for requests to a peer and to the leader, which may first have to locate the data.
-_TIMEOUT_S = 5.0
-_LEADER_TIMEOUT_S = 20.0
+#: For a request to a peer. It is short, because a program may be waiting.
+_TIMEOUT_S: Final = 5.0
+#: Longer, because the leader may first have to locate the data.
+_LEADER_TIMEOUT_S: Final = 20.0
 #: A source that has failed is tried last for this long.
 _FAILURE_PENALTY_S: Final = 30.0
 #: Size of the channel cache.

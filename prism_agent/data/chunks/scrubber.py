@@ -24,9 +24,10 @@ _RETRY_S: Final = 30.0
 _SCRUB_AGE_S: Final = 24 * 3600.0
 #: Interval of the search for such blobs.
 _SCRUB_INTERVAL_S: Final = 600.0
-#: The scrub pauses after each batch. So it reads at most 8 MiB a second.
-_BATCH_CHUNKS = 32
-_PAUSE_S = 1.0
+#: How much the scrub checks between two pauses.
+_BATCH_CHUNKS: Final = 32
+#: Follows each full batch. So the scrub reads at most 8 MiB a second.
+_PAUSE_S: Final = 1.0
 
 
 class Scrubber:

@@ -77,16 +77,18 @@ _WAITING_MAX: Final = _READS_MAX * 3 // 4
 #: Enough for a header with a name of 64 characters. The first slot holds the heartbeat timestamp.
 _SLOT_BYTES: Final = 128
 
-_LOOKUP = 1
-_FORGET = 2
-_GETATTR = 3
-_OPEN = 14
-_READ = 15
-_STATFS = 17
-_RELEASE = 18
-_INIT = 26
-_INTERRUPT = 36
-_BATCH_FORGET = 42
+#: Values of `enum fuse_opcode` in <linux/fuse.h>, without the prefix FUSE.
+_LOOKUP: Final = 1
+_FORGET: Final = 2
+_GETATTR: Final = 3
+_OPEN: Final = 14
+_READ: Final = 15
+_STATFS: Final = 17
+_RELEASE: Final = 18
+_INIT: Final = 26
+_INTERRUPT: Final = 36
+_BATCH_FORGET: Final = 42
+#: FUSE_ROOT_ID: the node id of the top directory.
 _ROOT: Final = 1
 #: FUSE_ASYNC_READ, FUSE_ASYNC_DIO and FUSE_MAX_PAGES: a read that waits does not delay others.
 _FEATURES: Final = 1 << 0 | 1 << 15 | 1 << 22

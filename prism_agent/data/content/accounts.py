@@ -47,8 +47,9 @@ class Accounts:
         self._unchecked_bytes = Counter[str]()
         #: The owner and the size of each open `scratch` context.
         self._scratch: dict[object, tuple[str, int]] = {}
-        #: The last result of `limit_use`, and the monotonic time until which it is used.
+        #: The last result of `limit_use`.
         self._use = LimitUse("store")
+        #: The monotonic time at which that result expires.
         self._use_until_s = 0.0
 
     # ── thread-safe ──

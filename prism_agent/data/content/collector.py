@@ -25,8 +25,9 @@ _INTERVAL_S: Final = 1.0
 _CACHES_MAX: Final = 50_000
 #: Caches leave this fraction of the limit free, so that a snapshot rarely waits for an eviction.
 #: They leave as much above the disk's reserve, at which steps, diffs and moves fail.
-_HEADROOM_FRACTION = 1 / 64
-_HEADROOM_BYTES_MAX = 4 << 30
+_HEADROOM_FRACTION: Final = 1 / 64
+#: Bounds that free space, which would be wasted on a large disk.
+_HEADROOM_BYTES_MAX: Final = 4 << 30
 #: A cache that was used within this time is evicted only if a caller needs its space.
 _RECENT_S: Final = 60.0
 #: An eviction of chunks frees this fraction of the limit, because it scans all chunks.

@@ -26,16 +26,17 @@ logger = logging.getLogger(__name__)
 _THREADS_MAX: Final = pool_size(64)
 #: Threads that fetch data for which nobody waits yet.
 _PREFETCH_THREADS_MAX: Final = pool_size(32)
-#: Chunks in one request. A larger request would delay on-demand reads.
-_CHUNKS_PER_REQUEST = 32
-_PREFETCH_CHUNKS_PER_REQUEST = 8
-#: Back-pressure: if a request takes longer than `_SLOW_REQUEST_S`, a node's link is saturated,
-#: perhaps because twenty nodes read from it. Background fetches then pause for a multiple of the
-#: excess time. Otherwise the reads of programs would time out, and all nodes would fall back to the
-#: registry.
-_SLOW_REQUEST_S = 0.5
-_PAUSE_FACTOR = 10
-_PAUSE_MAX_S = 60.0
+#: For background fetches. A larger request would delay on-demand reads.
+_CHUNKS_PER_REQUEST: Final = 32
+#: Fewer for the first reads of a blob, because a program will soon wait for them.
+_PREFETCH_CHUNKS_PER_REQUEST: Final = 8
+#: If a request takes longer, a node's link is saturated, perhaps because twenty nodes read from it.
+_SLOW_REQUEST_S: Final = 0.5
+#: Back-pressure: background fetches then pause for this multiple of the excess time. Otherwise the
+#: reads of programs would time out, and all nodes would fall back to the registry.
+_PAUSE_FACTOR: Final = 10
+#: Bounds that pause, so that one very slow request does not stall a blob.
+_PAUSE_MAX_S: Final = 60.0
 #: Delay before the rest of the data is fetched, so that this does not slow down the first command.
 _COMPLETION_DELAY_S: Final = 3.0
 #: Retry delay after a failed background fetch.

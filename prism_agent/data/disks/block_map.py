@@ -23,12 +23,15 @@ BLOCK_BYTES: Final = CHUNK_BYTES
 _REFCOUNT_TABLE, _REFCOUNTS, _L1_TABLE, _ENTRIES = (each * BLOCK_BYTES for each in range(1, 5))
 #: The header of qcow2 version 3, as in docs/interop/qcow2.txt of QEMU.
 _HEADER: Final = struct.Struct(">4sI12xIQ4xIQQI12xQ16xII")
-_HAS_DATA_FILE = 4
-_REFCOUNT_ORDER = 4
+#: A feature bit of qcow2: the blocks are in an external file.
+_HAS_DATA_FILE: Final = 4
+#: A reference count has 2**4 bits, which is the default of qcow2.
+_REFCOUNT_ORDER: Final = 4
 _ENTRY: Final = struct.Struct(">Q")
-#: Flags of an entry: the block is stored in the disk; the block is all zeros.
-_IS_OWN = 1 << 63
-_IS_ZERO = 1
+#: A flag of an entry (QCOW_OFLAG_COPIED): the block is stored in the disk.
+_IS_OWN: Final = 1 << 63
+#: A flag of an entry (QCOW_OFLAG_ZERO): the block is all zeros.
+_IS_ZERO: Final = 1
 
 
 def map_of(disk: Path) -> Path:

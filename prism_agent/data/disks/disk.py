@@ -67,9 +67,10 @@ _EXTERNAL_FIELDS: Final = struct.Struct("<56xH170xI280x64s")
 _EXT4_MAGIC: Final = 0xEF53
 #: Errors of the kernel if it cannot mount a damaged file system.
 _CORRUPTION_ERRNOS: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, errno.EBADMSG})
-#: Stops all writes of a file system. With the flag, the journal is not flushed first.
-_EXT4_IOC_SHUTDOWN = 0x8004_587D
-_NO_FLUSH = 2
+#: Stops all writes of a file system.
+_EXT4_IOC_SHUTDOWN: Final = 0x8004_587D
+#: EXT4_GOING_FLAGS_NOLOGFLUSH: the shutdown writes neither the journal nor data first.
+_NO_FLUSH: Final = 2
 _RELEASE_TIMEOUT_S: Final = 30.0
 _RELEASE_INTERVAL_S: Final = 0.005
 #: Release timeout for a deleted disk. The last process has flushed its data before it ended.

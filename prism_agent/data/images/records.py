@@ -17,9 +17,10 @@ from prism_daemon_base.objects import is_object
 
 logger = logging.getLogger(__name__)
 
-#: The kinds of an image's two records in the content store. Their name is its digest.
-IMAGE = "image"
-_CONFIG = "image-config"
+#: The kind of an `ImageRecord` in the content store. Its name is the image's digest.
+IMAGE: Final = "image"
+#: The kind of a second record with the same name, which has the image's configuration.
+_CONFIG: Final = "image-config"
 #: Delay before a pulled image is synced, so that this does not slow down the first command.
 _SYNC_DELAY_S: Final = 3.0
 

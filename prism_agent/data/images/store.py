@@ -13,7 +13,7 @@ from collections.abc import (
     Iterable,
     Mapping,
 )
-from typing import Self
+from typing import Final, Self
 
 from prism_agent.data.chunks.fetcher import Source
 from prism_agent.data.content.kind import Charge, Kind
@@ -40,7 +40,7 @@ from prism_contract.image_names import SHARED, parse_image
 logger = logging.getLogger(__name__)
 
 #: Maximum number of concurrent short worker tasks.
-_WORKERS_MAX = 4
+_WORKERS_MAX: Final = 4
 
 # The method `list` hides the type in the class.
 _StoredImages = list[StoredImage]

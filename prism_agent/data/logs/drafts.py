@@ -25,9 +25,10 @@ from prism_agent.data.workers.seat import Seat
 from prism_daemon_base.bitmaps import has_bit
 from prism_daemon_base.objects import stream_position
 
-#: The only stream of a part's log, and its maximum number of records.
-_PART = "part"
-_PART_RECORDS_MAX = 3
+#: The only stream of a part's log.
+_PART: Final = "part"
+#: A part is split into records of `TEXT_BYTES_MAX`. No more than these are read.
+_PART_RECORDS_MAX: Final = 3
 #: Number of chunks that a copy remembers, so that it stores each of them once.
 _COPIED_MAX: Final = 1_000_000
 #: Stands in a copy for a record, a delta or a chunk that was given up. It is invalid MessagePack.

@@ -24,9 +24,10 @@ from prism_daemon_base.files import sync_directory, write_all
 
 #: Most footers are in this many bytes at the end of their segment.
 _TAIL_BYTES: Final = 64 * KIB
-#: Maximum entries in one footer, and maximum size of a log's index (3.6 million steps).
-_FOOTER_ENTRIES_MAX = 4096
-INDEX_BYTES_MAX = 256 * MIB
+#: Bounds the size of a footer: a segment with this many steps is full.
+_FOOTER_ENTRIES_MAX: Final = 4096
+#: The index of a log is in memory. This is enough for 3.6 million steps.
+INDEX_BYTES_MAX: Final = 256 * MIB
 #: Number of chunks that a writer remembers, so that other sandboxes need not store them again.
 _KNOWN_CHUNKS_MAX: Final = 50_000
 #: The suffix of an empty file whose name is the writer's number of durable segments. Without it, a
@@ -229,10 +230,13 @@ class LogWriter(LogReader):
         #: No other replica has ever had more segments. An earlier process may have sent all.
         self._sent_segments_max = len(sizes)
         self.index_bytes = sum(map(len, self._index.values()))
-        #: The open segment: its number, size, entries and digest.
+        #: The number of the open segment.
         self._number = len(sizes)
+        #: How much was written to that segment.
         self._open_bytes = 0
+        #: The index entries of its steps, for its footer.
         self._open_entries = list[dict[str, bytes]]()
+        #: The running digest of its bytes, for its footer.
         self._hash = blake3()
         self._recover_open_segment()
         self.packs = self._recover_packs(found)

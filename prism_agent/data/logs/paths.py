@@ -24,9 +24,10 @@ from prism_contract.limits import KIB, MIB
 LIST_BYTES_MAX: Final = 16 * MIB
 #: Each path counts with at least this size, because it is an object in memory.
 PATH_BYTES_MIN: Final = 32
-#: Maximum size of a cover, and the least that an item counts. So a cover has up to 128 items.
-COVER_BYTES_MAX = 8 * KIB
-_ITEM_BYTES_MIN = 64
+#: If the paths take more, a cover names their directories instead.
+COVER_BYTES_MAX: Final = 8 * KIB
+#: The least that an item counts. So a cover has up to 128 items.
+_ITEM_BYTES_MIN: Final = 64
 
 
 def append_paths(log: LogWriter, data: bytes) -> tuple[bytes, int]:

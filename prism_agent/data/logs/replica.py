@@ -29,10 +29,12 @@ _READS_MAX: Final = 16
 _RUN_BYTES: Final = 1 * MIB
 #: It includes unwanted bytes up to this number between two places. They cost less than a request.
 _SKIPPED_BYTES_MAX: Final = 16 * KIB
-#: Limits of one read from another node, and the timeout of a call, for which it may sync its disk.
-READ_BYTES_MAX = 3 * MIB
-READ_PLACES_MAX = 256
-TIMEOUT_S = 20.0
+#: The data of one read from another node, which must fit into a gRPC message.
+READ_BYTES_MAX: Final = 3 * MIB
+#: Bounds the work of the other node for one read of many small parts.
+READ_PLACES_MAX: Final = 256
+#: For one call to another node, which may have to sync its disk.
+TIMEOUT_S: Final = 20.0
 #: The suffix of the writer's segments that may not survive a crash of the machine yet.
 UNSYNCED: Final = ".open"
 #: The suffix of a pack whose step is still being read.

@@ -25,9 +25,10 @@ from prism_agent.data.chunks import neighbours
 from prism_agent.data.chunks.fetcher import SourceError
 from prism_contract.limits import MIB
 
-#: A segment ends after the frame that passes the first size. It then fits into one gRPC message.
-SEGMENT_BYTES = 5 * MIB // 2
-SEGMENT_BYTES_MAX = 4 * MIB
+#: A segment ends after the frame that passes this size.
+SEGMENT_BYTES: Final = 5 * MIB // 2
+#: With its last frame and its footer, a segment still fits into one gRPC message.
+SEGMENT_BYTES_MAX: Final = 4 * MIB
 #: Segments have the numbers from 0, without a hole. Packs have some of the numbers from this one.
 FIRST_PACK: Final = 1 << 31
 #: Maximum size of a decompressed footer or record.

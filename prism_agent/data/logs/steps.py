@@ -37,9 +37,10 @@ from prism_contract.limits import MIB
 _CHUNK: Final = struct.Struct("<32sIII")
 #: A `Place` in the table of a layer. A size of 0 means that the log does not have the chunk.
 _PLACE: Final = struct.Struct("<III")
-#: Maximum size of an encoded `Delta`, and maximum chunks that the steps of a checkpoint name.
-DELTA_BYTES_MAX = 2 * MANIFEST_BYTES_MAX
-_CHUNKS_MAX = 8_000_000
+#: A larger encoded `Delta` is refused before it is read into memory.
+DELTA_BYTES_MAX: Final = 2 * MANIFEST_BYTES_MAX
+#: How many chunks the steps of a checkpoint may name. A replay keeps their places in memory.
+_CHUNKS_MAX: Final = 8_000_000
 #: Chunks that a reader keeps decompressed. Many small files share one.
 _CACHED_CHUNKS_MAX: Final = 16
 #: How many trees of steps a process caches. The next step is then one delta.

@@ -17,9 +17,10 @@ from prism_contract.limits import AMOUNT_MAX, MIB
 
 #: The covers of one response share this size, so that it fits into a gRPC message.
 _COVERS_BYTES_MAX: Final = 3 * MIB
-#: Limits of the work for one stream: steps with changes, and the size of their lists of paths.
-_STEPS_MAX = 20_000
-_LISTS_BYTES_MAX = 4 * paths.LIST_BYTES_MAX
+#: How many steps with changes are read for one stream. Further changes count as unknown.
+_STEPS_MAX: Final = 20_000
+#: The total size of the lists of paths that are joined for one stream.
+_LISTS_BYTES_MAX: Final = 4 * paths.LIST_BYTES_MAX
 
 
 def entries_in(log: LogReader, stream: steps_pb2.StreamRange) -> list[Entry]:

@@ -13,11 +13,14 @@ from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import InvalidArgumentError, StartupError, WrongStateError
 from prism_contract.limits import KIB
 
-#: Timeouts. Reads have a shorter timeout, because programs wait for them.
-_READ_TIMEOUT_S = 5.0
-_WRITE_TIMEOUT_S = 30.0
-_READ_ATTEMPTS = 2
-_WRITE_ATTEMPTS = 4
+#: Short, because programs wait for reads.
+_READ_TIMEOUT_S: Final = 5.0
+#: Longer, so that an upload survives a slow object store.
+_WRITE_TIMEOUT_S: Final = 30.0
+#: Few, because each one can add a timeout to the wait of a program.
+_READ_ATTEMPTS: Final = 2
+#: More, because one failed request interrupts a whole upload.
+_WRITE_ATTEMPTS: Final = 4
 #: Minimum throughput of a read, after a grace period of `_READ_TIMEOUT_S`.
 _BYTES_PER_S_MIN: Final = 64 * KIB
 #: Connections that stay open. Further requests at the same time each need a new one.

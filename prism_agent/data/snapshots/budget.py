@@ -14,9 +14,10 @@ MEMORY_BYTES_MAX: Final = 512 * MIB
 #: In each worker, only one save at a time may allocate more than this: enough for 100,000 files.
 _LARGE_BYTES: Final = 64 * MIB
 _POLL_INTERVAL_S: Final = 0.1
+#: Saves that take much memory run one at a time in a process.
+_large_save_lock: Final = threading.Lock()
 #: Machines have their own turn, because a guest can keep it for as long as its report may take.
-_large_save_lock = threading.Lock()
-_large_report_lock = threading.Lock()
+_large_report_lock: Final = threading.Lock()
 #: A save is long if it reads more than this.
 _LONG_READ_BYTES: Final = 32 * MIB
 #: Opening a file takes about as long as storing this much data.

@@ -29,22 +29,28 @@ from prism_contract.limits import MIB
 
 #: STREAM_FOR_DISK in `guest/supervisor/src/vm/agent.h`.
 _DISK_STREAM_TYPE: Final = 65_536
-_FREEZE = 0xC004_5877
-_THAW = 0xC004_5878
+#: The ioctl FIFREEZE of <linux/fs.h>: flushes a file system, and blocks its writers.
+_FREEZE: Final = 0xC004_5877
+#: The ioctl FITHAW: lets the writers continue.
+_THAW: Final = 0xC004_5878
 #: Timeout for one answer, which may need a scan or a sync of the whole disk.
 _SILENCE_S: Final = 120.0
-#: Total timeout: this time plus a second for each MiB that the disk takes, up to the maximum.
-_TIMEOUT_S = 300.0
-_TIMEOUT_S_MAX = 3600.0
+#: For all its answers, a guest has this time plus a second for each MiB that the disk takes.
+_TIMEOUT_S: Final = 300.0
+#: Bounds that sum, because a guest decides how much its disk takes.
+_TIMEOUT_S_MAX: Final = 3600.0
 #: How often a wait checks for a stop request or a timeout.
 _POLL_INTERVAL_S: Final = 0.2
-#: Limits of one scan. The first is FILES_MAX in `scan/scan.c`.
-_FILES_MAX = 1_500_000
-_LISTING_BYTES_MAX = 256 * MIB
-#: ext4 has one block for the target of a link. Attributes have a block too, but ACLs are packed.
-_TARGET_BYTES_MAX = 4095
-_ATTRIBUTES_BYTES_MAX = 16_384
-_ATTRIBUTE_NAME_BYTES_MAX = 255
+#: FILES_MAX in `scan/scan.c`. It is checked again, because a guest can lie.
+_FILES_MAX: Final = 1_500_000
+#: Bounds the output of one scan, which is held in memory.
+_LISTING_BYTES_MAX: Final = 256 * MIB
+#: ext4 has one block for the target of a link.
+_TARGET_BYTES_MAX: Final = 4095
+#: The attributes of a file have one block too, but ACLs are packed there.
+_ATTRIBUTES_BYTES_MAX: Final = 16_384
+#: XATTR_NAME_MAX of the kernel.
+_ATTRIBUTE_NAME_BYTES_MAX: Final = 255
 
 
 class ChangesRefusedError(WrongStateError):

@@ -19,20 +19,29 @@ from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
 #: Superblock fields: all inodes, log2 of the block size, inodes of a group, the magic number, bytes
 #: of an inode, two sets of features, and bytes of a group descriptor.
 _SUPERBLOCK: Final = struct.Struct("<I20xI12xI12xH30xH6xII150xH")
-_SUPERBLOCK_OFFSET = 1024
-_BLOCK_BYTES = 4096
-_INODE_BYTES = 256
+#: In bytes. ext4 leaves the space before it to a boot loader.
+_SUPERBLOCK_OFFSET: Final = 1024
+#: The tables of a disk with another block size are not read.
+_BLOCK_BYTES: Final = 4096
+#: The only supported s_inode_size. It has room for times in nanoseconds.
+_INODE_BYTES: Final = 256
 #: Group descriptor fields: the low and high halves of the inode table's block number, and of the
 #: number of unused inodes.
 _GROUP: Final = struct.Struct("<8xI16xH10xI6xH12x")
-_MAGIC = 0xEF53
-_META_BG = 0x10
-_64BIT = 0x80
-_METADATA_CSUM = 0x400
-#: Positions of i_ctime and i_ctime_extra in an inode, in words of 32 bits.
-_SECONDS_AT = 3
-_EXTRA_AT = 33
-_WORDS = _INODE_BYTES // 4
+#: EXT4_SUPER_MAGIC.
+_MAGIC: Final = 0xEF53
+#: EXT4_FEATURE_INCOMPAT_META_BG: the group descriptors are scattered, which is not supported.
+_META_BG: Final = 0x10
+#: EXT4_FEATURE_INCOMPAT_64BIT: the group descriptors have the long format.
+_64BIT: Final = 0x80
+#: EXT4_FEATURE_RO_COMPAT_METADATA_CSUM: each group counts its unused inodes.
+_METADATA_CSUM: Final = 0x400
+#: The position of i_ctime in an inode, in words of 32 bits.
+_SECONDS_AT: Final = 3
+#: The position of i_ctime_extra, which has the nanoseconds.
+_EXTRA_AT: Final = 33
+#: The distance between two inodes, in the same unit.
+_WORDS: Final = _INODE_BYTES // 4
 #: Times are compared in parts of this size first.
 _SPAN_BYTES: Final = 1024
 #: Tables are read in parts that fit into the cache of a CPU.

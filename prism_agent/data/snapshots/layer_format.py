@@ -43,9 +43,10 @@ _SIZE: Final = struct.Struct("<Q")
 MANIFEST_BYTES_MAX: Final = 160 * 1024 * 1024
 #: Enough for a directory with the longest path and origin, and one file.
 _FRAME_BYTES_MAX: Final = 2 * 1024 * 1024
-#: Limits of the databases that a start copies. The number is DATABASES_MAX in launcher/root.c.
-_DATABASES_MAX = 64
-_DATABASE_BYTES_MAX = 256 * 1024 * 1024
+#: How many databases a start copies. Must equal DATABASES_MAX in launcher/root.c.
+_DATABASES_MAX: Final = 64
+#: Their total size, which bounds the delay of the start.
+_DATABASE_BYTES_MAX: Final = 256 * 1024 * 1024
 _PATH_BYTES_MAX: Final = 4095
 _REDIRECT: Final = b"trusted.overlay.redirect"
 _DEFAULT_DIRECTORY: Final = File(stat.S_IFDIR | 0o755)

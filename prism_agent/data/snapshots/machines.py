@@ -32,9 +32,10 @@ from prism_contract.limits import DISK_BYTES_MAX, MIB
 _ZEROS: Final = bytes(BLOCK_BYTES)
 #: How much of a saved machine a start may write before it yields to other starts.
 _YIELD_AFTER_BYTES: Final = 64 * MIB
-#: Number of memory chunks to prefetch for a guest, and chunks per request.
-_PREFETCH_CHUNKS = 1024
-_CHUNKS_PER_REQUEST = 32
+#: How much of a guest's memory is fetched before the guest reads it.
+_PREFETCH_CHUNKS: Final = 1024
+#: A larger request would delay on-demand reads.
+_CHUNKS_PER_REQUEST: Final = 32
 
 
 class SavedBlob(NamedTuple):

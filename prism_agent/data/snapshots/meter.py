@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_PAUSED
 
@@ -23,9 +23,10 @@ from prism_contract.image_names import SNAPSHOT, add_owner
 
 logger = logging.getLogger(__name__)
 
-#: The shortest time between two measurements, and the share of a core that they may take.
-_INTERVAL_S = 0.5
-_CPU_SHARE = 0.05
+#: The shortest time between two measurements.
+_INTERVAL_S: Final = 0.5
+#: The pause after a slow measurement is longer, so that measuring takes only this part of a core.
+_CPU_SHARE: Final = 0.05
 #: The ids of the layers below a disk.
 _Stack: TypeAlias = tuple[str, ...]
 

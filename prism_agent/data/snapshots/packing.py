@@ -10,10 +10,11 @@ from prism_contract.limits import KIB
 
 #: Smaller pieces go into a pack.
 _OWN_CHUNK_BYTES: Final = 64 * KIB
-#: The minimum size of a content-defined pack, and how much it has beyond that on average. Smaller
-#: packs lose less to a file that differs, but compress worse.
-_PACK_BYTES_MIN = 32 * KIB
-_PACK_EXTRA_BYTES = 64 * KIB
+#: The content ends no pack below this size. Smaller packs lose less to a file that differs, but
+#: compress worse.
+_PACK_BYTES_MIN: Final = 32 * KIB
+#: How much a content-defined pack has beyond the minimum, on average.
+_PACK_EXTRA_BYTES: Final = 64 * KIB
 
 
 class Packer:

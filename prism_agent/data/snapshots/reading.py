@@ -59,9 +59,10 @@ _NO_ATTRIBUTE: Final = "trusted.prism.none"
 #: The header of a .pyc file has the time at which its source was installed (PEP 552). The rest is
 #: the same for each installation.
 _PYC_HEADER_BYTES: Final = 16
-#: The headers of SQLite and LMDB, and their smallest page size.
-_DATABASE = re.compile(rb"SQLite format 3\0|.{16}\xde\xc0\xef\xbe", re.DOTALL)
-_PAGE_BYTES = 512
+#: The headers of SQLite and LMDB.
+_DATABASE: Final = re.compile(rb"SQLite format 3\0|.{16}\xde\xc0\xef\xbe", re.DOTALL)
+#: The size of such a database is a multiple of this, so other files need no check.
+_PAGE_BYTES: Final = 512
 #: A file with a ctime further in the future was written before the clock was set back.
 _FUTURE_TOLERANCE_NS: Final = 10**9
 #: Where overlayfs keeps its copy of each file of a layer that has hard links, and was changed.
@@ -82,14 +83,17 @@ _CHANGED_ERRNOS: Final = frozenset(
         errno.EINVAL,
     }
 )
-_OFFSET = operator.attrgetter("offset")
-_PATH = operator.attrgetter("path")
+#: Sorts the pieces of a file.
+_OFFSET: Final = operator.attrgetter("offset")
+#: Sorts listings in an order that is the same on each disk.
+_PATH: Final = operator.attrgetter("path")
 _INODE: Final = operator.attrgetter("listing.inode")
 #: `PlainFiles` reads a file once for each name. Installers often link a file from their cache.
 _PLAIN_LINKS_MAX: Final = 2
-#: Times of files, which must fit into 64 bits.
-_TIME_NS_MIN = -(2**63)
-_TIME_NS_MAX = 2**64 - 1
+#: Earlier times of files are clamped, because msgpack has no smaller integer.
+_TIME_NS_MIN: Final = -(2**63)
+#: The largest integer of msgpack.
+_TIME_NS_MAX: Final = 2**64 - 1
 
 
 class ScannedDirectory(msgspec.Struct, array_like=True, gc=False):

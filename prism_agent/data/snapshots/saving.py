@@ -55,14 +55,16 @@ from prism_contract.limits import MIB, SNAPSHOT_LAYERS_MAX
 _PASSES: Final = 3
 #: Another unfrozen pass follows only if the last pass took at least this long.
 _LONG_PASS_S: Final = 0.1
-#: Without root, the disk cannot be frozen. So passes repeat until one sees no concurrent write.
-_QUIET_WAIT_S = 5.0
-_QUIET_PASSES = 5
-#: A new layer is merged with the layer below, unless that layer has `_GROWTH` times more files and
-#: chunks, and more than `_WEIGHT_MIN`. So a snapshot has few layers, and files are rarely
-#: rewritten.
-_GROWTH = 4
-_WEIGHT_MIN = 64
+#: Without root, the disk cannot be frozen. So passes repeat for this time, until one sees no
+#: concurrent write.
+_QUIET_WAIT_S: Final = 5.0
+#: A large disk gets this many attempts, even if they take longer.
+_QUIET_PASSES: Final = 5
+#: A new layer is merged with the layer below, unless that layer has this many times more files and
+#: chunks. So a snapshot has few layers, and files are rarely rewritten.
+_GROWTH: Final = 4
+#: A layer with no more files and chunks than this is cheap to rewrite, so it never counts as large.
+_WEIGHT_MIN: Final = 64
 #: All layers are merged if their data exceeds twice the size of the files plus this amount.
 _GARBAGE_BYTES: Final = 16 * MIB
 #: A layer has 16 TiB, including holes. The rest is for its metadata and for padding.

@@ -34,28 +34,32 @@ from prism_agent.paths import SUPERVISOR
 _FILE: Final = struct.Struct("=QqqqIIIIII")
 _DIRECTORY: Final = struct.Struct("=IIIIQ")
 _SELF_AT: Final = 16
-#: Exit statuses of the C scanner.
-CHANGED = 3
-_TOO_LARGE = 4
-CUT = 8
+#: Bits in the exit status of the C scanner: files were modified during the scan.
+CHANGED: Final = 3
+#: The exit status for a disk that exceeds the scanner's limits.
+_TOO_LARGE: Final = 4
+#: A bit in the exit status: some directories were listed as empty.
+CUT: Final = 8
 #: A disk with the most files takes a minute if none of them is in memory.
 _TIMEOUT_S: Final = 600
-#: Limit for the inodes read from the tables: per file, and the minimum. Removed files leave unused
-#: inodes.
-_INODES_PER_FILE = 8
-_INODES_MIN = 200_000
+#: Limits the inodes read from the tables. It is above 1, because removed files leave unused inodes.
+_INODES_PER_FILE: Final = 8
+#: This many inodes may be read however few files the disk has.
+_INODES_MIN: Final = 200_000
 #: A full scan in C is faster if more entries than this, and more than a quarter of all, are stale.
 _RELISTED_MIN: Final = 500
 #: The files of a directory mostly have adjacent inodes, so an index of such ranges is small.
 _RANGE_INODES: Final = 64
 #: Deeper directories are left to the scan in C, which enforces the limits.
-_DEPTH_MAX = 64
-_PATH_BYTES_MAX = 4095
+_DEPTH_MAX: Final = 64
+#: PATH_MAX of the kernel, without the NUL. Longer paths are left to the scan in C too.
+_PATH_BYTES_MAX: Final = 4095
 #: Smaller listings are below WEIGHT_MAX of the C scanner, unless they have long symbolic links.
 _LIGHT_BYTES: Final = (400 << 20) // 10
 #: Maximum wait for a loop device to become idle. After it, the disk is frozen for a moment.
-_DEVICE_WAIT_S = 1.0
-_LOOP_MAJOR = 7
+_DEVICE_WAIT_S: Final = 1.0
+#: From <linux/major.h>.
+_LOOP_MAJOR: Final = 7
 #: The clock with which the kernel stamps files.
 _CLOCK_REALTIME_COARSE: Final = 5
 #: DEPTH_MAX of the C scanner.

@@ -18,9 +18,10 @@ import msgspec
 
 from prism_formats.archive.attributes import is_copied
 
-#: Approximate memory for a name, and for a piece or an attribute.
-NAME_BYTES = 350
-PART_BYTES = 150
+#: Approximate memory for one entry of a directory.
+NAME_BYTES: Final = 350
+#: Approximate memory for a piece or an attribute.
+PART_BYTES: Final = 150
 #: The upper directories of the overlays, and the directory with the sandbox's own mounts.
 UPPERS: Final = tuple(b"%d/upper" % number for number in range(8))
 MOUNTS: Final = b"mounts"
@@ -30,8 +31,10 @@ _KINDS: Final = frozenset({stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSO
 #: No entry of a directory has one of these names.
 _RESERVED_NAMES: Final = frozenset({b"", b".", b".."})
 _ID_MAX: Final = 2**32 - 2
-_DIGEST_BYTES = 32
-_NAME_BYTES_MAX = 255
+#: The length of the BLAKE3 hash that names a chunk.
+_DIGEST_BYTES: Final = 32
+#: NAME_MAX of the kernel.
+_NAME_BYTES_MAX: Final = 255
 
 Attributes: TypeAlias = tuple[tuple[bytes, bytes], ...]
 

@@ -19,8 +19,10 @@ from prism_formats.archive.reader import EXTENTS_MAX
 SANDBOX_SPECIFIC_PATHS: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
 #: Other file systems are mounted there.
 MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
-_WHITEOUT_PREFIX = b".wh."
-_OPAQUE_MARKER = b".wh..wh..opq"
+#: In an OCI layer, such a name removes a file of the lower layers.
+_WHITEOUT_PREFIX: Final = b".wh."
+#: In an OCI layer, this file hides all that the lower layers have in its directory.
+_OPAQUE_MARKER: Final = b".wh..wh..opq"
 _KINDS: Final = {stat.S_IFREG: Kind.FILE, stat.S_IFDIR: Kind.DIRECTORY, stat.S_IFLNK: Kind.SYMLINK}
 _SECOND_NS: Final = 10**9
 #: Readers limit the extents of a file, so its smallest holes may have to be written as zeros. This

@@ -12,10 +12,12 @@ from prism_agent.data.views.view import PATH_BYTES_MAX, View
 from prism_agent.data.workers.allowance import need
 from prism_contract.limits import MIB
 
-#: A longer pattern or file is an error. Such an index has about a million files.
-_PATTERN_BYTES_MAX = 1024
-_RULES_BYTES_MAX = MIB
-_INDEX_BYTES_MAX = 128 * MIB
+#: A longer line is an error, because each one becomes a regular expression.
+_PATTERN_BYTES_MAX: Final = 1024
+#: A larger `.gitignore` or `info/exclude` is an error.
+_RULES_BYTES_MAX: Final = MIB
+#: Enough for a repository with about a million files. More is an error.
+_INDEX_BYTES_MAX: Final = 128 * MIB
 #: The CPU time for all paths of a view. Hostile rules could otherwise hold a worker for an hour.
 _CPU_S: Final = 30.0
 _CLASSES: Final = {
@@ -60,9 +62,11 @@ class IgnoredFiles:
         self._top = top
         #: The directories above the last path.
         self._stack = [_Directory(b"")]
-        #: The remaining CPU time, and when it ends: by `thread_time`, and by the cheaper clock.
+        #: The CPU time that all further lookups may take together.
         self._left_s = _CPU_S
+        #: The `thread_time` at which the current lookup has used that up.
         self._end_s = 0.0
+        #: The earliest monotonic time of that end. This clock is cheaper to read.
         self._earliest_s = 0.0
 
     def __contains__(self, path: bytes) -> bool:
@@ -193,8 +197,9 @@ def parse_rules(text: bytes) -> Iterator[Rule]:
 
 
 def _translate(path: bytes) -> bytes:
-    #: The expressions between the `**` of the path, and between the stars of the current name.
+    #: The expressions between the `**` of the path.
     runs = [b""]
+    #: The expressions between the stars of the current name.
     parts = [b""]
     start = 0
     for token in _TOKEN.finditer(path + (b"/*/" if path.endswith(b"/**") else b"/")):

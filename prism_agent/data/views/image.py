@@ -6,7 +6,7 @@ import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from prism_agent.data.images.grants import mount_layer
 from prism_agent.data.images.image import MountedLayer
@@ -18,11 +18,11 @@ from prism_agent.linux.user_namespace import owner_in_sandboxes
 from prism_formats.archive.attributes import read_attributes
 
 Layer: TypeAlias = Path | MountedLayer
-_READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
+_READ: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
 #: The number of user ids in a sandbox.
-_IDS = 65_536
+_IDS: Final = 65_536
 #: Maximum number of names in one directory, because they are sorted in memory.
-_NAMES_MAX = 1_000_000
+_NAMES_MAX: Final = 1_000_000
 
 
 class Place(NamedTuple):

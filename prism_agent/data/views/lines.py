@@ -11,10 +11,11 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-#: The step budget of a comparison: a base amount, and an amount per line. The base amount is
-#: enough for about 600 changed lines in one part, and takes about 0.1 s.
-_STEPS = 200_000
-_STEPS_PER_LINE = 4
+#: The base budget of a comparison. It is enough for about 600 changed lines in one part, and takes
+#: about 0.1 s.
+_STEPS: Final = 200_000
+#: Added to the budget for each line of both versions, so the time is linear in their length.
+_STEPS_PER_LINE: Final = 4
 #: Equal lines around each change.
 _CONTEXT: Final = 3
 

@@ -19,8 +19,9 @@ from prism_agent.data.workers.allowance import need
 from prism_contract.limits import MIB
 
 #: Larger files are treated as binary, because a text diff holds both versions in memory.
-_TEXT_BYTES_MAX = 8 * MIB
-_LINES_MAX = 250_000
+_TEXT_BYTES_MAX: Final = 8 * MIB
+#: The same for files with more lines, because even a short line is an object in memory.
+_LINES_MAX: Final = 250_000
 _LINE_MEMORY_BYTES: Final = 50
 #: Maximum size of a file in a patch. Holes in sparse files take as long to encode as data, and git
 #: rejects patches of 1 GiB or more.

@@ -10,9 +10,10 @@ from typing import Final, TypeVar
 from prism_agent.linux.node_size import cache_bytes
 from prism_contract.limits import GIB, MIB
 
-#: In the agent: the size of a list of files (about 2,000 files), and the CPU time of a call.
-SMALL_BYTES = 1 * MIB
-SMALL_CPU_S = 0.1
+#: The largest list of files (about 2,000 files) that a call may handle in the agent.
+SMALL_BYTES: Final = 1 * MIB
+#: A call that computes for longer in the agent starts again in a worker.
+SMALL_CPU_S: Final = 0.1
 #: The data of files counts this many times less than a list, because no Python code loops over it.
 DATA_DISCOUNT: Final = 16
 #: The memory of a worker, which keeps the lists of many sandboxes. It grows with its caches.

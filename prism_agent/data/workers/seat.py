@@ -32,10 +32,11 @@ TURNS_MAX: Final = pool_size(32)
 PROJECT_TURNS_MAX: Final = min(max(CORES, 4), TURNS_MAX // 2)
 #: A seat stays with its worker, which has one GIL. So a worker with this many seats counts as busy.
 _SEATS_PER_WORKER: Final = 32
-#: A worker without seats ends after the first time. One that is silent in a call for the second
-#: time is killed: the longest silent part of a call is a scan, which has ten minutes.
-_IDLE_S = 60.0
-_SILENT_S = 900.0
+#: A worker without seats ends after this time.
+_IDLE_S: Final = 60.0
+#: A worker that sends nothing for this time during a call is killed. The longest silent part of a
+#: call is a scan, which has ten minutes.
+_SILENT_S: Final = 900.0
 _WATCH_INTERVAL_MS: Final = 1000
 #: A stream from the agent itself is in memory as a whole. It counts this many times less.
 _STREAM_DISCOUNT: Final = 4
@@ -46,9 +47,10 @@ _Result = TypeVar("_Result")
 _Part = TypeVar("_Part", bound=bytes | Message)
 
 _parent: Final = Parent(serving.__name__)
-#: By project: guards its entries in `_workers`, and their seats. `_locks_lock` guards the table.
-_locks = weakref.WeakValueDictionary[str, threading.Lock]()
-_locks_lock = threading.Lock()
+#: By project: guards its entries in `_workers`, and their seats.
+_locks: Final = weakref.WeakValueDictionary[str, threading.Lock]()
+#: Ensures that two threads get the same lock for a project.
+_locks_lock: Final = threading.Lock()
 _workers: Final[list["_Worker"]] = []
 #: The modules of all jobs that were called. The parent imports them once for all workers.
 _modules: Final = set[str]()
@@ -179,9 +181,11 @@ class _Worker:
     """A process that runs `serving.py`, and a thread that watches it."""
 
     def __init__(self, project: str) -> None:
-        #: The keys of its seats, those of the seats that were dropped, and its running calls.
+        #: The keys of the seats that use this process.
         self.seats = set[int]()
+        #: The keys of dropped seats, whose state the process has yet to forget.
         self.left = deque[int]()
+        #: One token for each job in progress.
         self.calls = set[object]()
         self._monitors: set[Monitor] = set()
         self._why_lost: str | None = None

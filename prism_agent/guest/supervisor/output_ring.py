@@ -2,16 +2,17 @@
 
 import os
 from pathlib import Path
+from typing import Final
 
 from prism_agent import limits
 from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.protocol import Output, ProtocolError, RingHeader
 
-_READ_ATTEMPTS_MAX = 1000
+_READ_ATTEMPTS_MAX: Final = 1000
 #: Bounds for values in a header. Code that has taken over a sandbox's own kernel (gVisor) can write
 #: anything to the file. An offset plus the capacity must still fit into a message.
-_CAPACITY_MAX = 1 << 32
-_OFFSET_MAX = 1 << 62
+_CAPACITY_MAX: Final = 1 << 32
+_OFFSET_MAX: Final = 1 << 62
 
 
 def _is_plausible(header: RingHeader) -> bool:

@@ -25,9 +25,10 @@ from prism_daemon_base.cancellation import join_thread
 
 logger = logging.getLogger(__name__)
 
-#: The kinds of records: a response that may be evicted, and one that its recording still lacks.
-_CACHED = "download"
-_UNSAVED = "unsaved download"
+#: The kind of record for a response that may be evicted.
+_CACHED: Final = "download"
+#: The kind of record for a response that its recording still lacks.
+_UNSAVED: Final = "unsaved download"
 #: The part of the store that the open responses of a project can take. Programs in sandboxes decide
 #: how long a response stays open, and must not take the space for their project's snapshots.
 _OPEN_FRACTION: Final = 1 / 8

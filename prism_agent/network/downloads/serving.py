@@ -39,13 +39,14 @@ from prism_daemon_base.recording_gaps import Gap
 #: If the download of another sandbox makes no progress for this time, a sandbox starts its own
 #: download: the first sandbox may be paused. pip gives up after 15 seconds.
 IDLE_TIMEOUT_S: Final = 8.0
-#: If a response could not be stored, its request goes directly to the host for this time. The
-#: second value is the maximum number of such requests that are remembered.
-_BYPASS_S = 60.0
-_BYPASSED_MAX = 10_000
-#: How long to wait for the leader to list the versions of a recording, and the retry interval.
-_LEADER_TIMEOUT_S = 30.0
-_RETRY_S = 0.5
+#: If a response could not be stored, its request goes directly to the host for this time.
+_BYPASS_S: Final = 60.0
+#: How many such requests are remembered. Sandboxes can make any number of them.
+_BYPASSED_MAX: Final = 10_000
+#: How long to wait for the leader to list the versions of a recording.
+_LEADER_TIMEOUT_S: Final = 30.0
+#: The pause before the leader is asked again.
+_RETRY_S: Final = 0.5
 #: The number of attempts to read a response from other nodes before this node downloads it.
 _PEER_ATTEMPTS_MAX: Final = 2
 #: Maximum retries of one request. Each follows a download on this node that failed before its

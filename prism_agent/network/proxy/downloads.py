@@ -23,10 +23,10 @@ from prism_contract.downloads import Mode
 _ATTEMPTS: Final = 5
 #: After this many attempts, the proxy waits for a slow download, because the host is probably slow.
 _ATTEMPTS_BEFORE_WAITING: Final = 2
-#: The agent inspects this much of a body, or as much as arrives in this time, before it accepts a
-#: response.
-_PREVIEW_BYTES = 256 * 1024
-_PREVIEW_TIMEOUT_S = 0.2
+#: The agent inspects this much of a body before it accepts a response.
+_PREVIEW_BYTES: Final = 256 * 1024
+#: Of a slow body, the agent inspects only what arrives in this time.
+_PREVIEW_TIMEOUT_S: Final = 0.2
 _REASONS: Final = {each.value: each.phrase for each in http.HTTPStatus}
 
 _Body = AsyncGenerator[bytes, None]

@@ -49,8 +49,10 @@ _VALUE_BYTES_MAX: Final = 64 * 1024
 #: The status for a request that is not in the recording. Programs retry after a 5xx, and some would
 #: take a 404 for the host's real response.
 NOT_RECORDED: Final = 424
-HTTP_PORT = 80
-HTTPS_PORT = 443
+#: The default for requests in plain text (RFC 9110, section 4.2.1).
+HTTP_PORT: Final = 80
+#: The default for requests over TLS (RFC 9110, section 4.2.2).
+HTTPS_PORT: Final = 443
 
 
 class RefusedError(Exception):

@@ -15,8 +15,10 @@ from prism_agent.network.proxy.control_channel import wait_until_ready
 #: bytes.
 _BYTES_MAX: Final = 5 + 16 * 1024
 _HANDSHAKE: Final = b"\x16"
-_SERVER_NAME = 0
-_PROTOCOLS = 16
+#: The type of the TLS extension SNI (RFC 6066).
+_SERVER_NAME: Final = 0
+#: The type of the TLS extension ALPN (RFC 7301).
+_PROTOCOLS: Final = 16
 _NAME: Final = re.compile(rb"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 _NAME_BYTES_MAX: Final = 253
 _LINE_START: Final = re.compile(rb"[A-Z]{0,20}|[A-Z]{1,20} (/[ -~\x80-\xff]*\r?)?")

@@ -37,9 +37,10 @@ _KERNEL_FILE_SYSTEMS: Final = frozenset(
 #: last two: gVisor hides them from programs, but its file server has them.
 _KERNEL_DIRECTORIES: Final = ("/proc/", "/sys/", f"{SHARED}/", f"{SUPERVISOR_INSIDE}/")
 _TMPFS: Final = 0x01021994
-#: Range of a protobuf Timestamp, the years 1 to 9999. A file's time may be outside.
-_TIME_MIN_NS = -62_135_596_800 * 10**9
-_TIME_MAX_NS = 253_402_300_799 * 10**9
+#: A protobuf Timestamp begins with the year 1. A file's time may be earlier.
+_TIME_MIN_NS: Final = -62_135_596_800 * 10**9
+#: A protobuf Timestamp ends with the year 9999.
+_TIME_MAX_NS: Final = 253_402_300_799 * 10**9
 
 
 def valid_text(name: str) -> str:

@@ -27,17 +27,18 @@ from prism_agent.runtime.vm.monitor import COPIES_SOCKET, MONITOR_SOCKET, SAVING
 from prism_contract.limits import MIB
 from prism_contract.names import SECRETS_DIRECTORY
 
-#: The two kinds of directories that the node serves. Each has a server of its own.
-_IMAGE = "image"
-_VOLUMES = "volumes"
+#: The kind of shared directory for layers, which a guest only reads. Each kind has its own server.
+_IMAGE: Final = "image"
+#: The only kind of shared directory whose server can change files.
+_VOLUMES: Final = "volumes"
 #: Maximum new streams that can wait until the bridge accepts them.
 _BACKLOG: Final = 1024
 #: A resumed VM has its kernel in its memory, so QEMU needs only the header of the kernel image.
 _KERNEL_START_BYTES: Final = 64 * 1024
-#: Saved memory is mapped in a limited number of parts, each a multiple of this size: a process can
-#: have only 65,530 mappings.
-_PART_BYTES = 2 * MIB
-_PARTS_MAX = 16_384
+#: Saved memory is mapped in parts, each a multiple of this size.
+_PART_BYTES: Final = 2 * MIB
+#: A large guest gets larger parts, because a process can have only 65,530 mappings.
+_PARTS_MAX: Final = 16_384
 
 
 class SavedMemory(NamedTuple):

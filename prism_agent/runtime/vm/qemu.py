@@ -32,9 +32,10 @@ OVERHEAD_BYTES: Final = {KVM: MACHINE_OVERHEAD_BYTES, EMULATION: (128 + _TRANSLA
 #: The first PCI slot for disks. Each slot holds eight disks. Lower slots hold the other devices.
 _FIRST_DISK_SLOT: Final = 8
 DISKS_MAX: Final = 8 * (31 - _FIRST_DISK_SLOT)
-#: Each disk uses the QEMU fdset with its own number. These two fdsets come after those of disks.
-_MAP_SET = DISKS_MAX
-_BASE_SET = DISKS_MAX + 1
+#: The QEMU fdset of the block map. Each disk uses the fdset with its own number, so this is free.
+_MAP_SET: Final = DISKS_MAX
+#: The fdset of the device that backs the block map.
+_BASE_SET: Final = DISKS_MAX + 1
 _KERNEL_ARGUMENTS: Final = (
     # Otherwise a pause or a busy node would look like a fault of the processor or its clock.
     "console=ttyS0 quiet panic=-1 nowatchdog no_timer_check tsc=reliable "

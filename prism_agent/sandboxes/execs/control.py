@@ -27,7 +27,7 @@ from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_daemon_base.notifier import NextChange
 
 #: Ctrl-D, which ends the input of a terminal.
-_END_OF_INPUT = b"\x04"
+_END_OF_INPUT: Final = b"\x04"
 #: Offset of a client that has stopped reading. No exec reaches it.
 _IGNORED_OFFSET: Final = 1 << 60
 

@@ -17,14 +17,15 @@ from prism_contract.errors import NotServedError
 #: A timeout is the cluster's failure if the exec has waited for this part of it. The docs promise
 #: it for a half; the difference is for the error of the estimate.
 OVERLOAD_SHARE: Final = 1 / 3
-#: The mean time between samples is at least this, and this part of the age of the newest exec.
-#: A second then has 25 samples, and an hour 150.
-_INTERVAL_MIN_S = 0.04
-_INTERVAL_SHARE = 1 / 16
-#: A sample reads at most this many threads, and each thread delays the next sample by this time. So
-#: a sandbox with many threads takes about a hundredth of the agent's time.
-THREADS_MAX = 256
-_THREAD_DELAY_S = 0.002
+#: The mean time between samples while an exec is new: 25 samples a second.
+_INTERVAL_MIN_S: Final = 0.04
+#: Later, that time is this part of the age of the newest exec. An hour then has about 150 samples.
+_INTERVAL_SHARE: Final = 1 / 16
+#: A sample reads only this many threads, the newest first.
+THREADS_MAX: Final = 256
+#: Each thread delays the next sample by this time. So a sandbox with many threads takes about a
+#: hundredth of the agent's time.
+_THREAD_DELAY_S: Final = 0.002
 #: An exec without a time limit needs no verdict. It is measured only from this age on, so that
 #: short execs cost no samples.
 _LONG_S: Final = 1.0

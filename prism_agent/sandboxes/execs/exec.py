@@ -30,7 +30,7 @@ from prism_daemon_base.notifier import NextChange
 
 logger = logging.getLogger(__name__)
 
-VERSION = 1
+VERSION: Final = 1
 #: The exit reason of an exec that ended because its sandbox was stopped.
 SANDBOX_ENDED: Final = "SANDBOX_ENDED"
 #: Records from a saved virtual machine are untrusted, so their numbers are limited to the range of

@@ -11,10 +11,11 @@ from typing import Final
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.execs.exec import Exec, ExecUsage
 
-#: The peak memory is sampled while execs run, so that new page cache does not accumulate in it.
-#: The sampling interval starts at the first value, and doubles up to the second value.
-_FIRST_INTERVAL_S = 0.1
-_INTERVAL_MAX_S = 1.0
+#: The peak memory is sampled while execs run, so that new page cache does not accumulate in it. The
+#: sampling interval starts at this value.
+_FIRST_INTERVAL_S: Final = 0.1
+#: The interval doubles with each sample up to this value, so long execs cost little.
+_INTERVAL_MAX_S: Final = 1.0
 #: After this many samples without a new exec, `_RARE_INTERVAL_S` is used, because a server can run
 #: for days.
 _FREQUENT_READINGS: Final = 600

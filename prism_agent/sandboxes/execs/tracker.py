@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from signal import SIGKILL
+from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -29,7 +30,7 @@ from prism_contract.errors import SandboxGoneError
 logger = logging.getLogger(__name__)
 
 #: An exit code of at least this value means that a signal has ended the exec.
-_SIGNAL_EXIT_CODE_MIN = 128
+_SIGNAL_EXIT_CODE_MIN: Final = 128
 
 
 class ExecTracker(ExecControl):

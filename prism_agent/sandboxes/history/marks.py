@@ -20,12 +20,14 @@ from prism_contract.errors import PrismError, SandboxGoneError
 
 logger = logging.getLogger(__name__)
 
-#: The shortest pause between two requests of a sandbox, and the longest.
-_PAUSE_MIN_S = 0.1
-_PAUSE_MAX_S = 10.0
-#: Time to send a request, and to close the connection after the response.
-_REQUEST_S = 10.0
-_CLOSE_S = 1.0
+#: Limits a sandbox to ten requests a second.
+_PAUSE_MIN_S: Final = 0.1
+#: The pause after a request is as long as the request took, up to this time.
+_PAUSE_MAX_S: Final = 10.0
+#: How long a program may take to send its request.
+_REQUEST_S: Final = 10.0
+#: How long a program may take to close the connection after the response.
+_CLOSE_S: Final = 1.0
 #: Marks of one sandbox. Its programs must not use up the storage of their project.
 _MARKS_MAX: Final = 10_000
 

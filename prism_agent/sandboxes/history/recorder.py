@@ -130,11 +130,13 @@ class Recorder:
         self._has_ended = True
         if handle.record.boot_id:
             self._continue_stream()
-        #: The number of the last step that was processed, and a notifier for its changes.
+        #: The number of the last step that was processed.
         self._processed_number = self.next_number - 1
+        #: Wakes the tasks that wait for that number to change.
         self._progress = Notifier()
-        #: The last step that answers wait for, and the last one that has its second copy.
+        #: The last step that answers wait for.
         self._required_number = self.next_number - 1
+        #: The last step that has its second copy.
         self._copied_number = -1
         self._disk = RecordedDisk(handle, node.state, node.layers, node.images, node.stopped)
         self._running = RunningCalls()

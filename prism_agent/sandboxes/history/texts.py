@@ -26,12 +26,14 @@ from prism_contract.limits import KIB, MIB
 from prism_daemon_base.programs import limit_programs
 
 #: The changed paths in the message of a step. The log has the whole list elsewhere.
-PATHS_MAX = 100
-PATH_LENGTH_MAX = 300
+PATHS_MAX: Final = 100
+#: A longer path is truncated in that message.
+PATH_LENGTH_MAX: Final = 300
 _ARGV_LENGTH_MAX: Final = 16 * KIB
-#: Shorter limits, for lists on a screen and for a project whose quota is full.
-_BRIEF_ARGV_LENGTH = 300
-_BRIEF_PATHS = 5
+#: How much of a command is kept for lists on a screen, and for a project whose quota is full.
+_BRIEF_ARGV_LENGTH: Final = 300
+#: The changed paths that such a shortened step keeps.
+_BRIEF_PATHS: Final = 5
 #: The most that is read from the end of a ring. Each write has a header there, so the default size
 #: of the output needs this much if a program writes single bytes.
 _READ_BYTES_MAX: Final = 4 * MIB

@@ -15,7 +15,9 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES
 ALL_CHUNKS: Final = 0xFFFF_FFFF
 #: Maximum size of a read.
 READ_BYTES_MAX: Final = 512 * 1024
+#: The C buffer with the data to hash.
 _Chunk = ctypes.c_char * CHUNK_BYTES
+#: The C buffer that receives the BLAKE3 hash.
 _Digest = ctypes.c_char * 32
 
 

@@ -48,9 +48,10 @@ _ACCEPTED_MANIFEST_TYPES: Final = (
     f"{_MANIFEST}, {MEDIA}.index.v1+json, {_DOCKER}.v2+json, {_DOCKER}.list.v2+json"
 )
 _OCTET_STREAM: Final = "application/octet-stream"
-#: Maximum attempts of a download whose connection breaks, and the retry delay.
-_ATTEMPTS = 4
-_RETRY_S = 1.0
+#: A download whose connection breaks gives up after this many failures.
+_ATTEMPTS: Final = 4
+#: The delay that an error suggests if its cause may be temporary.
+_RETRY_S: Final = 1.0
 #: CA certificates are reloaded after this time. A reload takes 30 ms.
 _CA_RELOAD_S: Final = 60.0
 #: The word boundary prevents quadratic backtracking on a long word.

@@ -25,17 +25,17 @@ from prism_contract.egress import Address, allowed_networks, is_public, parse_ci
 _CONNECT_TIMEOUT_S: Final = 10.0
 #: Connect timeout if more addresses remain to try: a node can have an IPv6 address but no route.
 _FALLBACK_TIMEOUT_S: Final = 1.0
-#: How many addresses of a host name are checked, and how many are tried. A hostile name can have
-#: thousands, and the connection attempts block a thread that cannot be interrupted.
-_CHECKED_MAX = 64
-_TRIED_MAX = 8
+#: Further addresses of a host name are ignored. A hostile name can have thousands.
+_CHECKED_MAX: Final = 64
+#: Connection attempts for one host name. They block a thread that cannot be interrupted.
+_TRIED_MAX: Final = 8
 _HOST: Final = re.compile(r"[0-9a-z._:-]{1,253}")
 #: From <linux/rtnetlink.h> and <linux/netlink.h>.
-_RTM_NEWROUTE = 24
-_RTM_GETROUTE = 26
-_RTA_DST = 1
-_RTN_LOCAL = 2
-_NLM_F_REQUEST = 1
+_RTM_NEWROUTE: Final = 24
+_RTM_GETROUTE: Final = 26
+_RTA_DST: Final = 1
+_RTN_LOCAL: Final = 2
+_NLM_F_REQUEST: Final = 1
 #: The structs nlmsghdr, rtmsg and rtattr: the length, the kind and the flags of a message; the
 #: family, the length and the type of a route; the length and the kind of an attribute.
 _QUERY: Final = struct.Struct("=IHH8x BB5xB4x HH")

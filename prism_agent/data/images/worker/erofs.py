@@ -27,10 +27,12 @@ _SUPERBLOCK: Final = struct.Struct("<I8xBxHQ12xI8x16s16xI44x")
 _FEATURE_BLOCK_MAPS: Final = 4
 #: Format, size of attributes, mode, size, block or device, number, owner, group, time, links.
 _INODE: Final = struct.Struct("<HHH2xQIIIIqII16x")
-#: Formats of extended inodes: with the data in blocks, behind the inode, or where a block map says.
-_IN_BLOCKS = 1
-_INLINE = 1 | 2 << 1
-_MAPPED = 1 | 4 << 1
+#: The format of an extended inode whose data is in consecutive blocks (EROFS_INODE_FLAT_PLAIN).
+_IN_BLOCKS: Final = 1
+#: The data follows the inode (EROFS_INODE_FLAT_INLINE).
+_INLINE: Final = 1 | 2 << 1
+#: A block map says where the data is (EROFS_INODE_CHUNK_BASED).
+_MAPPED: Final = 1 | 4 << 1
 #: The entry of a block map for a hole. Other entries are the first block of a part of the file.
 _HOLE: Final = 0xFFFF_FFFF
 #: Approximate limit of the hole entries in a layer. Holes take no space in an archive, but

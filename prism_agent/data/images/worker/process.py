@@ -30,9 +30,10 @@ from prism_daemon_base.fairness import SharedSlots
 
 logger = logging.getLogger(__name__)
 
-#: Sizes of a result, and of the text of an error.
-_RESULT_BYTES_MAX = 8 * MIB
-_ERROR_BYTES_MAX = 4096
+#: Bounds what the agent reads from a worker, which a hostile image may control.
+_RESULT_BYTES_MAX: Final = 8 * MIB
+#: Only this much of the end of a failed worker's text is used.
+_ERROR_BYTES_MAX: Final = 4096
 _PART_BYTES: Final = 1 * MIB
 #: Smaller parts of the input are sent together.
 _FEED_BYTES: Final = 64 * 1024

@@ -19,11 +19,14 @@ OPAQUE: Final = b"trusted.overlay.opaque"
 HOLE_BYTES: Final = 64 * 1024
 _WHITEOUT_PREFIX: Final = b".wh."
 _OPAQUE_MARKER: Final = b".wh..wh..opq"
-#: The limits of the kernel.
-_NAME_BYTES_MAX = 255
-_PATH_BYTES_MAX = 4095
-_LINKS_MAX = 40
-_ID_MAX = 2**32 - 2
+#: NAME_MAX of the kernel.
+_NAME_BYTES_MAX: Final = 255
+#: PATH_MAX of the kernel, without the NUL.
+_PATH_BYTES_MAX: Final = 4095
+#: MAXSYMLINKS of the kernel: the symbolic links that one lookup follows.
+_LINKS_MAX: Final = 40
+#: The highest uid or gid. The kernel reserves the next one, which is -1 in 32 bits.
+_ID_MAX: Final = 2**32 - 2
 _TYPES: Final = {Kind.FILE: stat.S_IFREG, Kind.SYMLINK: stat.S_IFLNK, Kind.DIRECTORY: stat.S_IFDIR}
 _SPECIAL_TYPES: Final = {b"3": stat.S_IFCHR, b"4": stat.S_IFBLK, b"6": stat.S_IFIFO}
 
