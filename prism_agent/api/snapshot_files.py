@@ -103,7 +103,8 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             if request.sandbox:
                 new, record = await reader.sandbox(request.sandbox)
                 if new.has_digests and isinstance(request, pb.ReadChangesRequest):
-                    needed = _absolute(new, path), _GIT_FILES * (request.format in _BINARIES)
+                    git_files = _GIT_FILES if request.format in _BINARIES else ()
+                    needed = _absolute(new, path), git_files
                     new, record = await reader.with_data(request.sandbox, new, *needed)
                 old = since or await reader.initial_files_of(new, record)
             else:
@@ -315,7 +316,7 @@ def _change(path: bytes, difference: Difference) -> pb.Change:
     if difference.old is not None and _type(difference.old) != change.file_type:
         change.replaced_type = _type(difference.old)
     if (new := difference.new) and kind in (pb.CHANGE_TYPE_ADDED, pb.CHANGE_TYPE_CHANGED):
-        change.size_bytes = new.file.size * stat.S_ISREG(new.file.mode)
+        change.size_bytes = new.file.size if stat.S_ISREG(new.file.mode) else 0
     if difference.new is not None and (difference.old is None or change.replaced_type):
         change.user_id = difference.new.file.uid
     return change

@@ -61,25 +61,25 @@ def to_wanted(message: agent_pb2.Assignment) -> WantedSandbox:
     # Read the field once: each access to a message field creates an object.
     spec = message.spec if message.HasField("spec") else None
     return WantedSandbox(
-        message.sandbox_id,
-        message.placed_epoch,
-        _DESIRED.get(message.desired, Desired.STOPPED),
-        message.epoch,
-        message.name,
+        sandbox_id=message.sandbox_id,
+        placed_epoch=message.placed_epoch,
+        desired=_DESIRED.get(message.desired, Desired.STOPPED),
+        epoch=message.epoch,
+        name=message.name,
         # Deterministic: the reconciler compares the bytes to detect changes of the spec.
-        b"" if spec is None else spec.SerializeToString(deterministic=True),
-        _seconds_of(message.expire_time) if message.HasField("expire_time") else 0.0,
-        min(max(grace_s, 0.0), limits.GRACE_S_MAX),
-        spec is not None and spec.on_node_loss >= sandbox_pb2.ON_NODE_LOSS_RESCHEDULE,
-        message.project,
-        message.resumes,
-        message.pin,
-        _to_restore(message) if spec is not None and message.HasField("restore") else None,
-        message.next_step,
-        _to_recovery(message.recovery) if message.HasField("recovery") else None,
-        tuple(message.mounted),
-        _to_stream(message.stream) if message.HasField("stream") else None,
-        _DEPARTURES.get(message.departure),
+        spec=b"" if spec is None else spec.SerializeToString(deterministic=True),
+        expire_time_s=_seconds_of(message.expire_time) if message.HasField("expire_time") else 0.0,
+        grace_s=min(max(grace_s, 0.0), limits.GRACE_S_MAX),
+        reschedules=spec is not None and spec.on_node_loss >= sandbox_pb2.ON_NODE_LOSS_RESCHEDULE,
+        project=message.project,
+        resumes=message.resumes,
+        pin=message.pin,
+        restore=_to_restore(message) if spec is not None and message.HasField("restore") else None,
+        next_step=message.next_step,
+        recovery=_to_recovery(message.recovery) if message.HasField("recovery") else None,
+        mounted=tuple(message.mounted),
+        stream=_to_stream(message.stream) if message.HasField("stream") else None,
+        departure=_DEPARTURES.get(message.departure),
     )
 
 

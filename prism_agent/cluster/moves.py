@@ -377,7 +377,7 @@ class Moves:
         if record is None or lists_files(index):
             disks = None if record is None else self._layers.disks
             owner = _VOLUMES if record is None else record.wanted.project
-            receive_files(fetcher, index, sources, stop, path, size_bytes, disks, owner)
+            receive_files(fetcher, index, sources, stop, path, size_bytes, disks=disks, owner=owner)
             sync_path(path)
         else:
             self._fetch_raw_file(

@@ -192,7 +192,8 @@ class GuestSystem(Kernel):
                 memory += argument + bytes(-len(argument) % 8)
             elif isinstance(argument, int):
                 numbers[index] = argument
-            pointers |= (not isinstance(argument, int)) << index
+            if not isinstance(argument, int):
+                pointers |= 1 << index
         for index, argument in enumerate(arguments):
             if isinstance(argument, _Out):
                 numbers[index] = len(memory)
@@ -306,7 +307,7 @@ class GuestSystem(Kernel):
         follow_symlinks: bool,
     ) -> None:
         places = (_fd(src_dir_fd), _path(source), _fd(dst_dir_fd), _path(target))
-        self._call("linkat", *places, _AT_SYMLINK_FOLLOW * follow_symlinks)
+        self._call("linkat", *places, _AT_SYMLINK_FOLLOW if follow_symlinks else 0)
 
     def readlink(self, path: AnyStr, *, dir_fd: int | None = None) -> AnyStr:
         out = _Out(_PATH_BYTES_MAX)
@@ -340,7 +341,7 @@ class GuestSystem(Kernel):
 
     def stat(self, path: _Name, *, dir_fd: int | None, follow_symlinks: bool) -> os.stat_result:
         out = _Out(_STATUS.size, False)
-        flags = _AT_SYMLINK_NOFOLLOW * (not follow_symlinks)
+        flags = 0 if follow_symlinks else _AT_SYMLINK_NOFOLLOW
         return _to_status(self._exchange("fstatat", _fd(dir_fd), _path(path), out, flags)[1])
 
     def access(self, path: _Name, mode: int) -> bool:
@@ -367,7 +368,7 @@ class GuestSystem(Kernel):
         if isinstance(file, int):
             self._call("fchown", _fd(file), uid, gid)
         else:
-            flags = _AT_SYMLINK_NOFOLLOW * (not follow_symlinks)
+            flags = 0 if follow_symlinks else _AT_SYMLINK_NOFOLLOW
             self._call("fchownat", _fd(dir_fd), _path(file), uid, gid, flags)
 
     fchmod = chmod
@@ -383,7 +384,7 @@ class GuestSystem(Kernel):
     ) -> None:
         times = struct.pack("=4q", *divmod(ns[0], 10**9), *divmod(ns[1], 10**9))
         place = (_fd(file), 0) if isinstance(file, int) else (_fd(dir_fd), _path(file))
-        self._call("utimensat", *place, times, _AT_SYMLINK_NOFOLLOW * (not follow_symlinks))
+        self._call("utimensat", *place, times, 0 if follow_symlinks else _AT_SYMLINK_NOFOLLOW)
 
     def _xattr_call(
         self, name: str, file: int | _Name, follows: bool, *arguments: int | bytes | _Out

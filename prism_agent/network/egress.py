@@ -304,7 +304,13 @@ class NetworkManager:
                 partial(self.connections.add, sandbox_id),
             )
             await self.dns_servers.add(
-                sandbox_id, network.project, descriptor, wanted, open_firewall, find_peer, log
+                sandbox_id=sandbox_id,
+                project=network.project,
+                namespace=descriptor,
+                policy=wanted,
+                open_firewall=open_firewall,
+                find_peer=find_peer,
+                log=log,
             )
         finally:
             os.close(descriptor)

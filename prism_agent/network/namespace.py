@@ -163,7 +163,8 @@ def configure(rules: str, with_ipv6: bool) -> list[int]:
         fcntl.ioctl(device, _TUNSETIFF, _INTERFACE_REQUEST.pack(DEVICE.encode(), flags))
         tools.ip(_device_commands(with_ipv6))
         descriptors = [device, reports]
-        for address in (ADDRESS, ADDRESS6)[: 1 + with_ipv6]:
+        addresses: list[IPv4Address | IPv6Address] = [ADDRESS, ADDRESS6] if with_ipv6 else [ADDRESS]
+        for address in addresses:
             listener = socket.create_server(
                 (str(address), _RELAY_PORT),
                 family=socket.AF_INET if address.version == 4 else socket.AF_INET6,

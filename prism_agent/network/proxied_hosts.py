@@ -175,7 +175,13 @@ class ProxiedHosts:
             undo.pop_all()
         dial = partial(self._dial, sandbox_id, directory, frozenset(hosts))
         served = ProxiedSandbox(
-            project, _memory_bytes(spec), listener, certificate, hosts, dial, downloads
+            project=project,
+            memory_bytes=_memory_bytes(spec),
+            listener=listener,
+            certificate=certificate,
+            hosts=hosts,
+            dial=dial,
+            downloads=downloads,
         )
         self._proxy.add(sandbox_id, served)
 
@@ -261,7 +267,7 @@ class ProxiedHosts:
             connection = await self._open_socket(sandbox_id, family)
             try:
                 connection.setsockopt(
-                    socket.SOL_SOCKET, socket.SO_MARK, mark | TUNNEL_BIT * bool(proxy)
+                    socket.SOL_SOCKET, socket.SO_MARK, (mark | TUNNEL_BIT) if proxy else mark
                 )
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 async with asyncio.timeout(_CONNECT_TIMEOUT_S):

@@ -86,13 +86,28 @@ async def prepare_machine(
     )
     image = await asyncio.to_thread(load_host_image, data.path / "image")
     runtimes = await runtime_registry.probe(
-        settings.runtime, data, journal, cgroups, networks, image, settings.vm
+        requested=settings.runtime,
+        data=data,
+        journal=journal,
+        cgroups=cgroups,
+        networks=networks,
+        image=image,
+        vm=settings.vm,
     )
     if runtimes.offers(Capability.NETWORKS):
         await networks.probe()
     directories = settings.cdi_spec_dirs if runtimes.offers(Capability.DEVICES) else ()
     devices = await asyncio.to_thread(DevicePool, directories)
-    return Machine(cgroups, journal, networks, secrets, secret_proxy, image, runtimes, devices)
+    return Machine(
+        cgroups=cgroups,
+        journal=journal,
+        networks=networks,
+        secrets=secrets,
+        secret_proxy=secret_proxy,
+        image=image,
+        runtimes=runtimes,
+        devices=devices,
+    )
 
 
 async def selftest(runtime_flag: str, vm: VmSettings) -> bool:

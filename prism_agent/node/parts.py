@@ -174,41 +174,41 @@ class AgentParts:
         _offer_devices(node.capacity, machine.devices.counts())
         statuses = machine.runtimes.statuses
         resources = Resources(
-            node_id,
-            settings.name,
-            settings.data_dir,
-            node.capacity,
-            statuses,
-            sandboxes.access,
-            machine.journal.disk,
-            machine.cgroups,
-            self.store,
+            node_id=node_id,
+            name=settings.name,
+            data_dir=settings.data_dir,
+            offered=node.capacity,
+            runtimes=statuses,
+            sandboxes=sandboxes.access,
+            disk=machine.journal.disk,
+            cgroups=machine.cgroups,
+            images=self.store,
         )
         volumes = Volumes(data.path, NetworkVolumes.of(data))
         moves = await self._open_moves(local, volumes)
         vitals = self._create_vitals(registry, local, server)
         if settings.control:
             self.session = Session(
-                settings.control,
-                data,
-                sandboxes,
-                local.reports,
-                lambda: resources.load(vitals.latest),
-                local.metrics,
-                self.store.credentials,
-                volumes,
-                moves,
+                control=settings.control,
+                data=data,
+                sandboxes=sandboxes,
+                reports=local.reports,
+                load=lambda: resources.load(vitals.latest),
+                metrics=local.metrics,
+                credentials=self.store.credentials,
+                volumes=volumes,
+                moves=moves,
             )
         health = Health(
-            node_id,
-            settings.data_dir,
-            statuses,
-            cgroup_status,
-            machine.cgroups,
-            machine.journal,
-            machine.networks.status,
-            machine.networks.private_networks.problem,
-            self.session,
+            node_id=node_id,
+            data_dir=settings.data_dir,
+            runtimes=statuses,
+            cgroup=cgroup_status,
+            cgroups=machine.cgroups,
+            journal=machine.journal,
+            egress=machine.networks.status,
+            isolated=machine.networks.private_networks.problem,
+            session=self.session,
         )
         grants = self.session.grants if self.session else Grants()
         listen = Address(server.address.host, settings.direct_port)
@@ -265,7 +265,14 @@ class AgentParts:
         steps = StepSnapshots(histories.logs, opener, snapshots, cluster_images.find_from_thread)
         fetcher.steps = steps
         return _LocalParts(
-            machine, metrics, snapshots, images, reports, sandboxes, downloads, steps
+            machine=machine,
+            metrics=metrics,
+            snapshots=snapshots,
+            images=images,
+            reports=reports,
+            sandboxes=sandboxes,
+            downloads=downloads,
+            steps=steps,
         )
 
     def _create_sandboxes(
@@ -280,18 +287,18 @@ class AgentParts:
         state = self._data.state
         is_fenced = state.lease_is_over(time.time())
         self._sandboxes = SandboxManager(
-            machine.journal,
-            machine.runtimes.working,
-            machine.runtimes.known,
-            Reconciler(self._settings.starts_max, state.term, fenced=is_fenced),
-            reports,
-            metrics,
-            images,
-            machine.secrets,
-            machine.devices,
-            None if machine.cgroups is None else machine.cgroups.shared_memory,
-            snapshots.layers,
-            LogStore(self._data.path / "steps", self._bucket),
+            journal=machine.journal,
+            working=machine.runtimes.working,
+            known=machine.runtimes.known,
+            reconciler=Reconciler(self._settings.starts_max, state.term, fenced=is_fenced),
+            reports=reports,
+            metrics=metrics,
+            images=images,
+            secrets=machine.secrets,
+            devices=machine.devices,
+            shared_memory=None if machine.cgroups is None else machine.cgroups.shared_memory,
+            layers=snapshots.layers,
+            logs=LogStore(self._data.path / "steps", self._bucket),
         )
         return self._sandboxes
 
@@ -362,13 +369,13 @@ class AgentParts:
 
     async def _open_moves(self, local: _LocalParts, volumes: Volumes) -> Moves:
         moves = Moves(
-            self._data,
-            local.sandboxes,
-            volumes,
-            self.store,
-            local.snapshots.layers,
-            cast("ClusterImages", self._cluster_images),
-            local.machine.networks.connections,
+            data=self._data,
+            sandboxes=local.sandboxes,
+            volumes=volumes,
+            store=self.store,
+            layers=local.snapshots.layers,
+            cluster=cast("ClusterImages", self._cluster_images),
+            connections=local.machine.networks.connections,
         )
         await asyncio.to_thread(moves.recover)
         return moves
@@ -394,20 +401,24 @@ class AgentParts:
         runtimes = local.sandboxes.working_runtimes
         machines = MachineFiles(snapshots.layers, local.machine.journal, runtimes)
         add_services(
-            server,
-            direct,
-            AgentService(sandboxes, local.machine.networks.connections),
-            node_service,
-            ImageService(store, id_and_name, committer, images),
-            SnapshotService(snapshots, sandboxes, images, id_and_name),
-            SnapshotFileService(Views(snapshots, sandboxes, images, store, steps.opener, machines)),
-            StepService(sandboxes.histories, steps, images, lambda: sandboxes.reconciler.term),
-            SegmentService(sandboxes.histories.logs),
-            transfers,
-            ObjectStoreService(self._bucket, store, snapshots),
-            VolumeService(volumes),  # type: ignore[abstract]  # it has no other calls
-            MoveService(moves),
-            DownloadService(local.downloads),
+            server=server,
+            direct=direct,
+            sandboxes=AgentService(sandboxes, local.machine.networks.connections),
+            node=node_service,
+            images=ImageService(store, id_and_name, committer, images),
+            snapshots=SnapshotService(snapshots, sandboxes, images, id_and_name),
+            saved_files=SnapshotFileService(
+                Views(snapshots, sandboxes, images, store, steps.opener, machines)
+            ),
+            steps=StepService(
+                sandboxes.histories, steps, images, lambda: sandboxes.reconciler.term
+            ),
+            segments=SegmentService(sandboxes.histories.logs),
+            image_transfers=transfers,
+            object_store=ObjectStoreService(self._bucket, store, snapshots),
+            volumes=VolumeService(volumes),  # type: ignore[abstract]  # it has no other calls
+            moves=MoveService(moves),
+            downloads=DownloadService(local.downloads),
         )
 
     # ── the last steps before the first call is served ──

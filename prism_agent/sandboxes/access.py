@@ -335,8 +335,17 @@ class SandboxAccess:
                 layers = () if for_files and is_guest_disk else record.layers
                 key = record.disk_key
                 image = self.histories.images.load(record.image, owner) if layers else None
+                source = SourceDisk(
+                    path=path,
+                    guest=guest,
+                    stop=stop,
+                    is_of_guest=is_guest_disk,
+                    layers=layers,
+                    key=key,
+                    image=image,
+                )
                 try:
-                    yield record, SourceDisk(path, guest, stop, is_guest_disk, layers, key, image)
+                    yield record, source
                 except ChangesRefusedError as error:
                     if handle.end_reason is not None:  # the node has killed the machine
                         name = record.wanted.name or sandbox_id

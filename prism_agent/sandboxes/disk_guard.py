@@ -173,13 +173,13 @@ class DiskGuard:
             dirty_bytes = max(dirty_bytes, in_memory - counted)
         shares = any(len(each.writers) > 1 for each in volumes)
         return SandboxDiskUsage(
-            record.sandbox_id,
-            handle.spec.priority,
-            stored_bytes + dirty_bytes + footprint.output_bytes(),
-            dirty_bytes,
-            self._state.project_of(record.sandbox_id),
-            footprint.written_bytes() if shares else 0,
-            bool(handle.connections.file_calls),
+            sandbox_id=record.sandbox_id,
+            priority=handle.spec.priority,
+            used_bytes=stored_bytes + dirty_bytes + footprint.output_bytes(),
+            dirty_bytes=dirty_bytes,
+            project=self._state.project_of(record.sandbox_id),
+            written_bytes=footprint.written_bytes() if shares else 0,
+            has_api_writes=bool(handle.connections.file_calls),
         )
 
 

@@ -127,7 +127,8 @@ class StartHandler:
         disk = state.journal.directory(record.sandbox_id, DISK)
         # The sandbox needs the record of a snapshot only until it has its disk and its layers.
         is_copy = handle.spec.image.startswith(SNAPSHOT) and not disk.exists()
-        record.disk_number += is_copy
+        if is_copy:
+            record.disk_number += 1
         history = self._histories.find(record.sandbox_id)
         has_new_disk = history is not None and (handle.has_unused_disk or not disk.exists())
         is_machine = await runtime.check_and_mark_guest_disk(record)

@@ -58,11 +58,12 @@ def install() -> None:
         while hold.exists() and not stop.wait(0.01):
             pass
 
-    def receive(fetcher: Any, index: Any, sources: Any, stop: threading.Event, *new: Any) -> None:
+    def receive(
+        fetcher: Any, index: Any, sources: Any, stop: threading.Event, *new: Any, **options: Any
+    ) -> None:
         is_volume = new[0].name.startswith("vol-")
-        receive_files(
-            fetcher, index, sources, stop, *new, lambda *_: wait(stop) if is_volume else None
-        )  # type: ignore[call-arg]
+        options["on_progress"] = lambda *_: wait(stop) if is_volume else None
+        receive_files(fetcher, index, sources, stop, *new, **options)
 
     # These run in the agent, also if a worker reads the disk.
     class HeldAccess(saving.DiskAccess):

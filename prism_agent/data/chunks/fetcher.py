@@ -458,7 +458,8 @@ class Fetcher:
                 continue  # the next agent process is asked again
             with self._changed:
                 self.waited_s += time.monotonic() - began_s
-                self.failed_reads += bool(problem)
+                if problem:
+                    self.failed_reads += 1
             if problem:
                 record_read_failure(f"{self._store.directory}/blobs/{blob_id}", problem)
                 self._failed_reads[blob_id] = time.time(), problem

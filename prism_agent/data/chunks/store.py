@@ -333,8 +333,9 @@ class ChunkStore:
                 if status.st_nlink == 2 and os.stat(in_pool).st_ino == status.st_ino:
                     os.unlink(in_pool)
                     is_last = True
-            self._used_bytes -= is_last * status.st_size
-        return is_last * status.st_size
+            freed_bytes = status.st_size if is_last else 0
+            self._used_bytes -= freed_bytes
+        return freed_bytes
 
 
 def _index_bytes(directory: str) -> int:

@@ -125,9 +125,11 @@ class Records:
 
     def _replace(self, key: Key, new: Record | None) -> Record | None:
         if (old := self.get(*key)) is not None:
-            self.cache_count -= old.cached_bytes is not None
+            if old.cached_bytes is not None:
+                self.cache_count -= 1
             self._release(old.blobs)
-        self.cache_count += new is not None and new.cached_bytes is not None
+        if new is not None and new.cached_bytes is not None:
+            self.cache_count += 1
         self._pending[key] = new and new._replace()  # `_write` tells changes apart by identity
         self._uses.pop(key, None)
         return old

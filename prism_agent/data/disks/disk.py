@@ -159,7 +159,8 @@ class Disks:
 
     def _open_template(self, size_bytes: int) -> BinaryIO:
         """Open the template for a size, and make it if it is missing. Only a few are kept."""
-        template = self._templates / f"disk-{_LAYOUT}-{size_bytes}{'-guest' * bool(self._header)}"
+        suffix = "-guest" if self._header else ""
+        template = self._templates / f"disk-{_LAYOUT}-{size_bytes}{suffix}"
         with self._lock:
             if not template.exists():
                 self._templates.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -137,16 +137,16 @@ class ImageForm(Form):
         """Describe an image."""
         layers = (*image.layers, *image.directories.values())
         return cls(
-            image.reference,
-            image.digest,
-            [
+            reference=image.reference,
+            digest=image.digest,
+            layers=[
                 (it, None) if isinstance(it, Path) else (None, LayerAccess(it))
                 for it in image.layers
             ],
-            image.config,
-            dict(image.directories),
-            image.content_digest,
-            [DirectoryAccess(it) for it in layers if isinstance(it, Path)],
+            config=image.config,
+            directories=dict(image.directories),
+            content_digest=image.content_digest,
+            grants=[DirectoryAccess(it) for it in layers if isinstance(it, Path)],
         )
 
     def build(self) -> Image:

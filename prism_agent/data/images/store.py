@@ -95,19 +95,25 @@ class ImageStore(Kind):
         #: For short tasks that parse user input.
         self.workers = FairWorkerPool(_WORKERS_MAX)
         self._assembler = ImageAssembler(
-            content, table, self.retention, self.offers, files, in_use, self._start
+            content=content,
+            table=table,
+            retention=self.retention,
+            offers=self.offers,
+            files=files,
+            in_use=in_use,
+            start=self._start,
         )
         self.forgeries = self._assembler.forgeries
         self.suspect = self._assembler.suspect
         self.is_intact = self._assembler.is_intact
         self.puller = Puller(
-            self._remote,
-            self.transfers,
-            self._assembler,
-            self.fetcher,
-            self._group,
-            self.begin,
-            self._image,
+            remote=self._remote,
+            transfers=self.transfers,
+            assembler=self._assembler,
+            fetcher=self.fetcher,
+            group=self._group,
+            begin=self.begin,
+            image_of=self._image,
         )
         #: By the digest: the last image that `find` has returned. Most starts need the same ones.
         self._loaded: dict[str, Image] = {}

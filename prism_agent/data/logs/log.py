@@ -477,7 +477,7 @@ class LogWriter(LogReader):
         footer.losses = self.losses
         self._append(segment.encode_footer(footer, self._private_key))
         self._footers = [*earlier, footer]
-        self._number = self._number + 1
+        self._number += 1
         self.packs.sealed(footer.number, confirmed)
         self._open_bytes = 0
         self._open_entries = []

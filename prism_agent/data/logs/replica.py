@@ -256,7 +256,8 @@ class RemoteReplica:
 
     def _call(self, places: list[Place]) -> steps_pb2.ReadSegmentsResponse:
         node = self._node
-        channel = self._channels.get(node.address, PeerRole.AGENT, node.name * node.is_certified)
+        certified_name = node.name if node.is_certified else ""
+        channel = self._channels.get(node.address, PeerRole.AGENT, certified_name)
         request = steps_pb2.ReadSegmentsRequest(ticket=self._ticket, places=chain(*places))
         with contextlib.suppress(grpc.RpcError, ValueError):  # the channel may be closed
             stub = steps_pb2_grpc.SegmentServiceStub(channel)

@@ -227,8 +227,8 @@ class SnapshotLayers:
         finally:
             self._savers.pop(source.key, None)
             if saver.memory_bytes:
-                self._savers[source.key] = saver
                 saver.used_s = time.monotonic()
+                self._savers[source.key] = saver
         self.chunks.complete.update(blob_id for blob_id, _ in saved.layers)
         return saved
 
@@ -264,13 +264,13 @@ class SnapshotLayers:
         check = partial(self._check_space, source, check)
         save = partial(
             save_machine,
-            self.chunks,
-            source,
-            earlier,
-            self.marker_directory,
-            hold,
-            check,
-            with_memory,
+            chunks=self.chunks,
+            source=source,
+            earlier=earlier,
+            marker_directory=self.marker_directory,
+            hold=hold,
+            check=check,
+            with_memory=with_memory,
         )
         blob = await run_copy(save, source.stop, waits_for_guest=source.guest is not None)
         self.chunks.complete.update(blob_id for blob_id, _ in blob.saved.layers)

@@ -558,12 +558,14 @@ def describe(levels: Sequence[Level], earlier: Sequence[Level]) -> Saved:
         (it.mode & 0o7777, it.uid, it.gid, it.attributes) != (0o755, 0, 0, ()) for it in roots
     )
     return Saved(
-        tuple((level.blob, sum(level.chunks.values())) for level in levels),
-        sum(chunks.values()),
-        sum(chunks[name] for name in added if not any(name in each.chunks for each in earlier)),
-        tuple(each.blob for each in earlier),
-        has_own_root or MOUNTS in top.tree,
-        min(sum(each.hole_bytes for each in top.tree.values()), 2**62),
-        file_bytes_of(top.tree),
-        any(each.has_digests for each in top.tree.values()),
+        layers=tuple((level.blob, sum(level.chunks.values())) for level in levels),
+        data_bytes=sum(chunks.values()),
+        added_bytes=sum(
+            chunks[name] for name in added if not any(name in each.chunks for each in earlier)
+        ),
+        added_to=tuple(each.blob for each in earlier),
+        needs_disk=has_own_root or MOUNTS in top.tree,
+        hole_bytes=min(sum(each.hole_bytes for each in top.tree.values()), 2**62),
+        file_bytes=file_bytes_of(top.tree),
+        has_digests=any(each.has_digests for each in top.tree.values()),
     )

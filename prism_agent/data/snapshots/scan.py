@@ -34,7 +34,7 @@ from prism_agent.paths import SUPERVISOR
 _FILE: Final = struct.Struct("=QqqqIIIIII")
 _DIRECTORY: Final = struct.Struct("=IIIIQ")
 _SELF_AT: Final = 16
-#: Bits in the exit status of the C scanner: files were modified during the scan.
+#: Bits in the exit status of the C scanner: an entry vanished or was replaced during the scan.
 CHANGED: Final = 3
 #: The exit status for a disk that exceeds the scanner's limits.
 _TOO_LARGE: Final = 4
@@ -303,7 +303,7 @@ class Scanner:
         if tables and is_updated and not (self.may_omit and listings.size_bytes > _LIGHT_BYTES):
             budget.reuse(listings.size_bytes)
         else:
-            found, is_whole = self._scan_all(disk, budget, "omit" * self.may_omit)
+            found, is_whole = self._scan_all(disk, budget, "omit" if self.may_omit else "")
             self._file_count = sum(each.length for each in found.values())
             if self.is_cut or not (tables and is_whole):
                 return found, is_whole

@@ -178,29 +178,29 @@ class SourceDiskForm(Form):
     def of(cls, disk: SourceDisk) -> Self:
         """Describe a disk."""
         return cls(
-            disk.path,
-            disk.guest is not None,
-            disk.stop,
-            disk.is_of_guest,
-            disk.layers,
-            disk.key,
-            ImageForm.of(disk.image) if disk.image else None,
-            disk.needed,
-            disk.may_omit,
+            path=disk.path,
+            has_guest=disk.guest is not None,
+            stop=disk.stop,
+            is_of_guest=disk.is_of_guest,
+            layers=disk.layers,
+            key=disk.key,
+            image=ImageForm.of(disk.image) if disk.image else None,
+            needed=disk.needed,
+            may_omit=disk.may_omit,
         )
 
     def build(self) -> SourceDisk:
         """Return the disk for a job, which can only compare its guest with None."""
         return SourceDisk(
-            self.path,
-            cast("DiskUser", object()) if self.has_guest else None,
-            self.stop,
-            self.is_of_guest,
-            self.layers,
-            self.key,
-            self.image.build() if self.image else None,
-            self.needed,
-            self.may_omit,
+            path=self.path,
+            guest=cast("DiskUser", object()) if self.has_guest else None,
+            stop=self.stop,
+            is_of_guest=self.is_of_guest,
+            layers=self.layers,
+            key=self.key,
+            image=self.image.build() if self.image else None,
+            needed=self.needed,
+            may_omit=self.may_omit,
         )
 
 

@@ -136,7 +136,8 @@ class SnapshotStore(Kind):
             raise explain(snapshot.name, error) from None
         finally:
             # Report even after a cancellation, because the copy may have finished.
-            asyncio.get_running_loop().call_later(_REPORT_DELAY_S * is_fork, self.content.on_change)
+            delay_s = _REPORT_DELAY_S if is_fork else 0.0
+            asyncio.get_running_loop().call_later(delay_s, self.content.on_change)
 
     async def _save_layers(
         self,

@@ -49,7 +49,9 @@ class _Writer:
         file = node.file
         if (kind := _KINDS.get(stat.S_IFMT(file.mode))) is None:
             return
-        time_ns = file.modified_ns - file.modified_ns % _SECOND_NS * self._is_layer
+        time_ns = file.modified_ns
+        if self._is_layer:
+            time_ns -= time_ns % _SECOND_NS
         entry = Entry(path, kind, stat.S_IMODE(file.mode), file.uid, file.gid, time_ns)
         entry.target = file.target
         if kind is Kind.FILE and file.link and self._hard_links.setdefault(file.link, path) != path:

@@ -195,7 +195,8 @@ def _file_time(node: Node | None) -> int | None:
 def _mode_and_owner(node: Node) -> tuple[int, int, int]:
     # The permissions of a link mean nothing, and overlayfs does not copy them.
     file = node.file
-    return file.mode | 0o7777 * stat.S_ISLNK(file.mode), file.uid, file.gid
+    mode = (file.mode | 0o7777) if stat.S_ISLNK(file.mode) else file.mode
+    return mode, file.uid, file.gid
 
 
 def find_top(view: View, path: bytes) -> Node | None:

@@ -162,7 +162,8 @@ def parse_index(data: bytes, id_bytes: int = 20) -> set[int] | None:
             need()
             start = at + 42 + id_bytes
             flags = int.from_bytes(data[start - 2 : start])
-            start += 2 * bool(flags & 0x4000)
+            if flags & 0x4000:  # extended flags follow
+                start += 2
             dropped = len(name)
             if data[7] == 4:  # the path begins like the one before it
                 dropped = data[start]
@@ -221,7 +222,8 @@ def _translate(path: bytes) -> bytes:
 def _join(parts: list[bytes], gap: bytes) -> bytes:
     """Allow any number of gaps between the parts. Atomic groups prevent exponential time."""
     middle = b"".join(b"(?>%s*?%s)" % (gap, each) for each in parts[1:-1])
-    return parts[0] + middle + (gap + b"*" + parts[-1]) * (len(parts) > 1)
+    last = gap + b"*" + parts[-1] if len(parts) > 1 else b""
+    return parts[0] + middle + last
 
 
 def _character(token: re.Match[bytes]) -> bytes:

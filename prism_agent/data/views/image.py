@@ -123,6 +123,7 @@ class ImageFiles:
         if stat.S_ISCHR(mode) and status.st_rdev == 0:
             return WHITEOUT
         is_regular = stat.S_ISREG(mode)
+        has_links = is_regular and status.st_nlink > 1
         return File(
             mode,
             max(0, status.st_uid - self._uid_offset),
@@ -130,5 +131,5 @@ class ImageFiles:
             status.st_mtime_ns,
             size=status.st_size if is_regular else 0,
             target=os.readlink(b"", dir_fd=found) if stat.S_ISLNK(mode) else b"",
-            link=-(status.st_dev << 64 | status.st_ino) * (is_regular and status.st_nlink > 1),
+            link=-(status.st_dev << 64 | status.st_ino) if has_links else 0,
         )

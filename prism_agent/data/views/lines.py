@@ -34,7 +34,7 @@ class _Edit(NamedTuple):
 def split_lines(text: bytes) -> list[bytes]:
     """Return the lines of a text with their ends. As for git, only a line feed ends a line."""
     *whole, rest = text.split(b"\n")
-    return [line + b"\n" for line in whole] + [rest] * bool(rest)
+    return [line + b"\n" for line in whole] + ([rest] if rest else [])
 
 
 def hunks(old: _Lines, new: _Lines) -> Iterator[bytes]:
@@ -74,7 +74,10 @@ def _hunk(old: _Lines, new: _Lines, edits: Sequence[_Edit]) -> bytes:
 
 
 def _range(start: int, end: int) -> bytes:
-    return b"%d" % end if end == start + 1 else b"%d,%d" % (start + (end > start), end - start)
+    if end == start + 1:
+        return b"%d" % end
+    first = start + 1 if end > start else start  # an empty range names the line before it
+    return b"%d,%d" % (first, end - start)
 
 
 def _edits(old: _Lines, new: _Lines) -> Iterator[_Edit]:
@@ -119,6 +122,7 @@ def _anchors(old: _Lines, new: _Lines, part: _Edit) -> list[tuple[int, int]]:
     pairs = [(i, places[it]) for i, it in enumerate(before, part.old_start) if it in places]
     #: `ends[k]` is the last pair of the best increasing subsequence of length k + 1.
     ends = list[tuple[int, int]]()
+    #: By the old line of a pair: the pair before it in its subsequence.
     previous = dict[int, tuple[int, int] | None]()
     for pair in pairs:
         length = bisect.bisect(ends, pair[1], key=lambda each: each[1])

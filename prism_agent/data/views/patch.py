@@ -130,7 +130,7 @@ def _header(name: bytes, old: _Version | None, new: _Version | None) -> bytes:
     header = b"diff --git %s %s\n" % (_quoted(b"a/" + name), _quoted(b"b/" + name))
     if old and new:
         modes = b"old mode %s\nnew mode %s\n" % (old.mode, new.mode)
-        return header + modes * (old.mode != new.mode)
+        return header if old.mode == new.mode else header + modes
     if old:
         return header + b"deleted file mode %s\n" % old.mode
     return header + (b"new file mode %s\n" % new.mode if new else b"")

@@ -149,7 +149,21 @@ def decode_header(content: bytes) -> RingHeader | None:
     if fields.begin != fields.end:
         return None
     if fields.magic == 0:
-        return RingHeader(State.NEW, 0, 0, 0, 0, 0, 0, 0, 0, 0, Reason.NONE, 0, False)
+        return RingHeader(
+            state=State.NEW,
+            capacity=0,
+            head=0,
+            tail=0,
+            sequence=0,
+            drained_head=0,
+            start_s=0,
+            exit_s=0,
+            exit_code=0,
+            signal=0,
+            reason=Reason.NONE,
+            error=0,
+            killed=False,
+        )
     # A newer supervisor may know more reasons. The exit status is valid anyway.
     reason = _REASONS.get(fields.reason, Reason.NONE)
     try:

@@ -93,7 +93,13 @@ class DownloadManager:
         self._cluster = cluster
         self._new_recording = partial(Recording, images, answers, fetch)
         self._shared = RequestContext(
-            answers, cluster, secrets, logs, self._start, self._add_to_recording, self._add_gap
+            answers=answers,
+            cluster=cluster,
+            secrets=secrets,
+            logs=logs,
+            start=self._start,
+            on_complete=self._add_to_recording,
+            on_gap=self._add_gap,
         )
         self._users: dict[str, DownloadingSandbox] = {}
         #: The recordings that sandboxes use, or that have unsaved responses, by scope.

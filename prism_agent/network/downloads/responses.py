@@ -133,7 +133,9 @@ class CachedResponse:
         """
 
         def limit() -> int:
-            wanted = self.size_bytes if end < 0 else end - (not self.is_complete)
+            if end < 0:
+                return self.size_bytes
+            wanted = end if self.is_complete else end - 1
             return min(self.size_bytes, wanted)
 
         while True:
@@ -344,7 +346,15 @@ class ResponseCache:
             cached_bytes = None if answer.is_for_recording else head.size + len(body)
             kind, name = answer.record
             blobs = (answer.blob_id,)
-            record = Record(kind, name, body, blobs, answer.owner, cached_bytes, time.time())
+            record = Record(
+                kind=kind,
+                name=name,
+                body=body,
+                blobs=blobs,
+                owner=answer.owner,
+                cached_bytes=cached_bytes,
+                used_s=time.time(),
+            )
             with _as_no_room():
                 self._records.put(record, sync_in_s=None)
                 await self._records.commit()

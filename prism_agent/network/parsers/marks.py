@@ -46,7 +46,7 @@ def parse_claim(body: bytes) -> list[str]:
             for key, value in itertools.islice(call.tool_input.items(), _FIELDS_MAX)
         ]
     except (msgspec.MsgspecError, ValueError, RecursionError):
-        return [body.decode(errors="replace") + "…" * (len(body) >= _KEPT_BYTES)]
+        return [body.decode(errors="replace") + ("…" if len(body) >= _KEPT_BYTES else "")]
     return [*claim, "…"] if len(call.tool_input) > _FIELDS_MAX else claim
 
 

@@ -329,7 +329,15 @@ class Proxy:
         if names is not None:
             return Exchange(program, host, secrets, connect)
         shared = partial(connect, only_downloads=True)
-        site = Site(host, sandbox.port, sandbox.mode, connect, shared, open_link, note)
+        site = Site(
+            host=host,
+            port=sandbox.port,
+            mode=sandbox.mode,
+            connect=connect,
+            connect_shared=shared,
+            open_link=open_link,
+            log_not_recorded=note,
+        )
         return DownloadExchange(program, site)
 
     async def _tunnel(self, sandbox: Serve, program: socket.socket) -> None:

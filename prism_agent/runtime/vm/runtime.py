@@ -253,10 +253,9 @@ class VmRuntime(CgroupRuntime):
         # Write the record first: a restarted agent needs it to find the cgroup.
         self._journal.save(record)
         loop = asyncio.get_running_loop()
+        launch = partial(self._launch, record, limits, disks, source, saved)
         try:
-            pid, settings = await join_thread(
-                loop.run_in_executor(None, self._launch, record, limits, disks, source, saved)
-            )
+            pid, settings = await join_thread(loop.run_in_executor(None, launch))
             if saved:
                 resume = partial(self._resume, record, source, saved, settings)
                 await run_copy(resume, threading.Event(), waits_for_guest=True)
@@ -393,7 +392,9 @@ class VmRuntime(CgroupRuntime):
             raise saving.cannot_resume("it had other volumes, mounts or secrets as files")
         if saved and saved.has_network != machine.has_network:
             raise saving.cannot_resume("it had no network")
-        RuntimeState(record).machine = msgspec.json.encode(machine).decode() * launch.can_be_saved
+        RuntimeState(record).machine = (
+            msgspec.json.encode(machine).decode() if launch.can_be_saved else ""
+        )
         if machine.has_network:
             launch.add_network(RESOLV_CONF)
         if record.address:

@@ -73,10 +73,12 @@ def set_save_limits(cgroups: Cgroups, accelerator: str, record: Record, during_s
     if during_save and machine.memory_bytes > limits.memory_bytes:
         # The saved VM could not be resumed, and the quota would count too little.
         raise OSError(errno.EINVAL, "its memory limit was lowered: raise it, or restart it")
-    hardware = qemu.Hardware(
-        accelerator, runtime_state.memory_bytes * (1 + during_save), machine.processors
-    )
-    millicores = limits.cpu_millicores + 1000 * during_save
+    memory_bytes = runtime_state.memory_bytes
+    millicores = limits.cpu_millicores
+    if during_save:
+        memory_bytes *= 2
+        millicores += 1000
+    hardware = qemu.Hardware(accelerator, memory_bytes, machine.processors)
     try:
         cgroups.set_limits(runtime_state.cgroup, cgroup_limits(hardware, millicores))
     except OSError as error:

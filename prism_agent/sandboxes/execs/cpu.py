@@ -62,7 +62,10 @@ class CpuWait:
         busy_share = min(1.0, 1 - (node.idle_s - self.node.idle_s) / passed_s)
         if busy_share > 0:
             runnable = self.was_runnable if is_runnable is None else is_runnable()
-            wanted_s = passed_s * (self.was_runnable + runnable) / 2
+            # Each of the two samples stands for half of the time between them.
+            wanted_s = passed_s / 2 if self.was_runnable else 0.0
+            if runnable:
+                wanted_s += passed_s / 2
             # This is how long the work takes on an idle node, with the sandbox's own quota.
             served_s = (cpu_ns - self.cpu_ns) / 1e9 / min(1.0, footprint.cpu_limit_cores())
             self.total_s += busy_share * (wanted_s - served_s)

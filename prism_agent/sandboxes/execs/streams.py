@@ -83,7 +83,7 @@ async def find_last_lines(ring: Ring, count: int) -> tuple[LogPosition, int]:
                 is_complete = data.endswith(b"\n")
             # Let other tasks run: reading a ring of one-byte records takes a second.
             await asyncio.sleep(0)
-        lines = newlines + (not is_complete)
+        lines = newlines if is_complete else newlines + 1
         # The first line may have begun before this position, so one more is needed.
         if lines > count:
             return LogPosition(begin, lines - count), count

@@ -254,16 +254,22 @@ def _lacks_paths(
 def _append(
     log: LogWriter, stream: str, step: pb.Step, record: StepRecord, flags: int, call: int = 0
 ) -> None:
-    flags |= (
-        segment.COMMAND * (step.kind == pb.STEP_KIND_COMMAND)
-        | segment.END * (step.kind == pb.STEP_KIND_END)
-        | segment.HAS_EXIT_CODE * step.HasField("exit")
-        | segment.HAS_FILES * (not step.gap)
-        | segment.HAS_CHANGES * bool(record.delta or record.delta_chunks)
-        | segment.CHECKPOINT * (record.checkpoint is not None)
-        | segment.HAS_PATHS * bool(step.changed_paths)
-        | segment.LACKED_DATA * (step.exit.reason == DATA_UNAVAILABLE)
-    )
+    if step.kind == pb.STEP_KIND_COMMAND:
+        flags |= segment.COMMAND
+    if step.kind == pb.STEP_KIND_END:
+        flags |= segment.END
+    if step.HasField("exit"):
+        flags |= segment.HAS_EXIT_CODE
+    if not step.gap:
+        flags |= segment.HAS_FILES
+    if record.delta or record.delta_chunks:
+        flags |= segment.HAS_CHANGES
+    if record.checkpoint is not None:
+        flags |= segment.CHECKPOINT
+    if step.changed_paths:
+        flags |= segment.HAS_PATHS
+    if step.exit.reason == DATA_UNAVAILABLE:
+        flags |= segment.LACKED_DATA
     if step.kind == pb.STEP_KIND_NOTICE:
         flags |= segment.NOTICE
     now_ms = time.time_ns() // 1_000_000

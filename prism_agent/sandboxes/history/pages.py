@@ -88,4 +88,5 @@ def _why_incomplete(entries: Sequence[Entry], page: pb.ListStepsRequest) -> str:
 
 
 def _name(entries: Sequence[Entry]) -> str:
-    return f"step {entries[0].number}" + f" and {len(entries) - 1} more" * (len(entries) > 1)
+    more = f" and {len(entries) - 1} more" if len(entries) > 1 else ""
+    return f"step {entries[0].number}{more}"

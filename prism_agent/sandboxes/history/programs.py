@@ -152,5 +152,5 @@ async def _run_lister(execs: ExecManager, *arguments: str) -> tuple[bytes, bool]
 def _parse(pid: bytes, parent: bytes, session: bytes, digits: bytes) -> _Process:
     data = bytes.fromhex(digits.decode())[:LIST_ARGV_BYTES]
     is_cut = len(data) == LIST_ARGV_BYTES and not data.endswith(b"\0\0")
-    text = data.rstrip(b"\0").decode(errors="ignore") + MORE * is_cut
+    text = data.rstrip(b"\0").decode(errors="ignore") + (MORE if is_cut else "")
     return _Process(int(pid), int(parent), int(session), text.split("\0"))

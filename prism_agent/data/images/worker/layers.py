@@ -210,18 +210,18 @@ def list_layer(file: IO[bytes]) -> Iterator[bytes]:
     names = itertools.chain([(layer.tree.root, b"", layer.tree.root)], layer.tree.walk())
     for number, (directory, name, node) in enumerate(names):
         listed = ListedFile(
-            numbers[directory],
-            name,
-            numbers.setdefault(node, number),
-            node.mode,
-            node.uid,
-            node.gid,
-            node.modified_ns,
-            node.size,
-            node.target,
-            node.device,
-            node.attributes or {},
-            list(node.data()),
+            directory=numbers[directory],
+            name=name,
+            first=numbers.setdefault(node, number),
+            mode=node.mode,
+            uid=node.uid,
+            gid=node.gid,
+            modified_ns=node.modified_ns,
+            size=node.size,
+            target=node.target,
+            device=node.device,
+            attributes=node.attributes or {},
+            data=list(node.data()),
         )
         data = msgspec.msgpack.encode(listed)
         yield FRAME.pack(len(data)) + data
