@@ -22,7 +22,7 @@ from prism_agent.data.views.archives import rechunk, write_layer
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
 from prism_agent.data.workers.jobs import job
-from prism_agent.data.workers.seat import Seat
+from prism_agent.data.workers.runner import JobRunner
 from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract.errors import SandboxGoneError, WrongStateError
@@ -116,8 +116,8 @@ class Committer:
                     raise ImageError(text, metadata=BY_SANDBOX) from None
                 lease.spaces.clear()  # the transfer pays for the same files
                 blobs = [blob_id for blob_id, _ in saved.layers]
-                seat = layers.seat_near(disk, name.owner)
-                read = partial(self._archive_from_layers, blobs, disk, base, exclude, seat)
+                runner = layers.runner_near(disk, name.owner)
+                read = partial(self._archive_from_layers, blobs, disk, base, exclude, runner)
                 layer = await store.transfers.store(transfer, read)
             return await imports.commit(store, transfer, base, config, layer)
 
@@ -127,10 +127,10 @@ class Committer:
         disk: SourceDisk,
         base: Image,
         exclude: Sequence[str],
-        seat: Seat,
+        runner: JobRunner,
     ) -> Generator[bytes, None, None]:
         """Yield the archive with the changes in a sandbox, from the layers of its last save."""
-        return seat.stream(
+        return runner.stream(
             _read_layers, self._snapshots.layers.levels, blobs, disk, base, [*exclude]
         )
 

@@ -23,7 +23,7 @@ from prism_agent.data.logs.store import LogStore, in_thread
 from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotUnusableError, plain_name
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.data.workers.seat import Seat
+from prism_agent.data.workers.runner import JobRunner
 from prism_contract.errors import PrismError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.limits import MIB
@@ -125,7 +125,7 @@ class StepSnapshots:
         layer = NewBlob(self._layers.chunks, lease.hold)
         try:
             saved, tables = await self._layers.save_tree(
-                owner, lambda: Seat(owner).call(StepTrees.save, trees, step, lower, layer)
+                owner, lambda: JobRunner(owner).call(StepTrees.save, trees, step, lower, layer)
             )
         except OSError:
             # No source can repair the metadata of these layers, so the next attempt does without.
@@ -174,8 +174,8 @@ class StepSnapshots:
         for replica in (wanted.log, *wanted.other_logs):
             try:
                 step, _ = _read_step(self._logs.reader(replica), replica, wanted)
-                seat = Seat(snapshot.owner)
-                tables = seat.call(StepTrees.locate, self.opener.trees, step, snapshot.blobs)
+                runner = JobRunner(snapshot.owner)
+                tables = runner.call(StepTrees.locate, self.opener.trees, step, snapshot.blobs)
                 return Location(self._readers(wanted, replica), tables)
             except (PrismError, OSError) as error:
                 errors.append(error)

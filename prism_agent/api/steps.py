@@ -24,7 +24,7 @@ from prism_agent.data.object_store.bucket import ObjectStoreError
 from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import explain
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
-from prism_agent.data.workers.seat import Seat
+from prism_agent.data.workers.runner import JobRunner
 from prism_agent.sandboxes.history.histories import Histories, or_pending
 from prism_agent.sandboxes.history.pages import read_page
 from prism_agent.sandboxes.history.results import read_result
@@ -118,7 +118,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             unsent = None
             if isinstance(log, LogWriter) and not request.log.version:
                 unsent = log.first_unsent((it.id for it in request.streams), sent_segments)
-            response = Seat(request.log.owner).call(summaries.summarize, log, request, unsent)
+            response = JobRunner(request.log.owner).call(summaries.summarize, log, request, unsent)
             for stream, summary in zip(request.streams, response.streams, strict=True):
                 summary.problem = problems.get(stream.id) or ""
                 summary.gap = gaps.get(stream.id) or ""
@@ -151,7 +151,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
 
         def read(log: LogReader) -> history_pb2.ListStepsResponse:
             log.refresh(request.log.version, request.log.size_bytes_min)
-            response = Seat(request.log.owner).call(read_page, log, request.stream, page)
+            response = JobRunner(request.log.owner).call(read_page, log, request.stream, page)
             response.warning = "; ".join(filter(None, (warning, response.warning)))
             return response
 
@@ -167,7 +167,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
 
         def read(log: LogReader) -> steps_pb2.ReadResultResponse:
             log.refresh(request.log.version, request.log.size_bytes_min)
-            return Seat(request.log.owner).call(read_result, log, request)
+            return JobRunner(request.log.owner).call(read_result, log, request)
 
         with _explained():
             log = self._logs.open(request.log)

@@ -1,4 +1,4 @@
-"""Opens the files of sandboxes and snapshots as views, and reads them on a `Seat`."""
+"""Opens the files of sandboxes and snapshots as views, and reads them through a `JobRunner`."""
 
 import asyncio
 import contextlib
@@ -33,7 +33,7 @@ from prism_agent.data.workers.jobs import (
     form_of,
     job,
 )
-from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
+from prism_agent.data.workers.runner import PROJECT_TURNS_MAX, TURNS_MAX, JobRunner
 from prism_agent.linux.node_size import pool_size
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.file_layout import find_layout
@@ -131,7 +131,7 @@ class ViewReader:
         self._stack = stack
         self._layers = views.snapshots.layers
         self._hold = stack.enter_context(self._layers.content.lease()).hold
-        self._seat = Seat(owner)
+        self._runner = JobRunner(owner)
         self._stop = threading.Event()
 
     async def snapshot(self, reference: str) -> FileState:
@@ -183,7 +183,7 @@ class ViewReader:
                 raise WrongStateError("the image of the sandbox was removed from its node")
             source = replace(disk, needed=needed, may_omit=True)
             saved = await self._layers.save(source, record.wanted.project, self._hold)
-            self._seat = self._layers.seat_near(disk, self._owner)
+            self._runner = self._layers.runner_near(disk, self._owner)
             blobs = [blob_id for blob_id, _ in saved.layers]
             state = self._pin(image, blobs, record.wanted.spec)
             return replace(state, has_digests=saved.has_digests), copy.copy(record)
@@ -248,7 +248,7 @@ class ViewReader:
         arguments: Sequence[object],
     ) -> Generator[_Response, None, None]:
         files = Files(self._views.steps.trees, states, self._stop)
-        return self._seat.stream(read, files, *arguments)
+        return self._runner.stream(read, files, *arguments)
 
     async def _in_turn(self, work: Callable[[], _Result]) -> _Result:
         def run() -> _Result:

@@ -16,7 +16,7 @@ from pathlib import Path
 from prism_agent.data.chunks import server
 from prism_agent.data.images.worker import main as image_worker
 from prism_agent.data.workers import serving
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.grants import OpenFile
 from prism_agent.data.workers.jobs import job
 from prism_agent.linux import user_namespace
@@ -68,7 +68,7 @@ def successes(top: str, neighbour: int, port: int) -> list[str]:
 @job()
 def open_through(granted: OpenFile, path: str, flags: int) -> None:
     """In a real data worker: open a path that begins at a granted descriptor."""
-    need(GIB)
+    check_allowance(GIB)
     descriptor = granted.duplicate()
     try:
         os.close(os.open(f"/proc/self/fd/{descriptor}{path}", flags))
@@ -78,7 +78,7 @@ def open_through(granted: OpenFile, path: str, flags: int) -> None:
 
 @job()
 def import_modules(names: list[str]) -> None:
-    need(GIB)
+    check_allowance(GIB)
     for name in names:
         importlib.import_module(name)
 

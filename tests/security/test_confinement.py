@@ -14,7 +14,7 @@ import prism_agent.node.parts  # noqa: F401 - declares all jobs
 from prism_agent.data.images.grants import DirectoryAccess
 from prism_agent.data.workers.grants import OpenFile
 from prism_agent.data.workers.jobs import JOBS
-from prism_agent.data.workers.seat import Seat
+from prism_agent.data.workers.runner import JobRunner
 from prism_agent.linux import loop_device, project_processes
 from prism_agent.network.proxy import process as proxy
 from prism_control.archive.protocol import Reply, Update, encode
@@ -106,7 +106,7 @@ def test_duckdb_works_in_the_index_worker_of_an_ordinary_user() -> None:
 
 def _error_in_worker(granted: int, path: str, flags: int) -> int | None:
     try:
-        Seat("red").call(helper_probes.open_through, OpenFile(granted), path, flags)
+        JobRunner("red").call(helper_probes.open_through, OpenFile(granted), path, flags)
     except OSError as error:
         return error.errno
     finally:
@@ -129,7 +129,7 @@ def test_a_granted_descriptor_leads_a_data_worker_no_further(tmp_path: Path) -> 
 def test_a_running_data_worker_can_import_all_jobs() -> None:
     modules = {it.function.__module__ for it in JOBS.values()}
     own = [it for it in modules if it.startswith("prism_agent.")]
-    Seat("red").call(helper_probes.import_modules, own)
+    JobRunner("red").call(helper_probes.import_modules, own)
 
 
 def test_a_proxy_may_read_each_directory_of_authorities(

@@ -19,9 +19,9 @@ from prism_agent.data.logs import segment, steps
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import LocalReplica, StoredReplica
 from prism_agent.data.logs.segment import TEXT_BYTES_MAX, Entry, Place, compress, damaged
-from prism_agent.data.workers.allowance import stay
+from prism_agent.data.workers.allowance import pin_to_process
 from prism_agent.data.workers.jobs import Grant, job, request
-from prism_agent.data.workers.seat import Seat
+from prism_agent.data.workers.runner import JobRunner
 from prism_daemon_base.bitmaps import has_bit
 from prism_daemon_base.objects import stream_position
 
@@ -50,7 +50,7 @@ def read_part(log: LogReader) -> bytes:
 
 def compact(source: LogReader, target: LogWriter, removed: bytes, owner: str) -> None:
     """Copy a log into an empty one, without the streams whose positions are in a bitmap."""
-    if Seat(owner).call(_compact, source, LogCopy(source, target), removed):
+    if JobRunner(owner).call(_compact, source, LogCopy(source, target), removed):
         target.inherit_loss()
 
 
@@ -88,7 +88,7 @@ class LogCopy(Grant):
 @job()
 def _compact(source: LogReader, target: LogCopy, removed: bytes) -> bool:
     """Return whether the copy lacks data that was given up."""
-    stay(source.size_bytes)
+    pin_to_process(source.size_bytes)
     copier = _Copier(source, target)
     try:
         kept = [it for it in source.streams() if not has_bit(removed, stream_position(it))]

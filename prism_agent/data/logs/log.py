@@ -17,7 +17,7 @@ from prism_agent.data.logs import segment
 from prism_agent.data.logs.packs import NEVER, PackTable
 from prism_agent.data.logs.replica import DRAFT, UNSYNCED, LocalReplica, Replica, count_segments
 from prism_agent.data.logs.segment import ENTRY, TEXT_BYTES_MAX, Entry, Footer, Loss, Place, damaged
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.storage.directory import sync_path
 from prism_contract.limits import KIB, MIB
 from prism_daemon_base.files import sync_directory, write_all
@@ -151,7 +151,7 @@ class LogReader:
 
     def entries(self, stream: str) -> list[Entry]:
         """Return the steps of a stream. Does not block."""
-        need(len(index := self.index_of(stream)))
+        check_allowance(len(index := self.index_of(stream)))
         return [*map(Entry._make, ENTRY.iter_unpack(index))]
 
     def index_of(self, stream: str) -> bytes:
@@ -189,7 +189,7 @@ class LogReader:
             raise damaged("a frame has an invalid size")
         frames = self.replica.read([place for _, place in items])
         for (digest, _), frame in zip(items, frames, strict=True):
-            need()
+            check_allowance()
             yield segment.decode_frame(frame, digest, size_max)
 
 

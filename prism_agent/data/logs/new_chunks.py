@@ -17,7 +17,7 @@ from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.replica import DRAFT
 from prism_agent.data.logs.segment import Place, compress
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.channel import ProtocolError
 from prism_agent.data.workers.jobs import Descriptor, Grant, request
 from prism_contract.limits import KIB, MIB
@@ -231,7 +231,7 @@ class NewChunks:
         self._wait_for_writes(0)
         last = self._take_compressed()
         for number in [key for key, it in self._drafts.items() if not wanted.issuperset(it)]:
-            need()
+            check_allowance()
             if kept := [it for it in self._drafts.pop(number).items() if it[0] in wanted]:
                 file = self._sink.open_draft(number, False)
                 try:

@@ -17,7 +17,7 @@ from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.segment import compress, damaged
 from prism_agent.data.logs.steps import StepRecord, decode_places, encode_places
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_contract.limits import KIB, MIB
 
 #: Maximum size of the list of one step, which is in memory as a whole: about 200,000 paths.
@@ -61,7 +61,7 @@ class PathReader:
 def _read_list(log: LogReader, path_chunks: bytes) -> list[bytes]:
     if len(places := decode_places(path_chunks)) > LIST_BYTES_MAX // CHUNK_BYTES:
         raise damaged("a step has too many paths")
-    need(len(places) * CHUNK_BYTES)
+    check_allowance(len(places) * CHUNK_BYTES)
     data = b"".join(log.chunks(places))
     try:
         data.decode()
@@ -81,7 +81,7 @@ def has_match(pattern: str, paths: Iterable[bytes]) -> bool:
     others = [it for it in others if it]
     longest = max((first, *others), key=len).removesuffix(b"/")
     for path in (it + b"/" for it in paths if it.find(longest) >= 0):
-        need()
+        check_allowance()
         if path.startswith(first):
             end = len(first)
             for part in others:
@@ -105,7 +105,7 @@ def cover(paths: Iterable[bytes], size_bytes: int = COVER_BYTES_MAX) -> list[str
 
 def _cover(item: bytes, paths: list[bytes], room: int) -> list[bytes]:
     """Return the most exact items that fit. `item` fits, and covers the sorted `paths`."""
-    need()
+    check_allowance()
     if len(paths) * PATH_BYTES_MIN <= room:
         leaves = {*paths} - {it.rpartition(b"/")[0] for it in paths}
         if sum(map(_cost, leaves)) <= room:

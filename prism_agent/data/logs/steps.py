@@ -24,7 +24,7 @@ from prism_agent.data.snapshots.layer_format import MANIFEST_BYTES_MAX, decode_m
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.tree import Piece, Tree, apply, memory_bytes_of
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.jobs import (
     Form,
     form_of,
@@ -183,7 +183,7 @@ def read_delta(log: LogReader, record: StepRecord) -> Delta:
     """Return the changes of a step that has some. Blocking. Raises like `LogReader`."""
     if len(parts := decode_places(record.delta_chunks)) > DELTA_BYTES_MAX // CHUNK_BYTES:
         raise damaged("a step is too large")
-    need(len(parts) * CHUNK_BYTES)
+    check_allowance(len(parts) * CHUNK_BYTES)
     return _decode(record.delta or b"".join(log.chunks(parts)), Delta)
 
 
@@ -243,7 +243,7 @@ class Step(NamedTuple):
 
 
 class StepTrees:
-    """Replays steps, on a `Seat`. Thread-safe. Methods block, and raise like `replay`."""
+    """Replays steps, through a `JobRunner`. Thread-safe. Methods block, and raise like `replay`."""
 
     def __init__(self, levels: Levels) -> None:
         self.levels = levels
@@ -259,7 +259,7 @@ class StepTrees:
         if earlier is not None and len(earlier.steps) == len(steps):
             return earlier
         files = replay(log, earlier or before_checkpoint(checkpoint, self.levels.tree), steps)
-        need(size_bytes := memory_bytes_of(files.tree))
+        check_allowance(size_bytes := memory_bytes_of(files.tree))
         with self._lock:
             self._cached[log.id, steps[-1]] = files, size_bytes
             while len(self._cached) > _CACHED_MAX or self._cached_bytes() > _CACHED_BYTES_MAX:

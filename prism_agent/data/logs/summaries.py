@@ -11,7 +11,7 @@ from prism_agent.data.logs.calls import find_calls
 from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.segment import Entry
 from prism_agent.data.logs.steps import StepRecord, parse_step, read_records
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.jobs import job
 from prism_contract.limits import AMOUNT_MAX, MIB
 
@@ -92,7 +92,7 @@ def _join_paths(
         if size_bytes <= _LISTS_BYTES_MAX:
             joined += (own := reader.read(record, parse_step(record)))
             size_bytes += sum(map(len, own)) + paths.PATH_BYTES_MIN * len(own)
-            need(size_bytes)
+            check_allowance(size_bytes)
     # Unlike a set, a dict keeps the sorted runs, which are quick to sort again.
     return dict.fromkeys(joined), size_bytes <= _LISTS_BYTES_MAX
 
@@ -101,7 +101,7 @@ def _unfit_for_recovery(log: LogReader, stream: str, entries: Sequence[Entry]) -
     """Return the steps that may lack data, and that no other replica had before the loss."""
     unfit = set()
     for loss in log.losses:
-        need()
+        check_allowance()
         for entry in entries:
             if entry.flags & segment.CHECKPOINT and entry.segment >= loss.before:
                 break

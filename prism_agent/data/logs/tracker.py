@@ -29,7 +29,7 @@ from prism_agent.data.snapshots.tree import (
     changes_between,
     memory_bytes_of,
 )
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_contract.limits import KIB
 
 #: A larger delta is stored as chunks, so that a list of steps need not read it.
@@ -73,7 +73,7 @@ class TrackerState(NamedTuple):
 
 
 class FileTracker:
-    """Follows the files of one sandbox, on a `Seat`. For one thread at a time. Methods block.
+    """Follows the files of a sandbox, in a `JobRunner`. For one thread at a time. Methods block.
 
     The caller must append the record of each result to the log, or else use a new tracker.
 
@@ -277,7 +277,7 @@ class _Draft:
         self.is_kept = is_kept
 
     def add(self, data: bytes) -> bytes:
-        need()
+        check_allowance()
         digest = blake3(data).digest()
         if not self.is_kept(digest):
             self.chunks.add(digest, data)

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Final, Self
 
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_contract.limits import KIB, MIB
 
 #: Memory limit for one file list, measured by `Directory.memory_bytes`. A million files fit.
@@ -68,7 +68,7 @@ class Budget:
     def charge(self, size_bytes: int) -> None:
         """Charge more memory. Blocking. Raises an OSError if the limit is exceeded."""
         self.used_bytes += size_bytes
-        need(self.used_bytes)
+        check_allowance(self.used_bytes)
         if self.used_bytes > MEMORY_BYTES_MAX:
             raise OSError(
                 errno.E2BIG,
@@ -85,7 +85,8 @@ class Budget:
         if self._is_long or self._is_of_guest or self._is_large:
             return
         if (cost_bytes := file_count * _FILE_COST_BYTES + data_bytes) > _LONG_READ_BYTES:
-            need(cost_bytes)  # projects share the agent's process, so they must not wait there
+            # Projects share the agent's process, so they must not wait there.
+            check_allowance(cost_bytes)
             self._acquire(_long_save_turns)
             self._is_long = True
 

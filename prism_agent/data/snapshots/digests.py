@@ -6,7 +6,7 @@ from typing import Final
 from blake3 import blake3
 
 from prism_agent.data.disks.disk_copy import data_ranges
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_contract.limits import KIB, MIB
 from prism_formats.archive.system import system
 
@@ -57,7 +57,7 @@ class Digester:
             return b""
 
         def read(offset: int, length: int) -> bytes:
-            need()
+            check_allowance()
             self._on_part()
             return system.pread(file, length, offset)
 

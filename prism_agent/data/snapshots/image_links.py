@@ -20,7 +20,7 @@ from prism_agent.data.images.image import Image, MountedLayer
 from prism_agent.data.images.merged import MergedLayers
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.tree import NAME_BYTES, UPPERS, Directory, File, join
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.linux.open_inside import open_deep
 from prism_formats.archive.attributes import read_attributes
 
@@ -59,7 +59,7 @@ class ImageLinks:
         shown_at = {it.origin: path for path, it in tree.items() if path.startswith(upper)}
         shown_at[b""] = upper  # a hostile node can have given the root another origin
         for origin, file in ((it, entries[key]) for key in entries for it in self._paths[key]):
-            need()
+            check_allowance()
             names = list[bytes]()
             while origin not in shown_at:
                 origin, _, name = origin.rpartition(b"/")
@@ -108,13 +108,13 @@ def _originals(
             uuid = os.pread(device, 16, _EROFS_UUID_OFFSET)
     handles = dict[bytes, tuple[int, bytes]]()
     for entry in entries:
-        need()
+        check_allowance()
         kind, owner = _HEADER.unpack_from(data := bytes.fromhex(entry.decode()))
         if uuid in (b"", owner):
             handles[entry] = kind, data[_HEADER.size :]
     remaining = iter(handles)
     while batch := [*itertools.islice(remaining, HANDLES_MAX)]:
-        need()
+        check_allowance()
         wanted.update(zip(inodes_of(layer, [handles[it] for it in batch]), batch, strict=True))
     wanted.pop(0, None)
     mount = mount_layer(layer)
@@ -127,7 +127,7 @@ def _originals(
                 os.scandir(directory) as children,
             ):
                 for child in children:
-                    need()
+                    check_allowance()
                     if child.is_dir(follow_symlinks=False):
                         waiting.append(join(path, os.fsencode(child.name)))
                     elif child.inode() in wanted:

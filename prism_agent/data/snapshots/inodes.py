@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from blake3 import blake3
 
-from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, check_allowance
 
 #: Superblock fields: all inodes, log2 of the block size, inodes of a group, the magic number, bytes
 #: of an inode, two sets of features, and bytes of a group descriptor.
@@ -112,7 +112,7 @@ def _read_groups(device: int, inodes_max: int) -> Iterator[tuple[int, ChangeTime
     ]
     if (total := sum(count for _, _, count in used)) > inodes_max:
         return None
-    need(total * _INODE_BYTES // DATA_DISCOUNT)
+    check_allowance(total * _INODE_BYTES // DATA_DISCOUNT)
     buffer = array("I", [0]) * (min(total, _READ_INODES) * _WORDS)
     return ((first, _read_times(device, offset, count, buffer)) for first, offset, count in used)
 
@@ -150,7 +150,7 @@ def changed_inodes(old: Tables, new: Tables) -> dict[int, int]:
             now = [it[span] for it in times]
             before = [it[span] for it in earlier]
             if now != before:
-                need()
+                check_allowance()
                 changed.update(_differences(first + start // 4, now, before))
     return changed
 

@@ -36,7 +36,7 @@ from prism_agent.data.snapshots.tree import (
     Tree,
     is_root,
 )
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 
 _SIZE: Final = struct.Struct("<Q")
 #: Enough for a million files.
@@ -278,7 +278,7 @@ def _read_frames(read: Callable[[int, int], bytes]) -> Iterator[list[Change]]:
     at = _SIZE.size
     memory_bytes = 0
     end = at + _SIZE.unpack(read(0, _SIZE.size))[0]
-    need(2 * end)
+    check_allowance(2 * end)
     while at < end:
         if (size := _SIZE.unpack(read(at, _SIZE.size))[0]) > _FRAME_BYTES_MAX:
             raise ValueError("a frame of its manifest is too large")
@@ -286,7 +286,7 @@ def _read_frames(read: Callable[[int, int], bytes]) -> Iterator[list[Change]]:
         if not changes or any(each.directory.directories for each in changes):
             raise ValueError("a frame of its manifest is invalid")
         memory_bytes += sum(len(each.path) + each.directory.memory_bytes for each in changes)
-        need(memory_bytes)
+        check_allowance(memory_bytes)
         if memory_bytes > MEMORY_BYTES_MAX:
             raise ValueError("it has too many files")
         yield changes

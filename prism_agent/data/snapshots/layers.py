@@ -22,7 +22,7 @@ from prism_agent.data.snapshots.saving import DiskAccess, Saved
 from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.workers.grants import Progress
-from prism_agent.data.workers.seat import PROJECT_TURNS_MAX, TURNS_MAX, Seat
+from prism_agent.data.workers.runner import PROJECT_TURNS_MAX, TURNS_MAX, JobRunner
 from prism_agent.linux.node_size import cache_bytes
 from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
@@ -42,9 +42,9 @@ _Result = TypeVar("_Result")
 
 @dataclass(slots=True)
 class _Saver:
-    """The seat with a disk's `Saver`, and the layers, memory and monotonic time of its last use."""
+    """The runner of a disk's `Saver`, and the layers, memory and monotonic time of its last use."""
 
-    seat: Seat
+    runner: JobRunner
     blobs: list[str]
     memory_bytes: int = 0
     used_s: float = 0.0
@@ -158,7 +158,7 @@ class SnapshotLayers:
 
         create = partial(new_guest_disk, on_part=on_part) if for_guest else new_disk
         with create(self.disks, path, size_bytes) as disk:
-            Seat(owner).call(
+            JobRunner(owner).call(
                 Levels.fill_disk,
                 self.levels,
                 blobs,
@@ -169,10 +169,10 @@ class SnapshotLayers:
 
     # ── save ──
 
-    def seat_near(self, source: SourceDisk, owner: str) -> Seat:
-        """Return a seat in the process that has the tree of a disk's last save."""
+    def runner_near(self, source: SourceDisk, owner: str) -> JobRunner:
+        """Return a runner in the process that has the tree of a disk's last save."""
         saver = self._savers.get(source.key)
-        return Seat(owner, saver.seat if saver else None)
+        return JobRunner(owner, saver.runner if saver else None)
 
     async def save(
         self,
@@ -195,17 +195,17 @@ class SnapshotLayers:
         last = self._savers.get(source.key)
         if last and not self.chunks.damaged.isdisjoint(last.blobs):
             last = None  # the disk still has the data
-        saver = last or _Saver(Seat(owner), [*source.layers])
+        saver = last or _Saver(JobRunner(owner), [*source.layers])
 
         def save() -> Saved:
             # Further forks of the same files need no worker.
             if source.guest and saver.unchanged and is_unchanged(source.path, saver.unchanged[0]):
                 return saver.unchanged[1]
             saver.unchanged = None
-            saved, saver.memory_bytes, fingerprint = saver.seat.call(
+            saved, saver.memory_bytes, fingerprint = saver.runner.call(
                 Levels.save_disk,
                 self.levels,
-                saver.seat,
+                saver.runner,
                 source,
                 saver.blobs,
                 DiskAccess(source, self.marker_directory),
@@ -223,7 +223,7 @@ class SnapshotLayers:
         if not saver.memory_bytes:
             self.loader.run_ahead(self.files.prepare)
         try:
-            saved = await self.run_save(saver.seat.project, save, source)
+            saved = await self.run_save(saver.runner.project, save, source)
         finally:
             self._savers.pop(source.key, None)
             if saver.memory_bytes:

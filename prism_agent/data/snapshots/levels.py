@@ -1,4 +1,4 @@
-"""Reads and writes the files in layers. This code runs on a `Seat`, and blocks."""
+"""Reads and writes the files in layers. This code runs through a `JobRunner`, and blocks."""
 
 import errno
 import functools
@@ -28,14 +28,14 @@ from prism_agent.data.snapshots.saving import (
 )
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
-from prism_agent.data.workers.allowance import DATA_DISCOUNT, stay
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, pin_to_process
 from prism_agent.data.workers.grants import Progress
 from prism_agent.data.workers.jobs import (
     Form,
     form_of,
     job,
 )
-from prism_agent.data.workers.seat import Seat
+from prism_agent.data.workers.runner import JobRunner
 from prism_agent.linux.node_size import cache_bytes, pool_size
 from prism_contract.limits import MIB
 
@@ -121,7 +121,7 @@ class Levels:
     ) -> None:
         """Write files to a new disk."""
         tree = self.tree(blobs) if needs_all else files_needed_on_disk(self.tree(blobs))
-        stay(sum(each.data_bytes for each in tree.values()) // DATA_DISCOUNT)
+        pin_to_process(sum(each.data_bytes for each in tree.values()) // DATA_DISCOUNT)
         done_bytes = 0
         is_writing = True
 
@@ -145,7 +145,7 @@ class Levels:
     @job()
     def save_disk(
         self: "Levels",
-        seat: Seat,
+        runner: JobRunner,
         source: SourceDisk,
         last: Sequence[str],
         access: DiskAccess,
@@ -156,11 +156,11 @@ class Levels:
 
         Also return the size of its cache, and `DiskReader.fingerprint` unless the disk is large.
         """
-        if seat.state is None or seat.state.blobs != [*last]:
-            seat.state = Saver(self.chunks, source.key, self.each(source.layers), self.each(last))
-        saved = seat.state.save(source, access, layer.hold, progress.report)
-        self._cache_all(seat.state.levels)
-        reader = seat.state.reader
+        if runner.state is None or runner.state.blobs != [*last]:
+            runner.state = Saver(self.chunks, source.key, self.each(source.layers), self.each(last))
+        saved = runner.state.save(source, access, layer.hold, progress.report)
+        self._cache_all(runner.state.levels)
+        reader = runner.state.reader
         if (fingerprint := reader.fingerprint) and fingerprint.inode_count > _INODES_MAX:
             fingerprint = None
         return saved, reader.memory_bytes, fingerprint

@@ -16,9 +16,9 @@ from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.snapshots.snapshot import Snapshot, layers_digest
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.snapshots.tree import PART_BYTES
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.jobs import job
-from prism_agent.data.workers.seat import Seat, WorkerLostError
+from prism_agent.data.workers.runner import JobRunner, WorkerLostError
 from prism_contract.image_names import SNAPSHOT, add_owner
 
 logger = logging.getLogger(__name__)
@@ -115,7 +115,7 @@ class SnapshotMeter:
             if data != (old := self._by_owner[owner]).data:
                 try:
                     work = partial(
-                        Seat(owner).call, _measure, self._store.layers.chunks, owner, data
+                        JobRunner(owner).call, _measure, self._store.layers.chunks, owner, data
                     )
                     new, took_s = await asyncio.to_thread(work)
                 except (OSError, WorkerLostError) as error:
@@ -162,7 +162,7 @@ def _new_bytes(chunks: ChunkStore, blobs: Iterable[str], counted: set[str]) -> i
     for blob_id in (each for each in blobs if each not in counted):
         with contextlib.suppress(FileNotFoundError):
             index = chunks.open(blob_id).index
-            need((len(counted) + index.count) * PART_BYTES)
+            check_allowance((len(counted) + index.count) * PART_BYTES)
             counted.add(blob_id)
             size_bytes += len(index.data)
             for number in range(index.count):

@@ -46,7 +46,7 @@ from prism_agent.data.snapshots.tree import (
     File,
     Piece,
 )
-from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, check_allowance
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import owner_in_sandboxes
 from prism_formats.archive.attributes import is_copied, read_attributes
@@ -307,7 +307,7 @@ class ScanPass:
         self._on_part()
         self._budget.charge(NAME_BYTES * len(unread))
         self._unread_bytes += sum(status.size for _, status in unread)
-        need(self._unread_bytes // DATA_DISCOUNT)
+        check_allowance(self._unread_bytes // DATA_DISCOUNT)
         self._unread_count += 1 + len(unread)
         if not self._is_frozen:  # the writes of a sandbox must not wait for other sandboxes
             self._budget.wait_for_turn(self._unread_count, self._unread_bytes)
@@ -359,7 +359,7 @@ class ScanPass:
                 system.close(directory)
 
     def _try_open(self, read: ScannedDirectory) -> int | None:
-        need()
+        check_allowance()
         with _unless_changed():
             path = read.listing.path or b"."
             return open_deep(self._disk.top, path, os.O_RDONLY | os.O_DIRECTORY)

@@ -38,7 +38,7 @@ from prism_agent.data.snapshots.tree import (
     memory_bytes_of,
     unshared_paths,
 )
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.grants import Amount
 from prism_agent.data.workers.jobs import (
     Descriptor,
@@ -181,14 +181,14 @@ def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
         OSError: It is damaged.
     """
     blob = chunks.open(blob_id)
-    need(len(blob.index.data))
+    check_allowance(len(blob.index.data))
     try:
         changes = layer_format.read_manifest(blob)
         tree = apply(lower, changes)
         sizes = layer_format.check_chunks(changes, blob.index)
     except ValueError as error:
         raise OSError(errno.EIO, f"a layer is damaged: {error}") from None
-    need(memory_bytes := memory_bytes_of(tree))
+    check_allowance(memory_bytes := memory_bytes_of(tree))
     if memory_bytes > MEMORY_BYTES_MAX:
         raise OSError(errno.E2BIG, "it has too many files")
     sizes[f"{INDEX} {blob_id}"] = len(blob.index.data)
@@ -347,7 +347,7 @@ class DiskReader:
 
     def load(self, state: ReaderState) -> Tree:
         """Undo `dump` in a new reader with the same arguments, and return the tree."""
-        with Budget(need) as budget:
+        with Budget(check_allowance) as budget:
             self._merged = self._merged.updated(state.known, budget)
         if state.scanner is not None:
             self._scanner.load(state.scanner, (it.listing for it in state.known.values()))

@@ -45,7 +45,7 @@ from prism_agent.data.snapshots.tree import (
     is_root,
     join,
 )
-from prism_agent.data.workers.allowance import DATA_DISCOUNT, need, stay
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, check_allowance, pin_to_process
 from prism_agent.data.workers.channel import ProtocolError
 from prism_agent.data.workers.grants import Amount, OpenFile
 from prism_agent.data.workers.jobs import (
@@ -54,7 +54,7 @@ from prism_agent.data.workers.jobs import (
     job,
     request,
 )
-from prism_agent.data.workers.seat import Seat
+from prism_agent.data.workers.runner import JobRunner
 from prism_agent.linux import loop_device
 from prism_agent.linux.extents import extents
 from prism_agent.linux.libc import check, libc
@@ -146,7 +146,7 @@ def index_files(
     wait_until_released(disk)
     with _top_of(mount() if mount else Disks.open_existing(disk, 0)) as top:
         levels, blobs, image = base or (None, (), None)
-        index, parts = Seat(owner).call(_index, OpenFile(top), levels, blobs, image, stop)
+        index, parts = JobRunner(owner).call(_index, OpenFile(top), levels, blobs, image, stop)
     if mount is None:
         wait_until_released(disk)
     return FilesBlob(disk, index, parts)
@@ -328,7 +328,7 @@ def receive_files(
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(LANES, "disk-chunks") as lanes:
         arriving = ArrivingDisk(fetch, create, report)
         with contextlib.closing(arriving):
-            Seat(owner).call(_receive, index, disks is None, arriving, stop)
+            JobRunner(owner).call(_receive, index, disks is None, arriving, stop)
 
 
 class ArrivingDisk(Grant):
@@ -394,7 +394,7 @@ def _receive(index: bytes, is_volume: bool, disk: ArrivingDisk, stop: threading.
         raise OSError(errno.EBADMSG, f"the source sends wrong data: {error}") from None
     files = {it.link or -id(it): it for each in tree.values() for it in each.files.values()}
     total_bytes = sum(piece.size for file in files.values() for piece in file.pieces)
-    stay(total_bytes // DATA_DISCOUNT)
+    pin_to_process(total_bytes // DATA_DISCOUNT)
     check_stop = partial(_check_stop, stop)
     done_bytes = 0
     with _top_of(disk.create(total_bytes, len(tree) + len(files))) as top:
@@ -417,7 +417,7 @@ def _read_tree(
     fetch: Callable[[Sequence[int]], Iterable[bytes]], index: bytes, *, is_volume: bool
 ) -> tuple[Blob, Tree]:
     """Return a blob that has only its manifest, and the checked files."""
-    need(len(index) + (parsed_index := Index(index)).content_bytes)
+    check_allowance(len(index) + (parsed_index := Index(index)).content_bytes)
     parsed_index.check()
     if parsed_index.device_bytes:
         raise ValueError("it has the blocks of a disk, and not its files")

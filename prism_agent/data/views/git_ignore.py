@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from prism_agent.data.views.view import PATH_BYTES_MAX, View
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_contract.limits import MIB
 
 #: A longer line is an error, because each one becomes a regular expression.
@@ -142,7 +142,7 @@ class IgnoredFiles:
                 return b""
             text = "git's index or its list of ignored files is too large"
             raise OSError(errno.E2BIG, f"{text}: ask for the ignored files too")
-        need(node.file.size)
+        check_allowance(node.file.size)
         with self._view.open(node) as content:
             return b"".join(content.blocks(0, node.file.size))
 
@@ -159,7 +159,7 @@ def parse_index(data: bytes, id_bytes: int = 20) -> set[int] | None:
     name = b""
     try:
         for _ in range(int.from_bytes(data[8:12])):
-            need()
+            check_allowance()
             start = at + 42 + id_bytes
             flags = int.from_bytes(data[start - 2 : start])
             if flags & 0x4000:  # extended flags follow
@@ -185,7 +185,7 @@ def parse_index(data: bytes, id_bytes: int = 20) -> set[int] | None:
 def parse_rules(text: bytes) -> Iterator[Rule]:
     """Yield the rules of a `.gitignore`."""
     for whole in text.removeprefix(b"\xef\xbb\xbf").replace(b"\r\n", b"\n").split(b"\n"):
-        need()
+        check_allowance()
         line = whole.rstrip(b" ")
         line = whole[: len(line) + (len(line) - len(line.rstrip(b"\\"))) % 2]  # an escaped space
         body = line.removeprefix(b"!").removesuffix(b"/")

@@ -12,7 +12,7 @@ from prism_agent.data.images.grants import mount_layer
 from prism_agent.data.images.image import MountedLayer
 from prism_agent.data.images.merged import is_opaque
 from prism_agent.data.snapshots.tree import WHITEOUT, Attributes, File, join
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import owner_in_sandboxes
 from prism_formats.archive.attributes import read_attributes
@@ -87,7 +87,7 @@ class ImageFiles:
             with self.open(Place(directory.path, (layer,))) as opened, os.scandir(opened) as found:
                 for entry in found:
                     names.add(os.fsencode(entry.name))
-                    need()
+                    check_allowance()
                     if len(names) > _NAMES_MAX:
                         raise OSError(errno.E2BIG, "the directory has too many files")
         return names

@@ -15,7 +15,7 @@ from prism_agent.data.views.diff import Comparison
 from prism_agent.data.views.git_ignore import IgnoredFiles
 from prism_agent.data.views.lines import hunks, split_lines
 from prism_agent.data.views.view import Node, View
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_contract.limits import MIB
 
 #: Larger files are treated as binary, because a text diff holds both versions in memory.
@@ -65,7 +65,7 @@ class _Version:
             return
         if self.size > _FILE_BYTES_MAX:
             raise _too_large(self.node, f"{_FILE_BYTES_MAX // MIB} MiB")
-        need(self.size)
+        check_allowance(self.size)
         with self._view.open(self.node) as content:
             yield from content.blocks(0, self.size)
 
@@ -79,7 +79,7 @@ class _Version:
         """Return its lines; None if it counts as binary."""
         data = b"".join(self.blocks()) if self.size <= _TEXT_BYTES_MAX else None
         if data is not None and (count := data.count(b"\n")) <= _LINES_MAX:
-            need(count * _LINE_MEMORY_BYTES)
+            check_allowance(count * _LINE_MEMORY_BYTES)
             return split_lines(data) if binaries is Binaries.AS_TEXT or _is_text(data) else None
         if binaries is Binaries.AS_TEXT:
             raise _too_large(self.node, f"{_TEXT_BYTES_MAX // MIB} MiB or {_LINES_MAX} lines")

@@ -29,7 +29,7 @@ from prism_agent.data.snapshots.tree import (
     join,
 )
 from prism_agent.data.views.image import ImageFiles, Place
-from prism_agent.data.workers.allowance import DATA_DISCOUNT, need
+from prism_agent.data.workers.allowance import DATA_DISCOUNT, check_allowance
 from prism_contract.limits import CHUNK_BYTES_MAX
 
 #: Programs cannot open longer paths. This also limits how deep a walk goes.
@@ -137,7 +137,7 @@ class View:
 
     def on_part(self) -> None:
         """Raise an error if the call was cancelled, or has used up its allowance."""
-        need()
+        check_allowance()
         self._check()
 
     def _overlay(self, path: bytes, key: bytes, root: Place) -> Node:
@@ -295,7 +295,7 @@ class View:
             return data
 
         with self._files.open(node.place) as opened:
-            need(node.file.size // DATA_DISCOUNT)
+            check_allowance(node.file.size // DATA_DISCOUNT)
             ranges = data_ranges(opened, 0, node.file.size)
             yield Content([(start, end - start) for start, end in ranges], read)
 

@@ -28,10 +28,10 @@ _Result = TypeVar("_Result")
 
 
 class NeedsWorkerError(Exception):
-    """The call is too large for the agent. `Seat` catches this, and repeats it in a worker."""
+    """The call is too large for the agent. `JobRunner` catches this, and repeats it in a worker."""
 
 
-def need(size_bytes: int = 0) -> None:
+def check_allowance(size_bytes: int = 0) -> None:
     """Announce work on a list of this size. Loops call this too, so that their time is checked.
 
     Raises:
@@ -45,9 +45,9 @@ def need(size_bytes: int = 0) -> None:
         raise OSError(errno.E2BIG, "the files take too much CPU time: remove some")
 
 
-def stay(size_bytes: int) -> None:
-    """Like `need`, before work that cannot be repeated. The call then ends in this process."""
-    need(size_bytes)
+def pin_to_process(size_bytes: int) -> None:
+    """Like `check_allowance`, before work that cannot be repeated. The call then stays here."""
+    check_allowance(size_bytes)
     if _allowance.get()[0] < math.inf:
         _allowance.set(_UNLIMITED)
 

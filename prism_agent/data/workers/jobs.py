@@ -7,7 +7,7 @@
     @job()
     def count(path: Path, counter: Counter) -> int: ...
 
-    Seat(project).call(count, path, Counter())
+    JobRunner(project).call(count, path, Counter())
 
 The annotations are the types of the messages. What a worker sends must be plain data for msgspec,
 or a protobuf message. The arguments of a job can also be paths, grants, and objects with a `Form`.
@@ -233,8 +233,8 @@ class Agent:
 
 #: In a worker: the agent of this thread's job.
 current_agent: Final[ContextVar[Agent]] = ContextVar("agent")
-#: In a worker: the seats that it keeps between jobs, by their keys.
-kept_seats: Final[dict[int, object]] = {}
+#: In a worker: the runners that it keeps between jobs, by their keys.
+kept_runners: Final[dict[int, object]] = {}
 
 
 # ── values ──

@@ -57,7 +57,7 @@ class Monitor:
 
     def close(self) -> None:
         """End the blocks that the worker has left open, such as the freeze of a disk."""
-        self._last_error = None  # a cycle would keep the seat, and so the worker
+        self._last_error = None  # a cycle would keep the runner, and so the worker
         with contextlib.ExitStack() as stack:
             for block in self._blocks.values():
                 stack.push(block)

@@ -1,7 +1,7 @@
 """A worker of one project. It runs each call in a thread, so a long call blocks no short one.
 
 Its standard input is a socket. A packet has either the socket of a new call, or the key of a
-seat that the worker may forget. The worker ends as soon as the agent closes its end.
+runner that the worker may forget. The worker ends as soon as the agent closes its end.
 """
 
 import contextlib
@@ -96,7 +96,7 @@ def _serve(_modules: str) -> None:
         if descriptors:
             threading.Thread(target=_answer, args=descriptors, daemon=True).start()
         else:
-            jobs.kept_seats.pop(int.from_bytes(key), None)
+            jobs.kept_runners.pop(int.from_bytes(key), None)
 
 
 def _answer(descriptor: int) -> None:

@@ -15,7 +15,7 @@ from prism_agent.data.snapshots.tree import WHITEOUT
 from prism_agent.data.views.diff import Comparison, Difference
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.sandboxes.file_layout import find_layout
 from prism_contract.errors import PrismError
 
@@ -107,7 +107,7 @@ def list_changed_paths(
     def add(more: list[bytes]) -> None:
         nonlocal size_bytes
         size_bytes += sum([it if it > PATH_BYTES_MIN else PATH_BYTES_MIN for it in map(len, more)])
-        need()
+        check_allowance()
         check()
         paths.extend(more)
 

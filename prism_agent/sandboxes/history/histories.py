@@ -203,7 +203,7 @@ class Histories:
         shared = set[object]()
         excess = defaultdict[object, list[Tracking]](list)
         for _, tracker in loaded:
-            process = tracker.seat.worker
+            process = tracker.runner.worker
             size_bytes = tracker.cache.own_bytes
             if (key := (process, tracker.cache.shared_id)) not in shared:
                 size_bytes += tracker.cache.shared_bytes

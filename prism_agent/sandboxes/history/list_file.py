@@ -16,7 +16,7 @@ from blake3 import blake3
 
 from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.logs.tracker import TrackerState
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.grants import OpenFile
 
 
@@ -47,7 +47,7 @@ def write_list(file: OpenFile, state: TrackerState) -> bytes:
 def read_list(written: ListFile) -> TrackerState | None:
     """Undo `write_list`. Return None if the file is damaged or cannot be read."""
     with contextlib.suppress(OSError), open(written.file.duplicate(), "rb") as opened:
-        need(opened.seek(0, os.SEEK_END))
+        check_allowance(opened.seek(0, os.SEEK_END))
         opened.seek(0)
         if blake3(data := opened.read()).digest() == written.digest:
             return msgspec.msgpack.decode(data, type=TrackerState)

@@ -21,7 +21,7 @@ from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.workers.grants import OpenFile, Progress
 from prism_agent.data.workers.jobs import job
-from prism_agent.data.workers.seat import Seat, WorkerLostError, prepare_workers
+from prism_agent.data.workers.runner import JobRunner, WorkerLostError, prepare_workers
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths, list_changed_paths
 from prism_agent.sandboxes.history.list_file import ListFile, create_file, read_list, write_list
 from prism_contract.errors import PrismError
@@ -45,14 +45,14 @@ class Tracking:
         self._markers = layers.marker_directory
         self._sink = ChunkSink(log, stream)
         self._arguments = layers.levels, log, self._sink, stream
-        self.seat = Seat(project)
+        self.runner = JobRunner(project)
         self.cache = _Cache("", None)
         self._directory = log.replica.directory.parent
         #: Whether the sizes in `cache` are in memory.
         self.is_loaded = False
         #: The tracker's state from `unload` until the next step that reads the disk.
         self._list_file: ListFile | None = None
-        #: Held during each call on the seat.
+        #: Held during each call on the runner.
         self._lock = threading.Lock()
 
     def is_unchanged(self, source: SourceDisk) -> bool:
@@ -69,7 +69,7 @@ class Tracking:
         *,
         is_new: bool,
     ) -> tuple[Changes, ChangedPaths | None]:
-        """Return the changes since the last call. See `FileTracker.read` and `Seat.call`."""
+        """Return the changes since the last call. See `FileTracker.read` and `JobRunner.call`."""
         if self.is_unchanged(source):
             return Changes(), None
         access = None if is_new else DiskAccess(source, self._markers)
@@ -77,9 +77,9 @@ class Tracking:
         prepare_workers(_read)  # the next step may be large
 
         def attempt() -> tuple[Changes, ChangedPaths | None]:
-            record, paths, self.cache = self.seat.call(
+            record, paths, self.cache = self.runner.call(
                 _read,
-                self.seat,
+                self.runner,
                 self._arguments,
                 self._list_file,
                 source,
@@ -108,24 +108,24 @@ class Tracking:
         try:
             with contextlib.suppress(OSError, PrismError):  # then the disk is read again
                 file = create_file(self._directory)
-                if digest := self.seat.call(_write_list, self.seat, file):
+                if digest := self.runner.call(_write_list, self.runner, file):
                     self._list_file = ListFile(file, digest)
-            self.seat = Seat(self.seat.project, near=self.seat)
+            self.runner = JobRunner(self.runner.project, near=self.runner)
             self.is_loaded = False
         finally:
             self._lock.release()
 
 
 @job()
-def _write_list(seat: Seat, file: OpenFile) -> bytes | None:
-    state = seat.state and seat.state.dump()
-    seat.state = None
+def _write_list(runner: JobRunner, file: OpenFile) -> bytes | None:
+    state = runner.state and runner.state.dump()
+    runner.state = None
     return write_list(file, state) if state else None
 
 
 @job()
 def _read(
-    seat: Seat,
+    runner: JobRunner,
     arguments: tuple[Levels, LogReader, ChunkSink, str],
     list_file: ListFile | None,
     source: SourceDisk,
@@ -135,10 +135,10 @@ def _read(
     spec: sandbox_pb2.SandboxSpec,
     progress: Progress,
 ) -> tuple[StepRecord, ChangedPaths | None, _Cache]:
-    tracker: FileTracker = seat.state or FileTracker(*arguments)
-    if seat.state is None and list_file and (state := read_list(list_file)):
+    tracker: FileTracker = runner.state or FileTracker(*arguments)
+    if runner.state is None and list_file and (state := read_list(list_file)):
         tracker.load(state, source)
-    seat.state = tracker
+    runner.state = tracker
     # A recovery must not lose a directory, so it returns to the last step without a gap.
     may_omit = spec.on_node_loss != sandbox_pb2.ON_NODE_LOSS_RESTORE
     source = replace(source, image=image, may_omit=may_omit)

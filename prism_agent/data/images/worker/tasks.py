@@ -106,13 +106,13 @@ class _Archive:
             return None
         return member.offset_data, member.size
 
-    def need(self, name: str) -> tuple[int, int]:
+    def require(self, name: str) -> tuple[int, int]:
         if (found := self.find(name)) is None:
             raise ValueError(f"it has no file {name[:100]}")
         return found
 
     def read(self, name: str) -> bytes:
-        position, size = self.need(name)
+        position, size = self.require(name)
         if size > _LIST_BYTES_MAX:
             raise ValueError(f"{name[:100]} is too large")
         self._file.seek(position)
@@ -144,7 +144,7 @@ def _list_docker(archive: _Archive) -> list[ArchivedImage]:
     return [
         ArchivedImage(
             _complete_reference(name),
-            archive.need(each["Config"]),
+            archive.require(each["Config"]),
             [*map(archive.find, each["Layers"])],
         )
         for each in json.loads(archive.read("manifest.json"))
@@ -170,7 +170,7 @@ def _list_layout(archive: _Archive) -> list[ArchivedImage]:
         if manifest.config is None:
             raise ValueError("a manifest has no configuration")
         layers = [archive.find(path(layer.digest)) for layer in manifest.layers]
-        config = archive.need(path(manifest.config.digest))
+        config = archive.require(path(manifest.config.digest))
         images.append(ArchivedImage(_complete_reference(full), config, layers))
     return images
 

@@ -22,12 +22,12 @@ from prism_agent.data.images.grants import LayerAccess
 from prism_agent.data.snapshots.filling import NewDisk
 from prism_agent.data.snapshots.snapshot import SnapshotQuotaError, SourceDisk, SourceDiskForm
 from prism_agent.data.workers import channel, jobs, monitor
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.channel import MESSAGE_BYTES_MAX, EndBlock, Part, Request, Result
 from prism_agent.data.workers.failures import Failure, UnexpectedError
 from prism_agent.data.workers.grants import OpenFile, Progress
 from prism_agent.data.workers.jobs import encode, job
-from prism_agent.data.workers.seat import Seat, WorkerLostError
+from prism_agent.data.workers.runner import JobRunner, WorkerLostError
 from prism_contract.limits import GIB
 
 pytestmark = pytest.mark.usefixtures("no_workers")
@@ -67,7 +67,7 @@ LIES = {
 @job()
 def send(data: bytes, _blob: NewBlob, _layer: LayerAccess) -> history_pb2.Step:
     """Send some bytes, and then a valid result."""
-    need(GIB)
+    check_allowance(GIB)
     connection = jobs.current_agent.get().link.socket
     connection.sendall(data + framed(Result(encode(history_pb2.Step(number=7)))))
     while connection.recv(4096):
@@ -79,19 +79,19 @@ def send(data: bytes, _blob: NewBlob, _layer: LayerAccess) -> history_pb2.Step:
 def test_a_worker_that_sends_an_invalid_message_is_killed(tmp_path: Path, lie: str) -> None:
     outside = Mock(blob="own")
     grants = NewBlob(ChunkStore(tmp_path), outside.hold), LayerAccess(outside)
-    seat = Seat("red")
-    assert seat.call(send, DRAFT, *grants).number == 7
+    runner = JobRunner("red")
+    assert runner.call(send, DRAFT, *grants).number == 7
     with pytest.raises(WorkerLostError, match="sent an invalid message"):
-        seat.call(send, LIES[lie], *grants)
-    assert seat.worker is not None
-    assert not seat.worker.charge.memory_bytes()
+        runner.call(send, LIES[lie], *grants)
+    assert runner.worker is not None
+    assert not runner.worker.charge.memory_bytes()
     assert not outside.mock_calls
     assert not [*tmp_path.glob("*/*")]
 
 
 @job()
 def trickle(first: bytes, repeated: bytes) -> Iterator[bytes]:
-    need(GIB)
+    check_allowance(GIB)
     yield b""
     connection = jobs.current_agent.get().link.socket
     connection.sendall(first)
@@ -102,7 +102,7 @@ def trickle(first: bytes, repeated: bytes) -> Iterator[bytes]:
 def test_a_worker_that_trickles_a_large_message_takes_no_memory_and_is_killed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    next(stream := Seat("red").stream(trickle, MESSAGE_BYTES_MAX.to_bytes(4), b"a"))
+    next(stream := JobRunner("red").stream(trickle, MESSAGE_BYTES_MAX.to_bytes(4), b"a"))
     monkeypatch.setattr(channel, "MESSAGE_TIMEOUT_S", 0.1)
     tracemalloc.start()
     try:
@@ -116,49 +116,49 @@ def test_a_worker_that_trickles_a_large_message_takes_no_memory_and_is_killed(
 def test_a_worker_cannot_keep_a_job_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     part = framed(Part(encode(b"")))
     monkeypatch.setattr(monitor, "CANCEL_TIMEOUT_S", 0.1)
-    next(stream := Seat("red").stream(trickle, b"", part))
+    next(stream := JobRunner("red").stream(trickle, b"", part))
     with pytest.raises(WorkerLostError):
         stream.close()
     monkeypatch.setattr(channel, "JOB_TIMEOUT_S", 0.1)
     with pytest.raises(WorkerLostError):
-        list(Seat("red").stream(trickle, b"", part))
+        list(JobRunner("red").stream(trickle, b"", part))
 
 
 @job()
 def link(disk: NewDisk, path: bytes, name: bytes) -> None:
-    need(GIB)
+    check_allowance(GIB)
     disk.add_symlink(path, name, b"..")
 
 
 def test_the_agent_makes_links_only_on_the_granted_disk(tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
     disk = NewDisk(top := os.open(tmp_path / "disk", os.O_RDONLY))
-    Seat("red").call(link, disk, b".", b"up")
+    JobRunner("red").call(link, disk, b".", b"up")
     for path, name in ((b"..", b"a"), (b"up", b"a"), (b".", b"../a")):
         with pytest.raises((OSError, WorkerLostError)):
-            Seat("red").call(link, disk, path, name)
+            JobRunner("red").call(link, disk, path, name)
     os.close(top)
     assert os.listdir(tmp_path) == ["disk"]
 
 
 @job()
 def report(progress: Progress | None) -> None:
-    need(GIB)
+    check_allowance(GIB)
     (progress or Progress.stub()).report(7)
 
 
 def test_a_grant_ends_with_its_job() -> None:
-    seat = Seat("red")
+    runner = JobRunner("red")
     reported = list[int]()
-    seat.call(report, Progress(reported.append))
+    runner.call(report, Progress(reported.append))
     with pytest.raises(WorkerLostError, match="sent an invalid message"):
-        seat.call(report, None)
+        runner.call(report, None)
     assert reported == [7]
 
 
 @job()
 def send_back(file: OpenFile) -> None:
-    need(GIB)
+    check_allowance(GIB)
     os.write(descriptor := file.duplicate(), b"hello")
     link = jobs.current_agent.get().link
     link.send(Request("OpenFile.duplicate", "", encode(())), [descriptor])
@@ -167,7 +167,7 @@ def send_back(file: OpenFile) -> None:
 
 def test_descriptors_go_only_from_the_agent_to_a_worker() -> None:
     reading, writing = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    Seat("red").call(send_back, OpenFile(writing))
+    JobRunner("red").call(send_back, OpenFile(writing))
     os.close(writing)
     with open(reading, "rb", buffering=0) as pipe:
         assert [pipe.read(9), pipe.read(9)] == [b"hello", b""]
@@ -182,20 +182,20 @@ ERRORS = (
 
 @job()
 def fail(number: int) -> None:
-    need(GIB)
+    check_allowance(GIB)
     raise ERRORS[number]
 
 
 def test_errors_keep_their_classes_and_their_data() -> None:
     for number, expected in enumerate(ERRORS):
         with pytest.raises(type(expected)) as raised:
-            Seat("red").call(fail, number)
+            JobRunner("red").call(fail, number)
         assert str(raised.value) == str(expected)
         assert vars(raised.value).items() >= vars(expected).items()
     with pytest.raises(SlowCopyError):
-        Seat("red").call(report, Progress(Mock(side_effect=SlowCopyError)))
+        JobRunner("red").call(report, Progress(Mock(side_effect=SlowCopyError)))
     with pytest.raises(UnexpectedError, match="IndexError"):
-        Seat("red").call(fail, len(ERRORS))
+        JobRunner("red").call(fail, len(ERRORS))
     assert type(Failure(["SystemExit"], "").to_error()) is UnexpectedError
 
 
@@ -208,7 +208,7 @@ def wait_for_stop(stop: threading.Event, progress: Progress) -> None:
 
 def test_a_job_learns_that_it_was_cancelled() -> None:
     stop = threading.Event()
-    Seat("red").call(wait_for_stop, stop, Progress(lambda _: stop.set()))
+    JobRunner("red").call(wait_for_stop, stop, Progress(lambda _: stop.set()))
 
 
 def untyped_parts(value: object) -> Iterator[object]:

@@ -23,7 +23,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import GUEST_HEADER, Disks
 from prism_agent.data.snapshots.layers import SnapshotLayers
-from prism_agent.data.workers.seat import TURNS_MAX
+from prism_agent.data.workers.runner import TURNS_MAX
 from prism_agent.errors import StartError
 from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.linux import guest_calls

@@ -10,9 +10,9 @@ from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.tree import Piece
-from prism_agent.data.workers.allowance import need
+from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.jobs import job
-from prism_agent.data.workers.seat import Seat
+from prism_agent.data.workers.runner import JobRunner
 from tests.unit.agent.data.chunks.test_disks import Sender
 
 
@@ -64,7 +64,7 @@ def test_the_removal_of_a_blob_frees_its_damaged_chunks(tmp_path: Path) -> None:
 
 @job()
 def read(levels: Levels, blob_id: str, piece: Piece, work_bytes: int) -> bytes:
-    need(work_bytes)
+    check_allowance(work_bytes)
     return levels.read([blob_id], piece)
 
 
@@ -75,7 +75,7 @@ def test_reads_without_a_sandbox_repair_chunks_too(tmp_path: Path, work_bytes: i
     replica = add(ChunkStore(tmp_path / "other"), b"data")
     Fetcher(store, lambda _: [Sender(replica, 0, lies=True), Sender(replica)])
     piece = Piece(0, 4, bytes.fromhex(name), 4)
-    assert Seat("").call(read, Levels(store), blob.id, piece, work_bytes) == b"data"
+    assert JobRunner("").call(read, Levels(store), blob.id, piece, work_bytes) == b"data"
 
 
 def test_an_unsynced_index_replaces_only_a_damaged_one(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from prism_agent.data.snapshots import layers
 from prism_agent.data.snapshots.budget import Budget
-from prism_agent.data.workers.seat import TURNS_MAX
+from prism_agent.data.workers.runner import TURNS_MAX
 from prism_contract.limits import GIB, KIB, MIB
 
 

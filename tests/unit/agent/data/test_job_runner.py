@@ -14,14 +14,14 @@ import pytest
 
 from prism_agent.data.images.worker.process import FairWorkerPool
 from prism_agent.data.workers import allowance, jobs
-from prism_agent.data.workers.allowance import need, stay
+from prism_agent.data.workers.allowance import check_allowance, pin_to_process
 from prism_agent.data.workers.grants import Progress
 from prism_agent.data.workers.jobs import (
     Grant,
     block_request,
     job,
 )
-from prism_agent.data.workers.seat import Seat, WorkerLostError
+from prism_agent.data.workers.runner import JobRunner, WorkerLostError
 from prism_agent.linux import project_processes
 from prism_agent.linux.node_size import CORES
 from prism_contract.limits import GIB, MIB
@@ -34,13 +34,13 @@ pytestmark = pytest.mark.usefixtures("no_workers")
 
 @job()
 def process_for(size_bytes: int) -> int:
-    need(size_bytes)
+    check_allowance(size_bytes)
     return os.getpid()
 
 
 @job()
 def report_from_worker(progress: Progress) -> int:
-    need(LARGE)
+    check_allowance(LARGE)
     progress.report(0)
     return os.getpid()
 
@@ -48,18 +48,18 @@ def report_from_worker(progress: Progress) -> int:
 @job()
 def spin() -> None:
     while True:
-        need()
+        check_allowance()
 
 
 @job()
 def allocate() -> None:
-    need(LARGE)
+    check_allowance(LARGE)
     bytes(8 * GIB)
 
 
 @job()
 def stay_and_grow() -> int:
-    stay(0)
+    pin_to_process(0)
     return process_for(LARGE)
 
 
@@ -76,16 +76,16 @@ class Lock(Grant):
 
 @job()
 def die_in(lock: Lock) -> None:
-    need(LARGE)
+    check_allowance(LARGE)
     with lock.held():
         os.kill(os.getpid(), signal.SIGKILL)
 
 
 @job()
-def count(seat: Seat) -> tuple[int, int]:
-    need(LARGE)
-    seat.state = (seat.state or 0) + 1
-    return seat.state, len(jobs.kept_seats)
+def count(runner: JobRunner) -> tuple[int, int]:
+    check_allowance(LARGE)
+    runner.state = (runner.state or 0) + 1
+    return runner.state, len(jobs.kept_runners)
 
 
 @job()
@@ -94,8 +94,12 @@ def parts() -> Iterator[bytes]:
 
 
 def test_large_work_runs_in_a_worker_that_its_project_pays_for() -> None:
-    assert Seat("red").call(process_for, 1000) == Seat("red").call(stay_and_grow) == os.getpid()
-    red, again, blue = (Seat(it).call(process_for, LARGE) for it in ("red", "red.17", "blue"))
+    assert (
+        JobRunner("red").call(process_for, 1000)
+        == JobRunner("red").call(stay_and_grow)
+        == os.getpid()
+    )
+    red, again, blue = (JobRunner(it).call(process_for, LARGE) for it in ("red", "red.17", "blue"))
     assert os.getpid() != red == again != blue
     paying = sorted(it.project for it in project_processes.running() if it.memory_bytes())
     assert paying == ["blue", "red"]
@@ -110,7 +114,7 @@ def test_calls_at_the_same_time_use_several_cores_and_do_not_wait_for_each_other
         barrier.wait()
 
     with ThreadPoolExecutor(20) as threads:
-        used = {*threads.map(lambda _: Seat("red").call(report_from_worker, meet), range(20))}
+        used = {*threads.map(lambda _: JobRunner("red").call(report_from_worker, meet), range(20))}
     assert 2 <= len(used) <= CORES
 
 
@@ -120,31 +124,31 @@ def test_a_call_that_reaches_a_limit_says_so_and_the_next_one_works(
 ) -> None:
     monkeypatch.setattr(allowance, "WORKER_CPU_S", 0.1)
     with pytest.raises(OSError, match=f"too much {text}"):
-        (seat := Seat("red")).call(work)
-    assert seat.call(process_for, 0) != os.getpid()
+        (runner := JobRunner("red")).call(work)
+    assert runner.call(process_for, 0) != os.getpid()
 
 
 def test_the_agent_releases_what_a_dead_worker_has_held() -> None:
     grant = Lock()
     with pytest.raises(WorkerLostError):
-        Seat("red").call(die_in, grant)
+        JobRunner("red").call(die_in, grant)
     assert not grant.lock.locked()
 
 
-def test_a_worker_keeps_the_state_of_a_seat_until_the_seat_is_dropped() -> None:
-    first = Seat("red")
-    second = Seat("red")
+def test_a_worker_keeps_the_state_of_a_runner_until_the_runner_is_dropped() -> None:
+    first = JobRunner("red")
+    second = JobRunner("red")
     assert [it.call(count, it) for it in (first, first, second)] == [(1, 1), (2, 1), (1, 2)]
     del first
     wait_for("it is forgotten", lambda: second.call(count, second)[1] == 1)
 
 
 def test_a_stream_that_moves_to_a_worker_repeats_no_part_and_can_be_closed() -> None:
-    with contextlib.closing((seat := Seat("red")).stream(parts)) as stream:
+    with contextlib.closing((runner := JobRunner("red")).stream(parts)) as stream:
         assert [next(stream)[0] for _ in range(9)] == [*range(9)]
-    worker = seat.worker
-    assert seat.call(process_for, 0) != os.getpid()
-    assert seat.worker is worker
+    worker = runner.worker
+    assert runner.call(process_for, 0) != os.getpid()
+    assert runner.worker is worker
 
 
 async def test_a_project_with_many_long_calls_leaves_turns_to_others() -> None:
@@ -161,18 +165,18 @@ async def test_a_project_with_many_long_calls_leaves_turns_to_others() -> None:
     assert has_run
 
 
-def test_many_seats_spread_over_the_cores_even_if_they_come_one_by_one(
+def test_many_runners_spread_over_the_cores_even_if_they_come_one_by_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("prism_agent.data.workers.seat.CORES", 3)
-    seats = [Seat("red") for _ in range(120)]
-    assert [*Counter(it.call(process_for, LARGE) for it in seats).values()] == [40, 40, 40]
+    monkeypatch.setattr("prism_agent.data.workers.runner.CORES", 3)
+    runners = [JobRunner("red") for _ in range(120)]
+    assert [*Counter(it.call(process_for, LARGE) for it in runners).values()] == [40, 40, 40]
 
 
 @job()
 def wait_beside_a_loop() -> float:
     """Return how much CPU time a loop typically uses until a thread goes on after a system call."""
-    need(LARGE)
+    check_allowance(LARGE)
     waits_s = list[float]()
     rounds = 0
 
@@ -191,4 +195,4 @@ def wait_beside_a_loop() -> float:
 
 
 def test_a_small_job_gets_the_interpreter_of_a_busy_worker_quickly() -> None:
-    assert Seat("red").call(wait_beside_a_loop) < 0.0015
+    assert JobRunner("red").call(wait_beside_a_loop) < 0.0015

@@ -17,7 +17,7 @@ from typing import Any, Final, Self, TypeVar, TypeVarTuple, cast
 from google.protobuf.message import Message
 
 from prism_agent.data.workers import allowance, channel, jobs, serving
-from prism_agent.data.workers.allowance import NeedsWorkerError, need, run_within
+from prism_agent.data.workers.allowance import NeedsWorkerError, check_allowance, run_within
 from prism_agent.data.workers.monitor import Monitor
 from prism_agent.data.workers.parent import Parent
 from prism_agent.linux.node_size import CORES, pool_size
@@ -30,9 +30,9 @@ logger = logging.getLogger(__name__)
 TURNS_MAX: Final = pool_size(32)
 #: The same for one project. Calls also wait for disks, so a small node has more turns than cores.
 PROJECT_TURNS_MAX: Final = min(max(CORES, 4), TURNS_MAX // 2)
-#: A seat stays with its worker, which has one GIL. So a worker with this many seats counts as busy.
-_SEATS_PER_WORKER: Final = 32
-#: A worker without seats ends after this time.
+#: A runner stays with its worker, which has one GIL. So a worker with this many runners is busy.
+_RUNNERS_PER_WORKER: Final = 32
+#: A worker without runners ends after this time.
 _IDLE_S: Final = 60.0
 #: A worker that sends nothing for this time during a call is killed. The longest silent part of a
 #: call is a scan, which has ten minutes.
@@ -47,14 +47,14 @@ _Result = TypeVar("_Result")
 _Part = TypeVar("_Part", bound=bytes | Message)
 
 _parent: Final = Parent(serving.__name__)
-#: By project: guards its entries in `_workers`, and their seats.
+#: By project: guards its entries in `_workers`, and their runners.
 _locks: Final = weakref.WeakValueDictionary[str, threading.Lock]()
 #: Ensures that two threads get the same lock for a project.
 _locks_lock: Final = threading.Lock()
 _workers: Final[list["_Worker"]] = []
 #: The modules of all jobs that were called. The parent imports them once for all workers.
 _modules: Final = set[str]()
-#: Unused keys of seats.
+#: Unused keys of runners.
 _keys: Final = itertools.count()
 
 
@@ -64,23 +64,24 @@ class WorkerLostError(WrongStateError):
     reason = "WORKER_LOST"
 
 
-class Seat:
-    """The process for related calls, such as those for one disk. Methods block.
+class JobRunner:
+    """Runs related calls, such as those for one disk, in one process. Methods block.
 
     Calls run in the agent until one is too large (`allowance.py`). That call starts again in a
-    worker, and the later ones follow it. So a function must be repeatable until it calls `stay`.
+    worker, and the later ones follow it. So a function must be repeatable until it calls
+    `pin_to_process`.
 
     Args:
         owner: The project that pays, or an owner of images.
-        near: A seat whose worker has probably cached what these calls need.
+        near: A runner whose worker has probably cached what these calls need.
     """
 
-    def __init__(self, owner: str, near: "Seat | None" = None) -> None:
+    def __init__(self, owner: str, near: "JobRunner | None" = None) -> None:
         self.project = owner.partition(".")[0]
         self.key = next(_keys)
         #: None means the agent.
         self.worker: _Worker | None = near.worker if near else None
-        #: For a function that gets the seat as an argument: a cache, which can be None at any call.
+        #: For a function that gets the runner as an argument: a cache. It can be None at any call.
         self.state: Any = None
 
     def call(self, work: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
@@ -110,7 +111,7 @@ class Seat:
             size_bytes = 0
             for part in work(*arguments):
                 size_bytes += len(part) if isinstance(part, bytes) else part.ByteSize()
-                need(size_bytes // _STREAM_DISCOUNT)
+                check_allowance(size_bytes // _STREAM_DISCOUNT)
                 parts.append(part)
             return parts
 
@@ -127,9 +128,9 @@ class Seat:
             _modules.add(job.function.__module__)
             if self.worker is None or not self.worker.is_usable():
                 self.worker = _choose_worker(self.project)
-            if self.key not in (worker := self.worker).seats:
-                worker.seats.add(self.key)
-                weakref.finalize(self, worker.left.append, self.key)
+            if self.key not in (worker := self.worker).runners:
+                worker.runners.add(self.key)
+                weakref.finalize(self, worker.dropped.append, self.key)
             worker.calls.add(call := object())
         try:
             return (yield from worker.exchange(job, arguments))
@@ -137,19 +138,19 @@ class Seat:
             worker.calls.remove(call)
 
 
-@jobs.form_of(Seat)
-class _SeatForm(jobs.Form):
-    """Gives a worker a seat with a `state` of its own."""
+@jobs.form_of(JobRunner)
+class _JobRunnerForm(jobs.Form):
+    """Gives a worker a runner with a `state` of its own."""
 
     project: str
     key: int
 
     @classmethod
-    def of(cls, seat: Seat) -> Self:
-        return cls(seat.project, seat.key)
+    def of(cls, runner: JobRunner) -> Self:
+        return cls(runner.project, runner.key)
 
     def build(self) -> object:
-        return jobs.kept_seats.setdefault(self.key, Seat(self.project))
+        return jobs.kept_runners.setdefault(self.key, JobRunner(self.project))
 
 
 def prepare_workers(work: Callable[..., object]) -> None:
@@ -181,10 +182,10 @@ class _Worker:
     """A process that runs `serving.py`, and a thread that watches it."""
 
     def __init__(self, project: str) -> None:
-        #: The keys of the seats that use this process.
-        self.seats = set[int]()
-        #: The keys of dropped seats, whose state the process has yet to forget.
-        self.left = deque[int]()
+        #: The keys of the runners that use this process.
+        self.runners = set[int]()
+        #: The keys of dropped runners, whose state the process has yet to forget.
+        self.dropped = deque[int]()
         #: One token for each job in progress.
         self.calls = set[object]()
         self._monitors: set[Monitor] = set()
@@ -202,8 +203,8 @@ class _Worker:
         return sum(it.buffered_bytes for it in self._monitors.copy())
 
     def load(self) -> float:
-        """Return its running calls, plus an estimate of those that its seats will make."""
-        return len(self.calls) + len(self.seats) / _SEATS_PER_WORKER
+        """Return its running calls, plus an estimate of those that its runners will make."""
+        return len(self.calls) + len(self.runners) / _RUNNERS_PER_WORKER
 
     def is_usable(self) -> bool:
         return self in _workers and not (self.charge.is_killed or self._has_ended(0))
@@ -218,12 +219,12 @@ class _Worker:
             while True:
                 has_ended = self._has_ended(_WATCH_INTERVAL_MS)
                 with _lock_of(self.charge.project):
-                    used_s = time.monotonic() if self.seats else used_s
+                    used_s = time.monotonic() if self.runners else used_s
                     if has_ended or time.monotonic() > used_s + _IDLE_S:
                         _workers.remove(self)
                         return
-                while self.left:
-                    self.seats.remove(key := self.left.popleft())
+                while self.dropped:
+                    self.runners.remove(key := self.dropped.popleft())
                     with contextlib.suppress(OSError):  # it has ended
                         self._socket.send(key.to_bytes(serving.KEY_BYTES))
 
