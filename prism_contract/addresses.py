@@ -3,13 +3,14 @@
 import ipaddress
 import re
 from dataclasses import dataclass
+from typing import Final
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
 
-_LABEL = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
-_HOST_NAME = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*\.?")
-_LOCAL = re.compile(r"(127(\.[0-9]+){3}|localhost|\[::1\]):[0-9]+")
+_LABEL: Final = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
+_HOST_NAME: Final = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*\.?")
+_LOCAL: Final = re.compile(r"(127(\.[0-9]+){3}|localhost|\[::1\]):[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,10 +16,13 @@ RULES_MAX: Final = 32
 NAMES_MAX: Final = 32
 PORT_RANGES_MAX: Final = 16
 PORT_MAX: Final = 65_535
-#: Limits of a private network: its sandboxes, and the host names and segments of each sandbox.
+#: Sandboxes in one private network.
 MEMBERS_MAX: Final = 64
+#: Names under which one sandbox is known in its private network.
 HOSTNAMES_MAX: Final = 16
+#: Segments of a private network that one sandbox can join.
 SEGMENTS_MAX: Final = 16
+#: The longest name that DNS allows.
 _NAME_LENGTH_MAX: Final = 253
 
 _LABEL: Final = re.compile(r"[a-z0-9_]([-a-z0-9_]{0,61}[a-z0-9_])?")

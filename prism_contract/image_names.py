@@ -37,14 +37,14 @@ _DEFAULT_TAG: Final = "latest"
 #: Size of the cache of parsed references. Most sandboxes share a few images.
 _CACHED_MAX: Final = 1024
 
-_HOST = (
+_HOST: Final = (
     r"(?:[A-Za-z0-9](?:[-A-Za-z0-9]*[A-Za-z0-9])?(?:\.[A-Za-z0-9](?:[-A-Za-z0-9]*[A-Za-z0-9])?)*"
 )
-_REGISTRY = re.compile(_HOST + r"|\[[0-9A-Fa-f:]+\])(?::[0-9]{1,5})?")
-_PART = r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*"
-_REPOSITORY = re.compile(rf"{_PART}(?:/{_PART})*")
-_TAG = re.compile(r"[A-Za-z0-9_][-A-Za-z0-9_.]{0,127}")
-_DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}")
+_REGISTRY: Final = re.compile(_HOST + r"|\[[0-9A-Fa-f:]+\])(?::[0-9]{1,5})?")
+_PART: Final = r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*"
+_REPOSITORY: Final = re.compile(rf"{_PART}(?:/{_PART})*")
+_TAG: Final = re.compile(r"[A-Za-z0-9_][-A-Za-z0-9_.]{0,127}")
+_DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}")
 
 
 class ImageName(NamedTuple):

@@ -38,33 +38,38 @@ ENV_BYTES_MAX: Final = 64 * KIB
 ENV_ENTRIES_MAX: Final = 256
 #: Size of a command, as Linux counts it: each argument takes its bytes, a NUL and a pointer.
 ARGV_BYTES_MAX: Final = 2 * MIB
+#: The NUL and the 64-bit pointer of one argument.
 ARGUMENT_OVERHEAD_BYTES: Final = 9
 #: Maximum size of a single argument. Linux accepts 128 KiB, including the final NUL.
 ARGUMENT_BYTES_MAX: Final = 128 * KIB - 1
 #: Size of the arguments for an image's own command. They are a part of the replicated state.
 MAIN_ARGS_BYTES_MAX: Final = 32 * KIB
 READY_COMMAND_BYTES_MAX: Final = 4 * KIB
-#: How long calls wait for a readiness check.
-READY_TIMEOUT_S_DEFAULT = 60
-READY_TIMEOUT_S_MAX = 3600
+#: How long calls wait for a readiness check, if the spec does not say.
+READY_TIMEOUT_S_DEFAULT: Final = 60
+#: The longest wait for a readiness check that a spec may ask for.
+READY_TIMEOUT_S_MAX: Final = 3600
+#: PATH_MAX of Linux.
 PATH_LENGTH_MAX: Final = 4096
-#: Output that a history keeps of one command. The default has room for any 30,000 characters, which
-#: is what a model sees. With the maximum, the record of a step still fits into 1 MiB.
-HISTORY_OUTPUT_BYTES_DEFAULT = 128 * KIB
-HISTORY_OUTPUT_BYTES_MAX = 512 * KIB
+#: Output that a history keeps of one command. This has room for any 30,000 characters, which is
+#: what a model sees.
+HISTORY_OUTPUT_BYTES_DEFAULT: Final = 128 * KIB
+#: With this much output, the record of a step still fits into 1 MiB.
+HISTORY_OUTPUT_BYTES_MAX: Final = 512 * KIB
 #: A history whose last steps are unknown skips this many numbers, so that none gets other files.
 SKIPPED_STEPS: Final = 1_000_000
 #: So many steps in a row that change nothing can be answered without a second copy. A recovery
 #: skips this many numbers, so that none gets other files.
 UNCOPIED_STEPS_MAX: Final = 1000
-#: Number of images that the control plane tracks for one node, and the total size of their
-#: references. They are stored in the node's row.
+#: Images that the control plane tracks for one node.
 NODE_IMAGES_MAX: Final = 256
+#: Total size of the references of these images, which are a part of the replicated state.
 NODE_IMAGES_BYTES_MAX: Final = 32 * KIB
-#: Number of objects that a node reports, and the length of each reference. The log entry that
-#: registers the node lists all objects; later entries have only the changes.
-INVENTORY_OBJECTS_MAX = 20_000
-INVENTORY_REFERENCE_LENGTH_MAX = 200
+#: Number of objects that a node reports. The log entry that registers the node lists all objects;
+#: later entries have only the changes.
+INVENTORY_OBJECTS_MAX: Final = 20_000
+#: The leader refuses a reported object with a longer reference, to bound the size of log entries.
+INVENTORY_REFERENCE_LENGTH_MAX: Final = 200
 #: Maximum number of further entries that only give a size for quotas, such as pulled images.
 INVENTORY_SIZES_MAX: Final = 4000
 #: Maximum number of layers of a snapshot. Each layer is four times as large as the next, so ten
@@ -90,8 +95,9 @@ CALLS_PER_CLIENT_MAX: Final = 10_240
 CALLS_MAX: Final = 40_960
 #: Grants of one node. The leader checks their credentials with each renewal of the lease.
 GRANTS_MAX: Final = 4096
-#: Bytes of all requests in progress, per connection and in total.
+#: Size of all requests in progress on one connection.
 CALL_BYTES_PER_CLIENT_MAX: Final = 64 * MIB
+#: Size of all requests in progress on all connections together.
 CALL_BYTES_MAX: Final = 256 * MIB
 
 #: The defaults are enough to install packages, run a test suite or use a browser. Nodes overcommit
@@ -123,11 +129,11 @@ DEVICES_MAX: Final = 256
 #: The values of all secrets of a sandbox together must fit into the environment of a command.
 SECRETS_PER_SANDBOX_MAX: Final = 32
 SECRET_BYTES_MAX: Final = 32 * KIB
-#: Number of hosts of one secret, and the size range of a secret that has hosts. Common servers
-#: refuse longer headers. A shorter value could appear by chance in responses, where the proxy
-#: redacts the secret.
+#: Hosts to which the proxy may send one secret.
 SECRET_HOSTS_MAX: Final = 8
+#: A shorter secret with hosts could appear by chance in responses, where the proxy redacts it.
 HEADER_SECRET_BYTES_MIN: Final = 8
+#: Size of a secret that has hosts. Common servers refuse longer headers.
 HEADER_SECRET_BYTES_MAX: Final = 8 * KIB
 PROCESSES_DEFAULT: Final = 4096
 PROCESSES_MAX: Final = 32_768
@@ -150,9 +156,9 @@ PRIORITY_MAX: Final = 1000
 KEEPALIVE_S: Final = 10
 #: Time allowed for a connection attempt.
 CONNECT_TIMEOUT_S: Final = 2.0
-#: First and longest delay between two connection attempts. The delay doubles each time, so that a
-#: restarted peer is found soon and an absent one does not cause much traffic.
+#: First delay between two connection attempts, so that a restarted peer is found soon.
 RECONNECT_MIN_S: Final = 0.1
+#: The delay doubles up to this time, so that an absent peer does not cause much traffic.
 RECONNECT_MAX_S: Final = 2.0
 
 
@@ -179,9 +185,9 @@ LAYER_FILES_MAX: Final = 1_500_000
 OWN_CHUNKS_BYTES: Final = 64 * KIB
 #: Size of a data set. The index of its layer must not have more than 128 MiB.
 DATA_SET_BYTES_MAX: Final = 500 * GIB
-#: Number of archives from which an import can copy, and the size of the head of each archive that
-#: the client receives.
+#: Archives from which an import can copy.
 IMPORT_BASES_MAX: Final = 2
+#: The client receives this much of the beginning of each of these archives.
 IMPORT_HEAD_BYTES: Final = 1000 * KIB
 
 #: The highest step of a parent. JavaScript would round higher numbers.

@@ -7,12 +7,12 @@ from typing import Final
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError
 
-_NAME = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
-_LABEL_NAME = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
-_LABEL_PREFIX = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
+_NAME: Final = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
+_LABEL_NAME: Final = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
+_LABEL_PREFIX: Final = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 #: Names of users and groups as `useradd` accepts them, or numbers.
-_USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,63})?")
-_ENV_KEY = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_USER: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,63})?")
+_ENV_KEY: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 #: In a node selector, this key selects one node by its name or id.
 NODE_LABEL: Final = "prism/node"
 #: Secret files are in an in-memory file system, which is mounted here.
@@ -20,13 +20,13 @@ SECRETS_DIRECTORY: Final = "/run/secrets"
 _SECRET_PATH: Final = re.compile(rf"{SECRETS_DIRECTORY}/(?!\.\.?$)[A-Za-z0-9._-]{{1,128}}")
 _SECRET_NAME_LENGTH_MAX: Final = 64
 
-_ADJECTIVES = (
+_ADJECTIVES: Final = (
     "amber", "bold", "brave", "bright", "calm", "clever", "cosmic", "crimson", "daring", "eager",
     "gentle", "golden", "happy", "jolly", "keen", "lively", "lucid", "mellow", "nimble", "noble",
     "polar", "proud", "quick", "quiet", "rapid", "silent", "silver", "solar", "steady", "swift",
     "vivid", "wise",
 )  # fmt: skip
-_NOUNS = (
+_NOUNS: Final = (
     "badger", "beacon", "bison", "cedar", "comet", "condor", "coral", "crane", "dragon", "eagle",
     "falcon", "fern", "fox", "glacier", "harbor", "heron", "ibis", "lynx", "maple", "meteor",
     "orca", "otter", "panda", "phoenix", "prairie", "raven", "river", "sparrow", "summit", "tiger",
@@ -80,7 +80,7 @@ def validate_name(value: str, field: str) -> str:
 
 
 #: Image that every node has. It consists of the system directories of the node.
-HOST_IMAGE = "host"
+HOST_IMAGE: Final = "host"
 
 
 def validate_device_kind(value: str, field: str) -> str:

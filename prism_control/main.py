@@ -3,7 +3,7 @@
 import logging
 import shlex
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 import uvloop
@@ -30,9 +30,9 @@ logger = logging.getLogger(__name__)
 #: ends. So with the default of 700, the collector scans all running calls again and again and frees
 #: nothing. But a scan stops the process, so the threshold must not be too high either. It was
 #: chosen by the length of these pauses.
-_GC_THRESHOLDS = (10_000, 5, 1000)
+_GC_THRESHOLDS: Final = (10_000, 5, 1000)
 
-_EPILOG = """\b
+_EPILOG: Final = """\b
 Examples:
   prismd --bootstrap --name=dev-node
   prismd --bootstrap-expect=3 --join=node1:4200,node2:4200,node3:4200 --name=node1

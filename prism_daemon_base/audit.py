@@ -77,8 +77,9 @@ class AuditLog:
         self.with_reads = with_reads
         self._file = 1 if path == "-" else _open(path)
         self._is_failing = False
-        #: The current second, and how many refused calls there were in it.
+        #: The second to which `_refusals` refers.
         self._second = 0
+        #: Refused calls in that second, for the rate limit.
         self._refusals = 0
         #: Number of refused calls that were not logged because of the rate limit.
         self._skipped = 0
@@ -249,7 +250,9 @@ class AuditRecord:
 
 def level_of(log: AuditLog | None) -> int:
     """Return what a daemon records: 0 nothing, 1 changes, 2 also reads."""
-    return 0 if log is None else 1 + log.with_reads
+    if log is None:
+        return 0
+    return 2 if log.with_reads else 1
 
 
 @lru_cache(maxsize=1024)

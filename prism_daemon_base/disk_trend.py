@@ -7,9 +7,10 @@ from typing import Final
 
 from prism_daemon_base.limit_use import LimitUse
 
-#: The shortest and the longest time from which a trend is computed.
-_TREND_MIN_S = 180.0
-_TREND_MAX_S = 600.0
+#: Samples must cover this time, so that a short burst of writes is not taken for a trend.
+_TREND_MIN_S: Final = 180.0
+#: Older samples are dropped, so that the trend follows the current load.
+_TREND_MAX_S: Final = 600.0
 #: Slower growth is the noise of an idle machine.
 _GROWTH_MIN_BYTES_PER_S: Final = 1024
 

@@ -21,6 +21,7 @@ _OBJECTS_MAX: Final = 1_000_000
 #: By default, glibc has up to eight heaps for each core, and each keeps free memory of its own.
 #: Python's threads seldom allocate at the same time.
 _HEAPS_MAX: Final = 2
+#: The option of mallopt(3) that sets the number of heaps.
 _M_ARENA_MAX: Final = -8
 _LIBC: Final = ctypes.CDLL(None)
 _IS_GLIBC: Final = hasattr(_LIBC, "malloc_trim")

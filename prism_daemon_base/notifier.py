@@ -5,9 +5,9 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
-#: Number of batched waiters that are woken at once, and the pause after each batch. A woken task
-#: takes 0.1 ms to check for changes, so these tasks use at most half of the event loop's time.
+#: Batched waiters that are woken at once. A woken task takes 0.1 ms to check for changes.
 _BATCH_MAX: Final = 100
+#: Pause after each batch, so that the woken tasks use at most half of the event loop's time.
 _BATCH_PAUSE_S: Final = 0.01
 
 

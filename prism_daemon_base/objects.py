@@ -18,9 +18,10 @@ from prism_contract.image_names import SNAPSHOT, add_owner, split_owner, without
 _ID: Final = re.compile(r"@([0-9a-f]{12}-[1-9][0-9]{0,15}(?:x[0-9a-f]{16})?)-[0-9]{1,4}")
 #: Separates the name of a step from its prism.agent.v1.StepFiles, encoded in hexadecimal.
 STEP_SEPARATOR: Final = "#"
-#: Prefixes of the names under which users see images and snapshots that are not in the catalogue.
-_UNKNOWN_IMAGE = "localhost/prism/unknown:"
-_UNKNOWN_SNAPSHOT = f"{SNAPSHOT}unknown-"
+#: Prefix of the name under which users see an image that is not in the catalogue.
+_UNKNOWN_IMAGE: Final = "localhost/prism/unknown:"
+#: Prefix of the name under which users see a snapshot that is not in the catalogue.
+_UNKNOWN_SNAPSHOT: Final = f"{SNAPSHOT}unknown-"
 
 
 def object_reference(owner: str, lease: str, part: int = 0, *, is_snapshot: bool = False) -> str:

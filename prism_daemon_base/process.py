@@ -22,14 +22,16 @@ from typing import Final, NoReturn
 
 logger = logging.getLogger(__name__)
 
-#: How long `take_lock` waits for another process, and how often it tries.
+#: How long `take_lock` waits for another process.
 _LOCK_WAIT_S: Final = 1.0
+#: Time between two attempts of `take_lock`.
 _LOCK_INTERVAL_S: Final = 0.02
 #: The id of the unprivileged user and group `nobody`.
 NOBODY: Final = 65534
-_PR_SET_PDEATHSIG = 1
-_PR_SET_DUMPABLE = 4
-_PR_SET_NO_NEW_PRIVS = 38
+#: Options of prctl(2), from <linux/prctl.h>.
+_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_DUMPABLE: Final = 4
+_PR_SET_NO_NEW_PRIVS: Final = 38
 #: The format of the arguments of `capget` and `capset`.
 CAPABILITY_VERSION: Final = 0x2008_0522
 #: The environment variable with the address of systemd's notification socket.

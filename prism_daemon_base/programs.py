@@ -5,10 +5,12 @@ from typing import Final
 
 #: The last item of a list that may lack programs.
 MORE: Final = "…"
+#: A longer command line is cut, so that it leaves room for the others.
+_PROGRAM_BYTES_MAX: Final = 200
 #: Lists are a part of the replicated state, and of the headers with an error.
-_PROGRAM_BYTES_MAX = 200
-_LIST_BYTES_MAX = 800
-_PROGRAMS_MAX = 16
+_LIST_BYTES_MAX: Final = 800
+#: Entries of a list. `MORE` stands for all further programs.
+_PROGRAMS_MAX: Final = 16
 
 
 def limit_programs(programs: Iterable[str]) -> tuple[str, ...]:

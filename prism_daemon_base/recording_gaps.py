@@ -12,11 +12,12 @@ import msgspec
 
 #: The field of the image configuration that lists the gaps.
 FIELD: Final = "prism.gaps"
-#: Maximum number of gaps of a recording, and the maximum lengths of a gap's text and key. An image
-#: configuration can have 1 MiB.
-GAPS_MAX = 500
-_TEXT_MAX = 200
-_KEY_MAX = 64
+#: Gaps that a recording keeps. They must fit into an image configuration, which can have 1 MiB.
+GAPS_MAX: Final = 500
+#: Characters that are kept of a gap's text, which users see.
+_TEXT_MAX: Final = 200
+#: Characters that are kept of a gap's key.
+_KEY_MAX: Final = 64
 #: Number of gaps that are shown to users. These gaps are stored in the replicated state.
 _SHOWN_MAX: Final = 20
 _NOT_PRINTABLE: Final = re.compile(r"[^ -~]")

@@ -18,9 +18,9 @@ _TICKET: Final = re.compile(
     r"port_(sb-[0-9a-f]{20})\.([1-9][0-9]{0,4})\.([0-9]{1,12})\.(tk-[0-9a-f]{1,40})\.[\w-]{43}",
     re.ASCII,
 )
-#: Size of each half of a signature, and the number of characters at the end of a ticket that depend
-#: on the second half.
+#: Size of each half of a signature.
 _HALF_BYTES: Final = 16
+#: Characters at the end of a ticket that depend on the second half of its signature.
 _SECOND_HALF_CHARACTERS: Final = 22
 
 

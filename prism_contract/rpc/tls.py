@@ -279,16 +279,16 @@ def _load(role: PeerRole, files: CertificateFiles, regions: bytes) -> Certificat
     if regions:
         server.load_verify_locations(cadata=regions.decode())
     return Certificate(
-        certificate,
-        key,
-        authorities,
-        authority,
-        regions,
-        server,
-        client,
-        float(ssl.cert_time_to_seconds(str(own["notAfter"]))),
-        names_in(own),
-        frozenset(issuers),
+        certificate=certificate,
+        key=key,
+        authorities=authorities,
+        authority=authority,
+        regions=regions,
+        server=server,
+        grpc_client=client,
+        expire_time_s=float(ssl.cert_time_to_seconds(str(own["notAfter"]))),
+        names=names_in(own),
+        own_issuers=frozenset(issuers),
     )
 
 

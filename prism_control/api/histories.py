@@ -49,9 +49,10 @@ from prism_control.state.specs import pairs
 
 _SEARCH_LENGTH_MAX: Final = 1000
 _KEY: Final = re.compile(r"[-\w./@]{1,63}")
-#: Larger scores could overflow in sums. The state checks the exact size of annotations.
-_SCORE_MAX = 1e100
-_ANNOTATE_BYTES_MAX = 32_768
+#: Larger scores could overflow in sums.
+_SCORE_MAX: Final = 1e100
+#: A larger request is refused before it is proposed. The state checks the exact size.
+_ANNOTATE_BYTES_MAX: Final = 32_768
 #: Histories that are described between two turns of the event loop.
 _SLICE: Final = 100
 _SAME_FIELDS: Final = {*pb.History.DESCRIPTOR.fields_by_name} & {*Facts.__struct_fields__}

@@ -35,6 +35,7 @@ _TTL_S_MAX: Final = 366 * 86_400.0
 #: How long `prismctl control-node add` waits until the new control node has the certificate
 #: authority.
 _AUTHORITY_TIMEOUT_S: Final = 10.0
+#: Approximate size in the log of a command for a join token or an admission.
 _COMMAND_BYTES: Final = 200
 
 

@@ -24,6 +24,7 @@ NODES_MAX: Final = 1000
 #: Maximum length of a group's name. The names of its nodes are nine characters longer.
 _NAME_MAX: Final = 40
 _OPTIONS_MAX: Final = 32
+#: Characters of the key and the value of one option together.
 _OPTION_MAX: Final = 1024
 _SCHEDULES_MAX: Final = 16
 _IDLE_DEFAULT_S: Final = 60.0
@@ -138,13 +139,13 @@ def _parse(group: pb.NodeGroup) -> NodeGroupRow:
             f"start_timeout: use at least {_START_MS_MIN // 1000} s", field="start_timeout"
         )
     return NodeGroupRow(
-        group.name,
-        group.provider,
-        group.nodes_max,
-        group.nodes_min,
-        pairs(dict(group.options)),
-        parse_duration_ms(idle, "idle", _IDLE_DEFAULT_S, _IDLE_S_MAX),
-        group.price,
+        name=group.name,
+        provider=group.provider,
+        nodes_max=group.nodes_max,
+        nodes_min=group.nodes_min,
+        options=pairs(dict(group.options)),
+        idle_ms=parse_duration_ms(idle, "idle", _IDLE_DEFAULT_S, _IDLE_S_MAX),
+        price=group.price,
         start_ms=start_ms,
         schedules=tuple(group.schedules),
     )

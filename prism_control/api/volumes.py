@@ -167,7 +167,7 @@ def _proto(machine: Machine, row: VolumeRow) -> pb.Volume:
     redundancy = None
     if row.node_id and not row.directory:
         is_ready = node is not None and node.state is NodeState.READY
-        redundancy = image_pb2.Redundancy(wanted=1, reachable=int(is_ready))
+        redundancy = image_pb2.Redundancy(wanted=1, reachable=1 if is_ready else 0)
     return pb.Volume(
         redundancy=redundancy,
         id=row.id,

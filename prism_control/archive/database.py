@@ -99,12 +99,14 @@ class Database:
         #: By number.
         self.parts = {it.number: it for it in map(Indexed._make, self.run("FROM parts"))}
         self._numbers = itertools.count(max(self.parts, default=0) + 1)
-        #: The content of the tables `masks`, by number, and `recent`, by position.
+        #: The content of the table `masks`: the hidden rows of each part, by its number.
         self._masks = dict[int, bytes]()
+        #: The content of the table `recent`: encoded episodes, by position.
         self._recent = dict[int, bytes]()
         self._positions = itertools.count()
-        #: By owner.
+        #: By owner: the last list of its parts that a request has brought.
         self._manifests = dict[str, Sequence[PartRow]]()
+        #: By owner: a cache, which is valid until the parts or the manifest change.
         self._views = dict[str, View]()
         self._episodes = functools.lru_cache(4)(self._read_part)
         #: The number of the part of the last lookup. Clients often go through a run in order.

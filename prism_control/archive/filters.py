@@ -15,10 +15,12 @@ import msgspec
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
 
-#: Limits that keep a query cheap to plan.
-_LENGTH_MAX = 20_000
-_COMPARISONS_MAX = 50
-_DEPTH_MAX = 16
+#: Characters of a filter. A longer text is refused before it is parsed.
+_LENGTH_MAX: Final = 20_000
+#: Each comparison becomes an SQL condition, so this keeps a query cheap to plan.
+_COMPARISONS_MAX: Final = 50
+#: Levels of nesting. This bounds the recursion of the parser.
+_DEPTH_MAX: Final = 16
 _TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'|<=|>=|!=|==|:\*|[-+\w./@]+|\S""")
 _OPERATORS: Final = {it: it for it in ("=", "<", "<=", ">", ">=", "!=")} | {"==": "="}
 #: A decimal number, for Python and for DuckDB. Their own parsers also accept "1_0" and "nan".
@@ -111,7 +113,9 @@ def parse_pattern(pattern: str, parameters: Parameters) -> tuple[str, str]:
     expression = parameters.add(f"(?s)^{'.*'.join(literals)}(/|$)")
     prefix = parameters.add(first)
     matches = f"CASE WHEN starts_with(p, {prefix}) THEN regexp_matches(p, {expression}) END"
-    hides = f"starts_with({prefix}, p)" + f" OR starts_with(p, {prefix})" * bool(others)
+    hides = f"starts_with({prefix}, p)"
+    if others:
+        hides += f" OR starts_with(p, {prefix})"
     return _any_path(matches), "(lacks_paths OR " + _any_path(f"suffix(p, '/') AND ({hides})") + ")"
 
 

@@ -21,9 +21,10 @@ from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
 
-#: The worker ends after this time without a request, and is killed if one takes the second time.
-_IDLE_S = 60.0
-_REQUEST_TIMEOUT_S = 120.0
+#: The worker ends after this time without a request, which frees its memory.
+_IDLE_S: Final = 60.0
+#: The worker is killed if one request takes longer.
+_REQUEST_TIMEOUT_S: Final = 120.0
 #: How long a query waits for parts that are not indexed yet.
 _CATCH_UP_S: Final = 5.0
 #: Environment variables that the worker gets. Others could contain secrets of the cluster.
@@ -42,8 +43,9 @@ class Index:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory.absolute()
-        #: The ids of the parts that the worker has last reported, and of those that cannot be read.
+        #: The ids of the parts that the worker has last reported.
         self.parts = frozenset[str]()
+        #: The ids of the parts that could not be read. The indexer tries them again.
         self.unreadable = set[str]()
         self.changed = Notifier()
         #: Each owner has at most one request in the queue.

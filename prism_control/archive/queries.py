@@ -18,13 +18,16 @@ from prism_control.archive import filters
 from prism_control.archive.database import LABEL_COUNTS, Database, number_list
 from prism_control.archive.protocol import QUERY_TIMEOUT_S, Query, Reply
 
-#: Maximum size of the episodes of a page, and of the undecided ones; and the number of the latter.
-_PAGE_BYTES = 2 * MIB
-_UNDECIDED_BYTES = 32 * MIB
-_UNDECIDED_MAX = 2000
-#: The paths are counted in about this many episodes, and the keys are collected from this many.
-_PATH_SAMPLE = 20_000
-_KEY_SAMPLE = 4096
+#: A page ends early at this size of its episodes, so that it fits into one message.
+_PAGE_BYTES: Final = 2 * MIB
+#: Total size, in one reply, of the episodes for which the index cannot decide a filter.
+_UNDECIDED_BYTES: Final = 32 * MIB
+#: Number of undecided episodes in one reply. The caller has to check each of them.
+_UNDECIDED_MAX: Final = 2000
+#: Changed paths are counted in a sample of about this many episodes.
+_PATH_SAMPLE: Final = 20_000
+#: Keys are collected from this many episodes, to avoid a scan of the whole archive.
+_KEY_SAMPLE: Final = 4096
 _GROUPS_MAX: Final = 100
 #: Lengths of the intervals of a chart, in seconds. It has at most 100 of them.
 _BUCKETS_S: Final = 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200, 86_400

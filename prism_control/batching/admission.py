@@ -20,8 +20,9 @@ from prism_control.batching.project_queue import ProjectQueue
 #: The total cost that may begin in one iteration of the loop. The work that follows takes five
 #: times as long.
 _TURN_COST: Final = 2000
-#: The cost of a call or a message, and of each sandbox that a call creates.
+#: The fixed cost of a call or a message.
 _CALL_COST: Final = 200
+#: Added for each sandbox that a call creates.
 _CREATE_COST: Final = 10
 #: A delete costs this many times less than a create, so that deletes do not fall behind.
 _DELETES_PER_CREATE: Final = 10
@@ -34,10 +35,12 @@ _REFUSALS_MAX: Final = 500
 _BURST_S: Final = 5.0
 #: An overloaded control node refuses the creates that have waited longer than this.
 _WAIT_MAX_S: Final = 0.5
-#: The retry hints of refused calls are spread out at this interval, within these limits. Otherwise
-#: refusing their retries would use up the time of the loop.
+#: The retry hints of refused calls are spread out at this interval. Otherwise refusing their
+#: retries would use up the time of the loop.
 _RETRY_INTERVAL_S: Final = 0.001
+#: The retry hint of the first refused call.
 _RETRY_MIN_S: Final = 0.5
+#: Hints stop growing here, however many calls are refused.
 _RETRY_MAX_S: Final = 20.0
 
 

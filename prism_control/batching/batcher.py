@@ -50,8 +50,9 @@ from prism_control.state.results import Result
 from prism_daemon_base import caller
 from prism_daemon_base.fairness import QuietOwners
 
-#: Limits of one entry. An entry is applied without a pause: about 10 ms with placements.
+#: Items in one entry. An entry is applied without a pause: about 10 ms with placements.
 _BATCH_ITEMS_MAX: Final = 1000
+#: An entry is also full at this size, because a few large specs can outweigh many small ones.
 _BATCH_BYTES_MAX: Final = 1 * 2**20
 #: Byte limit for entries of the queue `other`. One of its items may hold a thousand reports of
 #: about 60 bytes each. Without this limit one entry held the reports of all agents and took 70 ms.
@@ -68,6 +69,7 @@ _LINGER_MIN_S: Final = 0.005
 #: The wait grows with the request rate, up to this value at `_LINGER_MAX_RATE` requests per second.
 #: In such a burst requests wait much longer for each other anyway.
 _LINGER_MAX_S: Final = 0.03
+#: Requests per second at which the wait reaches `_LINGER_MAX_S`.
 _LINGER_MAX_RATE: Final = 2500.0
 #: How long placements and reports wait. Each covers many sandboxes, and they can share one commit.
 _LINGER_OTHER_S: Final = 0.01
@@ -75,6 +77,7 @@ _LINGER_OTHER_S: Final = 0.01
 #: group would multiply the messages to followers and agents. So while more creates are coming, all
 #: queues wait until `_BURST_ITEMS` creates have arrived, but at most for `_LINGER_BURST_S`.
 _BURST_ITEMS: Final = 128
+#: The longest wait for `_BURST_ITEMS` creates.
 _LINGER_BURST_S: Final = 0.1
 #: After a request of a quiet project, or a request such as a stop, the wait for bursts is disabled
 #: for this time, because the caller also waits for the report of an agent.
@@ -91,13 +94,16 @@ _IN_FLIGHT_SHARED_MAX: Final = 1000
 #: The queues hold the leader's own commands and those of nodes under this name, which no project
 #: can have, and serve them first: users wait for their results.
 _INTERNAL: Final = "/"
+#: The share of `_INTERNAL` in the queues, on the scale of the projects' weights.
 _INTERNAL_WEIGHT: Final = 1000
 #: Above this rate of creates and deletes per second, creates wait for larger batches. The rate is
 #: averaged over `_RATE_WINDOW_S`.
 _BUSY_RATE: Final = 400.0
-#: Above this lower rate, all other requests wait for the next create's commit, up to this time.
-_STEADY_RATE = 120.0
-_LINGER_STEADY_S = 0.02
+#: Above this lower rate, all other requests wait for the next create's commit.
+_STEADY_RATE: Final = 120.0
+#: The longest wait for the next create's commit, between `_STEADY_RATE` and `_BUSY_RATE`.
+_LINGER_STEADY_S: Final = 0.02
+#: Time constant of the moving average of the request rate.
 _RATE_WINDOW_S: Final = 0.1
 #: Commands that concern one node and must stay in order.
 _NODE_COMMANDS: Final = (ReportSandboxes, RegisterNode, LoseNode, SuspectNode, ReviveNode)

@@ -23,8 +23,9 @@ from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
 
-#: Approximate sizes in the log.
+#: Approximate size in the log of a command without its placements.
 _COMMAND_BYTES: Final = 256
+#: Approximate size that each placement adds.
 _PLACEMENT_BYTES: Final = 64
 
 

@@ -16,8 +16,9 @@ from prism_control.state.machine import Machine
 #: Maximum retry hint. If more requests are refused than fit into this time, the last ones retry too
 #: early.
 _RETRY_MAX_S: Final = 30.0
-#: The estimated CPU time to send one message, and to check once for new messages.
+#: The estimated CPU time to send one message.
 _MESSAGE_S: Final = 0.0001
+#: The estimated CPU time to check once for new messages.
 _CHECK_S: Final = 0.00002
 #: The fraction of a core that the watches of one project may use continuously.
 _CPU_SHARE: Final = 0.2

@@ -22,12 +22,15 @@ _BATCH_TARGET_SHARE: Final = 1 / 3
 _COST_MIN: Final = 256
 #: Factor for the measured concurrency after each completed entry, so that old peaks fade.
 _CONCURRENCY_DECAY: Final = 0.98
-#: Retry hint of a full queue while no drain rate is known, and the bounds of every hint.
+#: Retry hint of a full queue while no drain rate is known.
 _RETRY_DEFAULT_S: Final = 0.25
+#: Lower bound of the estimated wait, so that clients do not retry in a tight loop.
 _RETRY_MIN_S: Final = 0.05
+#: Upper bound of the estimated wait, for a queue that hardly drains.
 _RETRY_MAX_S: Final = 10.0
-#: Limits for the pause after a failed proposal. The error says how long it should be.
+#: Pause after a failed proposal, unless the error asks for a longer one.
 _PAUSE_MIN_S: Final = 0.1
+#: The longest pause after a failed proposal, whatever the error asks for.
 _PAUSE_MAX_S: Final = 2.0
 
 

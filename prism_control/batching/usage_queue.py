@@ -31,13 +31,13 @@ class UsageQueue:
         """Add the totals that a node has reported. Invalid ones are ignored."""
         for total in totals:
             used = UsedAmounts(
-                total.starts,
-                total.run_ms,
-                total.cpu_ms,
-                total.memory_mib_seconds,
-                total.disk_mib_seconds,
-                total.cpu_limit_ms,
-                total.memory_limit_mib_seconds,
+                starts=total.starts,
+                run_ms=total.run_ms,
+                cpu_ms=total.cpu_ms,
+                memory_mib_s=total.memory_mib_seconds,
+                disk_mib_s=total.disk_mib_seconds,
+                cpu_limit_ms=total.cpu_limit_ms,
+                memory_limit_mib_s=total.memory_limit_mib_seconds,
             )
             key = node_id, total.project
             has_room = key in self._waiting or len(self._waiting) < _WAITING_MAX

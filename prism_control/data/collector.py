@@ -47,17 +47,20 @@ _INTERVAL_S: Final = 0.25
 _AGAIN_S: Final = 2.0
 #: Interval between two listings of a node whose inventory is incomplete.
 _FULL_LISTING_INTERVAL_S: Final = 30.0
-#: Interval between two searches for expired names, and the maximum items in one command.
-_NAMES_S = 5.0
-_ITEMS_MAX = 1000
+#: Interval between two searches for expired names.
+_NAMES_S: Final = 5.0
+#: Items in one command, which keeps its log entry small. The others wait for the next pass.
+_ITEMS_MAX: Final = 1000
 #: Maximum time that a node needs to report an object that it has stored.
 _REPORT_TIMEOUT_MS: Final = 10_000
-#: Interval between two sweeps of the object store. It doubles while no folder can be removed.
-_STORE_MIN_S = 1.0
-_STORE_MAX_S = 300.0
-#: Maximum folders that are removed at the same time, and the timeout for one removal.
-_FOLDERS_MAX = 16
-_REMOVE_TIMEOUT_S = 600.0
+#: Interval between two sweeps of the object store, while removals succeed.
+_STORE_MIN_S: Final = 1.0
+#: The interval between sweeps doubles up to this time while no folder can be removed.
+_STORE_MAX_S: Final = 300.0
+#: Folders that one sweep removes from the object store, all at the same time.
+_FOLDERS_MAX: Final = 16
+#: Time that an agent gets to remove one folder with all of its files.
+_REMOVE_TIMEOUT_S: Final = 600.0
 
 
 class Collector:

@@ -225,7 +225,8 @@ class StoredQuota:
         quota = _quota_of(machine, project)
         stored = stored_amounts(self._api, project, self._admitted.get(project, ()))
         replaced_bytes = machine.catalogue.amounts.size_of_image(name)
-        count = stored.images + len(expected) - (name in expected)
+        others = len(expected) - 1 if name in expected else len(expected)
+        count = stored.images + others
         if 0 < quota.images <= count and replaced_bytes is None:
             raise _quota_error(project, count, quota.images, "images")
         used = stored.image_bytes

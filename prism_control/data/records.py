@@ -93,15 +93,15 @@ def image_row(
         kind = Kind.RECORDING
         gaps = describe_gaps(read_gaps(image.config_json))
     return SavedRow(
-        object_reference(split_owner(name)[0], lease, part),
-        short_name(name),
-        kind,
-        image.digest,
-        image.content_digest,
-        image.size_bytes,
-        time.time_ns() // 1_000_000,
-        node.id,
-        copies,
+        reference=object_reference(split_owner(name)[0], lease, part),
+        name=short_name(name),
+        kind=kind,
+        id=image.digest,
+        content_digest=image.content_digest,
+        size_bytes=image.size_bytes,
+        create_ms=time.time_ns() // 1_000_000,
+        node_id=node.id,
+        copies=copies,
         details=recording_pb2.Recording(not_recorded=gaps).SerializeToString(),
     )
 
@@ -129,14 +129,14 @@ def snapshot_save(
     for field in ("copies", "content_digest", "redundancy"):
         details.ClearField(field)
     row = SavedRow(
-        object_reference(owner, lease, is_snapshot=True),
-        name,
-        kind,
-        snapshot.id,
-        snapshot.content_digest,
-        snapshot.data_bytes,
-        now_ms,
-        node.id,
+        reference=object_reference(owner, lease, is_snapshot=True),
+        name=name,
+        kind=kind,
+        id=snapshot.id,
+        content_digest=snapshot.content_digest,
+        size_bytes=snapshot.data_bytes,
+        create_ms=now_ms,
+        node_id=node.id,
         origin=snapshot.origin,
         expire_ms=snapshot.expire_time.ToMilliseconds(),
         details=details.SerializeToString(),
@@ -147,13 +147,14 @@ def snapshot_save(
         programs=programs,
     )
     base = SavedRow(
-        object_reference(owner, lease, 1),
-        details.image,
-        Kind.BASE,
-        *digests,
-        snapshot.image_bytes,
-        now_ms,
-        node.id,
+        reference=object_reference(owner, lease, 1),
+        name=details.image,
+        kind=Kind.BASE,
+        id=snapshot.image_digest,
+        content_digest=snapshot.image_content_digest,
+        size_bytes=snapshot.image_bytes,
+        create_ms=now_ms,
+        node_id=node.id,
         is_named=False,
     )
     row = replace(row, copies=api.copies_wanted if row.is_durable else 1)
@@ -280,9 +281,9 @@ def redundancy(machine: Machine, row: SavedRow) -> image_pb2.Redundancy:
     """Return how many replicas an object should have, and how many are reachable."""
     reachable = sum(node.state is NodeState.READY for node in holders(machine, row))
     is_stored = bool(machine.catalogue.store_of(row))
-    return image_pb2.Redundancy(
-        wanted=row.copies, reachable=reachable + is_stored, in_object_store=is_stored
-    )
+    if is_stored:
+        reachable += 1
+    return image_pb2.Redundancy(wanted=row.copies, reachable=reachable, in_object_store=is_stored)
 
 
 async def ask_for_copy(

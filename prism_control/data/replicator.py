@@ -38,9 +38,10 @@ logger = logging.getLogger(__name__)
 
 #: Time between two passes, unless a task ends earlier.
 _INTERVAL_S: Final = 0.25
-#: Timeouts for a copy to a node and for an upload, each plus one second for each MiB.
-_COPY_TIMEOUT_S = 600.0
-_UPLOAD_TIMEOUT_S = 3600.0
+#: A copy to a node gets this time, plus one second for each MiB.
+_COPY_TIMEOUT_S: Final = 600.0
+#: An upload to the object store gets this time, plus one second for each MiB.
+_UPLOAD_TIMEOUT_S: Final = 3600.0
 #: Maximum layers in the fingerprints of one copy. Related images share their lowest layers, so the
 #: first ones are enough.
 _LAYER_FINGERPRINTS_MAX: Final = 32

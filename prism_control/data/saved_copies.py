@@ -26,9 +26,10 @@ logger = logging.getLogger(__name__)
 _INTERVAL_S: Final = 1.0
 #: Maximum concurrent copies, at most one on each node. They share the disks with sandboxes.
 _COPIES_MAX: Final = 8
-#: Timeout for a copy, plus one second for each MiB; and the delay before a retry.
-_COPY_TIMEOUT_S = 600.0
-_RETRY_S = 30.0
+#: A copy gets this time, plus one second for each MiB of the sandbox's disk and memory.
+_COPY_TIMEOUT_S: Final = 600.0
+#: Delay before the copy of the same sandbox is tried again.
+_RETRY_S: Final = 30.0
 
 
 class SavedCopies:

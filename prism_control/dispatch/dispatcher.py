@@ -61,6 +61,7 @@ logger = logging.getLogger(__name__)
 #: limited rate. Later commits of the burst usually have assignments for the same agents, which can
 #: then share one message.
 _AGENTS_AT_ONCE: Final = 64
+#: The rate for the agents beyond `_AGENTS_AT_ONCE`.
 _AGENTS_PER_S: Final = 1000.0
 #: Limit for the commit of a registration. After a change of leader all agents register together.
 _REGISTER_TIMEOUT_S: Final = 10.0

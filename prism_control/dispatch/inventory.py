@@ -47,8 +47,8 @@ class InventoryTracker:
                     reference, each.is_partial, size_bytes, each.is_only_size, digest
                 )
                 self._changed[reference] = None
-            else:
-                self._refused += not (each.is_partial or each.is_only_size)
+            elif not (each.is_partial or each.is_only_size):
+                self._refused += 1
 
     def take_changes(self) -> tuple[Inventory, tuple[str, ...]]:
         """Return the objects added and removed since the last call, for `SetNodeImages`."""

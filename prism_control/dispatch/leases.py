@@ -21,10 +21,11 @@ from prism_daemon_base.tokens import credential
 
 #: A stream is closed if its first request does not arrive within this time.
 _FIRST_REQUEST_TIMEOUT_S: Final = 10.0
-#: Limits for hostile nodes: the pause after each renewal, with more for each credential, and the
-#: size of a request.
+#: Pause after each renewal, so that a hostile node cannot keep the event loop busy.
 _PAUSE_S: Final = 0.02
+#: Added to the pause for each credential in the renewal.
 _CREDENTIAL_PAUSE_S: Final = 1e-4
+#: A larger renewal is refused. This allows 80 bytes for each credential.
 _REQUEST_BYTES_MAX: Final = 80 * GRANTS_MAX
 #: A node gets no lease if its session has been stuck for this long. Otherwise an agent that reads
 #: nothing would stay READY, and the leader would collect assignments for it forever.

@@ -13,8 +13,9 @@ from prism_control.encoding.rows import MEMORY_FORMAT_LENGTH_MAX, duration, sani
 from prism_control.state.commands import Report
 from prism_control.state.model import ObservedState
 
-#: Length limits for texts in a report. They are replicated and shown to every user.
+#: Characters that are kept of the reason and the runtime in a report. Both are replicated.
 _REASON_LENGTH_MAX: Final = 64
+#: Characters that are kept of a free text in a report. It is replicated and shown to users.
 _MESSAGE_LENGTH_MAX: Final = 1024
 _OBSERVED_STATES: Final = {int(state): state for state in ObservedState}
 
@@ -63,17 +64,23 @@ def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ..
         if state is not None and len(proto.sandbox_id) <= _REASON_LENGTH_MAX:
             reports.append(
                 Report(
-                    proto.sandbox_id,
-                    proto.placed_epoch,
-                    state,
-                    sanitize_agent_text(proto.reason, _REASON_LENGTH_MAX),
-                    sanitize_agent_text(proto.message, _MESSAGE_LENGTH_MAX),
-                    sanitize_agent_text(proto.runtime, _REASON_LENGTH_MAX),
-                    proto.epoch,
-                    sanitize_agent_text(proto.memory_format, MEMORY_FORMAT_LENGTH_MAX),
-                    digest if (digest := proto.image_digest) and _DIGEST.fullmatch(digest) else "",
-                    proto.restored_epoch,
-                    sanitize_agent_text(proto.restore_failure, _MESSAGE_LENGTH_MAX),
+                    sandbox_id=proto.sandbox_id,
+                    placed_epoch=proto.placed_epoch,
+                    state=state,
+                    reason=sanitize_agent_text(proto.reason, _REASON_LENGTH_MAX),
+                    message=sanitize_agent_text(proto.message, _MESSAGE_LENGTH_MAX),
+                    runtime=sanitize_agent_text(proto.runtime, _REASON_LENGTH_MAX),
+                    epoch=proto.epoch,
+                    memory_format=sanitize_agent_text(
+                        proto.memory_format, MEMORY_FORMAT_LENGTH_MAX
+                    ),
+                    image_digest=(
+                        digest
+                        if (digest := proto.image_digest) and _DIGEST.fullmatch(digest)
+                        else ""
+                    ),
+                    restored_epoch=proto.restored_epoch,
+                    restore_failure=sanitize_agent_text(proto.restore_failure, _MESSAGE_LENGTH_MAX),
                 )
             )
     return tuple(reports)

@@ -31,9 +31,9 @@ from prism_daemon_base import tracing
 
 logger = logging.getLogger(__name__)
 
-#: Pause after a message of assignments, so that later ones share the next message. The longer pause
-#: applies when messages to the agent follow each other without a break.
+#: Pause after a message of assignments, so that later ones share the next message.
 _PAUSE_S: Final = 0.005
+#: The pause when messages to the agent follow each other without a break.
 _PAUSE_BUSY_S: Final = 0.04
 #: Shorter waits are skipped. They are below the timer resolution of some event loops, where the
 #: timeout would expire too early and the sender would spin.

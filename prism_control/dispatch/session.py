@@ -19,14 +19,16 @@ from prism_control.state.machine import Machine
 from prism_control.state.results import Result
 from prism_daemon_base.notifier import Notifier
 
-#: The sender does not pause between messages while the total for all agents stays below this rate
-#: per second and this burst size.
+#: The sender does not pause between messages while the total for all agents stays below this rate.
 _UNPACED_MESSAGES_PER_S: Final = 200.0
+#: Size of the token bucket: messages that can leave without a pause after a quiet time.
 _UNPACED_MESSAGES_BURST: Final = 64.0
-#: The rate limit for one node: each message, item and byte is charged this many seconds. The limit
-#: is far above the needs of an agent, and still costs the leader only a small part of its time.
+#: The rate limit for one node: each message is charged this many seconds. The limit is far above
+#: the needs of an agent, and still costs the leader only a small part of its time.
 _MESSAGE_S: Final = {"register": 0.2, "heartbeat": 0.02, "reports": 0.0005}
+#: Charged for each item in a message: 20,000 items a second.
 _ITEM_S: Final = 0.00005
+#: Charged for each byte of a message.
 _BYTE_S: Final = 1 / (4 * MIB)
 #: The burst allowance of a node, in these seconds. It is enough to register with 100,000 sandboxes.
 _BURST_MAX_S: Final = 10.0

@@ -19,6 +19,7 @@ logger = logging.getLogger(__name__)
 
 #: A restart applies all entries after the snapshot; for this many that takes seconds.
 SNAPSHOT_ENTRIES: Final = 10_000
+#: Entries that stay in the log before a snapshot, so that a slow follower can catch up from them.
 TRAILING_ENTRIES: Final = 2000
 #: Pause after a failed attempt to write a snapshot. Most likely the disk is full.
 _RETRY_S: Final = 10.0
@@ -27,10 +28,12 @@ _RETRY_S: Final = 10.0
 #: blocks, which takes about 1 ms to encode: 100,000 sandboxes then take most of a second, and the
 #: event loop keeps running.
 _PAUSE_AFTER_BYTES: Final = 256 * 1024
+#: The encoder's sleep. It is longer than the interpreter's switch interval of 5 ms.
 _PAUSE_S: Final = 0.006
 #: All members apply the same entries, so they would all encode a snapshot at the same moment. To
 #: avoid that, each voter's thresholds are lower than those of the voter before it by this share.
 _STAGGER: Final = 0.1
+#: The factor for the thresholds of the last possible voter.
 _FACTOR_MIN: Final = 1 - (VOTERS_MAX - 1) * _STAGGER
 
 

@@ -100,7 +100,13 @@ class Driver:
         self._proposals = PendingProposals(metrics)
         self._reads = ReadBarriers()
         self._compactor = Compactor(
-            core, store, snapshots, machine, self._disk, self.wake, policy or SnapshotPolicy()
+            core=core,
+            store=store,
+            snapshots=snapshots,
+            machine=machine,
+            disk=self._disk,
+            wake=self.wake,
+            policy=policy or SnapshotPolicy(),
         )
         #: Functions to call with the core in the next loop iteration, and their results.
         self._core_calls: list[tuple[Callable[[Core], object], asyncio.Future[object]]] = []

@@ -46,7 +46,7 @@ def log_proto(log: LogRow, node_id: str) -> steps_pb2.Log:
         id=log.id,
         key=log.key,
         store=store,
-        version=log.is_complete * log.streams,
+        version=log.streams if log.is_complete else 0,
         size_bytes_min=log.size_bytes,
         owner=log.owner,
     )

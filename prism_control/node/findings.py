@@ -14,14 +14,19 @@ from prism_contract.limits import GIB
 from prism_control.calls.validation import format_time
 from prism_control.state.machine import Machine
 
+#: Replicas that are missing for longer are a problem. See the alert PrismCopiesMissing.
 _MISSING_S_MAX: Final = 60
+#: Gaps are a problem if they exceed this part of the steps.
 _GAPS_RATIO_MAX: Final = 0.1
 _WRITE_S_MAX: Final = 1.0
-#: A wait is a problem if it exceeds this part of the commands' time, and this time in a minute.
-_WAIT_RATIO_MAX = 1 / 3
-_WAIT_S_MAX = 60.0
-_DISK_RATIO_MAX = 0.85
-_LIMIT_RATIO_MAX = 0.8
+#: A wait is a problem if it exceeds this part of the commands' time, and also `_WAIT_S_MAX`.
+_WAIT_RATIO_MAX: Final = 1 / 3
+#: Up to this sum of waits in a minute is no problem, however short the commands are.
+_WAIT_S_MAX: Final = 60.0
+#: A fuller disk is a problem. See the alert PrismDiskAlmostFull.
+_DISK_RATIO_MAX: Final = 0.85
+#: A limit of which more is used is a problem. See the alert PrismLimitNear.
+_LIMIT_RATIO_MAX: Final = 0.8
 _DISK_FULL_RATIO: Final = 0.95
 #: The trend is that of a few minutes, so it is trusted for a shorter time than that of the alert.
 _FULL_IN_S_MIN: Final = 3600
@@ -46,7 +51,7 @@ def _finding(topic: str, text: str, alert: str = "", *, is_problem: bool = True)
 
 
 def _some(names: Sequence[str]) -> str:
-    return names[0] + f" (and {len(names) - 1} more)" * (len(names) > 1)
+    return f"{names[0]} (and {len(names) - 1} more)" if len(names) > 1 else names[0]
 
 
 def _names(machine: Machine, node_ids: Iterable[str]) -> list[str]:

@@ -203,13 +203,13 @@ class LeaderDuties:
 
     def _region_exchange(self) -> RegionExchange:
         return RegionExchange(
-            self._cluster_id,
-            lambda: self._replica.machine,
-            self._batcher.submit,
-            self._batcher.clock.now_ms,
-            self._cipher,
-            self._peers,
-            lambda: self._region_api or self._api_addresses(),
+            cluster_id=self._cluster_id,
+            machine=lambda: self._replica.machine,
+            submit=self._batcher.submit,
+            now_ms=self._batcher.clock.now_ms,
+            cipher=self._cipher,
+            peers=self._peers,
+            addresses=lambda: self._region_api or self._api_addresses(),
         )
 
     def _api_addresses(self) -> list[str]:

@@ -26,9 +26,11 @@ logger = logging.getLogger(__name__)
 #: With -P, Python does not import modules from the working directory.
 _PROGRAM: Final = (sys.executable, "-P", "-m", "prism_agent.main")
 _POLL_S: Final = 0.5
-#: Backoff between restarts, for an agent that cannot work on this machine.
-_PAUSE_MIN_S = 1.0
-_PAUSE_MAX_S = 300.0
+#: Delay before the first restart of the agent. It doubles with each further restart.
+_PAUSE_MIN_S: Final = 1.0
+#: The longest delay, for an agent that cannot work on this machine. A run that lasts longer than
+#: this resets the backoff.
+_PAUSE_MAX_S: Final = 300.0
 #: With --on-exit=delete, an agent needs up to 30 s.
 _STOP_TIMEOUT_S: Final = 40.0
 

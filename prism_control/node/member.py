@@ -92,7 +92,13 @@ class ClusterMember:
         self._clock = batcher.clock
         self._tasks = asyncio.TaskGroup()
         self.driver = driver = Driver(
-            core, store, snapshots, replica, batcher, metrics.raft, policy
+            core=core,
+            store=store,
+            snapshots=snapshots,
+            machine=replica,
+            source=batcher,
+            metrics=metrics.raft,
+            policy=policy,
         )
         driver.changed = changed
         cipher.members = lambda: (m for m in driver.configuration.members if m.id != me.id)
@@ -107,21 +113,27 @@ class ClusterMember:
         driver.on_configuration = self._update_members
         self.membership = Membership(driver, peers, replica, identity.cluster_id)
         self.status = NodeStatus(
-            me, identity.cluster_id, driver, self._transport, replica, has_free_space, cipher
+            me=me,
+            cluster_id=identity.cluster_id,
+            driver=driver,
+            transport=self._transport,
+            replica=replica,
+            has_free_space=has_free_space,
+            cipher=cipher,
         )
         self.leader_duties = LeaderDuties(
-            identity.cluster_id,
-            me,
-            driver,
-            replica,
-            batcher,
-            dispatcher,
-            metrics.leader,
-            has_free_space,
-            cipher,
-            providers,
-            peers,
-            region_api,
+            cluster_id=identity.cluster_id,
+            me=me,
+            driver=driver,
+            replica=replica,
+            batcher=batcher,
+            dispatcher=dispatcher,
+            metrics=metrics.leader,
+            has_free_space=has_free_space,
+            cipher=cipher,
+            providers=providers,
+            peers=peers,
+            region_api=region_api,
         )
 
     def _update_members(self, configuration: Configuration) -> None:

@@ -64,8 +64,9 @@ class Monitor:
         self._uses: list[LimitUse] = []
         self._own = agent_pb2.Vitals()
         self._missing = findings.MissingReplicas()
-        #: The last term in which this member has led, and the time of its first sample in it.
+        #: The last term in which this member has led; -1 if there is none.
         self._term = -1
+        #: The monotonic time of the first sample in `_term`.
         self._term_since_s = 0.0
         self._findings: tuple[cluster_pb2.Finding, ...] = ()
         self._findings_until_s = 0.0

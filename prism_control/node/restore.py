@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -31,10 +32,10 @@ from prism_control.storage.records import Identity
 from prism_control.storage.snapshots import SnapshotStore, read_records
 
 #: Term of the restored snapshot. The restored member starts its first election in the next term.
-_TERM = 1
+_TERM: Final = 1
 #: The first entry after writes may have been lost. Its time is 0, so it does not change the clock
 #: of the state.
-_WRITES_LOST = encode(Proposal(0, (DistrustCopies(),)))
+_WRITES_LOST: Final = encode(Proposal(0, (DistrustCopies(),)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -133,13 +133,13 @@ class ControlNode:
     async def _serve(self, directory: DataDirectory, store: LogStore) -> int:
         settings = self._settings
         batcher = Batcher(
-            settings.batching,
-            self._metrics.batcher,
-            self._wake_driver,
-            directory.has_free_space,
-            self._create_rates.check,
-            lambda: self._replica.machine,
-            self._admission.has_waiting_creates,
+            settings=settings.batching,
+            metrics=self._metrics.batcher,
+            wake=self._wake_driver,
+            has_free_space=directory.has_free_space,
+            check=self._create_rates.check,
+            machine=lambda: self._replica.machine,
+            are_more_coming=self._admission.has_waiting_creates,
         )
         dispatcher = Dispatcher(self._metrics.leader, self._cipher, self._admission)
         authority = self._create_authority(directory)
@@ -187,7 +187,13 @@ class ControlNode:
             )
             raft_service.start(member.raft_handlers())
             return await self._run_member(
-                member, batcher, dispatcher, api_server, authority, security, duties
+                member=member,
+                batcher=batcher,
+                dispatcher=dispatcher,
+                api_server=api_server,
+                authority=authority,
+                security=security,
+                duties=duties,
             )
         finally:
             batcher.close()
@@ -200,13 +206,15 @@ class ControlNode:
     def _create_authority(self, directory: DataDirectory) -> Authority:
         """Create the check of callers' tokens."""
         return Authority(
-            lambda: self._replica.machine.tokens if self._member is not None else None,
-            self._read_barrier,
-            directory.path,
-            lambda: self._replica.machine.ticket_key,
-            AuthFailureLimiter(self._metrics.access),
-            lambda sandbox_id: is_elsewhere(self._replica.machine, self._region(), sandbox_id),
-            lambda name, admission: self._replica.machine.admits(name, admission),
+            table=lambda: self._replica.machine.tokens if self._member is not None else None,
+            confirm=self._read_barrier,
+            directory=directory.path,
+            ticket_key=lambda: self._replica.machine.ticket_key,
+            wrong_tokens=AuthFailureLimiter(self._metrics.access),
+            is_elsewhere=lambda sandbox_id: is_elsewhere(
+                self._replica.machine, self._region(), sandbox_id
+            ),
+            admits=lambda name, admission: self._replica.machine.admits(name, admission),
             insecure=self._settings.insecure,
         )
 
@@ -422,17 +430,17 @@ class ControlNode:
             findings=monitor.findings,
         )
         copies = add_services(
-            server,
-            context,
-            view,
-            AccessServicer(context, authority, self._peers, self._other_api_addresses),
-            LoginServicer(context, self._settings.login),
-            joining,
-            NodeServicer(context, dispatcher.add_reported),
-            GatewayServicer(self, dispatcher, context.machine, security.signer),
-            regions,
-            RegionPlacer(context, own, self._regions, self._region_calls),
-            self._peers,
+            server=server,
+            context=context,
+            view=view,
+            access=AccessServicer(context, authority, self._peers, self._other_api_addresses),
+            login=LoginServicer(context, self._settings.login),
+            joining=joining,
+            nodes=NodeServicer(context, dispatcher.add_reported),
+            gateway=GatewayServicer(self, dispatcher, context.machine, security.signer),
+            regions=regions,
+            placer=RegionPlacer(context, own, self._regions, self._region_calls),
+            peers=self._peers,
         )
         await server.start()
         short = dispatcher.short_nodes

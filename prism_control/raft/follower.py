@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from prism_control.raft.errors import InvariantError
 from prism_control.raft.membership.configuration import ConfigurationHistory
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from prism_control.raft.types import Entry, MemberId, Message, SnapshotMeta, TimeoutNow
 
 #: Messages that only the leader of their term sends.
-_FROM_LEADER = (AppendRequest, Heartbeat, SnapshotRequest)
+_FROM_LEADER: Final = (AppendRequest, Heartbeat, SnapshotRequest)
 
 
 # ------------------------------------------------------------------ terms

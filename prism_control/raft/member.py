@@ -228,7 +228,13 @@ class MemberState:
             if member != self.config.id and self.configuration.is_voter(member):
                 self.outbox.send_after_persist(
                     VoteRequest(
-                        self.config.id, member, term, pre_vote, last_index, last_term, transfer
+                        sender=self.config.id,
+                        receiver=member,
+                        term=term,
+                        pre_vote=pre_vote,
+                        last_index=last_index,
+                        last_term=last_term,
+                        transfer=transfer,
                     )
                 )
 

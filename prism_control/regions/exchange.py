@@ -48,10 +48,11 @@ _INTERVAL_S: Final = 2.0
 #: With many regions, the delay is longer, so that each region sends at most this number of
 #: responses per second.
 _CALLS_PER_S_MAX: Final = 5
-#: The minimum pause after a response. The pause is longer after a large response, because each
-#: change becomes a log entry.
+#: The pause after an empty response.
 _PAUSE_MIN_S: Final = 0.2
+#: The pause is longer after a large response, because each change becomes a log entry.
 _BYTES_PER_S_MAX: Final = 250_000
+#: Time for a call to another region, in addition to the wait that the call asks for.
 _TIMEOUT_S: Final = 5.0
 #: How often the leader looks for regions that have joined or left.
 _MEMBERSHIP_POLL_S: Final = 1.0

@@ -160,8 +160,10 @@ class Fleet:
     def set(self, row: InstanceRow, state: InstanceState, reason: str) -> None:
         """Change a machine, or add it."""
         known = self._instances.get(row.name)
-        was_running = known is not None and known.state in _RUNNING
-        self._running[row.group] += (state in _RUNNING) - was_running
+        if known is not None and known.state in _RUNNING:
+            self._running[row.group] -= 1
+        if state in _RUNNING:
+            self._running[row.group] += 1
         self._instances[row.name] = InstanceRow(row.name, row.group, state, row.create_ms)
         # An empty machine leaves and stops in the same decision; keep the first reason.
         before = self.changes.get(row.name)
@@ -511,7 +513,7 @@ class Fleet:
             return
         group = min(groups, key=lambda each: (each.price, each.name))
         parts = zip(missing, _to_amounts(group.capacity), strict=True)
-        counts = (math.ceil(need / size) for need, size in parts if need > 0 and size > 0)
+        counts = (math.ceil(amount / size) for amount, size in parts if amount > 0 and size > 0)
         for _ in range(min(max(counts, default=0), group.nodes_max)):
             if not self._limit(group):
                 self._start(group, reason)

@@ -31,9 +31,11 @@ from prism_contract.errors import PrismError
 from prism_control.scaling.authority import NodeAuthority
 from prism_control.state.node_groups import NodeGroupRow
 
+#: Time for one run of a provider's program.
 _TIMEOUT_S: Final = 120.0
 #: Enough for the names of many thousand machines.
 _OUTPUT_MAX: Final = 2 * limits.MIB
+#: Characters that are kept of a provider's error text.
 _PROBLEM_MAX: Final = 300
 #: A killed program ends at once, except if its disk hangs.
 _KILL_TIMEOUT_S: Final = 2.0

@@ -12,7 +12,7 @@ from typing import Final
 
 from prism_control.scheduler.claims import Claims
 from prism_control.scheduler.cluster import ClusterView
-from prism_control.scheduler.explanations import Explainer, need_for_nodes
+from prism_control.scheduler.explanations import Explainer, demand_for_nodes
 from prism_control.scheduler.holds import CapacityHolder
 from prism_control.scheduler.kept_room import with_kept_room
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
@@ -167,15 +167,16 @@ class Scheduler:
     def waiting(self) -> list[tuple[Shape, int]]:
         """Return the shapes for which no node has room, with their numbers, most urgent first.
 
-        The shapes and numbers are the results of `need_for_nodes`.
+        The shapes and numbers are the results of `demand_for_nodes`.
         """
         counts: dict[Shape, int] = {}
         for queue in sorted(
             (queue for queue in self._pending.shapes() if queue.parked),
             key=lambda queue: queue.entries[0],
         ):
-            if (need := need_for_nodes(self.cluster, queue)) is not None:
-                counts[need[0]] = counts.get(need[0], 0) + need[1]
+            if (demand := demand_for_nodes(self.cluster, queue)) is not None:
+                shape, count = demand
+                counts[shape] = counts.get(shape, 0) + count
         return list(counts.items())
 
     def decide(self, now_ms: int, limit: int = PLACEMENTS_MAX) -> AssignSandboxes | None:
@@ -262,7 +263,8 @@ class Scheduler:
                 self._pending.park(queue, now_ms)
                 placed = self._place_parked(queue, limit - len(placements))
                 placements += placed
-                tries -= not placed
+                if not placed:
+                    tries -= 1
                 project = turns.end()
                 continue
             view = self.cluster.choose(queue.shape)

@@ -31,12 +31,12 @@ _EXPLAINED_SHAPES_MAX: Final = 4
 _EXPLAIN_PASS_MS: Final = 500
 _PARTIAL_ROOM_MESSAGE: Final = "has room for only a part of its sandboxes"
 
-#: Describes how the node groups will scale for a shape from `need_for_nodes`. The message is empty
-#: if no group can run the shape.
+#: Describes how the node groups will scale for a shape from `demand_for_nodes`. The message is
+#: empty if no group can run the shape.
 Outlook: TypeAlias = Callable[[Shape], Diagnosis]
 
 
-def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int] | None:
+def demand_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int] | None:
     """Return the shape and the number of sandboxes for which new nodes would need room.
 
     Return None if the sandboxes are tied to an existing node, so that new nodes would not help.
@@ -97,9 +97,10 @@ class Explainer:
                 shapes -= 1
                 queue.explain_ms = now_ms + _EXPLAIN_MS
                 scaling = Diagnosis()
-                if (need := need_for_nodes(self._cluster, queue)) is not None:
+                if (demand := demand_for_nodes(self._cluster, queue)) is not None:
                     outlook = outlook or self.forecast()
-                    scaling = outlook(need[0])
+                    shape, _ = demand
+                    scaling = outlook(shape)
                 self._pending.set_explanation(queue, self._explain(queue, scaling))
             explanation = self._pending.explain(queue, budget)
             if explanation is not None:

@@ -26,10 +26,10 @@ from prism_control.state.specs import NO_RESOURCES, ResourceAmounts
 #: Maximum number of nodes on which capacity is held at the same time, each for one sandbox. With
 #: only one node, a project with a low share would get only the capacity that becomes free there.
 _NODES_MAX: Final = 16
-#: Maximum number of shapes per project, and of projects, that are considered for a turn. Some
-#: shapes exceed every node's capacity or their project's share; such shapes must not prevent other
-#: projects from getting a turn.
+#: Shapes of one project that are considered for a turn. Some shapes exceed every node's capacity or
+#: their project's share; such shapes must not prevent other projects from getting a turn.
 _TURN_SHAPES_MAX: Final = 4
+#: Projects that are considered for a turn, which bounds the time of the search.
 _TURN_PROJECTS_MAX: Final = 16
 #: Sandboxes can get a turn after they have waited for this time. If their project has a lower share
 #: than the others, they get it at once.
@@ -261,21 +261,21 @@ def _choose_nodes(
     return [] if queue.is_gang and count else places
 
 
-def _multiply(need: ResourceAmounts, count: int) -> ResourceAmounts:
+def _multiply(needed: ResourceAmounts, count: int) -> ResourceAmounts:
     return ResourceAmounts(
-        count * need.cpu_millicores,
-        count * need.memory_bytes,
-        count * need.disk_bytes,
-        count * need.slots,
+        count * needed.cpu_millicores,
+        count * needed.memory_bytes,
+        count * needed.disk_bytes,
+        count * needed.slots,
     )
 
 
-def _free_fraction(view: NodeView, need: ResourceAmounts) -> float:
+def _free_fraction(view: NodeView, needed: ResourceAmounts) -> float:
     """Return the fraction of a sandbox's needs that is free on a node: 0 to 1."""
     return min(
         1.0,
-        view.cpu_free / (need.cpu_millicores or 1),
-        view.memory_free / (need.memory_bytes or 1),
-        view.disk_free / (need.disk_bytes or 1),
+        view.cpu_free / (needed.cpu_millicores or 1),
+        view.memory_free / (needed.memory_bytes or 1),
+        view.disk_free / (needed.disk_bytes or 1),
         view.slots_free,
     )

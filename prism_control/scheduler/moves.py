@@ -25,15 +25,16 @@ from prism_control.state.specs import plain_name
 from prism_control.state.volumes import VolumeRow
 from prism_daemon_base.capabilities import Capability
 
-#: Maximum number of concurrent moves: in the cluster, and from or to one node. Moves share the
-#: disks with sandboxes.
-MOVES_MAX = 16
-_NODE_MOVES_MAX = 2
+#: Concurrent moves in the whole cluster.
+MOVES_MAX: Final = 16
+#: Concurrent moves from or to one node. Moves share its disk with sandboxes.
+_NODE_MOVES_MAX: Final = 2
 #: Maximum number of sandboxes in one move. Their specs must fit into one message.
 _SANDBOXES_MAX: Final = 256
 #: Backoff before a move to the same node is retried. It doubles with each failure.
-_RETRY_MIN_MS = 1000
-_RETRY_MAX_MS = 600_000
+_RETRY_MIN_MS: Final = 1000
+#: The backoff stops growing here, so that a repaired node is tried again.
+_RETRY_MAX_MS: Final = 600_000
 #: After this many failures on every target, the data is reported as unable to move
 #: (`MoveProgress.staying`). The retries continue.
 _ATTEMPTS: Final = 3
@@ -42,9 +43,10 @@ _ATTEMPTS: Final = 3
 _SKIP_MS_PER_BUNDLE: Final = 1
 #: Maximum number of saved sandboxes that one pass tries to place. Each try may examine all nodes.
 _WAITING_MAX: Final = 64
-#: Maximum failures that are remembered, and maximum items that one message names.
-_FAILURES_MAX = 10_000
-_NAMED_MAX = 5
+#: Failed moves that are remembered for their backoff. The oldest is forgotten first.
+_FAILURES_MAX: Final = 10_000
+#: Items that one message lists. It only counts the others.
+_NAMED_MAX: Final = 5
 
 #: The `sandbox_ids` and the `volumes` of a move.
 _MoveKey: TypeAlias = tuple[tuple[str, ...], tuple[str, ...]]

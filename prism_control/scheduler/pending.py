@@ -17,9 +17,10 @@ from prism_control.scheduler.views import NodeView, QueueEntry, Shape
 from prism_control.state.commands import Explanation
 from prism_control.state.model import NO_SUITABLE_NODE, PlacementRefusal
 
-#: Retry interval of a parked shape: it starts with the minimum and doubles up to the maximum.
-#: Retries are only a fallback, because freed capacity unparks every shape that it could fit.
+#: First retry interval of a parked shape. It doubles with each attempt.
 _RETRY_MS_MIN: Final = 1000
+#: The interval can grow this long, because retries are only a fallback: freed capacity unparks
+#: every shape that it could fit.
 _RETRY_MS_MAX: Final = 30_000
 #: Retry interval of a shape whose room is held for others. No event says when the hold ends.
 _KEPT_OUT_RETRY_MS: Final = 2000

@@ -33,13 +33,14 @@ from prism_control.state.transitions import Cause, next_state
 
 #: Maximum waiting sandboxes that preempt others in one pass.
 PREEMPTIONS_MAX: Final = 200
-#: Backoff after a search has found no victims for a shape. It doubles with each failure, up to the
-#: second value.
+#: Backoff after a search has found no victims for a shape. It doubles with each failure.
 _PREEMPT_RETRY_MS: Final = 1000
+#: The backoff stops growing here, so that new victims are still found.
 _PREEMPT_RETRY_MS_MAX: Final = 60_000
-#: Maximum failed searches in one pass, and the pause after that. Each search takes up to some
-#: milliseconds, because it compares the sandboxes of many nodes.
+#: Failed searches in one pass. Each search takes up to some milliseconds, because it compares the
+#: sandboxes of many nodes.
 _PREEMPT_FAILURES_MAX: Final = 8
+#: Pause after a pass that has reached `_PREEMPT_FAILURES_MAX`.
 _PREEMPT_PAUSE_MS: Final = 250
 #: Nodes that are compared for one sandbox, and whose sandboxes are sorted in one pass.
 _NODES_MAX: Final = 32
@@ -390,7 +391,7 @@ def _least_important_first(unit: _Unit) -> tuple[int, int, int, str]:
 
 
 def _subtract(missing: Sequence[int], freed: Sequence[int]) -> list[int]:
-    return [need - amount for need, amount in zip(missing, freed, strict=True)]
+    return [needed - amount for needed, amount in zip(missing, freed, strict=True)]
 
 
 def _freed_by(row: SandboxRow, kinds: Sequence[str]) -> tuple[int, ...]:

@@ -22,10 +22,11 @@ from prism_control.state.nodes import (
 )
 from prism_control.state.objects import Kind, SavedRow
 
-#: Maximum concurrent copies to nodes, and uploads. They share the disks with sandboxes. One owner
-#: may use half of each limit, so that its large snapshots do not delay other owners.
-COPIES_MAX = 8
-UPLOADS_MAX = 16
+#: Concurrent copies to nodes. They share the disks with sandboxes. One owner may use half of them,
+#: so that its large snapshots do not delay other owners.
+COPIES_MAX: Final = 8
+#: Concurrent uploads to the object store. One owner may use half of these, too.
+UPLOADS_MAX: Final = 16
 #: Maximum concurrent copies on one node; the same limit applies to its uploads.
 _NODE_TASKS_MAX: Final = 2
 #: Maximum number of earlier copies in which an upload looks for its chunks. The node reads the
@@ -36,6 +37,7 @@ _BASES_MAX: Final = 3
 _ROWS_PER_PASS: Final = 500
 #: Backoff before a copy to the same node is retried. It doubles with each failure.
 _RETRY_MIN_MS: Final = 2000
+#: The backoff stops growing here, so that a repaired node is tried again.
 _RETRY_MAX_MS: Final = 600_000
 #: No create waits for a node whose backoff has grown to this, after three failures.
 _FAILING_MS: Final = 4 * _RETRY_MIN_MS
@@ -340,7 +342,8 @@ def count_moving(machine: Machine) -> Counter[str]:
                 # A replica on another node of a group does not allow the removal of an idle node.
                 excluded = holders | nodes.grouped if node_id in nodes.staying else holders
                 targets = nodes.targets_for(row)
-                moving[node_id] += any(node.id not in excluded for node in targets)
+                if any(node.id not in excluded for node in targets):
+                    moving[node_id] += 1
     return moving
 
 
@@ -356,7 +359,8 @@ def replaced_versions(machine: Machine, recordings: Collection[list[SavedRow]]) 
         return bool(catalogue.store_of(row))
 
     def copies(row: SavedRow, node_ids: set[str]) -> int:
-        return len(node_ids.intersection(catalogue.holders(row))) + is_stored(row)
+        on_nodes = len(node_ids.intersection(catalogue.holders(row)))
+        return on_nodes + 1 if is_stored(row) else on_nodes
 
     def is_as_durable(new: SavedRow, old: SavedRow) -> bool:
         # A node that is silent for a moment still has its replica of the old version.

@@ -75,7 +75,8 @@ class _Account:
 
     def add(self, charge: _Charge, sign: int) -> None:
         if not charge.digest:
-            self.snapshots += sign * (charge.use is _Use.NAMED)
+            if charge.use is _Use.NAMED:
+                self.snapshots += sign
             _count(self.snapshot_bytes, charge.use, sign * charge.size_bytes)
             return
         charges = self.by_digest.pop(charge.digest, Counter())
@@ -86,7 +87,8 @@ class _Account:
             self.by_digest[charge.digest] = charges
 
     def _add_image(self, charges: Counter[_Charge], sign: int) -> None:
-        self.images += sign * any(it.use is _Use.NAMED for it in charges)
+        if any(it.use is _Use.NAMED for it in charges):
+            self.images += sign
         self.image_bytes += sign * max((it.size_bytes for it in charges), default=0)
 
     def after(self, changes: Sequence[tuple[_Charge, int]]) -> _Account:

@@ -29,9 +29,10 @@ from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.tables import Tables
 from prism_daemon_base.bitmaps import with_bit
 
-#: Maximum scores of a history, which is also the maximum of its texts; and their total size.
-ANNOTATIONS_MAX = 64
-_ANNOTATION_BYTES_MAX = 16 * KIB
+#: A history can have this many scores, and as many texts.
+ANNOTATIONS_MAX: Final = 64
+#: Total size of the scores and texts of one history. They are a part of the replicated state.
+_ANNOTATION_BYTES_MAX: Final = 16 * KIB
 _MOVED: Final = Refused(RefusalKind.NOT_FOUND, "the history was archived or removed meanwhile")
 _LOG_CHANGED: Final = Refused(RefusalKind.WRONG_STATE, "the log has changed meanwhile")
 
@@ -126,7 +127,15 @@ def begin_draft(tables: Tables, command: BeginDraft) -> Applied | Refused:
     key = command.log_id
     now_ms = tables.now_ms
     holders = writer.id, *first_replica(key, writer, tables.nodes.values())
-    log = LogRow(key, command.owner, writer.id, writer.log_key, now_ms, now_ms, holders)
+    log = LogRow(
+        id=key,
+        owner=command.owner,
+        writer=writer.id,
+        key=writer.log_key,
+        create_ms=now_ms,
+        epoch=now_ms,
+        holders=holders,
+    )
     logs.put(replace(log, streams=command.streams, phase=Phase.DRAFT))
     return Applied()
 
@@ -162,7 +171,15 @@ def add_part(tables: Tables, command: AddPart) -> Applied | Refused:
             removed = with_bit(removed, position)
     times_ms = [row.expire_ms for row in rows] or [now_ms]
     count = len(command.histories)
-    part = PartRow(log.id, log.owner, command.digest, count, now_ms, min(times_ms), removed)
+    part = PartRow(
+        id=log.id,
+        owner=log.owner,
+        digest=command.digest,
+        count=count,
+        create_ms=now_ms,
+        next_expire_ms=min(times_ms),
+        removed=removed,
+    )
     histories.logs.put(replace(log, phase=Phase.CLOSED, expire_ms=max(times_ms)))
     for row in rows:
         histories.archive.pin(part, row.references, row.expire_ms)
@@ -183,7 +200,7 @@ def replace_log(tables: Tables, command: ReplaceLog) -> Applied | Refused:
         phase=Phase.CLOSED,
         origin=old.origin or old.id,
         removed=old.removed,
-        garbage_ms=new.create_ms * (logs.garbage_of(old) != command.removed),
+        garbage_ms=new.create_ms if logs.garbage_of(old) != command.removed else 0,
         images=old.images,
         expire_ms=old.expire_ms,
     )

@@ -45,8 +45,9 @@ from prism_daemon_base.objects import (
 if TYPE_CHECKING:
     from _collections_abc import dict_values
 
-#: Maximum size of all rows, which each control node keeps in memory, and of the rows of one owner.
+#: Size of all rows, which each control node keeps in memory.
 CATALOGUE_BYTES_MAX: Final = 256 * MIB
+#: Size of the rows of one owner, so that one owner cannot fill the catalogue.
 OWNER_BYTES_MAX: Final = 64 * MIB
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -28,11 +29,14 @@ from prism_control.state.specs import OnNodeLoss, Pairs, Spec, mounted_by
 from prism_daemon_base.limit_use import LimitUse, of_projects
 from prism_daemon_base.objects import stream_position
 
-#: Maximum size of all rows, which each control node keeps in memory, and of the rows of one owner.
-HISTORIES_BYTES_MAX = 256 * MIB
-OWNER_HISTORIES_BYTES_MAX = 64 * MIB
-_ROW_BYTES = 768
-_ANNOTATION_BYTES = 160
+#: Size of all rows, which each control node keeps in memory.
+HISTORIES_BYTES_MAX: Final = 256 * MIB
+#: Size of the rows of one owner, so that one owner cannot fill the table.
+OWNER_HISTORIES_BYTES_MAX: Final = 64 * MIB
+#: Estimated memory of a row without its spec and annotations.
+_ROW_BYTES: Final = 768
+#: Estimated memory of one score or text, besides its content.
+_ANNOTATION_BYTES: Final = 160
 
 
 class Stream(Struct, frozen=True, array_like=True, gc=False):
@@ -185,10 +189,11 @@ class HistoryTable:
         #: By owner: the rows whose sandboxes are deleted, by id; and their size.
         self.finished: dict[str, dict[str, HistoryRow]] = {}
         self.finished_bytes = Counter[str]()
-        #: By `Stream.log_id`: how many streams the rows have in it, and how many are open.
+        #: By `Stream.log_id`: how many streams the rows have in the log.
         self._streams = Counter[str]()
+        #: By `Stream.log_id`: how many of the streams are open.
         self._open_streams = Counter[str]()
-        #: The same for the rows whose sandboxes exist.
+        #: By `Stream.log_id`: how many of the streams belong to sandboxes that exist.
         self._living_streams = Counter[str]()
         self._by_owner: dict[str, dict[str, HistoryRow]] = {}
         self._bytes = Counter[str]()
@@ -387,7 +392,8 @@ class HistoryTable:
             self.finished_bytes[row.owner] += size_bytes
         for stream in row.streams:
             self._streams[stream.log_id] += sign
-            self._living_streams[stream.log_id] += sign * (not row.expire_ms)
+            if not row.expire_ms:
+                self._living_streams[stream.log_id] += sign
         if row.is_open:
             self._open_streams[row.streams[-1].log_id] += sign
 

@@ -30,9 +30,10 @@ from prism_daemon_base.objects import stream_position
 
 #: A reader of a step must load all snapshots on which it builds. After so many, a log repeats them.
 _BASES_MAX: Final = 4
-#: Reasons of a sandbox that waits for a replica of its history, and of one that has none left.
-HISTORY_UNREACHABLE = "HISTORY_UNREACHABLE"
-HISTORY_LOST = "HISTORY_LOST"
+#: The reason of a sandbox that waits for a replica of its history.
+HISTORY_UNREACHABLE: Final = "HISTORY_UNREACHABLE"
+#: The reason of a sandbox whose history has no replica left.
+HISTORY_LOST: Final = "HISTORY_LOST"
 
 
 def leave_node(tables: Tables, row: SandboxRow, cause: str, why: str) -> dict[str, object]:

@@ -25,10 +25,10 @@ from prism_daemon_base.objects import stream_position
 
 #: A *place* is the id of a node, or this prefix and the name of an object store.
 STORE: Final = "store:"
-#: A log takes new streams for this time, and up to this number. A log is copied and removed as a
-#: whole, so it must not grow without end.
-OPEN_MS = 1_800_000
-STREAMS_MAX = 2048
+#: A log takes new streams for this time. It is removed as a whole, so it must end some time.
+OPEN_MS: Final = 1_800_000
+#: A log takes this many streams. It is copied as a whole, so it must not grow without end.
+STREAMS_MAX: Final = 2048
 
 
 class Phase(enum.IntEnum):
@@ -253,7 +253,15 @@ class LogTable:
             key = "log-" + hashlib.sha256(f"{stream} {writer.id}".encode()).hexdigest()[:24]
             # An empty log has no answered steps, so its first replica is in sync from the start.
             holders = writer.id, *first_replica(key, writer, nodes)
-            log = LogRow(key, owner, writer.id, writer.log_key, now_ms, now_ms, holders)
+            log = LogRow(
+                id=key,
+                owner=owner,
+                writer=writer.id,
+                key=writer.log_key,
+                create_ms=now_ms,
+                epoch=now_ms,
+                holders=holders,
+            )
         self.put(replace(log, streams=log.streams + 1, is_complete=False))
         return log.id
 
@@ -267,7 +275,8 @@ class LogTable:
         elif count_bits(removed) == log.streams and not self.is_pinned(log):
             self.release(log.id, now_ms)
         else:
-            self.put(replace(log, removed=removed, garbage_ms=log.garbage_ms or now_ms * has_data))
+            garbage_ms = log.garbage_ms or (now_ms if has_data else 0)
+            self.put(replace(log, removed=removed, garbage_ms=garbage_ms))
 
     def _count_step(self, step: SavedRow, sign: int) -> None:
         """Keep the stream of a step for as long as its snapshot, even without its history."""
@@ -315,7 +324,17 @@ class LogTable:
         log = self.rows[log_id]
         stale = (*log.places, *log.stale)
         epoch = max(log.epoch + 1, now_ms)
-        log = LogRow(log.id, log.owner, log.writer, log.key, log.create_ms, epoch, (), (), stale)
+        log = LogRow(
+            id=log.id,
+            owner=log.owner,
+            writer=log.writer,
+            key=log.key,
+            create_ms=log.create_ms,
+            epoch=epoch,
+            holders=(),
+            joining=(),
+            stale=stale,
+        )
         self.put(replace(log, phase=Phase.RETIRED))
 
     def change(self, command: ChangeLog, now_ms: int) -> None:
@@ -342,14 +361,14 @@ class LogTable:
             before = (it.pin for it in old.images) if old else ()
             self._catalogue.keep_for_history(log.owner, (it.pin for it in log.images), before)
         if old is not None:
-            self.complete_bytes[log.owner] -= (
-                old.is_complete * old.counts_for_quota * old.size_bytes
-            )
+            if old.is_complete and old.counts_for_quota:
+                self.complete_bytes[log.owner] -= old.size_bytes
             for place in old.holders:
                 self._by_place[place].remove(log.id)
                 if not self._by_place[place]:
                     del self._by_place[place]
-        self.complete_bytes[log.owner] += log.is_complete * log.counts_for_quota * log.size_bytes
+        if log.is_complete and log.counts_for_quota:
+            self.complete_bytes[log.owner] += log.size_bytes
         for place in log.holders:
             self._by_place.setdefault(place, set()).add(log.id)
         (self.lagging.add if log.problem else self.lagging.discard)(log.id)

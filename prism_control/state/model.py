@@ -342,16 +342,16 @@ def new_sandbox(
 ) -> SandboxRow:
     """Return the row of a sandbox that is created with this revision."""
     return SandboxRow(
-        sandbox_id,
-        name,
-        spec,
-        SandboxState.PENDING,
-        DesiredState.RUNNING,
-        EPOCH_FIRST,
-        revision,
-        revision,
-        now_ms,
-        now_ms + spec.ttl_ms if spec.ttl_ms else 0,
+        id=sandbox_id,
+        name=name,
+        spec=spec,
+        state=SandboxState.PENDING,
+        desired=DesiredState.RUNNING,
+        placed_epoch=EPOCH_FIRST,
+        revision=revision,
+        create_revision=revision,
+        create_ms=now_ms,
+        expire_ms=now_ms + spec.ttl_ms if spec.ttl_ms else 0,
         project=project,
         pin=spec.image_object,
     )

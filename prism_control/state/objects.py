@@ -13,8 +13,10 @@ from msgspec import Struct
 from prism_contract.image_names import SNAPSHOT, parse_step_name, split_owner, without_owner
 from prism_control.state.nodes import Inventory
 
-_ROW_BYTES = 1024
-_ITEM_BYTES = 256
+#: Estimated memory of a row without its details and lists.
+_ROW_BYTES: Final = 1024
+#: Estimated memory of each entry of `layers` and `replaces`.
+_ITEM_BYTES: Final = 256
 
 
 class Kind(enum.IntEnum):

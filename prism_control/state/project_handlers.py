@@ -174,7 +174,15 @@ def sum_projects(tables: Tables, count_max: int) -> list[tuple[str, ProjectAmoun
 
 def _new_row(tables: Tables, name: str, quota: Quota, weight: int, request_id: str) -> ProjectRow:
     revision = tables.revision + 1
-    return ProjectRow(name, quota, weight, request_id, tables.now_ms, revision, revision)
+    return ProjectRow(
+        name=name,
+        quota=quota,
+        weight=weight,
+        request_id=request_id,
+        create_ms=tables.now_ms,
+        create_revision=revision,
+        revision=revision,
+    )
 
 
 def _wrong_region(tables: Tables, row: ProjectRow) -> Refused:

@@ -60,14 +60,14 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
         if known is None:
             revision = tables.revision + 1
             known = ProjectRow(
-                shared.name,
-                Quota(),
-                WEIGHT_DEFAULT,
-                "",
-                tables.now_ms,
-                revision,
-                revision,
-                command.cluster_id,
+                name=shared.name,
+                quota=Quota(),
+                weight=WEIGHT_DEFAULT,
+                request_id="",
+                create_ms=tables.now_ms,
+                create_revision=revision,
+                revision=revision,
+                region=command.cluster_id,
                 id=shared.id,
             )
         elif shared.request_id and not known.request_id and known.id == shared.id:

@@ -13,10 +13,11 @@ from prism_control.state.specs import Spec
 
 #: Request ids are kept for this time, unless one of the following limits is exceeded.
 REQUEST_KEPT_MS: Final = 3600 * 1000
-#: A project with more ids than this loses those that are older than this time. Retries arrive
-#: sooner, and the ids of an hour of training would take more memory than all its sandboxes.
-PROJECT_IDS_MAX = 50_000
-RECENT_MS = 300_000
+#: A project with more ids loses those that are older than `RECENT_MS`. The ids of an hour of
+#: training would take more memory than all its sandboxes.
+PROJECT_IDS_MAX: Final = 50_000
+#: Retries arrive within this time, so `PROJECT_IDS_MAX` never removes a younger id.
+RECENT_MS: Final = 300_000
 #: Maximum number of request ids, at about 800 bytes each. Above it, the project with the most ids
 #: loses its oldest ids early: retries arrive after seconds, and refusing all creates would be
 #: worse.
@@ -111,6 +112,8 @@ class RequestTable:
             project.large_specs[spec] = after
         else:
             del project.large_specs[spec]
-        change = size * (bool(after) - bool(before))
+        if before and after:
+            return  # answers share a spec, so only the first and the last change the size
+        change = size if after else -size
         project.large_bytes += change
         self._large_bytes += change

@@ -303,22 +303,22 @@ def can_start_again(tables: Tables, row: SandboxRow, kept: KeptRoom | None = Non
     """Return whether the node of a stopped sandbox has room to start the sandbox again."""
     node = tables.nodes.get(row.node_id)
     # The disk space of a stopped sandbox is still allocated.
-    need = replace(needed_resources(row.spec), disk_bytes=0)
-    if node is None or not has_room(tables, node, need):
+    needed = replace(needed_resources(row.spec), disk_bytes=0)
+    if node is None or not has_room(tables, node, needed):
         return False
-    return minus(need, tables.placed.free(node, kept)) == NO_RESOURCES
+    return minus(needed, tables.placed.free(node, kept)) == NO_RESOURCES
 
 
-def has_room(tables: Tables, node: NodeRow, need: ResourceAmounts) -> bool:
+def has_room(tables: Tables, node: NodeRow, needed: ResourceAmounts) -> bool:
     """Return whether a node has room for one more sandbox."""
     held = tables.placed.allocated(node.id)
     capacity = node.capacity
     return (
-        held.cpu_millicores + need.cpu_millicores <= capacity.cpu_millicores
-        and held.memory_bytes + need.memory_bytes <= capacity.memory_bytes
-        and (not need.disk_bytes or held.disk_bytes + need.disk_bytes <= capacity.disk_bytes)
+        held.cpu_millicores + needed.cpu_millicores <= capacity.cpu_millicores
+        and held.memory_bytes + needed.memory_bytes <= capacity.memory_bytes
+        and (not needed.disk_bytes or held.disk_bytes + needed.disk_bytes <= capacity.disk_bytes)
         and held.slots < capacity.slots
-        and not (need.devices and minus(need, minus(capacity, held)).devices)
+        and not (needed.devices and minus(needed, minus(capacity, held)).devices)
     )
 
 

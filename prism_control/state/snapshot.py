@@ -166,13 +166,13 @@ def encode_snapshot(view: SnapshotView) -> Iterator[bytes]:
         _HEADER,
         _encoder.encode(
             Header(
-                view.command_version,
-                view.index,
-                view.revision,
-                view.now_ms,
-                len(view.sandboxes),
-                len(view.nodes),
-                len(view.requests),
+                command_version=view.command_version,
+                index=view.index,
+                revision=view.revision,
+                now_ms=view.now_ms,
+                sandboxes=len(view.sandboxes),
+                nodes=len(view.nodes),
+                requests=len(view.requests),
             )
         ),
     )

@@ -62,15 +62,15 @@ from prism_control.state.volumes import VolumeRow
 
 #: A DELETED sandbox is kept for this time, so that users can see why it was deleted.
 TOMBSTONE_KEPT_MS: Final = 3600 * 1000
-#: Maximum number of DELETED sandboxes, and size of their specs. Above them, the oldest are removed
-#: early.
+#: Above this number of DELETED sandboxes, the oldest are removed early.
 TOMBSTONES_MAX: Final = 20_000
+#: The oldest DELETED sandboxes are also removed early above this total size of their specs.
 TOMBSTONES_BYTES_MAX: Final = 128 * MIB
 #: If at most this number of sandboxes can match a filter, a page examines only these.
 CANDIDATES_MAX: Final = 2000
-#: Equal specs are shared. Above this number or size of different specs, sharing starts again with
-#: an empty cache.
+#: Equal specs are shared. At this number of different specs, the cache is emptied.
 _SPECS_MAX: Final = 4096
+#: The cache of shared specs is also emptied at this total size.
 SPECS_BYTES_MAX: Final = 32 * MIB
 
 #: States in which a sandbox has its files on its node.
@@ -535,14 +535,14 @@ class Tables:
         part of a cycle.
         """
         return SnapshotView(
-            index,
-            self.revision,
-            self.now_ms,
-            tuple(self.sandboxes.values()),
-            tuple(self.nodes.values()),
-            tuple(self.requests.rows.values()),
-            self.command_version,
-            tuple(self.registry_logins.values()),
+            index=index,
+            revision=self.revision,
+            now_ms=self.now_ms,
+            sandboxes=tuple(self.sandboxes.values()),
+            nodes=tuple(self.nodes.values()),
+            requests=tuple(self.requests.rows.values()),
+            command_version=self.command_version,
+            registry_logins=tuple(self.registry_logins.values()),
             access=self.tokens.save(),
             projects=tuple(self.projects.values()),
             volumes=tuple(self.volumes.values()),

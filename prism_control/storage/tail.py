@@ -25,12 +25,15 @@ from prism_daemon_base.files import sync_directory
 
 #: A multiple of the disk's sector size, so no two records share a sector.
 _BLOCK_BYTES: Final = 4096
+#: The fixed size of the file, which is filled with zeros in advance.
 _SIZE_BYTES: Final = 256 * _BLOCK_BYTES
 #: Larger writes would gain little from saving one flush, and would fill the file quickly.
 PAYLOAD_BYTES_MAX: Final = 128 * 1024
+#: Length of the random id that tells current records from those of an earlier generation.
 _GENERATION_BYTES: Final = 16
 #: Generation, number of the record in its generation, length of the payload.
 _HEADER: Final = struct.Struct(f">{_GENERATION_BYTES}sQI")
+#: Length of the BLAKE2b digest of a record's header and payload.
 _DIGEST_BYTES: Final = 16
 _START: Final = _HEADER.size + _DIGEST_BYTES
 

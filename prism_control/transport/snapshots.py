@@ -30,12 +30,14 @@ logger = logging.getLogger(__name__)
 _CHUNK_BYTES: Final = 256 * 1024
 #: Ends a transfer to a receiver that hangs. A snapshot of 100,000 sandboxes has tens of megabytes.
 _SEND_TIMEOUT_S: Final = 300.0
+#: Time for the call that asks the receiver where to resume.
 _OFFSET_TIMEOUT_S: Final = 5.0
-#: Maximum number of attempts for a transfer that breaks, and the pauses between them. After that
-#: the core gets a report of the failure. Its next request may be for a newer snapshot, which starts
-#: from the beginning.
+#: Attempts for a transfer that breaks. After that the core gets a report of the failure. Its next
+#: request may be for a newer snapshot, which starts from the beginning.
 _ATTEMPTS: Final = 6
+#: Pause after the first failed attempt.
 _PAUSE_S: Final = 0.25
+#: The pause doubles with each failed attempt, up to this time.
 _PAUSE_MAX_S: Final = 4.0
 #: About half a gigabit per second. The limit leaves network bandwidth for entries and heartbeats,
 #: and disk bandwidth for the receiver's log.
@@ -87,7 +89,15 @@ async def send_snapshot(
         with path.open("rb") as file:
             size, crc = await asyncio.to_thread(_size_and_crc, file)
             identity = SnapshotIdentity(meta.index, meta.term, size, crc)
-            transfer = _Transfer(term, meta, identity, file, hello, rate_bytes_s, metrics)
+            transfer = _Transfer(
+                term=term,
+                meta=meta,
+                identity=identity,
+                file=file,
+                hello=hello,
+                rate_bytes_s=rate_bytes_s,
+                metrics=metrics,
+            )
             sent = await _send(transfer, address)
     except OSError as error:
         logger.warning("snapshot %d cannot be read: %s", meta.index, error)

@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 #: Services whose calls do not start a trace, because control nodes, agents and monitoring call them
 #: constantly.
-_INTERNAL = ("/grpc.", "/prism.raft.", "/prism.agent.")
+_INTERNAL: Final = ("/grpc.", "/prism.raft.", "/prism.agent.")
 
 #: The roles that may forward the calls of clients.
 _FORWARDERS: Final = (PeerRole.CONTROL, PeerRole.REGION)

@@ -44,10 +44,11 @@ ANONYMOUS_CLIENTS_MAX: Final = 2048
 _ANONYMOUS_CALLS_MAX: Final = 100
 #: Memory that all anonymous clients may use together.
 _ANONYMOUS_BYTES_MAX: Final = 64 * limits.MIB
-#: High and low watermarks: above the first, anonymous clients are evicted until they use no more
-#: than the second. So a new client can always connect, even during an attack.
-_ANONYMOUS_BYTES_HIGH = 48 * limits.MIB
-_ANONYMOUS_BYTES_LOW = 32 * limits.MIB
+#: Anonymous clients are evicted when they use more memory than this together. So a new client can
+#: always connect, even during an attack.
+_ANONYMOUS_BYTES_HIGH: Final = 48 * limits.MIB
+#: An eviction goes on down to this size, so that the next client does not cause another one.
+_ANONYMOUS_BYTES_LOW: Final = 32 * limits.MIB
 _TOO_MANY_CALLS: Final = headers.status(
     grpc.StatusCode.RESOURCE_EXHAUSTED, "too many calls are in progress: retry later"
 )
@@ -73,9 +74,11 @@ _AGE_MAX_S: Final = 3600.0
 _STOP_ACK_TIMEOUT_S: Final = 0.5
 #: Time that clients get to read the last responses when the server stops.
 _CLOSE_TIMEOUT_S: Final = 1.0
-#: Limits of the cache of parsed headers. Most calls of a client have the same headers.
+#: Entries in the cache of parsed headers. Most calls of a client have the same headers.
 _CACHED_HEADERS_MAX: Final = 4096
+#: Larger headers of a call are not cached, which bounds the memory of an entry.
 _CACHED_HEADER_BYTES_MAX: Final = 1024
+#: A call with more headers is not cached, because each parsed header takes memory.
 _CACHED_HEADERS_PER_CALL_MAX: Final = 32
 
 

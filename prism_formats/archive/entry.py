@@ -22,9 +22,11 @@ END: Final = bytes(2 * BLOCK)
 HEADER: Final = struct.Struct("100s8s8s8s12s12s8sc100s8s32s32s16s155s12x")
 _MAGIC: Final = b"ustar\x0000"
 _CHECKSUM: Final = slice(148, 156)
+#: Bytes of a path or a link target in a ustar header. A longer one needs a pax record.
 _NAME_MAX: Final = 100
-#: The largest numbers in the octal fields for ids, and for sizes and times.
+#: The largest number in the octal fields for user and group ids.
 _ID_MAX: Final = 0o7777777
+#: The largest number in the octal fields for sizes and times.
 _SIZE_MAX: Final = 0o77777777777
 
 
@@ -115,7 +117,14 @@ def encode(entry: Entry) -> bytes:
         sign = b"-" if entry.modified_ns < 0 else b""
         records["mtime"] = b"%s%d.%09d" % (sign, seconds, nanoseconds)
     header = _ustar(
-        path, entry.kind.value, entry.mode, entry.uid, entry.gid, stored, seconds, entry.target
+        path=path,
+        kind=entry.kind.value,
+        mode=entry.mode,
+        uid=entry.uid,
+        gid=entry.gid,
+        size=stored,
+        seconds=seconds,
+        target=entry.target,
     )
     if records or entry.attributes:
         return _pax(records, entry.attributes) + header + sparse_map
@@ -131,7 +140,17 @@ def _pax(records: dict[str, bytes], attributes: dict[bytes, bytes]) -> bytes:
         # A key ends at the first "=".
         key = ATTRIBUTE + name.replace(b"%", b"%25").replace(b"=", b"%3D")
         data += _record(key, value)
-    return _ustar(b"PaxHeader", b"x", 0o644, 0, 0, len(data), 0, b"") + data + padding(len(data))
+    header = _ustar(
+        path=b"PaxHeader",
+        kind=b"x",
+        mode=0o644,
+        uid=0,
+        gid=0,
+        size=len(data),
+        seconds=0,
+        target=b"",
+    )
+    return header + data + padding(len(data))
 
 
 def _record(key: bytes, value: bytes) -> bytes:

@@ -20,13 +20,14 @@ from prism_formats.archive.system import system
 
 #: Files below this size are not checked for holes, so their holes are sent as zeros.
 _SPARSE_MIN: Final = 64 * KIB
-#: Limits for tracking hard links: the number of files whose first path is remembered, and the total
-#: length of these paths. Beyond the limits, hard links are sent as separate files.
-_LINKED_FILES_MAX = 100_000
-_LINKED_BYTES_MAX = 16 * MIB
+#: Files with hard links whose first path is remembered. Further links are sent as separate files.
+_LINKED_FILES_MAX: Final = 100_000
+#: Total length of the remembered paths, which bounds the memory for a tree with long paths.
+_LINKED_BYTES_MAX: Final = 16 * MIB
 #: Memory for the names of directories that are still to be read, which are the siblings of the
 #: current directory and of its ancestors. Enough for 250,000 short names.
 _WAITING_BYTES_MAX: Final = 16 * MIB
+#: Estimated memory of a waiting name, besides its bytes.
 _NAME_OVERHEAD_BYTES: Final = 48
 
 

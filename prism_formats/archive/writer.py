@@ -19,10 +19,10 @@ from prism_formats.archive.system import system
 _FATAL: Final = frozenset(
     {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
 )
-#: Number of problems that are kept, and the size of their texts, which must fit in one gRPC
-#: message. `failures` has the total number.
-_PROBLEMS_MAX = 1000
-_PROBLEM_BYTES_MAX = 2 * MIB
+#: Number of problems that are kept. `failures` also counts the later ones.
+_PROBLEMS_MAX: Final = 1000
+#: Total size of the kept problems, which must fit in one gRPC message.
+_PROBLEM_BYTES_MAX: Final = 2 * MIB
 #: Size of a problem in that gRPC message, not counting its texts.
 _PROBLEM_BYTES: Final = 32
 
@@ -194,7 +194,8 @@ class ArchiveWriter(ABC):
         self._add_problem(Problem(b"/".join(names), message, is_warning=True))
 
     def _add_problem(self, problem: Problem) -> None:
-        self.failures += not problem.is_warning
+        if not problem.is_warning:
+            self.failures += 1
         self._problem_bytes += len(problem.path) + len(problem.message) + _PROBLEM_BYTES
         if len(self.problems) < _PROBLEMS_MAX and self._problem_bytes <= _PROBLEM_BYTES_MAX:
             self.problems.append(problem)

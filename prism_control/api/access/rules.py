@@ -7,10 +7,11 @@ from typing import Final
 
 from prism_daemon_base.caller import Role
 
-_VIEWER = Role.VIEWER
-_USER = Role.USER
-_ADMIN = Role.ADMIN
-_OPERATOR = Role.OPERATOR
+#: Short names of the roles, for the table below.
+_VIEWER: Final = Role.VIEWER
+_USER: Final = Role.USER
+_ADMIN: Final = Role.ADMIN
+_OPERATOR: Final = Role.OPERATOR
 
 _ROLES: Final[dict[str, dict[str, Role]]] = {
     "prism.access.v1.AccessService": {

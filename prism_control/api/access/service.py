@@ -54,8 +54,9 @@ _USE_TIMEOUT_S: Final = 1.0
 _TTL_S_MAX: Final = 100 * 365 * 86_400
 #: Maximum number of tokens that an error message names.
 _NAMED_MAX: Final = 5
-#: Default and maximum lifetime of a ticket for a port.
+#: Lifetime of a ticket for a port, if the request names none.
 _TICKET_TTL_DEFAULT_S: Final = 3600
+#: The longest lifetime that a request may ask for: 30 days.
 _TICKET_TTL_MAX_S: Final = 30 * 86_400
 
 
@@ -332,7 +333,17 @@ def new_token(
     expire_ms = now_ms + valid_ms if valid_ms else 0
     secret = with_fingerprint(secret, tls.fingerprint())
     digest = tokens.digest(secret)
-    return TokenRow(key, name, role, project, digest, now_ms, expire_ms, project_id), secret
+    row = TokenRow(
+        id=key,
+        name=name,
+        role=role,
+        project=project,
+        digest=digest,
+        create_ms=now_ms,
+        expire_ms=expire_ms,
+        project_id=project_id,
+    )
+    return row, secret
 
 
 def _may_manage(me: caller.Caller, role: int, project: str) -> bool:

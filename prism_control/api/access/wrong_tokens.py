@@ -22,9 +22,10 @@ from prism_daemon_base.grpc_server.local_user import peer_address
 
 logger = logging.getLogger(__name__)
 
-#: The burst and the rate of failed authentications per address. Above this limit, responses are
-#: delayed. A normal client with an expired token rarely exceeds the limit.
+#: Failed authentications of one address before its responses are delayed. A normal client with an
+#: expired token rarely has more.
 _BURST: Final = 100
+#: Rate at which the token bucket of an address fills again.
 _PER_SECOND: Final = 1.0
 #: Delay of the responses above the rate limit.
 _DELAY_S: Final = 1.0

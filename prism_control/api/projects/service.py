@@ -51,7 +51,15 @@ _WEIGHT_MAX: Final = 1000
 _NAMED_MAX: Final = 5
 #: Far above the resources of any cluster, so that sums fit into 64 bits.
 _LIMIT_MAX: Final = 1 << 60
-_DEFAULT: Final = ProjectRow("", NO_QUOTA, WEIGHT_DEFAULT, "", 0, 0, 0)
+_DEFAULT: Final = ProjectRow(
+    name="",
+    quota=NO_QUOTA,
+    weight=WEIGHT_DEFAULT,
+    request_id="",
+    create_ms=0,
+    create_revision=0,
+    revision=0,
+)
 
 
 class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
@@ -76,32 +84,32 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             )
         request.request_id = validation.ensure_request_id(request.request_id)
         command = projects.CreateProject(
-            request.request_id,
-            request.name,
-            _parse_quota(request.quota, 0),
-            _parse_weight(request.weight) or WEIGHT_DEFAULT,
-            _parse_regions(request.regions) or "",
-            _parse_placement(request.placement) or Placement.HERE,
-            generate_id("pj"),
-            _check_downloads(request.downloads),
-            _parse_isolation(request.isolation) or "",
-            _parse_history_ms(request) or 0,
-            _parse_restores(request.on_node_loss) or False,
+            request_id=request.request_id,
+            name=request.name,
+            quota=_parse_quota(request.quota, 0),
+            weight=_parse_weight(request.weight) or WEIGHT_DEFAULT,
+            regions=_parse_regions(request.regions) or "",
+            placement=_parse_placement(request.placement) or Placement.HERE,
+            project_id=generate_id("pj"),
+            downloads=_check_downloads(request.downloads),
+            isolation=_parse_isolation(request.isolation) or "",
+            history_ms=_parse_history_ms(request) or 0,
+            restores=_parse_restores(request.on_node_loss) or False,
         )
         return await self._change(request, context, command)
 
     async def UpdateProject(self, request: pb.UpdateProjectRequest, context: Context) -> pb.Project:
         """Change the settings of a project."""
         command = projects.UpdateProject(
-            _state_name(request.name),
-            _parse_quota(request.quota, UNCHANGED),
-            _parse_weight(request.weight) or UNCHANGED,
-            _parse_regions(request.regions),
-            _parse_placement(request.placement),
-            _check_downloads(request.downloads) or None,
-            _parse_isolation(request.isolation),
-            _parse_history_ms(request),
-            _parse_restores(request.on_node_loss),
+            name=_state_name(request.name),
+            quota=_parse_quota(request.quota, UNCHANGED),
+            weight=_parse_weight(request.weight) or UNCHANGED,
+            regions=_parse_regions(request.regions),
+            placement=_parse_placement(request.placement),
+            downloads=_check_downloads(request.downloads) or None,
+            isolation=_parse_isolation(request.isolation),
+            history_ms=_parse_history_ms(request),
+            restores=_parse_restores(request.on_node_loss),
         )
         return await self._change(request, context, command)
 

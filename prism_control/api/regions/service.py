@@ -69,6 +69,7 @@ _NOT_TRUSTED: Final = (
     "authority; the log of the leader says more"
 )
 _CONNECT_TIMEOUT_S: Final = 3.0
+#: The longest time for which a long poll of another region stays open.
 _WAIT_MAX_S: Final = 60.0
 _DEFAULT_SANDBOX: Final = Needs(
     frozenset(), {"memory": MEMORY_BYTES_DEFAULT // RESERVED_MEMORY_DIVISOR, "slots": 1}

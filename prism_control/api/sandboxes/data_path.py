@@ -62,10 +62,11 @@ from prism_control.state.nodes import NodeRow
 from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.call import ServerCall
 
-#: How long UpdateSandbox waits for new network rules, and the first and the longest interval
-#: between its polls.
+#: How long UpdateSandbox waits for new network rules.
 _NETWORK_WAIT_MAX_S: Final = 20.0
+#: First interval between the polls of that wait. It grows by half with each poll.
 _NETWORK_POLL_MIN_S: Final = 0.02
+#: The interval stops growing here, which bounds the delay of the response.
 _NETWORK_POLL_MAX_S: Final = 0.5
 
 

@@ -33,6 +33,7 @@ from prism_daemon_base.capabilities import Capability
 _EXAMINED_MAX: Final = 10_000
 #: Maximum recently deleted sandboxes from which the rate of freed capacity is estimated.
 _DELETED_MAX: Final = 1000
+#: Older deletes do not count for the rate of freed capacity.
 _RECENT_MS: Final = 600_000
 _ACTIVE_STATES: Final = frozenset(
     {SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY}

@@ -34,9 +34,10 @@ from prism_daemon_base.audit import AuditLog, level_of
 from prism_daemon_base.direct_ports import SECRET_BYTES
 
 _PORT_MAX: Final = 65_535
-#: Limits for the error that a client reports. It is read on the event loop, and kept during a wait.
-_DETAILS_MAX = 8
-_STATUS_BYTES_MAX = 16_384
+#: Details of the error that a client reports. They are parsed on the event loop.
+_DETAILS_MAX: Final = 8
+#: Encoded size of the error that a client reports. It stays in memory during a wait.
+_STATUS_BYTES_MAX: Final = 16_384
 #: The states in which a sandbox runs on its node, or will run there in a moment.
 _GRANTED: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY})
 

@@ -32,12 +32,14 @@ from prism_daemon_base.fairness import SharedSlots
 
 logger = logging.getLogger(__name__)
 
-#: Interval between two looks at the finished rows, and the longest between two looks at all logs.
-_INTERVAL_S = 0.5
-_CLEANUP_INTERVAL_S = 30.0
-#: Pause after a failed job. It doubles up to the second value.
-_RETRY_MIN_S = 1.0
-_RETRY_MAX_S = 60.0
+#: Time between two checks for finished rows.
+_INTERVAL_S: Final = 0.5
+#: The longest time between two scans of all logs.
+_CLEANUP_INTERVAL_S: Final = 30.0
+#: Pause after the first failure of a job. It doubles with each further failure.
+_RETRY_MIN_S: Final = 1.0
+#: The longest pause of a failing job. From then on, its failures are no longer logged.
+_RETRY_MAX_S: Final = 60.0
 #: Maximum memory of the rows of a part. The leader writes a part when rows for two are waiting, so
 #: most rewards arrive while their history still has a row.
 _ROWS_BYTES_MAX: Final = 8 * MIB
@@ -46,9 +48,10 @@ _STREAMS_MAX: Final = 2 * PART_HISTORIES_MAX
 #: Failed reads before a history is archived without its steps, or an expired part is removed.
 #: Age is not enough: a late score brings an old history back, and a new leader finds old parts.
 _READS_MIN: Final = 10
-#: Jobs of each kind that run at the same time, of which an owner gets half; and that may wait.
-_JOBS_MAX = 8
-_WAITING_MAX = 256
+#: Jobs of each kind that run at the same time. One owner gets half of them.
+_JOBS_MAX: Final = 8
+#: Jobs of each kind that one cleanup queues. The others are left to a later cleanup.
+_WAITING_MAX: Final = 256
 #: Maximum items in a command that removes histories or logs.
 _ITEMS_MAX: Final = 256
 _NO_SPEC: Final = Spec("", 0, 0, 0, 0)
@@ -73,8 +76,9 @@ class Archiver:
         self._cleanup_ms = int(1000 * delays.cleanup_s)
         self._group = asyncio.TaskGroup()
         self._turns = {it: SharedSlots(_JOBS_MAX) for it in ("archive", "expire", "compact")}
-        #: The kind and the subject of each job that runs, and the last pause of each that fails.
+        #: The kind and the subject of each job that runs.
         self._jobs = set[tuple[str, str]]()
+        #: By kind and subject: the last pause of each job that fails.
         self._pauses_s = dict[tuple[str, str], float]()
         #: By owner: the loop time since which it has finished rows.
         self._waiting_since_s: dict[str, float] = {}
@@ -200,7 +204,8 @@ class Archiver:
         garbage = [it for it in logs.values() if it.garbage_ms]
         retired_bytes = Counter[str]()
         for log in garbage:
-            retired_bytes[log.owner] += log.size_bytes * (not log.is_in_use)
+            if not log.is_in_use:
+                retired_bytes[log.owner] += log.size_bytes
         garbage = [it for it in garbage if self._may_compact(it, retired_bytes[it.owner], now_ms)]
         garbage.sort(key=lambda it: ("compact", it.id) in self._pauses_s)
         for log in garbage[:_WAITING_MAX]:

@@ -19,11 +19,13 @@ from prism_control.state.archive_commands import BeginDraft, SealDraft
 from prism_control.state.logs import LogRow, first_replica
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 
-#: The time to write and replicate a draft: a minimum, and more for a copy of a large log.
-#: Small steps in an object store need a request each.
-_TIMEOUT_S = 30.0
-_BYTES_PER_S_MIN = 10_000
+#: The time to write and replicate a draft. A copy of a log gets more, according to its size.
+_TIMEOUT_S: Final = 30.0
+#: The slowest expected copy of a log. Small steps in an object store need a request each.
+_BYTES_PER_S_MIN: Final = 10_000
+#: No copy gets more time, however large its log is.
 _TIMEOUT_MAX_S: Final = 6 * 3600.0
+#: Time between two checks whether a draft is complete.
 _POLL_S: Final = 0.1
 
 

@@ -22,9 +22,10 @@ from prism_control.state.archive_commands import Archived
 from prism_control.state.histories import HistoryRow, Stream
 from prism_control.state.machine import Machine
 
-#: Maximum size of the cached summaries, and what each takes besides its bytes.
-_CACHE_BYTES_MAX = 16 * MIB
-_CACHE_ITEM_BYTES = 600
+#: The cache of summaries is emptied when it grows beyond this size.
+_CACHE_BYTES_MAX: Final = 16 * MIB
+#: Estimated memory that a cached summary takes besides its encoded bytes.
+_CACHE_ITEM_BYTES: Final = 600
 #: How long a search waits for nodes. It then answers with a warning.
 _NODES_TIMEOUT_S: Final = 10.0
 #: Searches of one owner that run at the same time. Each has a copy of the owner's rows.
@@ -67,7 +68,8 @@ async def find_history(api: ApiContext, owner: str, reference: str) -> Found | N
         # Even a lost part may have the sandbox that a name means, so an older one must not answer.
         if missing and any(found or not _is_lost(api.machine(), it) for it in later):
             text = "the history may be in a part of the archive that is not indexed yet: try again"
-            text += ", or use the id of the sandbox" * bool(found)
+            if found:
+                text += ", or use the id of the sandbox"
             raise NodeUnreachableError(text, reason="INDEX_INCOMPLETE", retry_after_s=1.0)
     return max(found, key=lambda it: it.row.create_ms, default=None)
 
@@ -98,7 +100,8 @@ def episode_of(machine: Machine, row: HistoryRow, summaries: Mapping[Stream, byt
 
 def _shortened(data: bytes) -> bytes:
     summary = StreamSummary.FromString(data)
-    summary.changed_paths[:] = ["/"] * bool(summary.changed_paths)
+    if summary.changed_paths:
+        summary.changed_paths[:] = ["/"]
     return summary.SerializeToString()
 
 
@@ -117,8 +120,9 @@ class Searcher:
 
     def __init__(self, api: ApiContext) -> None:
         self._api = api
-        #: The encoded summaries of streams that cannot change any more, and their size.
+        #: The encoded summaries of streams that cannot change any more.
         self._finished = dict[Stream, bytes]()
+        #: Estimated memory of `_finished`, with the overhead of each item.
         self._finished_bytes = 0
         self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
 
@@ -149,7 +153,7 @@ class Searcher:
         reply = await self._api.index.ask(query)
         if missing := set(reply.parts):
             count = sum(it.remaining for it in parts if it.id in missing)
-            why = ", and some could not be read" * bool(missing & self._api.index.unreadable)
+            why = ", and some could not be read" if missing & self._api.index.unreadable else ""
             warnings.append(f"up to {count:,} archived histories are not indexed yet{why}")
         if reply.warning:
             warnings.append(reply.warning)

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from typing import Final
 
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
@@ -13,12 +14,14 @@ from prism_control.state.archive import PartRow
 
 logger = logging.getLogger(__name__)
 
-#: Interval between two looks at the state, and the pause before unreadable parts are tried again.
-_INTERVAL_S = 0.25
-_RETRY_S = 2.0
-#: Parts that are added at once, and their size. Queries wait meanwhile, about a second.
-_PARTS_MAX = 8
-_CONTENT_BYTES_MAX = 24 * MIB
+#: Time between two checks of the state for changed parts.
+_INTERVAL_S: Final = 0.25
+#: Pause before unreadable parts are tried again. It grows with their number.
+_RETRY_S: Final = 2.0
+#: Parts that are read and added at once. Queries wait while they are added.
+_PARTS_MAX: Final = 8
+#: Content of the parts that are added at once, so that queries wait for about a second.
+_CONTENT_BYTES_MAX: Final = 24 * MIB
 
 
 class Indexer:

@@ -40,18 +40,22 @@ from prism_daemon_base.objects import object_reference
 
 logger = logging.getLogger(__name__)
 
-#: The longest and the shortest time between two passes.
-_INTERVAL_S = 0.5
-_PAUSE_S = 0.05
+#: Time until the next pass, if nothing wakes the keeper earlier.
+_INTERVAL_S: Final = 0.5
+#: The shortest time between two passes, so that a burst of events shares one pass.
+_PAUSE_S: Final = 0.05
 #: How often a node is asked about its open logs.
 _POLL_S: Final = 5.0
-#: A longer lag is shown to users, and a node that causes it is replaced and avoided for a while.
-_LAG_MS_MAX = 10_000
-_AVOIDED_S = 30.0
-#: Maximum changes in one pass, removals in one call, and finished logs that are copied at a time.
-_CHANGES_MAX = 500
-_REMOVALS_MAX = 100
-_COPIES_MAX = 32
+#: A longer lag is shown to users, and a node that causes it is replaced.
+_LAG_MS_MAX: Final = 10_000
+#: How long a node that has caused a lag is avoided as the place of a replica.
+_AVOIDED_S: Final = 30.0
+#: Commands that one pass proposes, and unchecked logs that it takes on. This keeps a pass short.
+_CHANGES_MAX: Final = 500
+#: Replicas that one call tells an agent to remove.
+_REMOVALS_MAX: Final = 100
+#: Finished logs that are copied at the same time. Further copies are deferred.
+_COPIES_MAX: Final = 32
 
 
 @dataclass(slots=True)
@@ -91,8 +95,9 @@ class LogKeeper:
         self._metrics = metrics
         self._wake = asyncio.Event()
         self._group = asyncio.TaskGroup()
-        #: The ids of the logs for the next pass, and for one of the next passes.
+        #: The ids of the logs for the next pass.
         self._watched = set[str]()
+        #: The ids of the logs for one of the next passes. Each pass takes `_CHANGES_MAX`.
         self._unchecked = dict.fromkeys(api.machine().histories.logs.rows)
         #: The ids of the logs that lack a replica until some node changes.
         self._stuck: set[str] = set()
@@ -419,14 +424,14 @@ class LogKeeper:
             records.check_ids(node.name, image.content_digest)
             async with records.leased(api) as lease:
                 base = SavedRow(
-                    object_reference(log.owner, lease),
-                    pulled.name,
-                    Kind.BASE,
-                    pulled.digest,
-                    image.content_digest,
-                    min(sum(image.layer_sizes), 2**60),
-                    time.time_ns() // 1_000_000,
-                    node.id,
+                    reference=object_reference(log.owner, lease),
+                    name=pulled.name,
+                    kind=Kind.BASE,
+                    id=pulled.digest,
+                    content_digest=image.content_digest,
+                    size_bytes=min(sum(image.layer_sizes), 2**60),
+                    create_ms=time.time_ns() // 1_000_000,
+                    node_id=node.id,
                     is_named=False,
                 )
                 await commit(api, PinLogImage(log.id, lease, base), base.row_bytes)

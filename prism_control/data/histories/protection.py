@@ -119,7 +119,9 @@ def cluster_warnings(machine: Machine, now_ms: int) -> list[str]:
         age = f"{lag_s} s" if lag_s < 60 else f"{lag_s // 60} min"
         state = f"lags by {age}" if log.lag_since_ms else "is incomplete"
         others = len({it.writer for it in lagging}) - 1
-        name = machine.find_node(log.writer).name + f" (and {others} more)" * bool(others)
+        name = machine.find_node(log.writer).name
+        if others:
+            name += f" (and {others} more)"
         warnings.append(
             f"the protection of histories {state} on node {name}, so steps would be lost "
             f"with that node: {log.problem}"

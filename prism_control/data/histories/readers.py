@@ -28,15 +28,17 @@ READ_TIMEOUT_S: Final = 15.0
 _STORE_READERS_MAX: Final = 2
 #: Number of logs that one call reads at the same time.
 _LOGS_MAX: Final = 16
-#: Maximum streams in one call, and maximum size of a summary. An answer fits into one message.
-_STREAMS_MAX = 256
-_SUMMARY_BYTES_MAX = 14_000
+#: Streams in one call, so that their summaries fit into one message.
+_STREAMS_MAX: Final = 256
+#: A larger summary from an agent is refused. Requested calls come on top of this size.
+_SUMMARY_BYTES_MAX: Final = 14_000
 #: The calls of a recovery go into the replicated state. A thousand calls fit into this size.
 _CALLS_BYTES_MAX: Final = 32_000
 #: Maximum changed paths in a summary.
 _PATHS_MAX: Final = 128
-#: The numbers of a summary. Larger ones fit neither into a timestamp, nor into sums.
+#: The names of the integer fields of a summary.
 _NUMBERS: Final = [it.name for it in StreamSummary.DESCRIPTOR.fields if it.type == it.TYPE_INT64]
+#: Larger values in these fields fit neither into a timestamp, nor into sums.
 _NUMBER_MAX: Final = 2**47
 _numbers_of: Final = attrgetter(*_NUMBERS)
 
@@ -75,7 +77,8 @@ def unreachable(machine: Machine, log: LogRow) -> NotFoundError:
     """Return the error for a log without a reader."""
     nodes = filter(None, map(machine.node, log.holders))
     places = [f"on node {it.name}, which is {it.state.name}" for it in nodes]
-    places += ["in an object store that no node can read"] * bool(log.store)
+    if log.store:
+        places.append("in an object store that no node can read")
     where = ", and ".join(places) or "only on nodes that were removed"
     return NotFoundError(f"its steps are {where}", reason=HISTORY_UNREACHABLE)
 

@@ -41,9 +41,10 @@ from prism_daemon_base.fairness import SharedSlots
 _READS_PER_CORE: Final = 4
 #: The same limit for a small node.
 _READS_MIN: Final = 32
-#: Pause after a failure. It doubles up to the second value.
-_RETRY_MIN_S = 0.25
-_RETRY_MAX_S = 4.0
+#: Pause after the first failure of a recovery. It doubles with each further failure.
+_RETRY_MIN_S: Final = 0.25
+#: The longest pause. It is short, because a sandbox waits for the recovery.
+_RETRY_MAX_S: Final = 4.0
 #: When the pause has grown to this, the sandbox leaves a node that cannot prepare its step.
 _REJECT_AT_S: Final = 2.0
 
@@ -141,7 +142,13 @@ class Recoveries:
                 except PrismError as error:
                     raise _NewNodeError(error.message) from None
                 return ResumeHistory(
-                    row.id, row.epoch, (*ends,), step.number, saved.reference, skipped, calls
+                    sandbox_id=row.id,
+                    epoch=row.epoch,
+                    ends=(*ends,),
+                    step=step.number,
+                    pin=saved.reference,
+                    skipped=skipped,
+                    calls=calls,
                 )
         if restores and not await self._has_first_files(row):
             text = "it cannot be restored: no step was replicated, and no node has its first files"

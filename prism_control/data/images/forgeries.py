@@ -27,9 +27,10 @@ from prism_control.state.nodes import NodeRow
 
 logger = logging.getLogger(__name__)
 
-#: Rate limit for the reports of one node, because each report causes a call to every node.
-_WINDOW_S = 60.0
-_NODE_REPORTS_MAX = 10
+#: The counts of reports start again from zero after this time.
+_WINDOW_S: Final = 60.0
+#: Reports of one node that are handled in a window. Each report causes a call to every node.
+_NODE_REPORTS_MAX: Final = 10
 _UNKNOWN: Final = "unknown to this leader"
 
 

@@ -24,10 +24,10 @@ from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import SavedRow
 
 #: The leader compares a missing name with this number of neighbours on each side, sorted once by
-#: prefix and once by suffix. It compares only this number of characters. A comparison takes
-#: quadratic time.
-_NEIGHBOURS_MAX = 8
-_COMPARED_LENGTH_MAX = 64
+#: prefix and once by suffix.
+_NEIGHBOURS_MAX: Final = 8
+#: Only this many characters at the end of a name count, because a comparison takes quadratic time.
+_COMPARED_LENGTH_MAX: Final = 64
 #: Minimum similarity of two repository names, from 0 to 1.
 _SIMILARITY_MIN: Final = 0.6
 #: Prefix of the names of images that Prism creates for its own use.

@@ -81,7 +81,7 @@ def _list(ec2: Any, given: dict[str, Any]) -> None:
         pages = ec2.get_paginator("describe_spot_instance_requests").paginate(Filters=marked)
         ending = {each["InstanceId"] for page in pages for each in page["SpotInstanceRequests"]}
     for each in machines:
-        print(each.name, *["ending"] * (each.id in ending))
+        print(f"{each.name} ending" if each.id in ending else each.name)
 
 
 def _start(ec2: Any, given: dict[str, Any]) -> None:

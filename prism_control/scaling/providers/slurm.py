@@ -114,7 +114,7 @@ def main() -> None:
     given = json.load(sys.stdin)
     if sys.argv[1] == "list":
         for job in _jobs(given["group"]):
-            print(job.name, *["ending"] * job.is_ending)
+            print(f"{job.name} ending" if job.is_ending else job.name)
     else:
         (_start if sys.argv[1] == "start" else _stop)(given)
 

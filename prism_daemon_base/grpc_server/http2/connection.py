@@ -97,6 +97,7 @@ def load_library() -> Any:
 _view: Final = ctypes.pythonapi.PyMemoryView_FromMemory
 _view.restype = ctypes.py_object
 _view.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)
+#: PyBUF_READ of Python's C API.
 _READ_ONLY: Final = 0x100
 
 
