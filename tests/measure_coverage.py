@@ -100,7 +100,8 @@ def _report(blocks: list[Block], hits: bytes, listing: Path) -> None:
     for block, hit in zip(blocks, hits, strict=True):
         for name in (block.path.parts[0], "total"):
             total[name] += block.statements
-            run[name] += block.statements * hit
+            if hit:
+                run[name] += block.statements
         if not hit:
             missed.append(
                 (block.path, block.line, f" {block.function}()" if block.function else "")

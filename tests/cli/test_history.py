@@ -66,7 +66,7 @@ def test_no_text_of_a_step_controls_the_terminal(inline: Run, fake: FakePrism, l
     assert done.returncode == 0
     assert "title" in text
     # JSON and YAML are for programs, and need not escape the direction.
-    assert set(text).isdisjoint("\x1b\x07\x9b\r" + "\u202e" * (line in ("web", "web 0")))
+    assert set(text).isdisjoint("\x1b\x07\x9b\r" + ("\u202e" if line in ("web", "web 0") else ""))
     assert text.count("\nDiff:\n") == (line == "web 0")
 
 

@@ -89,7 +89,15 @@ async def test_a_submission_and_a_file_are_read_again_if_their_stream_breaks_mid
 
     connection = Mock(stream=stream, timeout_s=30, sandbox_timeout_s=600)
     task = snapshot_pb2.Snapshot(name="task")
-    taken = await take_submission(connection, "sb", "task", ["/w"], [], len(content), task)
+    taken = await take_submission(
+        connection=connection,
+        sandbox="sb",
+        since="task",
+        paths=["/w"],
+        exclude=[],
+        limit=len(content),
+        origin=task,
+    )
     assert taken.files["/w/a"].data == content
     assert taken.ignored == ["/other"]
     assert await AsyncSnapshotFiles(connection, "task").read_bytes("/file") == data

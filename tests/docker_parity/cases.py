@@ -149,13 +149,13 @@ def read(path: Path) -> list[Case]:
         args = dict(value.partition("=")[::2] for key, value in options if key == "arg")
         cases.append(
             Case(
-                name,
-                dockerfile.rstrip("\n").translate(_VISIBLE) + "\n",
-                args,
-                dict(options).get("target", ""),
-                tuple(value for key, value in options if key == "ignore"),
-                "differs" in words,
-                tuple(result.strip().splitlines()),
+                name=name,
+                dockerfile=dockerfile.rstrip("\n").translate(_VISIBLE) + "\n",
+                args=args,
+                target=dict(options).get("target", ""),
+                ignore=tuple(value for key, value in options if key == "ignore"),
+                differs="differs" in words,
+                result=tuple(result.strip().splitlines()),
             )
         )
     return cases

@@ -73,7 +73,15 @@ def collect(
         options: Options | None = None,
     ) -> Callable[..., None]:
         return lambda patch: mutants.append(
-            Mutant(title, seeds_max, owner, name, patch, options, simulate)
+            Mutant(
+                title=title,
+                seeds_max=seeds_max,
+                owner=owner,
+                name=name,
+                patch=patch,
+                options=options,
+                simulate=simulate,
+            )
         )
 
     return known_bug

@@ -160,16 +160,16 @@ class SharedCluster:
 
 def _register(node_id: str) -> c.RegisterNode:
     return c.RegisterNode(
-        node_id,
-        node_id,
-        "i1",
-        f"{node_id}:7117",
-        NODE,
-        (RuntimeRow("fake", True),),
-        (),
-        "0",
-        15_000,
-        1000,
+        node_id=node_id,
+        name=node_id,
+        incarnation="i1",
+        address=f"{node_id}:7117",
+        capacity=NODE,
+        runtimes=(RuntimeRow("fake", True),),
+        labels=(),
+        version="0",
+        lease_ms=15_000,
+        heartbeat_ms=1000,
     )
 
 

@@ -50,7 +50,7 @@ def fill(site: Path, needs: Needs, *, has_small_index: bool, recommends: bool = 
     """
     store = cached("mirror-packages-1", _read_index)
     site.mkdir()
-    for kind in ("plain", "python")[: 1 + needs.has_python_image]:
+    for kind in ("plain", "python") if needs.has_python_image else ("plain",):
         (site / f"image-{kind}").symlink_to(stand_in(kind))
     with (store / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -55,13 +55,13 @@ def _run_rounds(arguments: argparse.Namespace, site: Path) -> list[str]:
         docker.programs()
     packages.fill(site, find_needs(arguments.tasks), has_small_index=arguments.small_index)
     settings = Settings(
-        arguments.tasks.absolute(),
-        site,
-        network.Link(arguments.round_trip, arguments.bandwidth),
-        arguments.attempts,
-        arguments.concurrency,
-        arguments.downloads,
-        arguments.options,
+        tasks=arguments.tasks.absolute(),
+        site=site,
+        link=network.Link(arguments.round_trip, arguments.bandwidth),
+        attempts=arguments.attempts,
+        concurrency=arguments.concurrency,
+        downloads=arguments.downloads,
+        options=arguments.options,
     )
     failed = []
     for name in arguments.rounds:

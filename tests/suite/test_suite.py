@@ -109,7 +109,16 @@ def test_the_report_has_the_cost_and_the_problems_of_histories(tmp_path: Path) -
     seconds = dict.fromkeys(harbor.PHASES, 1.0) | {"all": 4.0}
     without = Job([Trial("a", 1, seconds)], 1, 1, [], [], daemons_cpu_s=2)
     kept = Histories(count=1, steps=9, gaps=2, size_bytes=7_000_000, problems=["a__1 is bad"])
-    recorded = Job([Trial("a", 0, seconds)], 1, 1, [], [], 3, 5_000_000, kept)
+    recorded = Job(
+        trials=[Trial("a", 0, seconds)],
+        wall_s=1,
+        cpu_s=1,
+        requests=[],
+        killed=[],
+        daemons_cpu_s=3,
+        snapshot_bytes=5_000_000,
+        histories=kept,
+    )
     for name, job in (("prism", without), ("history", recorded)):
         (tmp_path / name).mkdir()
         job.save(tmp_path / name / f"{name}-solved.json")

@@ -26,8 +26,30 @@ DISK_BYTES = 1 << 20
 _NAMES = {number: name for name, number in _SYSCALL_NUMBERS.items()}
 _CALL = struct.Struct("=6I6q")
 _FILE = struct.Struct("=QqqqIIIIII")
-FILE = Status(100, 4, 0, 0, 0, stat.S_IFREG | 0o644, 0, 0, 1, 0)
-DIRECTORY = Status(0, 0, 0, 0, 0, stat.S_IFDIR, 0, 0, 0, 0)
+FILE = Status(
+    inode=100,
+    size=4,
+    changed_ns=0,
+    modified_s=0,
+    modified_ns=0,
+    mode=stat.S_IFREG | 0o644,
+    uid=0,
+    gid=0,
+    links=1,
+    is_device=0,
+)
+DIRECTORY = Status(
+    inode=0,
+    size=0,
+    changed_ns=0,
+    modified_s=0,
+    modified_ns=0,
+    mode=stat.S_IFDIR,
+    uid=0,
+    gid=0,
+    links=0,
+    is_device=0,
+)
 
 
 def listed(depth: int, name: bytes, entries: dict[bytes, Status], is_omitted: int = 0) -> bytes:

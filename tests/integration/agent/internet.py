@@ -241,8 +241,10 @@ class FakeInternet:
         found = []
         for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
-                if (process / "comm").read_bytes().strip() == name.encode():
-                    found += [int(process.name)] * ((process / "ns/net").stat().st_ino == own)
+                if (process / "comm").read_bytes().strip() != name.encode():
+                    continue
+                if (process / "ns/net").stat().st_ino == own:
+                    found.append(int(process.name))
         return found
 
     def on_host(self, *arguments: str, text: str | None = None) -> str:

@@ -100,7 +100,15 @@ async def setup(
     # Unused connections to programs stay open, however slow the machine is.
     prelude = "from prism_gateway.ports import programs; programs._IDLE_TIMEOUT_S = 600"
     with run_gateway(node.api, token=operator, prelude=prelude) as client:
-        yield Setup(node, client, connection, sandbox, operator, user, other_user)
+        yield Setup(
+            node=node,
+            gateway=client,
+            connection=connection,
+            sandbox=sandbox,
+            operator=operator,
+            user=user,
+            other_user=other_user,
+        )
     await sandbox.delete()
     await connection.close()
     await agent.end()

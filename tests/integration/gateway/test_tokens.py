@@ -53,7 +53,16 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
             user = create(node, "user", access_pb2.ROLE_USER, by=operator)
             sandbox = node.sandboxes.CreateSandbox(pb.CreateSandboxRequest(), metadata=bearer(user))
             with run_gateway(node.api, token=operator, prelude=_PATIENT) as client:
-                yield Secured(client, provider, operator, viewer, user, sandbox.id, node.api, node)
+                yield Secured(
+                    gateway=client,
+                    provider=provider,
+                    operator=operator,
+                    viewer=viewer,
+                    user=user,
+                    sandbox=sandbox.id,
+                    api=node.api,
+                    node=node,
+                )
 
 
 def test_only_tokens_are_valid_keys(secured: Secured) -> None:

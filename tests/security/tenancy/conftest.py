@@ -84,7 +84,15 @@ async def arena(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Arena
                 names = teams.furnish(blue, tmp_path_factory.mktemp("blue"))
                 harness.wait_for("the gateway", gateway.is_ready)
                 credentials = Authorities.read(str(node.authorities)).channel_credentials()
-                yield Arena(node, agent, gateway, operator, blue, names, credentials)
+                yield Arena(
+                    node=node,
+                    agent=agent,
+                    gateway=gateway,
+                    operator=operator,
+                    blue=blue,
+                    names=names,
+                    guest=credentials,
+                )
 
 
 @contextmanager

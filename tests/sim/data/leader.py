@@ -131,18 +131,18 @@ class Leader(Process):
         self.index = MemoryIndex()
         pool: Any = Channels()
         api = self._api = ApiContext(
-            lambda: machine,
-            replica.changed,
-            replica.sandbox_changed,
-            self.submit,
-            self._submit_all,
-            self._read_barrier,
-            Forwarder(self, pool),
-            pool,
-            lambda _: 0,
-            lambda *_: None,
-            SecretCipher(),
-            self.index,
+            machine=lambda: machine,
+            changed=replica.changed,
+            sandbox_changed=replica.sandbox_changed,
+            submit=self.submit,
+            submit_all=self._submit_all,
+            read_barrier=self._read_barrier,
+            forwarder=Forwarder(self, pool),
+            agents=pool,
+            last_seen_ms=lambda _: 0,
+            expect_image=lambda *_: None,
+            cipher=SecretCipher(),
+            index=self.index,
             copies_wanted=copies,
         )
         quota = StoredQuota(api)

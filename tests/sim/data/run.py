@@ -130,7 +130,7 @@ def _lacking_replicas(cluster: SimCluster) -> list[str]:
     return [
         row.reference
         for row in catalogue.rows.values()
-        if len(catalogue.holders(row)) + bool(catalogue.store_of(row)) < row.copies
+        if len(catalogue.holders(row)) + (1 if catalogue.store_of(row) else 0) < row.copies
     ]
 
 

@@ -61,14 +61,14 @@ def draw_steps(random: Random, count: int, faults: Sequence[str] = ()) -> list[S
             name = PULLED if kind == "pull" else snapshot if "snapshot" in kind else image
             steps.append(
                 Step(
-                    "create" if kind == "pull" else kind.removesuffix("-snapshot"),
-                    time_s(0.005, 0.02, 0.02, 0.05, 0.4),
-                    name,
-                    random.choice(NODES),
-                    random.choice((0, 0, 0, 1, 2)),
-                    random.randrange(6),
-                    time_s(0.03, 0.1) if random.random() < 0.1 else 0.0,
-                    word != kind,
+                    kind="create" if kind == "pull" else kind.removesuffix("-snapshot"),
+                    pause_s=time_s(0.005, 0.02, 0.02, 0.05, 0.4),
+                    name=name,
+                    node=random.choice(NODES),
+                    sandbox=random.choice((0, 0, 0, 1, 2)),
+                    version=random.randrange(6),
+                    lasts_s=time_s(0.03, 0.1) if random.random() < 0.1 else 0.0,
+                    waits=word != kind,
                 )
             )
     for kind in faults:

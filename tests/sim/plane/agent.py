@@ -198,15 +198,15 @@ class SimAgent:
         reports = ReportQueue()
         sandboxes = self._sandboxes = _SandboxManager(self, self._plane, self._random, reports)
         session = Session(
-            [f"{member.name}:8008" for member in self._plane.members],
-            cast("Any", self.data),
-            cast("Any", sandboxes),
-            reports,
-            lambda: agent_pb2.Heartbeat(load_per_core=self._random.random()),
-            cast("Any", _Metrics()),
-            Credentials(None),
-            cast("Any", _Volumes()),
-            cast("Any", sandboxes),
+            control=[f"{member.name}:8008" for member in self._plane.members],
+            data=cast("Any", self.data),
+            sandboxes=cast("Any", sandboxes),
+            reports=reports,
+            load=lambda: agent_pb2.Heartbeat(load_per_core=self._random.random()),
+            metrics=cast("Any", _Metrics()),
+            credentials=Credentials(None),
+            volumes=cast("Any", _Volumes()),
+            moves=cast("Any", sandboxes),
         )
         identity = agent_pb2.Register(
             name=self.name,

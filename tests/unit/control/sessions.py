@@ -113,16 +113,16 @@ def register(term: int = 0, incarnation: str = "i1", *has: str) -> agent_pb2.Reg
 
 def node_of(message: agent_pb2.Register) -> commands.RegisterNode:
     return commands.RegisterNode(
-        message.node_id,
-        message.name,
-        message.incarnation,
-        message.address,
-        amounts_of(message.capacity),
-        tuple(map(runtime_of, message.runtimes)),
-        (),
-        message.version,
-        15_000,
-        5_000,
+        node_id=message.node_id,
+        name=message.name,
+        incarnation=message.incarnation,
+        address=message.address,
+        capacity=amounts_of(message.capacity),
+        runtimes=tuple(map(runtime_of, message.runtimes)),
+        labels=(),
+        version=message.version,
+        lease_ms=15_000,
+        heartbeat_ms=5_000,
     )
 
 

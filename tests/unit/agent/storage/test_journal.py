@@ -23,7 +23,16 @@ PAGE_BYTES = 4096
 
 def make_record(sandbox_id: str = "sb-1") -> Record:
     wanted = WantedSandbox(
-        sandbox_id, 3, Desired.RUNNING, 2, "name", b"\x00spec", 12.5, 7.0, True, "project"
+        sandbox_id=sandbox_id,
+        placed_epoch=3,
+        desired=Desired.RUNNING,
+        epoch=2,
+        name="name",
+        spec=b"\x00spec",
+        expire_time_s=12.5,
+        grace_s=7.0,
+        reschedules=True,
+        project="project",
     )
     return Record(wanted, Phase.READY, 2, runtime="namespaces")
 

@@ -31,7 +31,17 @@ def test_a_sandbox_counts_from_its_start_to_its_end(tmp_path: Path, clock: Clock
     clock.now_s += 10
     ledger.count("s", "ml", reading(5.0, memory_mib=200.0))
     ledger.stop("s")
-    assert ledger.projects == {"ml": UsageTotals(1, 20.0, 5.0, 2500.0, 200.0, 40.0, 10_000.0)}
+    assert ledger.projects == {
+        "ml": UsageTotals(
+            starts=1,
+            run_s=20.0,
+            cpu_s=5.0,
+            memory_mib_s=2500.0,
+            disk_mib_s=200.0,
+            cpu_limit_s=40.0,
+            memory_limit_mib_s=10_000.0,
+        )
+    }
     clock.now_s += 100
     ledger.count("s", "ml", None)  # stopped: only its disk counts
     assert ledger.projects["ml"].disk_mib_s == 1200.0

@@ -42,13 +42,13 @@ class Bench:
         self.admission = AdmissionControl()
         self.machine = Machine()
         self.batcher = Batcher(
-            settings,
-            BatcherMetrics(self.registry),
-            self._wake,
-            lambda: self.room,
-            lambda command: None,
-            lambda: self.machine,
-            self.admission.has_waiting_creates,
+            settings=settings,
+            metrics=BatcherMetrics(self.registry),
+            wake=self._wake,
+            has_free_space=lambda: self.room,
+            check=lambda command: None,
+            machine=lambda: self.machine,
+            are_more_coming=self.admission.has_waiting_creates,
         )
 
     def _wake(self) -> None:

@@ -106,14 +106,14 @@ class Node:
         )
         self.disk = HangingDisk()
         self.driver = Driver(
-            self.core,
-            self.store,
-            self.snapshots,
-            self.replica,
-            self.batcher,
-            RaftMetrics(registry),
-            self.policy,
-            self.disk,
+            core=self.core,
+            store=self.store,
+            snapshots=self.snapshots,
+            machine=self.replica,
+            source=self.batcher,
+            metrics=RaftMetrics(registry),
+            policy=self.policy,
+            disk=self.disk,
         )
 
     @asynccontextmanager

@@ -41,17 +41,17 @@ async def test_the_leader_survives_a_preemption_that_is_refused(
     batcher = Mock(submit=submit, submit_all=AsyncMock(side_effect=lambda items: items))
     batcher.clock.now_ms.return_value = 0
     duties = leader.LeaderDuties(
-        "cl",
-        Mock(api_address="127.0.0.1:1"),
-        Mock(changed=Notifier(), configuration=Mock(members=()), leader=None),
-        Mock(machine=state.machine, changed=Notifier()),
-        batcher,
-        Mock(),
-        LeaderMetrics(registry),
-        lambda: True,
-        SecretCipher(),
-        Providers(tmp_path),
-        Mock(),
+        cluster_id="cl",
+        me=Mock(api_address="127.0.0.1:1"),
+        driver=Mock(changed=Notifier(), configuration=Mock(members=()), leader=None),
+        replica=Mock(machine=state.machine, changed=Notifier()),
+        batcher=batcher,
+        dispatcher=Mock(),
+        metrics=LeaderMetrics(registry),
+        has_free_space=lambda: True,
+        cipher=SecretCipher(),
+        providers=Providers(tmp_path),
+        peers=Mock(),
     )
     async with asyncio.TaskGroup() as tasks:
         leading = tasks.create_task(duties.run())

@@ -45,13 +45,13 @@ WEST = RegionRow("west", "cl-w", ("127.0.0.1:1",), b"west", 5)
 
 def exchange_of(leader: Leader) -> RegionExchange:
     return RegionExchange(
-        "cl-e",
-        leader.api.machine,
-        leader.api.submit,
-        lambda: leader.machine.now_ms,
-        SecretCipher(),
-        ChannelPool(),
-        lambda: EAST.api,
+        cluster_id="cl-e",
+        machine=leader.api.machine,
+        submit=leader.api.submit,
+        now_ms=lambda: leader.machine.now_ms,
+        cipher=SecretCipher(),
+        peers=ChannelPool(),
+        addresses=lambda: EAST.api,
     )
 
 

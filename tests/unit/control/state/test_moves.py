@@ -217,7 +217,7 @@ def _walk(seed: int) -> int:
                     *[register(node, runtimes=WITH_VOLUMES, reports=has)] * 3,
                 )
             ),
-            *[create(f"s{step}", volumes=DATA)] * (len(live) < 2),
+            *([create(f"s{step}", volumes=DATA)] if len(live) < 2 else []),
         ]
         for row in live:
             end = ObservedState.DELETED if row.state is S.DELETING else ObservedState.STOPPED

@@ -66,7 +66,18 @@ async def test_largest_entry_arrives(harness: Harness) -> None:
         Entry(index, 1, EntryKind.NORMAL, bytes(size))
         for index, size in enumerate((10, 12 * 2**20, 10, 3 * 2**20), 1)
     )
-    sent = [AppendRequest(1, 2, 3, entry.index - 1, 1, (entry,), 0) for entry in entries]
+    sent = [
+        AppendRequest(
+            sender=1,
+            receiver=2,
+            term=3,
+            previous_index=entry.index - 1,
+            previous_term=1,
+            entries=(entry,),
+            commit=0,
+        )
+        for entry in entries
+    ]
     harness.transport.send(sent)
     await until(lambda: len(harness.peer.received) == 4)
     assert harness.peer.received == sent
@@ -80,7 +91,19 @@ async def test_message_with_a_corrupt_entry_is_dropped_and_ends_the_stream(
     damaged = bytearray(entry_codec.encode(Entry(2, 1, EntryKind.NORMAL, b"bad")))
     damaged[-1] ^= 1
     bad = Entry(2, 1, EntryKind.NORMAL, b"bad", bytes(damaged))
-    harness.transport.send([AppendRequest(1, 2, 3, 0, 0, (good, bad), 0)])
+    harness.transport.send(
+        [
+            AppendRequest(
+                sender=1,
+                receiver=2,
+                term=3,
+                previous_index=0,
+                previous_term=0,
+                entries=(good, bad),
+                commit=0,
+            )
+        ]
+    )
     await until(lambda: harness.disconnected == [2])
     assert harness.peer.received == []
     logged = [record for record in caplog.records if "entry 2 is corrupt" in record.getMessage()]
@@ -88,7 +111,9 @@ async def test_message_with_a_corrupt_entry_is_dropped_and_ends_the_stream(
     assert not any(record.exc_info for record in caplog.records)
     # The stream reconnects, and a resent message arrives.
     await harness.until_connected()
-    again = AppendRequest(1, 2, 3, 0, 0, (good,), 0)
+    again = AppendRequest(
+        sender=1, receiver=2, term=3, previous_index=0, previous_term=0, entries=(good,), commit=0
+    )
     harness.transport.send([again])
     await until(lambda: harness.peer.received == [again])
 

@@ -142,7 +142,7 @@ class Node(Kind):
                     if draw() < 0.2:
                         (self.sandboxes[name],) = found.blobs
                 await self.acknowledge(name)
-                await store.collector.make_room(_BLOB_BYTES * (draw() < 0.3))
+                await store.collector.make_room(_BLOB_BYTES if draw() < 0.3 else 0)
                 self.check_data(*lease.blobs)
 
     async def add(self, name: str) -> None:

@@ -57,7 +57,16 @@ def volume_with(disk: Path, script: str, **attributes: bytes) -> FilesBlob:
 def receive(sender: Sender, disk: Path) -> None:
     fetcher = Fetcher(ChunkStore(disk.with_name("chunks")), lambda _: ())
     index = fetcher.read_index(sender.blob.id, [sender])
-    receive_files(fetcher, index, [sender], NEVER, disk, SIZE_BYTES, None, "")
+    receive_files(
+        fetcher=fetcher,
+        index=index,
+        sources=[sender],
+        stop=NEVER,
+        disk=disk,
+        size_bytes=SIZE_BYTES,
+        disks=None,
+        owner="",
+    )
 
 
 def describe(disk: Path) -> dict[Path, object]:

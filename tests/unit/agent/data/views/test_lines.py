@@ -17,7 +17,7 @@ def apply(old: bytes, patch: bytes) -> bytes:
     for hunk in re.split(rb"(?m)^(?=@@)", patch)[1:]:
         header, *body = split_lines(hunk)
         start, count = re.findall(rb"-(\d+)(?:,(\d+))?", header)[0]
-        start = int(start) - (count != b"0")
+        start = int(start) if count == b"0" else int(start) - 1
         assert start >= position
         result += lines[position:start]
         position = start

@@ -36,7 +36,19 @@ class _OverwrittenRing(Ring):
         self.reads += 1
         end = self.reads * 1000
         return RingHeader(
-            State.RUNNING, 4096, end + 500, end, 0, 0, 0, 0, 0, 0, super().header().reason, 0, False
+            state=State.RUNNING,
+            capacity=4096,
+            head=end + 500,
+            tail=end,
+            sequence=0,
+            drained_head=0,
+            start_s=0,
+            exit_s=0,
+            exit_code=0,
+            signal=0,
+            reason=super().header().reason,
+            error=0,
+            killed=False,
         )
 
 

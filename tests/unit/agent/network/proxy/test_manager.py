@@ -95,7 +95,18 @@ async def test_a_process_that_sends_garbage_is_replaced(processes: Processes) ->
 def test_the_listeners_for_https_and_http_end_with_their_sandbox() -> None:
     proxy = SecretProxy(SecretStore())
     with socket.socket() as https, socket.socket() as http:
-        proxy.add("sb-1", ProxiedSandbox("", 0, https, b"", {}, refuse, Mock(listener=http)))
+        proxy.add(
+            "sb-1",
+            ProxiedSandbox(
+                project="",
+                memory_bytes=0,
+                listener=https,
+                certificate=b"",
+                hosts={},
+                dial=refuse,
+                downloads=Mock(listener=http),
+            ),
+        )
         proxy.remove("sb-1")
         assert https.fileno() == http.fileno() == -1
 

@@ -16,7 +16,21 @@ START = sandbox_pb2.ExecStart(argv=["true"])
 
 
 def header(state: State) -> RingHeader:
-    return RingHeader(state, 4096, 0, 0, 0, 0, 1.0, 2.0, 0, 0, Reason.NONE, 0, False)
+    return RingHeader(
+        state=state,
+        capacity=4096,
+        head=0,
+        tail=0,
+        sequence=0,
+        drained_head=0,
+        start_s=1.0,
+        exit_s=2.0,
+        exit_code=0,
+        signal=0,
+        reason=Reason.NONE,
+        error=0,
+        killed=False,
+    )
 
 
 def start(table: ExecTable, directory: Path, output_bytes: int = 1) -> Exec:

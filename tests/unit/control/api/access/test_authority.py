@@ -54,7 +54,15 @@ class Bench:
 
     def add(self, name: str, role: Role = Role.OPERATOR) -> str:
         secret = tokens.create_token()
-        row = TokenRow(f"id-{name}", name, role, "", tokens.digest(secret), 0, 0)
+        row = TokenRow(
+            id=f"id-{name}",
+            name=name,
+            role=role,
+            project="",
+            digest=tokens.digest(secret),
+            create_ms=0,
+            expire_ms=0,
+        )
         self.table.put(PutToken(row), int(time.time() * 1000))
         return secret
 
@@ -71,10 +79,30 @@ async def test_token_that_another_control_node_has_just_created_is_valid(
     root = bench.add("root")
     assert (await bench.identify(root)).name == "root"
     secret = tokens.create_token()
-    bench.missing.append(TokenRow("id-ci", "ci", Role.USER, "", tokens.digest(secret), 0, 0))
+    bench.missing.append(
+        TokenRow(
+            id="id-ci",
+            name="ci",
+            role=Role.USER,
+            project="",
+            digest=tokens.digest(secret),
+            create_ms=0,
+            expire_ms=0,
+        )
+    )
     assert (await bench.identify(secret)).name == "ci"
     # A misspelled token costs no message between control nodes.
-    bench.missing.append(TokenRow("id-x", "x", Role.USER, "", tokens.digest("prism_x"), 0, 0))
+    bench.missing.append(
+        TokenRow(
+            id="id-x",
+            name="x",
+            role=Role.USER,
+            project="",
+            digest=tokens.digest("prism_x"),
+            create_ms=0,
+            expire_ms=0,
+        )
+    )
     with pytest.raises(UnauthenticatedError, match="checksum"):
         await bench.identify("prism_x")
     assert bench.missing
@@ -152,7 +180,20 @@ async def test_tickets_need_more_than_the_digest_of_a_token(tmp_path: Path) -> N
     bench = Bench(tmp_path)
     bench.add("root")
     digest = tokens.digest(tokens.create_token())
-    bench.table.put(PutToken(TokenRow("tk-1", "ci", Role.USER, "", digest, 0, 0)), 0)
+    bench.table.put(
+        PutToken(
+            TokenRow(
+                id="tk-1",
+                name="ci",
+                role=Role.USER,
+                project="",
+                digest=digest,
+                create_ms=0,
+                expire_ms=0,
+            )
+        ),
+        0,
+    )
     ticket = tickets.Ticket(f"sb-{'0' * 20}", 80, int(time.time()) + 60, "tk-1")
     with pytest.raises(PermissionDeniedError, match="a ticket only opens a port"):
         await bench.identify(ticket.sign(digest, b"key"))
@@ -207,7 +248,15 @@ async def test_open_and_new_calls_end_when_the_time_is_over(
     bench = Bench(tmp_path)
     secret = tokens.create_token()
     expire_ms = int(time.time() + token_s) * 1000
-    row = TokenRow("tk-1", "ci", Role.OPERATOR, "", tokens.digest(secret), 0, expire_ms)
+    row = TokenRow(
+        id="tk-1",
+        name="ci",
+        role=Role.OPERATOR,
+        project="",
+        digest=tokens.digest(secret),
+        create_ms=0,
+        expire_ms=expire_ms,
+    )
     bench.table.put(PutToken(row), 0)
     proof = ticket_for(secret, ticket_s) if ticket_s else secret
     call = Mock(peer=CALL.peer)

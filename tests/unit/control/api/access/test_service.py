@@ -30,7 +30,17 @@ class Tokens(Leader):
         self.run(
             CreateProject("r", "evals", NO_QUOTA, 1),
             PutToken(TokenRow("tk-0", "root", Role.OPERATOR, "", b"0")),
-            PutToken(TokenRow("tk-1", "ann", Role.USER, "", b"1", 0, self.now_ms + 60_000)),
+            PutToken(
+                TokenRow(
+                    id="tk-1",
+                    name="ann",
+                    role=Role.USER,
+                    project="",
+                    digest=b"1",
+                    create_ms=0,
+                    expire_ms=self.now_ms + 60_000,
+                )
+            ),
             PutToken(TokenRow("tk-2", "evals/bob", Role.USER, "evals", b"2")),
         )
         self.service = AccessServicer(self.api, Mock(last_uses=Mock(times_s={})), Mock(), tuple)

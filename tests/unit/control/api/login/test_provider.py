@@ -216,8 +216,28 @@ async def test_a_person_has_few_logins_and_expired_ones_are_removed(
     leader = Leader()
     leader.run(
         PutToken(TokenRow("tk-0", "root", Role.OPERATOR, "", b"0")),
-        PutToken(TokenRow("tk-1", "bob@example.org#1", Role.USER, "", b"1", 0, 1)),
-        PutToken(TokenRow("tk-2", "carol@example.org#1", Role.USER, "", b"2", 0, 2**50)),
+        PutToken(
+            TokenRow(
+                id="tk-1",
+                name="bob@example.org#1",
+                role=Role.USER,
+                project="",
+                digest=b"1",
+                create_ms=0,
+                expire_ms=1,
+            )
+        ),
+        PutToken(
+            TokenRow(
+                id="tk-2",
+                name="carol@example.org#1",
+                role=Role.USER,
+                project="",
+                digest=b"2",
+                create_ms=0,
+                expire_ms=2**50,
+            )
+        ),
     )
     idp.claims["groups"] = ["platform"]
     servicer = LoginServicer(leader.api, LoginConfigFile(write_login_config(idp, tmp_path)))

@@ -163,7 +163,9 @@ async def test_the_late_commit_of_a_cancelled_call_makes_no_fork_without_its_sna
 async def test_the_forks_of_forks_keep_an_image_that_was_removed_before(
     leader: Forking, source: str
 ) -> None:
-    row = leader.save(source, id="sha256:1", base="sha256:1" * source.startswith("snapshot"))
+    row = leader.save(
+        source, id="sha256:1", base="sha256:1" if source.startswith("snapshot") else ""
+    )
     last = leader.create_in_state(SandboxState.READY, "s2", image=source.removeprefix("shared//"))
     leader.remove(row)
     for _ in range(3):
