@@ -38,9 +38,13 @@ _FSCONFIG_CREATE: Final = 6
 _FSCONFIG_RECONFIGURE: Final = 7
 #: MOUNT_ATTR_NOSUID, MOUNT_ATTR_NODEV, MOUNT_ATTR_NOATIME.
 _MOUNT_ATTRIBUTES: Final = 2 | 4 | 16
+#: The kernel follows no symbolic link of such a mount.
+_MOUNT_ATTR_NOSYMFOLLOW: Final = 0x20_0000
 
 
-def create_mount(kind: str, source: str, options: Mapping[str, str | None]) -> int:
+def create_mount(
+    kind: str, source: str, options: Mapping[str, str | None], *, follows_links: bool = True
+) -> int:
     """Mount a file system without attaching it to a path.
 
     The file system is unmounted when the last descriptor and the last copy of the mount are closed.
@@ -49,6 +53,7 @@ def create_mount(kind: str, source: str, options: Mapping[str, str | None]) -> i
         kind: Type of the file system, such as ext4.
         source: The device.
         options: Options with their values; None for those without a value.
+        follows_links: If False, a path through one of its symbolic links fails with ELOOP.
 
     Returns:
         A descriptor of the mount, for `move_mount`.
@@ -56,6 +61,9 @@ def create_mount(kind: str, source: str, options: Mapping[str, str | None]) -> i
     Raises:
         OSError: The mount failed.
     """
+    attributes = _MOUNT_ATTRIBUTES
+    if not follows_links:
+        attributes |= _MOUNT_ATTR_NOSYMFOLLOW
     action = f"mount {source}"
     context = syscall(action, _SYS_FSOPEN, kind.encode(), _CLOEXEC)
     try:
@@ -64,7 +72,7 @@ def create_mount(kind: str, source: str, options: Mapping[str, str | None]) -> i
             text = 0 if value is None else value.encode()
             syscall(f"{action}: {name}", _SYS_FSCONFIG, context, command, name.encode(), text, 0)
         syscall(action, _SYS_FSCONFIG, context, _FSCONFIG_CREATE, 0, 0, 0)
-        return syscall(action, _SYS_FSMOUNT, context, _CLOEXEC, _MOUNT_ATTRIBUTES)
+        return syscall(action, _SYS_FSMOUNT, context, _CLOEXEC, attributes)
     finally:
         os.close(context)
 

@@ -11,7 +11,10 @@ from pathlib import Path
 import pytest
 
 import prism_agent.node.parts  # noqa: F401 - declares all jobs
+from prism_agent.data.chunks import mounts
+from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.images.grants import DirectoryAccess
+from prism_agent.data.images.layer_files import index_layer
 from prism_agent.data.workers.grants import OpenFile
 from prism_agent.data.workers.jobs import JOBS
 from prism_agent.data.workers.runner import JobRunner
@@ -20,6 +23,7 @@ from prism_agent.network.proxy import process as proxy
 from prism_control.archive.protocol import Reply, Update, encode
 from prism_daemon_base.confinement.files import landlock_version
 from tests import needs
+from tests.image_builder import file, layer
 from tests.integration.agent.unprivileged import (
     UID,
     home,
@@ -28,7 +32,7 @@ from tests.integration.agent.unprivileged import (
     with_subordinate_ids,
 )
 from tests.rights import WITH_MORE_RIGHTS
-from tests.security import helper_probes
+from tests.security import helper_probes, linking_chunk_server
 from tests.unit.control.archive.test_index import part
 
 pytestmark = needs.root
@@ -124,6 +128,29 @@ def test_a_granted_descriptor_leads_a_data_worker_no_further(tmp_path: Path) -> 
         assert _error_in_worker(os.open(own, os.O_RDONLY), path, os.O_RDONLY) == errno.ENOENT
     assert _error_in_worker(DirectoryAccess(own).mount(), "/file", os.O_RDWR) == errno.EROFS
     assert _error_in_worker(loop_device.attach(key), "", os.O_RDWR) == errno.EACCES
+
+
+@needs.mounted_layers
+def test_the_agent_follows_no_link_of_the_chunk_server(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Virtual machines and data workers get the device of a blob."""
+    (tmp_path / "key").write_bytes(b"the key".ljust(4096))
+    store = ChunkStore(tmp_path / "store")
+    draft = Draft(store)
+    archive = layer([file("a", b"a")])
+    blob_id = index_layer(draft, (each for each in [archive]), lambda _: None).blob
+    store.keep(draft.directory, blob_id)
+    monkeypatch.setattr(mounts, "server", linking_chunk_server)
+    blob_mounts = mounts.BlobMounts(store)
+    try:
+        with (
+            pytest.raises(OSError, match=os.strerror(errno.ELOOP)),
+            open(blob_mounts.open_device(blob_id), "rb") as device,
+        ):
+            pytest.fail(f"the device has {device.read(7)!r}")
+    finally:
+        blob_mounts.close(is_needed=False)
 
 
 def test_a_running_data_worker_can_import_all_jobs() -> None:

@@ -272,7 +272,10 @@ class BlobMounts:
             device = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
             always.callback(os.close, device)
             options = {"fd": str(device), "rootmode": "40000", "user_id": "0", "group_id": "0"}
-            files = create_mount("fuse", "prism-chunks", {**options, **_READ_ONLY})
+            # A server that was taken over could present a blob as a link to the node's key or disk.
+            files = create_mount(
+                "fuse", "prism-chunks", {**options, **_READ_ONLY}, follows_links=False
+            )
             undo.callback(os.close, files)
             agent_end, server_end = socket.socketpair()
             undo.enter_context(agent_end)
