@@ -427,6 +427,7 @@ class NetworkManager:
                 self.private_networks.restore(record, spec.network.private)
             if active.relayed is not None and not relay_process.is_running(directory):
                 async with active.lock:
+                    await asyncio.to_thread(relay_process.end, directory)  # its connector may run
                     await self._connect(record.sandbox_id, active)
             await self._start_dns(record.sandbox_id, active)
             await self._start_proxy(record.sandbox_id, active, spec)

@@ -189,6 +189,23 @@ async def test_network_survives_a_restart_of_the_agent_and_ends_with_its_sandbox
     assert not [each for each in mount_points_below(agent.data_dir) if each.match("sb-1/network")]
 
 
+async def test_a_restarted_agent_replaces_a_connector_that_has_outlived_its_relay(
+    control_plane: FakeControlPlane, internet_agent: InternetAgent, internet: FakeInternet
+) -> None:
+    agent = internet_agent
+    await control_plane.create("sb-1", spec=egress(names=GOOD))
+    (relay,) = internet.relays()
+    (connector,) = internet.relays("prism-connector")
+    await agent.kill()
+    os.kill(connector, signal.SIGSTOP)
+    os.kill(relay, signal.SIGKILL)
+    await wait_until(lambda: internet.relays() == [])
+    await agent.start()
+    await control_plane.wait_for_registrations(2)
+    await expect(agent, "sb-1", {"tcp/good.example.org/80": HOST})
+    assert connector not in internet.relays("prism-connector")
+
+
 def _lose_record(agent: AgentProcess, sandbox_id: str) -> None:
     """Remove a sandbox's journal record and kill its processes, as after a disk error."""
     records = agent.records()
