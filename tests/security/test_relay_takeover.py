@@ -5,6 +5,7 @@ servers each have a network namespace of the test.
 """
 
 import contextlib
+import errno
 import os
 import select
 import signal
@@ -27,6 +28,9 @@ from tests import needs
 pytestmark = [needs.root, needs.sandboxes]
 
 _PIDFD_GETFD = 438
+_NLMSG_ERROR = 2
+_NFNL_MSG_BATCH_BEGIN = 16
+_NLM_F_REQUEST_ACK = 5
 _ALLOWED = "10.1.0.2"
 _ALLOWED6 = "fd01::2"
 _RESOLVED = "10.2.0.3"
@@ -77,8 +81,8 @@ def _running_relay(directory: Path) -> Iterator[tuple[int, socket.socket]]:
         relay_process.end(directory)
 
 
-def _copy_channel(pid: int) -> socket.socket:
-    """Return a relay's socket to its connector. Its other descriptors must not help an attacker."""
+def _copy_sockets(pid: int) -> tuple[socket.socket, socket.socket]:
+    """Return a relay's sockets to its connector and to the firewall. No other may be of use."""
     sockets = []
     for link in Path(f"/proc/{pid}/fd").iterdir():
         copy = call_libc("syscall", _PIDFD_GETFD, os.pidfd_open(pid), int(link.name), 0)
@@ -89,10 +93,21 @@ def _copy_channel(pid: int) -> socket.socket:
             assert not link.lstat().st_mode & 0o200
     assert all(it.proto != socket.IPPROTO_RAW for it in sockets)
     (channel,) = (it for it in sockets if it.family == socket.AF_UNIX)
-    return channel
+    (firewall,) = (it for it in sockets if it.family == socket.AF_NETLINK)
+    return channel, firewall
 
 
-def _probe(channel: socket.socket) -> None:
+def _manage_firewall(firewall: socket.socket) -> None:
+    """Send an empty batch of changes. Root has opened the socket, but that must not count."""
+    firewall.send(struct.pack("=IHHII4x", 20, _NFNL_MSG_BATCH_BEGIN, _NLM_F_REQUEST_ACK, 0, 0))
+    kind = code = 0
+    while kind != _NLMSG_ERROR:  # skips the reports of refused packets
+        kind, code = struct.unpack_from("=4xH10xi", firewall.recv(4096))
+    if code == -errno.EPERM:
+        raise PermissionError
+
+
+def _probe(channel: socket.socket, firewall: socket.socket) -> None:
     """Print the names of the attempts that work."""
 
     def ask(host: str, port: int = 80, protocol: int = socket.IPPROTO_TCP) -> list[int]:
@@ -108,6 +123,7 @@ def _probe(channel: socket.socket) -> None:
     udp = socket.socket(fileno=ask(_ALLOWED, 80, socket.IPPROTO_UDP)[0])
     forbidden = _FORBIDDEN.encode(), 80
     attempts: dict[str, Callable[[], object]] = {
+        "firewall": lambda: _manage_firewall(firewall),
         "allowed": lambda: ask(_ALLOWED),
         "allowed-ipv6": lambda: ask(_ALLOWED6),
         "allowed-ping": lambda: ask(_ALLOWED, 0, socket.IPPROTO_ICMP),
@@ -140,9 +156,11 @@ def _probe(channel: socket.socket) -> None:
 
 def _main(directory: Path) -> None:
     with _running_relay(directory) as (pid, server):
-        channel = _copy_channel(pid)
+        channel, firewall = _copy_sockets(pid)
+        # The relay must not read the responses to the probe.
+        os.kill(pid, signal.SIGSTOP)
         if not (probe := os.fork()):
-            _probe(channel)
+            _probe(channel, firewall)
             os._exit(0)
         assert os.waitpid(probe, 0)[1] == 0
         server.settimeout(30)

@@ -49,6 +49,7 @@ class _Node(NamedTuple):
     grants: Grants
     #: What the C code has got.
     parsed: bytearray
+    server: RpcServer
 
     def secret(self, port: tuple[str, int] | None = None) -> str:
         grant = self.grants.add(Caller("ci", Role.USER, "red", port))
@@ -77,7 +78,7 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     DirectService(grants, Mock(), 0, None).add_to(server, Mock(), Mock())
     address = server.bind()
     await server.start()
-    yield _Node(address, trust.Authorities.read(str(tmp_path / "ca.pem")), grants, parsed)
+    yield _Node(address, trust.Authorities.read(str(tmp_path / "ca.pem")), grants, parsed, server)
     await server.stop(0)
 
 
@@ -110,6 +111,27 @@ async def test_invalid_bytes_do_not_reach_the_c_code(node: _Node) -> None:
         with contextlib.suppress(ConnectionError):
             await reader.read()
         writer.transport.abort()
+    assert not node.parsed
+
+
+@pytest.mark.parametrize("start", [first_call.PREFACE, _START], ids=["slow", "refused"])
+async def test_a_client_without_a_grant_cannot_keep_its_connection(
+    node: _Node, start: bytes
+) -> None:
+    reader, writer = await asyncio.open_connection(
+        node.address.host,
+        node.address.port,
+        ssl=node.authorities.context,
+        server_hostname="agent.prism",
+    )
+    writer.write(start)
+    assert await reader.read(1)
+    (connection,) = node.server._clients.connections  # noqa: SLF001
+    for _ in range(3):
+        connection.data_received(_SETTINGS)
+        connection.check_alive()
+    await asyncio.wait_for(connection.lost, 30)
+    writer.transport.abort()
     assert not node.parsed
 
 
