@@ -14,9 +14,9 @@ from prism_contract.limits import GRANTS_MAX, project_limit
 from prism_daemon_base.caller import Caller
 from prism_daemon_base.direct_ports import greet, new_secret
 
-#: How long an unused grant is kept. The leader checks its credential with each renewal, and each
-#: URL of a port has a grant of its own.
+#: How long an unused grant is kept. The leader checks its credential with each renewal.
 _IDLE_S: Final = 600.0
+#: The same for a grant to one port. It is shorter, because each URL has a grant of its own.
 _PORT_IDLE_S: Final = 15.0
 
 

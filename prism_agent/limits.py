@@ -19,6 +19,7 @@ RING_BYTES: Final = 16 * MIB
 #: When the ring buffers of a sandbox's execs together approach this size, each gets smaller, but
 #: not smaller than the minimum. So the 640 execs that can write at once keep less than 2 GiB.
 RINGS_BYTES: Final = 1024 * MIB
+#: That minimum, for a ring buffer on the disk.
 RING_ON_DISK_BYTES_MIN: Final = 1 * MIB
 #: How long a client waits for output that cannot be stored because the node's disk is full.
 DISK_FULL_WAIT_S: Final = 3.0
@@ -67,37 +68,40 @@ SLOW_RESUME_S: Final = 5.0
 #: Total timeout to set up the files and the command of a new sandbox. A guest with its own kernel
 #: could evade timeouts of single steps by sending each byte just in time.
 SET_UP_TIMEOUT_S: Final = 120.0
-#: How long a restarted agent waits for a supervisor before it continues and connects later. After
-#: the first such timeout, the second value applies, because the leases of all sandboxes are running
-#: out.
+#: How long a restarted agent waits for a supervisor before it continues and connects later.
 ADOPT_WAIT_S: Final = 5.0
+#: The wait after the first such timeout. It is short, because the leases of all sandboxes are
+#: running out.
 ADOPT_WAIT_AGAIN_S: Final = 0.05
 #: Requests that wait until a supervisor reads them. The queue only gets this long if the supervisor
 #: is frozen, or if an attacker controls the sandbox's own kernel and does not read answers.
 SUPERVISOR_UNSENT_MAX: Final = 4096
-#: Rate limit for the messages of one supervisor: messages per second, the maximum burst, and an
-#: extra allowance for each started exec. Output needs few messages, because each read takes all
-#: that is available. Without the limit, an attacker who controls the sandbox's own kernel could
+#: Rate limit for the messages of one supervisor. Output needs few messages, because each read takes
+#: all that is available. Without the limit, an attacker who controls the sandbox's own kernel could
 #: keep the agent's event loop busy.
 SUPERVISOR_MESSAGES_PER_S: Final = 500
+#: The largest burst above that rate: the size of the token bucket.
 SUPERVISOR_MESSAGES_BURST: Final = 4096
+#: Each started exec adds this many tokens to the bucket.
 SUPERVISOR_MESSAGES_PER_EXEC: Final = 6
 #: A reconnect counts as this many messages, because the agent then checks each exec again.
 SUPERVISOR_MESSAGES_PER_RECONNECT: Final = 250
 #: The agent does not read from a supervisor for this time after it exceeded the rate limit.
 SUPERVISOR_PAUSE_S: Final = 0.02
-#: Time for a supervisor to end an exec after its time limit or a SIGKILL. After that, the agent
-#: checks at the second interval whether the supervisor answers, until the exec has ended.
+#: Time for a supervisor to end an exec after its time limit or a SIGKILL.
 END_GRACE_S: Final = 1.0
+#: After that, the agent checks at this interval whether the supervisor answers, until the exec has
+#: ended.
 OVERDUE_INTERVAL_S: Final = 10.0
 #: Time between two attempts to reconnect to a supervisor.
 RECONNECT_S: Final = 0.05
 
 # ── sandboxes ──
 
-#: Time between two attempts to kill or delete a sandbox. For a delete, the time doubles up to the
-#: maximum, because other sandboxes can block the delete for a long time.
+#: Time between two attempts to kill or delete a sandbox.
 DELETE_RETRY_S: Final = 1.0
+#: For a delete, the time doubles up to this value, because other sandboxes can block the delete for
+#: a long time.
 DELETE_RETRY_MAX_S: Final = 30.0
 #: Time between two attempts to sync the journal to disk.
 SYNC_RETRY_S: Final = 1.0
@@ -107,9 +111,10 @@ LEASE_GRACE_S: Final = 1.0
 
 # ── reports to the leader ──
 
-#: Time between two messages with reports, normally and during a burst. Reports are batched, because
-#: the overhead of one message equals the cost of many reports.
+#: Usual time between two messages with reports. Reports are batched, because the overhead of one
+#: message equals the cost of many reports.
 REPORT_LINGER_S: Final = 0.01
+#: The same during a burst, and for sandboxes that have ended.
 REPORT_LINGER_MAX_S: Final = 0.04
 #: Delay of the READY report if a client is already waiting to run something in the sandbox. The
 #: report keeps all control nodes busy for some milliseconds; a short exec ends before that.
@@ -117,27 +122,33 @@ REPORT_IN_USE_DELAY_S: Final = 0.02
 #: A transient state is reported after this time if the sandbox is still in it. Each report costs a
 #: log entry. STARTING tells a client little, and lasts some tenths of a second on a busy node.
 REPORT_STARTING_S: Final = 1.0
+#: The same for STOPPING: a sandbox that stops faster never reports that state.
 REPORT_STOPPING_S: Final = 0.25
 
 # ── files ──
 
-#: File calls in progress in one sandbox, and on the node. Each has its own thread.
+#: File calls in progress in one sandbox. Each has its own thread.
 FILE_CALLS_MAX: Final = 32
+#: The same for all sandboxes of the node together. Further ones are told to retry.
 FILE_CALLS_NODE_MAX: Final = 128
-#: Size of a directory listing: it must fit in one message of at most 4 MiB.
+#: A directory with more entries cannot be listed.
 LIST_ENTRIES_MAX: Final = 10_000
+#: Size of a directory listing: it must fit in one message of at most 4 MiB.
 LIST_BYTES_MAX: Final = 3 * MIB
 #: Components of a path. Creating a directory with its parents resolves the path once for each.
 PATH_PARTS_MAX: Final = 256
 #: Depth of a directory tree that can be removed: each level needs two file descriptors.
 REMOVE_DEPTH_MAX: Final = 128
-#: Watches in one sandbox, and on the node. Each has its own thread, which mostly waits.
+#: Watches in one sandbox. Each has its own thread, which mostly waits.
 FILE_WATCHES_MAX: Final = 16
+#: The same for all sandboxes of the node together. Further ones are told to retry.
 FILE_WATCHES_NODE_MAX: Final = 256
-#: Maximum watched directories for one watch, one sandbox, and the node. Each directory keeps its
-#: inode in the kernel's memory, which takes 1 to 2 KiB.
+#: Maximum watched directories for one watch. Each directory keeps its inode in the kernel's memory,
+#: which takes 1 to 2 KiB.
 WATCHED_DIRECTORIES_MAX: Final = 10_000
+#: The same for all watches of one sandbox.
 WATCHED_DIRECTORIES_SANDBOX_MAX: Final = 20_000
+#: The same for the node: up to about 200 MiB of the kernel's memory.
 WATCHED_DIRECTORIES_NODE_MAX: Final = 100_000
 #: Depth of a watched directory tree. The path of each event is put together from its directories.
 WATCH_DEPTH_MAX: Final = 128
@@ -151,15 +162,16 @@ WATCH_BATCH_S: Final = 0.02
 #: After a watch has processed changes, it sleeps for this multiple of the CPU time that it used, up
 #: to the maximum. So a program that changes files constantly does not slow down the agent.
 WATCH_PAUSE_FACTOR: Final = 9
+#: The longest such sleep, which bounds the delay that it adds to an event.
 WATCH_PAUSE_MAX_S: Final = 2.0
 #: Time for file calls to end when their sandbox ends. One step of a call is at most 1 MiB.
 FILE_CALLS_END_S: Final = 5.0
 
 # ── port forwarding ──
 
-#: Connections to ports of one sandbox, and of all sandboxes on the node. Each connection may buffer
-#: about 500 KiB.
+#: Connections to ports of one sandbox. Each connection may buffer about 500 KiB.
 FORWARDS_MAX: Final = 256
+#: The same for all sandboxes of the node together. Further ones are told to retry.
 FORWARDS_NODE_MAX: Final = 1024
 #: Data from the sandbox that the agent buffers for one connection. The kernel buffers the rest.
 FORWARD_BYTES: Final = 128 * 1024

@@ -49,7 +49,9 @@ same --data-dir takes over the sandboxes and their execs. To remove them instead
 
 To add this machine to a cluster, run the command that `prismctl invite agent` prints.
 """
+#: The agent does not start with a larger --slots.
 _SLOTS_MAX: Final = 100_000
+#: The agent does not start with a larger --max-starts.
 _STARTS_MAX: Final = 256
 #: The defaults of Podman and Docker. Files in the second directory take precedence.
 _CDI_SPEC_DIRS: Final = ("/etc/cdi", "/var/run/cdi")

@@ -17,6 +17,7 @@ from prism_contract.regions import HERE, is_region_pattern
 
 #: Time for the gateway to answer.
 _TIMEOUT_S: Final = 5.0
+#: The rest of a longer answer of the gateway is not read.
 _ANSWER_BYTES_MAX: Final = 64 * 1024
 
 

@@ -34,6 +34,7 @@ Status = Literal["OK", "WARNING", "CRITICAL"]
 _PROGRAM_TIMEOUT_S: Final = 10.0
 #: `prism-agent --probe` starts a sandbox of each runtime.
 _PROBE_TIMEOUT_S: Final = 60.0
+#: Timeout for calls to an API that may not answer, unless --request-timeout is given.
 _API_TIMEOUT_S: Final = 2.0
 _AGENT: Final = "prism-agent"
 

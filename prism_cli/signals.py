@@ -16,7 +16,7 @@ _NAMES: Final = (  # noqa: SIM905
 _REALTIME_FIRST: Final = 34
 #: SIGRTMAX, the highest signal number of Linux.
 _REALTIME_LAST: Final = 64
-#: The signals of Linux with these names.
+#: The numbers of Linux, from <asm/signal.h>.
 SIGKILL: Final = 9
 SIGPIPE: Final = 13
 

@@ -32,8 +32,10 @@ DEFAULT_API: Final = "127.0.0.1:8008"
 _LOCAL_CLUSTER: Final = (DEFAULT_API, "127.0.0.1:8009", "127.0.0.1:8010")
 #: The prefix of an address that is the path of a Unix socket instead of HOST:PORT.
 SOCKET_PREFIX: Final = "unix:"
+#: For an address without a port: the default port of `prismd --api`.
 _DEFAULT_PORT: Final = 8008
 DEFAULT_GATEWAY: Final = "http://localhost:8080"
+#: Timeout of a call, unless the user sets one.
 TIMEOUT_S_DEFAULT: Final = 30.0
 #: Long enough for a restart or an election, short enough for someone who mistyped an address.
 CONNECT_TIMEOUT_S_DEFAULT: Final = 3.0

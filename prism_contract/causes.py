@@ -47,6 +47,7 @@ _RESTARTING: Final = frozenset({"PREEMPTED", "NODE_DRAINED"})
 _STARTING: Final = frozenset({"PENDING", "QUEUED", "SCHEDULED", "STARTING"})
 #: Reasons that report a problem of a sandbox, but do not explain why it stopped running.
 _NOT_CAUSES: Final = frozenset({"LIMITS_NOT_HELD", "PAUSE_FAILED", "RESUME_FAILED"})
+#: The `retry_after_s` of an error for which repeating the call can help.
 _REPEAT_AFTER_S: Final = 1.0
 
 

@@ -12,9 +12,14 @@ Network: TypeAlias = IPv4Network | IPv6Network
 Address: TypeAlias = IPv4Address | IPv6Address
 _Network = TypeVar("_Network", IPv4Network, IPv6Network)
 
+#: Rules for addresses (`allow`) of one sandbox. More are refused. The layout of the relay's table
+#: depends on this number (`prism_agent/network/relay_table.py`).
 RULES_MAX: Final = 32
+#: Rules for DNS names (`allow_dns`) of one sandbox. More are refused.
 NAMES_MAX: Final = 32
+#: Port ranges of one rule, before they are merged. More are refused.
 PORT_RANGES_MAX: Final = 16
+#: Port numbers have 16 bits. A larger number is refused.
 PORT_MAX: Final = 65_535
 #: Sandboxes in one private network.
 MEMBERS_MAX: Final = 64

@@ -32,6 +32,7 @@ _FORK_NAME: Final = re.compile(rf"{SNAPSHOT}{_FORK}(.+)-[0-9a-f]{{12}}")
 #: Prefix of the names of the snapshots that are replicas of sandboxes paused to disk.
 _PAUSED: Final = "paused-"
 
+#: A longer reference or address of a registry is refused.
 _LENGTH_MAX: Final = 512
 _DEFAULT_TAG: Final = "latest"
 #: Size of the cache of parsed references. Most sandboxes share a few images.

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+#: The binary units of IEC 80000-13, in bytes.
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 GIB: Final = 1024 * MIB
@@ -32,9 +33,11 @@ RECOVERY_TERMS: Final = 1 << 20
 NAME_LENGTH_MAX: Final = 63
 #: Request ids are short because the replicated state stores each one for an hour.
 REQUEST_ID_LENGTH_MAX: Final = 128
+#: Labels of one object, such as a sandbox. More are refused.
 LABELS_MAX: Final = 64
 #: Size of all environment variables together.
 ENV_BYTES_MAX: Final = 64 * KIB
+#: Environment variables in one request. More are refused.
 ENV_ENTRIES_MAX: Final = 256
 #: Size of a command, as Linux counts it: each argument takes its bytes, a NUL and a pointer.
 ARGV_BYTES_MAX: Final = 2 * MIB
@@ -44,6 +47,7 @@ ARGUMENT_OVERHEAD_BYTES: Final = 9
 ARGUMENT_BYTES_MAX: Final = 128 * KIB - 1
 #: Size of the arguments for an image's own command. They are a part of the replicated state.
 MAIN_ARGS_BYTES_MAX: Final = 32 * KIB
+#: Size in UTF-8 of the command that tells whether a sandbox is ready. A longer one is refused.
 READY_COMMAND_BYTES_MAX: Final = 4 * KIB
 #: How long calls wait for a readiness check, if the spec does not say.
 READY_TIMEOUT_S_DEFAULT: Final = 60
@@ -84,8 +88,11 @@ REPORT_BATCHES_IN_FLIGHT_MAX: Final = 16
 #: resources of any cluster, and the sum over all regions fits into 64 bits.
 AMOUNT_MAX: Final = 1 << 55
 
+#: Items in a page of a list if the request has no `page_size`.
 PAGE_SIZE_DEFAULT: Final = 50
+#: A larger `page_size` is refused.
 PAGE_SIZE_MAX: Final = 1000
+#: Requests in one batch, and copies of one fork. More are refused. It also bounds a gang.
 BATCH_ITEMS_MAX: Final = 1000
 
 #: Calls in progress per connection. Allows a burst of 10,000 creates, and leaves space for other
@@ -104,20 +111,30 @@ CALL_BYTES_MAX: Final = 256 * MIB
 #: their resources, so an idle sandbox does not take them from other sandboxes
 #: (`prism_agent/linux/capacity.py`).
 CPU_MILLICORES_DEFAULT: Final = 1000
+#: A CPU limit of more than 256 cores is refused.
 CPU_MILLICORES_MAX: Final = 256_000
+#: The memory limit of a sandbox whose spec has none.
 MEMORY_BYTES_DEFAULT: Final = 2 * GIB
 #: By default, a node reserves a sandbox's memory limit divided by this number: 32 MiB of 2 GiB. An
 #: idle sandbox needs less, and 24 GiB are enough for 500 sandboxes.
 RESERVED_MEMORY_DIVISOR: Final = 64
+#: A smaller memory limit is refused.
 MEMORY_BYTES_MIN: Final = 16 * MIB
+#: A larger memory limit is refused.
 MEMORY_BYTES_MAX: Final = 4096 * GIB
+#: The size of the disk of a sandbox whose spec has none.
 DISK_BYTES_DEFAULT: Final = 10 * GIB
+#: A smaller disk is refused.
 DISK_BYTES_MIN: Final = 1 * MIB
+#: A larger disk is refused.
 DISK_BYTES_MAX: Final = 4096 * GIB
+#: The size of a volume that is created without one.
 VOLUME_BYTES_DEFAULT: Final = 10 * GIB
 #: The smallest ext4 file system that has space for files.
 VOLUME_BYTES_MIN: Final = 1 * MIB
+#: A larger volume is refused.
 VOLUME_BYTES_MAX: Final = 4096 * GIB
+#: A spec that mounts more volumes is refused.
 VOLUMES_PER_SANDBOX_MAX: Final = 16
 #: Entries in `mounts` of one sandbox. Each entry must be mounted at each start.
 MOUNTS_MAX: Final = 64
@@ -128,6 +145,7 @@ IMAGE_MOUNTS_MAX: Final = 16
 DEVICES_MAX: Final = 256
 #: The values of all secrets of a sandbox together must fit into the environment of a command.
 SECRETS_PER_SANDBOX_MAX: Final = 32
+#: Size in UTF-8 of the value of one secret. A larger one is refused.
 SECRET_BYTES_MAX: Final = 32 * KIB
 #: Hosts to which the proxy may send one secret.
 SECRET_HOSTS_MAX: Final = 8
@@ -135,21 +153,30 @@ SECRET_HOSTS_MAX: Final = 8
 HEADER_SECRET_BYTES_MIN: Final = 8
 #: Size of a secret that has hosts. Common servers refuse longer headers.
 HEADER_SECRET_BYTES_MAX: Final = 8 * KIB
+#: The limit for the processes of a sandbox whose spec has none.
 PROCESSES_DEFAULT: Final = 4096
+#: A larger `processes_max` is refused.
 PROCESSES_MAX: Final = 32_768
 #: Programs start with a lower soft limit, and can raise it to this value (supervisor/src/limits.c).
 OPEN_FILES_DEFAULT: Final = 1_048_576
+#: A larger `open_files_max` is refused. It equals the kernel's default for `fs.nr_open`.
 OPEN_FILES_MAX: Final = 1_048_576
+#: A lower limit for the rate of output is refused.
 OUTPUT_BYTES_PER_SECOND_MIN: Final = 1024
+#: A higher one is refused too. The supervisor's protocol has the same maximum.
 OUTPUT_BYTES_PER_SECOND_MAX: Final = 16 * GIB
+#: A year. Longer lifetimes, time limits of commands and retentions of histories are refused.
 TTL_S_MAX: Final = 366 * 24 * 3600
+#: Time for the programs of a sandbox to end before they are killed, unless the request sets it.
 GRACE_S_DEFAULT: Final = 5.0
+#: The API refuses a longer grace period, and an agent shortens it to this value.
 GRACE_S_MAX: Final = 300.0
 #: The default time for a call on a sandbox. A new machine can replace a lost one in this time.
 SANDBOX_WAIT_S: Final = 600.0
 #: A command with ON_DISCONNECT_KILL is killed after this time without a client, in which its node
 #: had a lease. Elections and daemon restarts take a few seconds.
 DISCONNECT_GRACE_S: Final = 30.0
+#: Priorities range from minus this value to this value. Others are refused.
 PRIORITY_MAX: Final = 1000
 
 #: Interval of pings on an idle gRPC connection, which detect a dead peer.

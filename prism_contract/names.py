@@ -18,6 +18,7 @@ NODE_LABEL: Final = "prism/node"
 #: Secret files are in an in-memory file system, which is mounted here.
 SECRETS_DIRECTORY: Final = "/run/secrets"
 _SECRET_PATH: Final = re.compile(rf"{SECRETS_DIRECTORY}/(?!\.\.?$)[A-Za-z0-9._-]{{1,128}}")
+#: A secret with a longer name is refused.
 _SECRET_NAME_LENGTH_MAX: Final = 64
 
 _ADJECTIVES: Final = (

@@ -14,6 +14,7 @@ ANY: Final = "any"
 HERE: Final = "here"
 
 _PATTERN: Final = re.compile(r"[a-z0-9-]*\*?[a-z0-9-]*")
+#: Characters of a whole list of patterns, with its commas. A longer list is refused.
 _PATTERNS_LENGTH_MAX: Final = 128
 _SANDBOX_ID: Final = re.compile(r"sb-[0-9a-f]{20}")
 #: Number of digits at the end of a sandbox id that identify the region. The other 64 bits are

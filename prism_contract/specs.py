@@ -12,6 +12,7 @@ from prism_contract.names import NODE_LABEL, shorten
 
 #: Prefix of the labels that make ports public.
 PUBLIC_PORT_LABEL: Final = "public.prism/"
+#: Entries of `SandboxSpec.reset`. More are refused.
 _RESETS_MAX: Final = 512
 
 

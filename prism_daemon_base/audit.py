@@ -53,6 +53,7 @@ _RULES: Final = frozenset({"allow", "allow_dns", "add_allow", "add_allow_dns"})
 #: The response fields that identify the object that a call has created.
 _CREATED: Final = frozenset({"id", "name", "exec_id"})
 _RESPONSE_PARTS: Final = frozenset({"started", "token"})
+#: A longer text is truncated in the log. Paths have their own limit.
 _TEXT_LENGTH_MAX: Final = 300
 #: The limit of Linux. With less, a caller could hide a file behind many slashes.
 _PATH_LENGTH_MAX: Final = 4096

@@ -36,6 +36,7 @@ FORWARDED_FOR: Final = "x-forwarded-for"
 #: Metadata key of a control node's call to an agent. Its value is the name of the identity that
 #: makes the original call.
 CALLER_NAME: Final = "prism-caller"
+#: A longer value in the metadata of a call is truncated.
 _LENGTH_MAX: Final = 128
 #: Clients may send the ids of other systems, such as UUIDs and trace ids. The characters are
 #: restricted, because the ids are written to logs and headers.

@@ -14,8 +14,11 @@ import secrets
 import ssl
 from typing import Final
 
+#: Size of the random secret of a grant.
 SECRET_BYTES: Final = 32
+#: Size of what a gateway sends first. The agent finds the grant by it.
 GREETING_BYTES: Final = 32
+#: Size of the truncated SHA-256 with which the agent shows that it knows the secret.
 PROOF_BYTES: Final = 16
 
 

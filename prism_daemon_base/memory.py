@@ -12,6 +12,7 @@ import sys
 import time
 from typing import Final
 
+#: The shortest pause between two releases. It is longer after one that took much CPU time.
 _INTERVAL_MIN_S: Final = 10.0
 #: The share of the time for which collections may stop the process.
 _TIME_SHARE_MAX: Final = 0.002

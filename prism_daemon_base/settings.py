@@ -24,7 +24,9 @@ from prism_daemon_base.exposure import check_private
 
 ENV_PREFIX: Final = "PRISM"
 
+#: The exit status for a `PrismError` other than an invalid argument.
 EXIT_FAILED: Final = 1
+#: The exit status for an invalid command line or argument.
 EXIT_USAGE: Final = 2
 
 #: The flags of all daemons that name files or directories with secrets, or with data of projects.

@@ -21,7 +21,9 @@ PREFIX: Final = "prism_"
 AUTHORIZATION: Final = "authorization"
 _SCHEME: Final = "bearer "
 _ALPHABET: Final = string.digits + string.ascii_uppercase + string.ascii_lowercase
+#: Random letters and digits of a token: about 178 bits.
 _RANDOM_LENGTH: Final = 30
+#: Six digits in base 62 are the fewest that hold a CRC-32.
 _CHECKSUM_LENGTH: Final = 6
 _LENGTH: Final = len(PREFIX) + _RANDOM_LENGTH + _CHECKSUM_LENGTH
 

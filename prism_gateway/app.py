@@ -58,8 +58,9 @@ _CONNECT_STREAM: Final = (b"content-type", connect.STREAM_TYPE.encode())
 #: Timeout for sending the error at the end of a stream. A client that does not read must not keep
 #: its request open.
 _END_TIMEOUT_S: Final = 1.0
-#: RFC 6455: the close code for a failure of the server, and the maximum length of its reason.
+#: RFC 6455, 7.4.1: the close code for a failure of the server.
 _SERVER_ERROR: Final = 1011
+#: RFC 6455, 5.5: a close frame has 125 bytes, two of them for the code. A longer reason is cut.
 _REASON_BYTES_MAX: Final = 123
 
 

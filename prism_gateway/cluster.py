@@ -41,6 +41,7 @@ _GONE: Final = frozenset(
         pb.SANDBOX_STATE_DELETED,
     }
 )
+#: Timeout of the readiness check, and of each background attempt to connect to the cluster.
 _READY_TIMEOUT_S: Final = 2.0
 #: How long the gateway caches whether the cluster needs tokens.
 _POLICY_TTL_S: Final = 0.5

@@ -22,6 +22,7 @@ from prism_daemon_base import log, process, settings, tracing
 
 logger = logging.getLogger(__name__)
 
+#: The port of --listen, by default and for an address without one.
 _PORT: Final = 8080
 _DOMAIN: Final = re.compile(r"(?=.{1,200}$)[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?(\.[a-z0-9-]{1,63})*")
 _EPILOG = """\b

@@ -19,6 +19,7 @@ _BODY_TIMEOUT_S: Final = 30.0
 #: Limit for the total size of all incomplete request bodies. Small bodies do not count, so they
 #: always pass.
 _BODIES_BYTES_MAX: Final = 128 * MIB
+#: A body up to this size counts as small.
 _SMALL_BODY_BYTES: Final = 16 * KIB
 
 #: The header of responses that must not be cached.

@@ -33,7 +33,9 @@ logger = logging.getLogger(__name__)
 #: Longer than proxies and SDKs keep idle connections, so that the client closes an idle connection
 #: first. Otherwise a request could arrive while the gateway closes its connection.
 _KEEP_ALIVE_S: Final = 310
+#: At a shutdown, open requests have this time to finish. Then they are cancelled.
 _STOP_TIMEOUT_S: Final = 5
+#: The gateway does not start with a shorter secret in --secret-file.
 _SECRET_BYTES_MIN: Final = 32
 
 

@@ -37,8 +37,9 @@ from prism_daemon_base.grpc_server.call_guard import end_call
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 from prism_daemon_base.grpc_server.server import RpcServer
 
-#: How long a call waits for the assignment of a new sandbox, and then for its start.
+#: How long a call waits for the assignment of a new sandbox.
 _ASSIGNMENT_WAIT_S: Final = 0.1
+#: How long it then waits for the start of the sandbox.
 _START_WAIT_S: Final = 2.0
 _STARTING: Final = frozenset({Phase.QUEUED, Phase.PULLING, Phase.STARTING, Phase.READY})
 _DiffRequest = files_pb2.ListChangesRequest | files_pb2.ReadChangesRequest

@@ -26,6 +26,7 @@ from prism_daemon_base import caller
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 _Response = TypeVar("_Response", bound=Message)
+#: A larger mode is refused, so a request cannot set setuid, setgid or the sticky bit.
 _MODE_MAX: Final = 0o777
 #: A Timestamp can hold dates up to the year 9999, but the kernel uses 64 bits of nanoseconds.
 _SECONDS_MAX: Final = 2**63 // 10**9 - 1

@@ -16,6 +16,7 @@ from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError, WrongStateError
 
 _Context = grpc.aio.ServicerContext[Any, Any]
+#: Port numbers have 16 bits. A larger number is refused.
 _PORT_MAX: Final = 65_535
 #: How long an accepted connection waits for its client.
 _TAKE_S: Final = 30.0

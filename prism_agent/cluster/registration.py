@@ -14,6 +14,7 @@ from prism_contract import limits
 
 #: Registrations up to this size are one message. The limit of a gRPC message is 4 MiB.
 _REGISTER_BYTES_MAX: Final = 3 * limits.MIB
+#: A larger registration is sent in parts. A part ends once its reports exceed this size.
 _PART_BYTES_MAX: Final = 1 * limits.MIB
 #: Minimum time between two reports of the node's images. Each changes the state of the cluster.
 _IMAGES_INTERVAL_S: Final = 5.0

@@ -26,6 +26,7 @@ logger = logging.getLogger(__name__)
 DISK_OVERCOMMIT: Final = 32
 #: Memory that an idle sandbox may take, including the agent's data about it. It takes 1 to 2 MiB.
 _IDLE_BYTES: Final = 16 * MIB
+#: Without --slots, a node offers at most this many slots, however much memory it has.
 _SLOTS_DEFAULT_MAX: Final = 4096
 #: Memory for the system, the agent and the control plane: a tenth, but at least this much, or a
 #: quarter of a small machine.

@@ -28,11 +28,13 @@ OVERHEAD_PROCESSES: Final = 2
 #: each exec has the limit also as its RLIMIT_NPROC (supervisor/src/limits.c). So the owner can
 #: still run commands to investigate and to clean up.
 RESERVED_PROCESSES: Final = 32
+#: How long the agent tries to empty a cgroup, or to remove it, before it gives up.
 _KILL_TIMEOUT_S: Final = 10.0
 #: Processes that are killed together. Each needs a file descriptor for a moment.
 _KILL_BATCH: Final = 128
-#: Initial and maximum polling interval for remaining processes.
+#: Initial polling interval for remaining processes.
 _KILL_INTERVAL_S: Final = 0.001
+#: The interval doubles up to this value.
 _KILL_INTERVAL_MAX_S: Final = 0.008
 #: A process in an uninterruptible disk wait freezes only after the wait.
 _FREEZE_TIMEOUT_S: Final = 5.0

@@ -25,8 +25,9 @@ from prism_agent.linux.cgroups import (
 
 logger = logging.getLogger(__name__)
 
-#: The default and the maximum of cpu.shares, from kernel/sched/sched.h.
+#: The kernel's default for cpu.shares. No reservation gets less.
 _CPU_SHARES_DEFAULT: Final = 1024
+#: MAX_SHARES of kernel/sched/sched.h. A reservation gets its part of this value.
 _CPU_SHARES_MAX: Final = 262_144
 
 

@@ -25,9 +25,11 @@ from prism_agent.linux.cgroups import (
 
 #: Time to free memory for a lower limit. After that the kernel decides which processes to kill.
 _KILL_TIMEOUT_S: Final = 5.0
+#: Time between two checks whether a process that was killed for this has ended.
 _EXIT_INTERVAL_S: Final = 0.001
-#: Weight of a cgroup that reserves no CPU time, and the highest one.
+#: Weight of a cgroup that reserves no CPU time.
 _CPU_WEIGHT_DEFAULT: Final = 100
+#: The highest cpu.weight of the kernel. A reservation gets its part of this value.
 _CPU_WEIGHT_MAX: Final = 10_000
 
 

@@ -6,6 +6,7 @@ import struct
 from collections.abc import Iterator
 from typing import Final
 
+#: ioctl request for the extents of a file, from <linux/fs.h>.
 _FS_IOC_FIEMAP: Final = 0xC020_660B
 #: struct fiemap: start, length, flags, extents found, and capacity for extents.
 _REQUEST: Final = struct.Struct("=QQIII4x")

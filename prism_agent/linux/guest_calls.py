@@ -34,8 +34,11 @@ _CALL: Final = struct.Struct("=6I6q")
 _RESULT: Final = struct.Struct("=q")
 #: Maximum bytes that one call reads or writes.
 _DATA_BYTES_MAX: Final = MIB
+#: XATTR_SIZE_MAX and XATTR_LIST_MAX of <linux/limits.h>. A larger value fails with E2BIG.
 _ATTRIBUTE_BYTES_MAX: Final = 64 * KIB
+#: PATH_MAX of <linux/limits.h>, which includes the NUL. A longer path fails with ENAMETOOLONG.
 _PATH_BYTES_MAX: Final = 4096
+#: The buffer of one getdents call. A larger directory needs several calls.
 _LISTING_BYTES: Final = 32 * KIB
 #: The agent's CPU time budget for one step of a file call. It is enough to remove some hundred
 #: thousand files. A hostile guest can list files forever, and would keep the agent busy while a

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from prism_agent.linux.kernel import current
 from prism_formats.archive.system import system
 
+#: Types of events from <linux/inotify.h>, without the prefix IN.
 MODIFY: Final = 0x2
 ATTRIB: Final = 0x4
 CLOSE_WRITE: Final = 0x8
@@ -25,6 +26,7 @@ OVERFLOW: Final = 0x4000
 IGNORED: Final = 0x8000
 #: Flag of an event: the file is a directory.
 IS_DIRECTORY: Final = 0x4000_0000
+#: IN_ONLYDIR: adding a watch fails unless the file is a directory.
 _ONLY_DIRECTORY: Final = 0x0100_0000
 #: Send no events for removed files that a program still has open.
 _EXCLUDE_UNLINKED: Final = 0x0400_0000

@@ -11,6 +11,7 @@ from typing import Final
 from prism_agent.linux.libc import check, libc
 from prism_formats.archive.system import redirected
 
+#: The number of this system call, from <asm/unistd.h>. It is the same on x86-64 and arm64.
 OPENAT2: Final = 437
 #: `struct open_how`: flags, mode, and how the path is resolved.
 OPEN_HOW: Final = struct.Struct("=QQQ")

@@ -5,9 +5,11 @@ import os
 import signal
 from typing import Final
 
-#: The same on all processors. The C library has these functions only since version 2.36.
+#: Numbers of system calls from <asm/unistd.h>, the same on all processors. The C library has these
+#: functions only since version 2.36.
 _PIDFD_SEND_SIGNAL: Final = 424
 _PIDFD_OPEN: Final = 434
+#: From <linux/memfd.h>.
 _MFD_CLOEXEC: Final = 1
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 

@@ -15,7 +15,8 @@ _MS_NOSUID: Final = 2
 _MS_NODEV: Final = 4
 _MS_REMOUNT: Final = 32
 _MNT_DETACH: Final = 2
-#: System calls without functions in glibc before 2.36. All architectures have the same numbers.
+#: System calls without functions in glibc before 2.36, from <asm/unistd.h>. All architectures have
+#: the same numbers.
 _SYS_OPEN_TREE: Final = 428
 _SYS_FSOPEN: Final = 430
 _SYS_FSCONFIG: Final = 431

@@ -14,6 +14,7 @@ from prism_agent.linux.libc import check, libc
 
 _Result = TypeVar("_Result")
 
+#: From <linux/sched.h>.
 _CLONE_NEWNET: Final = 0x4000_0000
 
 

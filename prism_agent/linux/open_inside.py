@@ -16,6 +16,7 @@ _RESOLVE_BENEATH: Final = 0x08
 _RESOLVE_IN_ROOT: Final = 0x10
 #: openat2 refuses `..` with EAGAIN if anything on the machine was renamed or mounted meanwhile.
 _ATTEMPTS: Final = 1024
+#: PATH_MAX of Linux without the NUL. `open_deep` opens a longer path in several steps.
 _PATH_BYTES_MAX: Final = 4095
 
 

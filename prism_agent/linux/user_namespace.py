@@ -39,6 +39,7 @@ _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_DUMPABLE: Final = 4
 #: ioctl request for the namespace above another one, from <linux/nsfs.h>.
 _NS_GET_PARENT: Final = 0xB702
+#: newuidmap and newgidmap are killed after this time.
 _TIMEOUT_S: Final = 10.0
 #: The bit of CAP_SYS_ADMIN in a set of capabilities.
 _CAP_SYS_ADMIN: Final = 1 << 21

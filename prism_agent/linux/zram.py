@@ -19,6 +19,7 @@ _LABEL_OFFSET: Final = 1052
 #: Size of the swap space, as a multiple of the memory. Compressed, its content takes about half of
 #: that, and the kernel's lists for it take 1 % of the memory.
 _SWAP_SIZE_FACTOR: Final = 2
+#: A command that sets up or removes the swap space is killed after this time.
 _TIMEOUT_S: Final = 60.0
 
 

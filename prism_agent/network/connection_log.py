@@ -34,6 +34,7 @@ logger = logging.getLogger(__name__)
 FILE: Final = "connections"
 #: Upper bound for the size of a log.
 FILE_BYTES_MAX: Final = 4 * MIB
+#: A log's file begins with the id of the relay's table, which has this size.
 _ID_BYTES: Final = 8
 #: Entries of each kind in the log of a sandbox. Allowed and refused connections are different
 #: kinds, and so are DNS queries and HTTP requests: a flood of one kind does not hide the others.
@@ -45,12 +46,14 @@ _TEXT_FIELDS: Final = ("name", "address", "rule", "allow_option", "detail", "url
 _NOT_PRINTABLE: Final = re.compile(r"[^ -~]")
 _COUNTER_FIELDS: Final = ("count", "failed_count", "sent_bytes", "received_bytes", "cached_bytes")
 _DROPPED_COUNTER_FIELDS: Final = ("allowed_count", "refused_count", "sent_bytes", "received_bytes")
+#: Counters stop at this value, so that they fit into a signed 64-bit field.
 _SUM_MAX: Final = 2**63 - 1
 #: The latest accepted timestamp. Clients cannot display much later times.
 _SECONDS_MAX: Final = 2**33
 #: A changed log is saved after this time. A large log waits longer, so that a sandbox cannot make
 #: the agent write more than `_SAVED_BYTES_PER_S`.
 _SAVE_INTERVAL_S: Final = 1.0
+#: The average rate at which one log is written, at most.
 _SAVED_BYTES_PER_S: Final = 20_000
 
 

@@ -28,6 +28,7 @@ logger = logging.getLogger(__name__)
 
 #: The maximum number of concurrent lookups of one sandbox. Further queries get SERVFAIL.
 _LOOKUPS_MAX: Final = 16
+#: Total time for one lookup, over all DNS servers and retries.
 _LOOKUP_TIMEOUT_S: Final = 5.0
 #: Rate (per second) and burst of lookups of one sandbox. Each lookup sends a query to the DNS
 #: servers of the node and changes the firewall. A name needs two: for IPv4 and for IPv6.

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+#: The port of DNS (RFC 1035, 4.2).
 _PORT: Final = 53
 #: The shortest time between the starts of two parsers of a sandbox.
 _RETRY_S: Final = 1.0

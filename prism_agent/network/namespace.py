@@ -32,7 +32,9 @@ DEVICE: Final = "eth0"
 #: Both are visible only inside the sandbox.
 ADDRESS: Final = IPv4Address("198.18.0.2")
 ADDRESS6: Final = IPv6Address("fd50:7269:736d::2")
+#: The port on which the relay listens at these addresses.
 _RELAY_PORT: Final = 1
+#: Connections that can wait until the relay accepts them.
 _BACKLOG: Final = 512
 #: Packets do not leave the node in this form, so they can be as large as IPv4 allows.
 _MTU: Final = 65_535
@@ -47,6 +49,7 @@ _REPORT_ERRORS: Final = {
     socket.AF_INET: (socket.IPPROTO_IP, 11),
     socket.AF_INET6: (socket.IPPROTO_IPV6, 25),
 }
+#: From <linux/mount.h>.
 _MS_BIND: Final = 4096
 #: As in Docker's containers: programs without root may listen on port 80 and use ping.
 _SETTINGS: Final = {

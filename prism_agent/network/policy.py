@@ -45,9 +45,9 @@ _NO_GROUP: Final = 65_534
 _RESET: Final = (
     f"meta skgid {_NO_GROUP} meta l4proto tcp log group {LOG_GROUP} reject with tcp reset"
 )
-#: The maximum number of open UDP flows to resolved names, and how many seconds a flow stays open
-#: after its last packet.
+#: The maximum number of open UDP flows to resolved names.
 _FLOWS_MAX: Final = 2048
+#: How long such a flow stays open after its last packet.
 _FLOW_S: Final = 120
 _CHAIN: Final = "inet prism output"
 _INPUT: Final = "inet prism input"
@@ -71,6 +71,7 @@ PROXY_PORTS: Final = {HTTPS_PORT: 2, HTTP_PORT: 3}
 #: The agent marks the connections that it opens for this proxy. Programs in sandboxes cannot do so.
 #: Only `PROXY_MARK` allows connections to the hosts of secrets.
 PROXY_MARK: Final = 0x7072_6978
+#: The mark of connections for downloads, which does not open the hosts of secrets.
 DOWNLOAD_MARK: Final = PROXY_MARK + 1
 #: Packets with this mark stay in the sandbox, whatever their address is, and reach the proxy.
 DIVERT_MARK: Final = PROXY_MARK + 2

@@ -33,6 +33,7 @@ from prism_contract.egress import MEMBERS_MAX
 
 #: The port of `listen_on_all_ports`. The relay and the proxy use the ports below it.
 _TPROXY_PORT: Final = 4
+#: Connections that can wait at that port until they are accepted.
 _BACKLOG: Final = 512
 
 #: Runs a blocking function in the network namespace of a sandbox.

@@ -43,8 +43,9 @@ from prism_contract.limits import KIB, MEMORY_BYTES_DEFAULT
 
 #: Connections of programs that wait until the proxy accepts them.
 _BACKLOG: Final = 512
-#: How many addresses of one host are tried, and the connect timeout for each address.
+#: How many addresses of one host are tried.
 _ADDRESSES_MAX: Final = 4
+#: Time to connect to one address, before the next one is tried.
 _CONNECT_TIMEOUT_S: Final = 7.0
 #: The size of the kernel's send and receive buffers for a socket of the proxy. By default they
 #: would grow to many MiB, which are charged to no sandbox. The other end is on this node, so larger

@@ -33,6 +33,7 @@ _CONNECTOR_BYTE: Final = 1
 _FLOCK: Final = struct.Struct("hhqqi4x")
 #: The struct proxy of `relay/connector.h`.
 _PROXY: Final = struct.Struct("!16sHH")
+#: It is an error if a killed relay has not ended after this time.
 _KILL_TIMEOUT_S: Final = 10.0
 #: The number of small port ranges that are reserved for projects, as in `relay/routes.c`.
 _PORT_RESERVES: Final = 16

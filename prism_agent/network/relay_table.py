@@ -30,7 +30,9 @@ _HEADER: Final = struct.Struct("=IIQ")
 _COUNT: Final = struct.Struct("=I")
 _DESTINATION: Final = struct.Struct("=4Q2q16sH3B255s4x")
 _ANSWER: Final = struct.Struct("=16sB255s")
+#: Destinations that the table has room for: twice DESTINATIONS_MAX of `relay/table.h`.
 _DESTINATIONS_MAX: Final = 1000
+#: Addresses in the ring of DNS answers, as in `relay/table.h`. A new one replaces the oldest.
 ANSWERS_MAX: Final = 512
 #: Where the parts of the file begin. Two sums of dropped connections follow the header.
 _DESTINATIONS_AT: Final = _HEADER.size + 2 * _DESTINATION.size

@@ -10,6 +10,7 @@ from prism_agent.linux import user_namespace
 
 #: The commands normally need a few milliseconds.
 _TIMEOUT_S: Final = 20.0
+#: The error text of a failed command is truncated to this many characters.
 _ERROR_LENGTH_MAX: Final = 300
 
 

@@ -45,6 +45,7 @@ _FLUSH_TIMEOUT_S: Final = 10.0
 _FIRST_SESSION_S: Final = 20.0
 #: Reads that need the leader wait this long after the end of a session. That covers an election.
 _NEXT_SESSION_S: Final = 10.0
+#: Time between two checks for a new session during that wait.
 _POLL_INTERVAL_S: Final = 0.05
 
 

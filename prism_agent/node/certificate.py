@@ -29,9 +29,13 @@ from prism_daemon_base.settings import check_join_token
 
 logger = logging.getLogger(__name__)
 
+#: Time between two attempts to join, and between two checks of the certificate and the token.
 _POLL_INTERVAL_S: Final = 1.0
+#: A renewal is repeated after a tenth of the remaining validity, and at the latest after this time.
 _RENEW_RETRY_MAX_S: Final = 3600.0
+#: Timeout of a call that asks a control node for a certificate.
 _TIMEOUT_S: Final = 10.0
+#: Time to fetch the certificate authority from one control node.
 _CONNECT_TIMEOUT_S: Final = 3.0
 #: Errors that are not retried, because the same token would get the same answer.
 _PERMANENT_REASONS: Final = ("UNAUTHENTICATED", "ALREADY_EXISTS", "WRONG_STATE", "INVALID_ARGUMENT")

@@ -22,8 +22,9 @@ from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal
 from prism_contract.errors import StartupError
 
-#: The time for all deletes: a fixed part, and a part for each sandbox.
+#: The fixed part of the time for all deletes.
 _TIMEOUT_S: Final = 60.0
+#: Each sandbox adds this much to that time.
 _SANDBOX_S: Final = 0.5
 
 

@@ -17,6 +17,7 @@ from prism_contract.names import shorten, validate_labels
 from prism_contract.rpc.tls import CertificateFiles
 from prism_daemon_base.audit import AuditLog
 
+#: The default port of the agent's API.
 PORT: Final = 7117
 
 
@@ -69,6 +70,7 @@ class Settings:
 
 _UNITS: Final = {"": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40,
                  "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}  # fmt: skip
+#: The port of a DNS server whose address has none (RFC 1035, 4.2).
 _DNS_PORT: Final = 53
 
 

@@ -52,6 +52,7 @@ from prism_daemon_base.seccomp import SeccompError
 
 #: File in a sandbox's directory with the output of the program that starts the sandbox.
 START_LOG: Final = "start.log"
+#: Only this much of the end of that file is read, because a sandbox may make it very long.
 _LOG_BYTES_MAX: Final = 2000
 #: A restore lets the kernel flush this much data, because a shutdown writes to the console.
 _FLUSHED_BYTES_MAX: Final = 16 * 1024 * 1024

@@ -24,9 +24,11 @@ _SHARED: Final = (
     (IDS_PER_SANDBOX, 0x8000_0000, 0x7FFF_0000),
     (0xFFFF_0000, 0xFFFF_0000, 0xFFFF),  # also -2, which is `nobody` on some systems
 )
-#: Far above the ids of people and services, and below 2^31, which some programs cannot handle.
+#: The lowest id of all ranges. It is far above the ids of people and services.
 _FIRST: Final = 0x3000_0000
+#: All ranges end below this id, and so below 2^31, which some programs cannot handle.
 _END: Final = 0x7FFF_0000
+#: An agent claims ids in blocks for this many sandboxes, with one file in `_CLAIMS` for each block.
 _RANGES_PER_BLOCK: Final = 256
 _BLOCK: Final = IDS_PER_SANDBOX * _RANGES_PER_BLOCK
 _CLAIMS: Final = Path("/run/prism/ids")

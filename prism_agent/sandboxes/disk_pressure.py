@@ -18,9 +18,9 @@ _MEASUREMENTS_MAX: Final = 40
 #: A sandbox is stopped only if the projects that cause the shortage have grown by this fraction of
 #: the remaining space within the window.
 _GROWTH_SHARE: Final = 0.25
-#: A sandbox is never stopped if it has grown by less than this size, or by less than this fraction
-#: of the largest growth: stopping it would not help.
+#: A sandbox is never stopped if it has grown by less than this: stopping it would not help.
 _GROWTH_BYTES_MIN: Final = MIB
+#: The same if it has grown by less than this fraction of the largest growth.
 _GROWTH_SHARE_MIN: Final = 0.1
 #: A project causes the shortage when it has taken this fraction of the reserve. Sandboxes of other
 #: projects are never stopped, however little space is left.

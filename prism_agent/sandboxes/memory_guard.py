@@ -32,6 +32,7 @@ logger = logging.getLogger(__name__)
 
 #: How long programs have waited for memory. The file is missing in kernels without PSI.
 _PRESSURE: Final = Path("/proc/pressure/memory")
+#: The share of time in which programs wait for memory is measured over at least this period.
 _STALL_PERIOD_S: Final = 1.0
 
 

@@ -20,17 +20,20 @@ PROCESS_GUARANTEED_BYTES: Final = 32 * MIB
 _SCARCE_SHARE: Final = 0.25
 #: Share of a core that an idle sandbox may use. A web server that waits needs less.
 _IDLE_CORES: Final = 0.01
-#: Sandboxes are stopped when the free share of the memory is below `_SHORT_SHARE`. The threshold is
-#: `_STALLED_SHARE` if programs wait for memory during more than `_STALL_TIME_SHARE` of the time.
+#: Sandboxes are stopped when the free share of the memory is below this threshold.
 _SHORT_SHARE: Final = 0.05
+#: The threshold in its place while programs are stalled.
 _STALLED_SHARE: Final = 0.1
+#: Programs count as stalled if they wait for memory during more than this share of the time.
 _STALL_TIME_SHARE: Final = 0.5
 #: Sandboxes cause a shortage only if their memory above their guarantees is at least this fraction
 #: of the memory that other programs of the machine use.
 _CAUSE_SHARE: Final = 0.25
 #: How fast programs can take memory: two cores need about 0.3 s for each GiB.
 _FILL_BYTES_PER_S: Final = 8 * GIB
+#: The shortest time between two measurements, however little memory is free.
 _CHECK_MIN_S: Final = 0.02
+#: The longest time between two measurements, however much memory is free.
 _CHECK_MAX_S: Final = 1.0
 
 

@@ -21,6 +21,7 @@ from prism_contract.limits import MIB
 #: The timeout of a save: this time, plus a second for each `_BYTES_PER_S` of memory of all
 #: sandboxes that are saved at the same time. Other sandboxes may be waiting for the capacity.
 SAVE_S: Final = 30.0
+#: The rate of saving memory that this timeout assumes.
 _BYTES_PER_S: Final = 64 * MIB
 
 

@@ -21,6 +21,7 @@ logger = logging.getLogger(__name__)
 _COUNT_INTERVAL_S: Final = 30.0
 #: The number of samples that are kept for each sandbox. They cover one hour.
 _HISTORY_SAMPLES_MAX: Final = 120
+#: The numbers of one sample in the flat history: time, CPU time, memory and disk space.
 _SAMPLE_LENGTH: Final = 4
 #: How often the ledger is written, if it has changed. If the agent is killed, the usage of
 #: sandboxes that ended within this time is lost.

@@ -14,6 +14,7 @@ from prism_daemon_base.capabilities import Capability
 #: How long a start waits for a writer that is being stopped or deleted: longer than the usual grace
 #: periods. A delete is answered before the processes have ended.
 _WRITER_END_TIMEOUT_S: Final = 35.0
+#: Time between two checks during that wait.
 _POLL_INTERVAL_S: Final = 0.02
 
 

@@ -12,6 +12,7 @@ from prism_contract.names import generate_id, generate_name
 from prism_daemon_base.files import write_atomically
 from prism_daemon_base.process import take_lock
 
+#: The format of `NodeState`. The agent does not start with a file of another version.
 VERSION: Final = 1
 #: Size of the file `node`: one sector, which disks write completely or not at all.
 _NODE_BYTES: Final = 512

@@ -18,12 +18,14 @@ from prism_contract.names import shorten
 
 logger = logging.getLogger(__name__)
 
-#: A thread removes the waiting files when there are this many files or bytes.
+#: A thread removes the waiting files when there are this many.
 _BATCH_FILES: Final = 16
+#: It also does so when they have this size together.
 _BATCH_BYTES: Final = 4 << 20
-#: If the thread is still busy with the previous batch and these limits are reached, `add` removes
-#: the files itself.
+#: If the thread is still busy with the previous batch and this many files wait, `add` removes them
+#: itself.
 _WAITING_FILES_MAX: Final = 64
+#: The same for the total size of the waiting files.
 _WAITING_BYTES_MAX: Final = 32 << 20
 
 

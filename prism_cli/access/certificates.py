@@ -11,6 +11,7 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.output import write_change
 
 _DIRECTORY: Final = Path("certificates")
+#: The largest value of --days: about 100 years.
 _DAYS_MAX: Final = 36_500
 
 

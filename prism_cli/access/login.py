@@ -23,8 +23,9 @@ from prism_contract.tokens import FINGERPRINT, split_token, with_fingerprint
 
 #: Limit for a token on standard input. No real token is this long.
 _TOKEN_CHARACTERS_MAX = 4096
-#: Short timeouts for the revocation in `prismctl logout`, since the cluster may no longer exist.
+#: Timeout of the revocation in `prismctl logout`. It is short, since the cluster may be gone.
 _REVOKE_TIMEOUT_S = 5.0
+#: The same for the connection to the cluster.
 _REVOKE_CONNECT_TIMEOUT_S = 1.0
 
 

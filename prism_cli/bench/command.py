@@ -19,8 +19,11 @@ if TYPE_CHECKING:
 
 #: Default of --request-timeout. A sandbox may be queued behind thousands of others.
 _TIMEOUT_S: Final = 120.0
+#: How long a workload with a fixed number of creates per second runs, unless the user sets it.
 _DURATION_DEFAULT_S: Final = 60.0
+#: More rounds of each workload are a usage error.
 _ROUNDS_MAX: Final = 100
+#: The largest limit that a user can set for the sandboxes and commands of a workload.
 _COUNT_MAX: Final = 1_000_000
 
 Names = Annotated[

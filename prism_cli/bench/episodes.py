@@ -26,6 +26,7 @@ from prism_client import (
 from prism_client.aio.options import SandboxOptions
 from prism_contract.image_names import step_name
 
+#: This many episodes start together. If they install packages, they all write the same files.
 GROUP_SIZE: Final = 8
 #: The median, the 90th and the 99th percentile of 158 recorded episodes of a coding agent on
 #: SWE-rebench (eunomia-bpf/agentcgroup).

@@ -16,8 +16,11 @@ from prism_cli.systems import require_linux
 if TYPE_CHECKING:
     from prism_cli.bench.target import Target
 
+#: Time between two reports without --window.
 _WINDOW_DEFAULT_S: Final = 10.0
+#: How long histories are kept without --history, if `--on-node-loss restore` needs them.
 _HISTORY_DEFAULT_S: Final = 3600.0
+#: The cleanup deletes this many histories at a time.
 _DELETES_IN_FLIGHT: Final = 16
 
 

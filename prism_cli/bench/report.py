@@ -20,7 +20,9 @@ _UNITS: Final = {
     "_mb_per_s": " MB/s", "_per_s": "/s", "_ms": " ms", "_s": " s", "_cores": " cores",
     "_percent": " %", "_kb": " kB", "_mb": " MB", "_mib": " MiB", "_gib": " GiB",
 }  # fmt: skip
+#: The reported time of an fsync is the median of this many calls.
 _FSYNC_SAMPLES: Final = 50
+#: The data that is written before each measured fsync.
 _BLOCK: Final = b"x" * 4096
 
 

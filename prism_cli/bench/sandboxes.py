@@ -23,9 +23,13 @@ from prism_client.aio.options import make_request
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.sync.event_loop import run
 
+#: How many commands each part of the workload `commands` runs, unless the user sets a limit.
 _COMMANDS: Final = 500
+#: Its concurrent part runs this many commands at a time.
 _COMMANDS_IN_FLIGHT: Final = 16
+#: How many forks one round measures, unless the user sets a limit.
 _FORKS: Final = 20
+#: How often one round starts each prismctl command, unless the user sets a limit.
 _STARTS: Final = 15
 #: Number of bytes that are written to a sandbox before it is forked.
 _FORK_DATA_BYTES: Final = 20_000_000

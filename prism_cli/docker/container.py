@@ -35,6 +35,7 @@ _Result = TypeVar("_Result")
 #: The exit status if the cluster ended a container before its program exited. Docker uses the same
 #: status when its daemon loses a container.
 EXIT_LOST: Final = 255
+#: The exit status of a container whose last start has failed.
 _EXIT_NOT_STARTED: Final = 128
 #: The delay before the first restart, as in Docker.
 _RESTART_MIN_S: Final = 0.1

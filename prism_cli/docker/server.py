@@ -50,6 +50,7 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: Limits the number of concurrent builds. It is high, so that the slow download or clone of one
 #: build does not delay the others.
 _THREADS_MAX: Final = 4096
+#: Connections that can wait until the engine accepts them.
 _BACKLOG: Final = 1024
 #: What a shell returns for a command that does not exist.
 _EXIT_NOT_FOUND: Final = 127

@@ -39,9 +39,12 @@ _HARMLESS: Final = re.compile(
 _RUNTIMES: Final = {"": "", "runc": "", "runsc": "gvisor"}
 _RESTART_POLICIES: Final = ("", "no", "always", "unless-stopped", "on-failure")
 _BIND_OPTIONS: Final = re.compile("ro|rw|z|Z|nocopy|r?private|consistent|cached|delegated")
+#: The period of a CPU quota if the request has none. It is the default of Linux.
 _CPU_PERIOD_US: Final = 100_000
+#: Time between the stop signal and SIGKILL for a container without `StopTimeout`, as in Docker.
 _STOP_TIMEOUT_S: Final = 10
 _PORT: Final = re.compile(r"([0-9]{1,5})(?:/(tcp|udp|sctp))?")
+#: Port numbers have 16 bits. A larger number is refused.
 _PORT_MAX: Final = 65_535
 #: The suffix of the names of anonymous volumes. It lets the engine recognize a removed anonymous
 #: volume, instead of creating an empty named volume in its place.

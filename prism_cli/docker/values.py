@@ -12,6 +12,7 @@ from prism_cli.signals import find_signal
 
 _Value = TypeVar("_Value")
 
+#: The number of this signal on Linux, where the containers run.
 SIGKILL: Final = 9
 NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}

@@ -37,6 +37,7 @@ from prism_contract.limits import KIB
 
 #: Limit for a patch in a terminal. A sandbox can produce a patch of any size.
 _PATCH_BYTES_MAX: Final = 256 * KIB
+#: Steps that one request asks for. A longer history needs several requests.
 _PAGE_SIZE: Final = 1000
 #: Default length of a table of histories. A run can have millions.
 _TABLE_ROWS: Final = 100

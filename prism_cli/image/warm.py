@@ -21,6 +21,7 @@ from prism_client.sync.event_loop import run
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_image
 
+#: The exit status if nothing has failed, but images were left out for lack of space.
 EXIT_NO_ROOM: Final = 3
 #: Maximum size of the list of images. It is enough for about 100,000 references.
 _FILE_BYTES_MAX: Final = 16 << 20

@@ -40,9 +40,13 @@ elif not (BIN / "prismd").exists():  # python -m prism_cli
     BIN = Path(sys.executable).parent
 #: The Python that has the packages of Prism.
 PYTHON = str(BIN / "python3") if IS_CHECKOUT else sys.executable
+#: The smallest number with which a cluster keeps its majority after one failure.
 CONTROL_NODES = 3
+#: The local cluster has names for this many agents (`NAMES`).
 AGENTS_MAX = 16
+#: How long to wait until daemons have started, and until the local node group has stopped.
 START_TIMEOUT_S = 120.0
+#: A daemon that still runs this long after SIGTERM is killed. Helper scripts have the same time.
 STOP_TIMEOUT_S = 20.0
 #: The data of the agents that the cluster starts itself.
 NODES = RUN / "nodes"

@@ -44,6 +44,7 @@ from prism_cli.local.missing import describe_missing
 
 #: The timeout is longer, because an agent that offers virtual machines boots one when it starts.
 VM_START_TIMEOUT_S = 180.0
+#: Time limit of each prismctl command that `prismctl up` runs.
 COMMAND_TIMEOUT_S = 60.0
 #: The registries that the agents may use, although their addresses are not public.
 REGISTRIES = Path(

@@ -48,6 +48,7 @@ from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
 
+#: Time between two measurements of --watch without --every.
 _EVERY_S_DEFAULT: Final = 2.0
 
 

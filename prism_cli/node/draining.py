@@ -17,6 +17,7 @@ from prism_contract.errors import PermissionDeniedError
 
 #: Interval between two checks of the node.
 _POLL_INTERVAL_S: Final = 0.5
+#: A message names this many sandboxes, and only counts the others.
 _NAMES_MAX: Final = 5
 
 

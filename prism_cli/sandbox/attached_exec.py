@@ -27,6 +27,7 @@ from prism_contract.errors import PrismError
 from prism_contract.limits import DISCONNECT_GRACE_S
 
 _FORWARDED_SIGNALS: Final = (signal.SIGINT, *ENDING_SIGNALS)
+#: The most that one read takes from standard input.
 _READ_BYTES: Final = 64 * 1024
 #: Timeout for sending SIGPIPE to a command whose output is no longer read.
 _SIGPIPE_TIMEOUT_S: Final = 2.0

@@ -15,6 +15,8 @@ from prism_cli.terminal.output import Column, as_data, format_age, write_data, w
 from prism_cli.terminal.quantities import format_bytes
 from prism_client.enums import enum_name
 
+#: Characters of a destination in the table. A longer one loses its start, so that the other columns
+#: stay visible.
 _DESTINATION_MAX: Final = 50
 
 

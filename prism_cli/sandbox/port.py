@@ -26,7 +26,9 @@ from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.names import shorten
 from prism_contract.regions import tag_of_region, tag_of_sandbox
 
+#: Port numbers have 16 bits. A larger number is refused.
 _PORT_MAX = 65_535
+#: One command forwards at most this many ports of a sandbox. More are a usage error.
 _PORTS_MAX = 64
 #: Timeout for checking whether a program listens on a port. The check normally takes milliseconds.
 _CHECK_TIMEOUT_S = 1.0

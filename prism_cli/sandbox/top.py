@@ -17,6 +17,7 @@ from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 from prism_contract.regions import tag_of_sandbox
 
+#: Time between two measurements of --watch without --every.
 _EVERY_S_DEFAULT: Final = 2.0
 
 

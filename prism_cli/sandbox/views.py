@@ -27,6 +27,7 @@ LAST_KNOWN: Final = "last known state"
 
 #: The progress of a pull in the message of a sandbox, such as `120 of 310 MB`.
 _PULLED: Final = re.compile(r"(\d+) of (\d+) MB")
+#: Characters of the progress bar of a pull.
 _BAR_WIDTH: Final = 20
 #: For each value of `ls --sort` the key to sort by.
 SORT_KEYS: Final[dict[str, Callable[[pb.Sandbox], Any]]] = {

@@ -12,6 +12,7 @@ from prism_cli.ssh.hosts import DOMAIN
 from prism_client.aio.forwarding import PortForwarder, PortStream
 from prism_contract.errors import PrismError
 
+#: The most that is read from the SSH channel and sent to the sandbox at a time.
 _READ_BYTES: Final = 64 * 1024
 
 

@@ -35,6 +35,7 @@ done 2>/dev/null </etc/passwd
 """
 #: The commands that git and rsync run on a server. Their output is a binary protocol.
 _TRANSFER: Final = re.compile(r"git-(upload-pack|receive-pack|upload-archive) |rsync --server ")
+#: The most of the client's input that is passed to the command at a time.
 _READ_BYTES: Final = 256 * 1024
 #: Amount of output that is buffered for the client while more output is received.
 _WRITE_AHEAD_BYTES: Final = 1024 * 1024

@@ -20,8 +20,11 @@ from prism_cli.signals import ENDING_SIGNALS
 from prism_cli.terminal.hints import find_hint, flag_of, with_flag
 from prism_contract.errors import InvalidArgumentError, PrismError
 
+#: The exit status for an error that has no status of its own.
 EXIT_FAILED: Final = 1
+#: The exit status for an invalid command line or argument.
 EXIT_USAGE: Final = 2
+#: The exit status after Ctrl-C: 128 plus SIGINT, as in shells.
 EXIT_INTERRUPTED: Final = 130
 EXIT_BROKEN_PIPE: Final = 141  # 128 + SIGPIPE, as for other programs
 

@@ -24,6 +24,7 @@ _DETACH: Final = re.compile(
 )
 #: Output that sets or resets modes, or that turns on one of the two keyboard protocols.
 _MODES: Final = re.compile(rb"\x1b\[(?:\?([\d;]{1,40})([hl])|>\d{1,3}(u)|>4;[12](m))")
+#: The longest match of `_MODES`. This much output is kept, since a match can span two pieces.
 _MODES_BYTES_MAX: Final = 44
 #: The mode in which a full-screen program hides the shell's screen.
 _ALTERNATE_SCREEN: Final = b"1049"
@@ -33,7 +34,9 @@ _CURSOR: Final = b"25"
 _REPORTS: Final = (b"1000", b"1002", b"1003", b"1004", b"1006", b"2004", b"2031")
 #: Rows and columns of a terminal that does not know its size.
 _SIZE_DEFAULT: Final = (24, 80)
+#: Rows and columns are clamped to this value: they have 16 bits in `struct winsize`.
 _CELLS_MAX: Final = 65_535
+#: The file descriptor through which the terminal is measured and configured.
 _STDIN: Final = 0
 
 

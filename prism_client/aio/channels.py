@@ -21,6 +21,7 @@ from prism_contract.rpc.channels import (
 )
 from prism_contract.rpc.trust import Authorities, UntrustedError, fetch_authority
 
+#: If an address has not answered after this time, the next one is tried in parallel.
 _HEAD_START_S: Final = 0.25
 #: A channel without calls closes its connection after this time, and opens one when it is needed.
 #: Tracebacks keep a discarded channel alive until Python collects cycles, which can take hours.

@@ -31,6 +31,7 @@ _READ_BYTES: Final = 4 * MIB
 #: Errors that are retried: the node has removed a base version, or has received no data for
 #: minutes. The next attempt resumes the import.
 _RETRIED_REASONS: Final = ("IMPORT_BASE_GONE", "IMPORT_BROKEN")
+#: How often one import is resumed after these errors.
 _RETRIES_MAX: Final = 3
 
 

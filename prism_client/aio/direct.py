@@ -40,6 +40,7 @@ _BLOCKED_S: Final = 60.0
 #: The control plane must confirm the node of a sandbox after this time. Otherwise a hostile node
 #: could answer forever for a sandbox that has left it. The last minute is for the renewal.
 _ROUTE_S: Final = 600.0
+#: A call that comes this close to the end of a route or of a link to a node starts its renewal.
 _RENEWAL_S: Final = 60.0
 #: A gateway runs for months. A forgotten sandbox costs one call.
 _ROUTES_MAX: Final = 100_000

@@ -33,6 +33,7 @@ _TOTAL_MAX: Final = 8192
 _FEW_CONNECTIONS: Final = 4
 #: How long a port may be in use at the start. The node may not know yet that a forward has ended.
 _IN_USE_S: Final = 2.0
+#: Time between two checks whether the forward listens, or has room for another connection.
 _POLL_S: Final = 0.05
 #: The reasons with which a node that runs commands refuses to listen.
 _REFUSED: Final = ("PORT_IN_USE", "QUEUE_FULL", "UNIMPLEMENTED")

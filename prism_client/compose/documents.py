@@ -14,6 +14,7 @@ from prism_client.compose.variables import Expander
 #: Limit for the number of values in one project. With YAML aliases, a short file can expand to any
 #: number of values.
 _VALUES_MAX: Final = 20_000
+#: Deeper nesting is refused like too many values. It also ends an alias that refers to itself.
 _DEPTH_MAX: Final = 30
 #: Tag of a value without quotes, whose type depends on its text.
 _PLAIN: Final = "?"
@@ -33,6 +34,7 @@ _WORDS: Final = {
 }
 _INTEGER: Final = re.compile(r"[-+]?(?:(0[0-7]+)|0x[0-9a-f]+|0o[0-7]+|0b[01]+|0|[1-9][0-9]*)")
 _FLOAT: Final = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:e[-+]?[0-9]+)?")
+#: A longer scalar stays a text, even if it looks like a number.
 _NUMBER_LENGTH_MAX: Final = 300
 
 

@@ -24,6 +24,7 @@ _OVERRIDE_NAMES: Final = tuple(
     for suffix in ("yml", "yaml")
 )
 _PROJECT_VARIABLE: Final = "COMPOSE_PROJECT_NAME"
+#: A project's name is truncated to this length, because it is the prefix of sandbox names.
 _NAME_MAX: Final = 40
 
 

@@ -9,8 +9,11 @@ from typing import Final
 from prism_client.compose.model import ComposeError
 from prism_formats.archive import links
 
+#: Variables that are nested deeper, as in `${A:-${B}}`, are an error.
 _DEPTH_MAX: Final = 30
+#: It is an error if variables expand a text to more characters.
 _TEXT_MAX: Final = 64 * 1024
+#: A file is read into memory as a whole. A larger one is refused.
 _FILE_BYTES_MAX: Final = 2**20
 _START: Final = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{(?:([A-Za-z_]\w*)(:?[-?+])?)?)", re.ASCII)
 _SKIPPED: Final = re.compile(r"(?:\s|#.*)*")

@@ -16,6 +16,7 @@ Links = Literal["inside", "follow", "keep"]
 S3: Final = "s3://"
 #: Number of concurrent requests to S3. Each takes tens of milliseconds, even for a small object.
 _S3_READERS: Final = 32
+#: How often one read of an object is tried before its error is raised.
 _S3_ATTEMPTS: Final = 4
 #: Do not follow a link or block on a pipe that has replaced a file. No platform has all these
 #: flags.

@@ -12,6 +12,7 @@ from prism_client import Prism, PrismError
 LEASE_S: Final = 900.0
 #: How long sandboxes are kept if the user wants to inspect them afterwards.
 KEPT_S: Final = 24 * 3600.0
+#: Time between two renewals of all leases of this process.
 _RENEWAL_S: Final = 120.0
 
 _log = logging.getLogger(__name__)

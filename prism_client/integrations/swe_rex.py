@@ -38,6 +38,7 @@ from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import read_entrypoint
 from prism_client.integrations.faults import FaultLatch
 
+#: The server of SWE-ReX listens on this port inside the sandbox.
 _PORT: Final = 8000
 _FOLDER: Final = "/opt/swe-rex"
 #: Uses the image's server, or else installs one, which needs a network.

@@ -12,8 +12,9 @@ from prism_client import AsyncPrism, NotFoundError, PrismError
 from prism_client.compose.model import Project, Service
 from prism_client.failures import Deadline
 
-#: How long to wait until deleted sandboxes release their volumes, and the polling interval.
+#: How long to wait until deleted sandboxes release their volumes.
 _RELEASE_TIMEOUT_S: Final = 60.0
+#: Time between two checks during that wait.
 _RELEASE_INTERVAL_S: Final = 0.05
 
 _log = logging.getLogger(__name__)

@@ -24,6 +24,7 @@ AUTHORITY_REQUEST: Final = b"GET /ca.pem HTTP/1."
 _PEM: Final = re.compile(
     rb"-----BEGIN CERTIFICATE-----\r?\n[A-Za-z0-9+/=\r\n]+-----END CERTIFICATE-----"
 )
+#: The client stops reading after this much without a certificate. The server is not trusted yet.
 _RESPONSE_BYTES_MAX: Final = 16 * 1024
 
 

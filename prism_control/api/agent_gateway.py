@@ -28,6 +28,7 @@ from prism_control.state.nodes import CERTIFIED_LABEL
 from prism_control.state.tokens import TokenTable
 from prism_daemon_base import caller
 
+#: A registration is refused if a text such as its incarnation or version is longer.
 _ID_LENGTH_MAX: Final = 64
 #: Maximum names in a certificate. A node that is being renamed has two.
 _NAMES_MAX: Final = 16

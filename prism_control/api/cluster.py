@@ -30,6 +30,7 @@ from prism_control.data.records import redundancy
 from prism_control.raft.types import Member, MemberId
 from prism_control.state.machine import Machine
 
+#: For a new member's address without a port: the default port of `prismd --raft`.
 _RAFT_PORT: Final = 4200
 #: Pause between two responses of a watch.
 _WATCH_PAUSE_S: Final = 1.0

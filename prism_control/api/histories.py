@@ -47,6 +47,7 @@ from prism_control.state.model import SandboxState
 from prism_control.state.nodes import NodeRow
 from prism_control.state.specs import pairs
 
+#: Characters of the text to search for in steps. A longer one is refused.
 _SEARCH_LENGTH_MAX: Final = 1000
 _KEY: Final = re.compile(r"[-\w./@]{1,63}")
 #: Larger scores could overflow in sums.

@@ -30,7 +30,9 @@ from prism_control.state.joining import (
 from prism_control.state.tokens import MACHINE_PREFIX, OPERATOR, PutToken, TokenRow
 from prism_daemon_base import tokens
 
+#: How long a join token is valid if the request has no `ttl`.
 _TTL_DEFAULT_S: Final = 3600.0
+#: A join token for more than a year is refused.
 _TTL_S_MAX: Final = 366 * 86_400.0
 #: How long `prismctl control-node add` waits until the new control node has the certificate
 #: authority.

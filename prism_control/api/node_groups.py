@@ -20,19 +20,26 @@ from prism_control.state.node_groups import GroupNote, NodeGroupRow, PutNodeGrou
 from prism_control.state.only_copies import OnlyCopies
 from prism_control.state.specs import pairs
 
+#: The largest `nodes_max` that a group can have.
 NODES_MAX: Final = 1000
 #: Maximum length of a group's name. The names of its nodes are nine characters longer.
 _NAME_MAX: Final = 40
+#: Options that a group passes to its provider. More are refused.
 _OPTIONS_MAX: Final = 32
 #: Characters of the key and the value of one option together.
 _OPTION_MAX: Final = 1024
+#: A group with more schedules is refused.
 _SCHEDULES_MAX: Final = 16
+#: How long a node may be idle before it is removed, unless its group sets `idle`.
 _IDLE_DEFAULT_S: Final = 60.0
+#: An `idle` of more than a day is refused.
 _IDLE_S_MAX: Final = 24 * 3600.0
+#: How long a new machine has to become a node, unless its group sets `start_timeout`.
 _START_DEFAULT_S: Final = 600.0
 #: Minimum start timeout. No machine boots faster, so with a shorter timeout each machine would be
 #: replaced again and again.
 _START_MS_MIN: Final = 10_000
+#: A `start_timeout` of more than a week is refused.
 _START_S_MAX: Final = 7 * 24 * 3600.0
 
 

@@ -53,6 +53,7 @@ LABEL_COUNTS: Final = """SELECT part, label.key AS key, label.value AS value,
     row_number() OVER (PARTITION BY part, key ORDER BY last_ms DESC) AS rank
     FROM (SELECT part, cluster_fault, update_ms, scores['reward'] AS reward,
         unnest(map_entries(labels)) AS label FROM {}) GROUP BY 1, 2, 3"""
+#: A mask, with one bit for each history, that hides a whole part that the manifest does not have.
 _ALL_REMOVED: Final = b"\xff" * (PART_HISTORIES_MAX // 8)
 
 

@@ -28,6 +28,7 @@ _UNDECIDED_MAX: Final = 2000
 _PATH_SAMPLE: Final = 20_000
 #: Keys are collected from this many episodes, to avoid a scan of the whole archive.
 _KEY_SAMPLE: Final = 4096
+#: Statistics list this many groups. `group_count` still counts all of them.
 _GROUPS_MAX: Final = 100
 #: Lengths of the intervals of a chart, in seconds. It has at most 100 of them.
 _BUCKETS_S: Final = 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, 43_200, 86_400

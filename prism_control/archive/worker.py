@@ -22,6 +22,7 @@ _DAMAGE: Final = (
     duckdb.SerializationException,
     duckdb.FatalException,
 )
+#: A query that is overdue is interrupted at this interval until it ends.
 _INTERRUPT_INTERVAL_S: Final = 0.05
 
 

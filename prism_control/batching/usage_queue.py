@@ -11,6 +11,7 @@ from prism_control.state.usage import USED_MAX, NodeTotals, UsedAmounts
 USAGE_INTERVAL_S: Final = 60.0
 #: The maximum number of totals in one command (about 50 KB). The rest go into the next command.
 _TOTALS_MAX: Final = 1000
+#: Totals whose ledger has a longer id are ignored.
 _TEXT_LENGTH_MAX: Final = 64
 #: The maximum number of waiting totals (about 40 MB). Further totals are ignored, which loses
 #: nothing, because a later total includes them.

@@ -23,6 +23,7 @@ from prism_control.state.saved_copies import PutCopy
 
 logger = logging.getLogger(__name__)
 
+#: Time between two searches for saved sandboxes that need a copy.
 _INTERVAL_S: Final = 1.0
 #: Maximum concurrent copies, at most one on each node. They share the disks with sandboxes.
 _COPIES_MAX: Final = 8

@@ -11,6 +11,8 @@ TICK_S: Final = 0.05
 #: have elected a new one. The old leader then stops serving its agents. Their leases are ten times
 #: as long, so they end before the new leader counts the nodes as lost.
 _STALL_S: Final = 1.5
+#: Time between two checks for such a stall. A check that itself takes more than twice this time
+#: does not count.
 _STALL_CHECK_S: Final = 0.25
 
 

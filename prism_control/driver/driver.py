@@ -54,6 +54,7 @@ T = TypeVar("T")
 _INBOX_LENGTH_MAX: Final = 20_000
 #: After applying entries for this long, let the event loop run heartbeats and other calls.
 _APPLY_SLICE_S: Final = 0.01
+#: Time between two attempts to write the log while the disk is full.
 _DISK_FULL_RETRY_S: Final = 0.5
 
 

@@ -19,10 +19,13 @@ from prism_contract.errors import StartupError, WrongStateError
 from prism_control.raft.types import Member, MemberId
 from prism_control.state.secrets import ENCRYPTED, RegistryLogin
 
+#: Keys have 256 bits. A key of another size prevents the start.
 _KEY_BYTES: Final = 32
 #: The maximum number of keys in one file. Two keys are enough for a key rotation.
 _KEYS_MAX: Final = 16
+#: Only this much of the file with the keys is read.
 _FILE_BYTES_MAX: Final = 4096
+#: Size of the random nonce that is stored in front of each ciphertext.
 _NONCE_BYTES: Final = 12
 #: The length of a key's id, which is a prefix of the key's SHA-256 in hexadecimal.
 _ID_LENGTH: Final = 8

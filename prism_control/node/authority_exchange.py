@@ -45,7 +45,9 @@ from prism_daemon_base import certificates, tokens
 
 logger = logging.getLogger(__name__)
 
+#: Pause after an attempt that got no certificate of the cluster.
 _RETRY_S: Final = 0.3
+#: Time to fetch the certificates of one other control node.
 _CONNECT_TIMEOUT_S: Final = 2.0
 #: The server may have to connect to others, or to wait for a leader.
 _CALL_TIMEOUT_S: Final = 5.0

@@ -18,6 +18,7 @@ from prism_control.state.machine import Machine
 _MISSING_S_MAX: Final = 60
 #: Gaps are a problem if they exceed this part of the steps.
 _GAPS_RATIO_MAX: Final = 0.1
+#: It is a problem if a node needs longer, on average, to replicate a step.
 _WRITE_S_MAX: Final = 1.0
 #: A wait is a problem if it exceeds this part of the commands' time, and also `_WAIT_S_MAX`.
 _WAIT_RATIO_MAX: Final = 1 / 3
@@ -27,6 +28,7 @@ _WAIT_S_MAX: Final = 60.0
 _DISK_RATIO_MAX: Final = 0.85
 #: A limit of which more is used is a problem. See the alert PrismLimitNear.
 _LIMIT_RATIO_MAX: Final = 0.8
+#: A disk of which this part is used counts as full, and gets no forecast unless that is a warning.
 _DISK_FULL_RATIO: Final = 0.95
 #: The trend is that of a few minutes, so it is trusted for a shorter time than that of the alert.
 _FULL_IN_S_MIN: Final = 3600

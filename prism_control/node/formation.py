@@ -28,7 +28,9 @@ from prism_control.transport import wire
 
 logger = logging.getLogger(__name__)
 
+#: Pause between two attempts to form or join a cluster.
 _RETRY_INTERVAL_S: Final = 0.2
+#: A peer that needs longer counts as not answering in this attempt.
 _CALL_TIMEOUT_S: Final = 1.0
 #: Longer than the other calls: the leader answers Join when the change of members is committed.
 _JOIN_TIMEOUT_S: Final = 12.0

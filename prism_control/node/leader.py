@@ -45,6 +45,7 @@ logger = logging.getLogger(__name__)
 
 #: How often to check nodes, deadlines, drains and the disk.
 _CHECK_INTERVAL_S: Final = 0.25
+#: How often to look for tokens of removed control nodes, and to revoke them.
 _FORMER_MEMBERS_INTERVAL_S: Final = 2.0
 #: Approximate size in the log of a command that the leader proposes itself.
 _COMMAND_BYTES: Final = 256
@@ -52,6 +53,7 @@ _COMMAND_BYTES: Final = 256
 _DISK_FULL_MAX_S: Final = 0.5
 #: Pause before another transfer, because the disks of the other members may be full too.
 _TRANSFER_PAUSE_S: Final = 10.0
+#: How long a leader with a full disk waits for one transfer of its leadership.
 _TRANSFER_TIMEOUT_S: Final = 5.0
 
 

@@ -25,6 +25,7 @@ logger = logging.getLogger(__name__)
 
 #: With -P, Python does not import modules from the working directory.
 _PROGRAM: Final = (sys.executable, "-P", "-m", "prism_agent.main")
+#: How often to check whether the agent still runs. It may not be a child that can be waited for.
 _POLL_S: Final = 0.5
 #: Delay before the first restart of the agent. It doubles with each further restart.
 _PAUSE_MIN_S: Final = 1.0

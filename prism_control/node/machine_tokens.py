@@ -27,7 +27,9 @@ logger = logging.getLogger(__name__)
 
 #: File in the data directory with a join token for one agent. It is empty without TLS.
 AGENT_TOKEN_FILE: Final = "agent.token"  # noqa: S105
+#: Pause after a failed attempt to store the tokens.
 _RETRY_S: Final = 0.2
+#: Timeout of the call that stores them.
 _TIMEOUT_S: Final = 10.0
 #: How often the member addresses in the operator's file are refreshed.
 _UPDATE_S: Final = 1.0

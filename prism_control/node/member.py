@@ -37,6 +37,7 @@ logger = logging.getLogger(__name__)
 #: An election timeout of at least 1 s. Under large batches, an event loop was seen to lag by up to
 #: a quarter of that.
 _ELECTION_TICKS: Final = round(1.0 / TICK_S)
+#: Ticks between two heartbeats of a leader. It must be well below the election timeout.
 _HEARTBEAT_TICKS: Final = 2
 #: Pause after a failed transfer, because the core requests the snapshot again at once.
 _SNAPSHOT_PAUSE_S: Final = 1.0

@@ -34,7 +34,9 @@ logger = logging.getLogger(__name__)
 #: A change needs two commits and a reachable majority. After this time the caller gets an error,
 #: but the change continues.
 _CHANGE_TIMEOUT_S: Final = 10.0
+#: A control node that does not answer in this time is not added.
 _DISCOVER_TIMEOUT_S: Final = 2.0
+#: Pause after a failed attempt to save this member's new addresses.
 _ADDRESS_RETRY_S: Final = 1.0
 _NOT_READY: Final = "NOT_READY"
 T = TypeVar("T")

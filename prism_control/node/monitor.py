@@ -28,6 +28,7 @@ from prism_daemon_base.metrics_server import LimitGauges, open_files
 
 logger = logging.getLogger(__name__)
 
+#: Pause between two measurements.
 _INTERVAL_S: Final = 5.0
 #: A new leader needs this time to notice that a node does not answer its calls.
 _NEW_LEADER_S: Final = 10.0

@@ -26,6 +26,7 @@ logger = logging.getLogger(__name__)
 _AUTHORITY_DAYS: Final = 30 * 365
 #: First line of the CA file if the CA came from a running cluster.
 _FINAL_MARKER: Final = b"# of a cluster\n"
+#: How often to check whether this control node's certificate must be replaced.
 _RENEWAL_CHECK_INTERVAL_S: Final = 3600.0
 
 

@@ -18,8 +18,11 @@ from prism_control.encoding.secret_cipher import read_keys
 from prism_daemon_base import settings
 from prism_daemon_base.audit import AuditLog
 
+#: The port for --raft and --join if an address has none.
 RAFT_PORT: Final = 4200
+#: The port for --api and --region-api if an address has none.
 API_PORT: Final = 8008
+#: The port for --metrics if the address has none.
 METRICS_PORT: Final = 9420
 #: Socket in the data directory. Whoever can open it has the role of an operator.
 SOCKET_NAME: Final = "api.sock"

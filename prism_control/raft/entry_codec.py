@@ -20,6 +20,7 @@ import msgspec
 from prism_control.raft.errors import CorruptEntryError
 from prism_control.raft.types import Configuration, Entry, EntryKind
 
+#: The first field of each encoded entry. Another version raises a `CorruptEntryError`.
 VERSION: Final = 1
 
 _PREFIX: Final = struct.Struct("<BBH")

@@ -18,6 +18,7 @@ from typing import Final
 
 from prism_control.raft.errors import InvariantError
 
+#: The time since the last message of a member that has sent none. It exceeds every timeout.
 NEVER_CONTACTED_TICKS: Final = 1 << 62
 
 

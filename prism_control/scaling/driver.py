@@ -37,6 +37,7 @@ from prism_daemon_base.notifier import KeyedNotifier
 
 logger = logging.getLogger(__name__)
 
+#: Pause between two plans for the sizes of the groups.
 _PLAN_S: Final = 1.0
 #: How often a provider is asked which machines exist, if nothing is to change.
 _LIST_S: Final = 10.0
@@ -47,6 +48,7 @@ _LIST_S_MAX: Final = 60.0
 _NOTE_INTERVAL_S: Final = 10.0
 #: After a failure, a group gets no new machines for this time. It doubles with each failure.
 _BACKOFF_S: Final = 5.0
+#: The doubling stops at this time.
 _BACKOFF_S_MAX: Final = 300.0
 
 

@@ -21,7 +21,9 @@ _SCHEDULE: Final = re.compile(
     rf"(?P<begin>{_TIME})-(?P<end>{_TIME})"
     r"(?: (?P<zone>[A-Za-z][\w+/-]{0,63}))? min (?P<minimum>\d{1,4})"
 )
+#: Characters of one schedule. A longer one is refused.
 _LENGTH_MAX: Final = 200
+#: The latest time that a schedule can name: 24:00.
 _DAY_MINUTES: Final = 24 * 60
 
 

@@ -47,6 +47,7 @@ from prism_daemon_base.capabilities import (
     needed_capabilities,
 )
 
+#: Messages show sizes in this unit.
 _MIB: Final = 1024 * 1024
 #: Points of a node whose CPU is all free. The four weights of the score add up to 100.
 _CPU: Final = 30.0

@@ -108,9 +108,11 @@ class Header(Struct, frozen=True, array_like=True):
     requests: int
 
 
-#: Kinds of frames that have no rows.
+#: The kind of the first frame. It has no rows.
 _HEADER: Final = 1
+#: The kind of a frame with the scheduler's refusals, and the sandboxes to which they apply.
 _EXPLANATION: Final = 2
+#: The kind of the last frame, which is empty.
 _END: Final = 3
 #: The other kinds, in their order: the field of `SnapshotView`, and the type of its rows.
 _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {

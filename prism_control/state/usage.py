@@ -23,6 +23,7 @@ DAYS_MAX: Final = 400
 _ROWS_MAX: Final = 200_000
 #: Above any amount that a cluster can reach. Sums stop here, because snapshots have only 64 bits.
 USED_MAX: Final = 1 << 60
+#: Unix time divided by this is the number of a day, so days begin at midnight UTC.
 _DAY_MS: Final = 86_400_000
 
 

@@ -34,6 +34,7 @@ logger = logging.getLogger(__name__)
 
 #: Address space, not disk space. The file grows with the log, which compaction keeps far smaller.
 MAP_BYTES: Final = 64 * 2**30
+#: Stored in a new database. One with another version is refused at the start.
 SCHEMA_VERSION: Final = 1
 
 _KEY: Final = struct.Struct(">Q")

@@ -33,6 +33,7 @@ from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
 
+#: Sent in each `Hello`. A member refuses a peer with another version.
 PROTOCOL_VERSION: Final = 1
 #: Errors of a peer that an operator must fix. Retrying does not help.
 _REFUSALS: Final = frozenset(

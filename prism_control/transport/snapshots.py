@@ -27,6 +27,7 @@ from prism_control.transport import wire
 
 logger = logging.getLogger(__name__)
 
+#: The most of a snapshot's file that one read takes, and that one message carries.
 _CHUNK_BYTES: Final = 256 * 1024
 #: Ends a transfer to a receiver that hangs. A snapshot of 100,000 sandboxes has tens of megabytes.
 _SEND_TIMEOUT_S: Final = 300.0

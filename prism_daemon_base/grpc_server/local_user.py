@@ -23,10 +23,13 @@ _HEADER: Final = struct.Struct("=IHHII")
 _REQUEST: Final = struct.Struct("=BBBBI")
 #: Source port, destination port, source, destination, interface, cookie.
 _SOCKET_ID: Final = struct.Struct("!HH16s16s12s")
+#: The end of a socket id: interface 0, and INET_DIAG_NOCOOKIE of <linux/inet_diag.h>.
 _ANY_INTERFACE_AND_COOKIE: Final = bytes(4) + b"\xff" * 8
+#: `idiag_states` with the bit of each TCP state set.
 _ALL_STATES: Final = 0xFFFFFFFF
 #: Offset of the user id in a response: header, four bytes, socket id, three numbers.
 _USER_OFFSET: Final = _HEADER.size + 4 + _SOCKET_ID.size + 12
+#: The buffer for the kernel's response, of which only the beginning is needed.
 _RESPONSE_BYTES_MAX: Final = 4096
 
 

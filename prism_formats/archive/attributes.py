@@ -27,6 +27,7 @@ _OVERLAY: Final = b"user.overlay."
 # An ACL: a version, and entries of tag, permissions and id.
 _ACL_HEADER: Final = struct.Struct("<I")
 _ACL_ENTRY: Final = struct.Struct("<HHI")
+#: POSIX_ACL_XATTR_VERSION of <linux/posix_acl_xattr.h>. An ACL with another version is invalid.
 _ACL_VERSION: Final = 2
 #: The tags of entries for a named user or group.
 _WITH_ID: Final = frozenset({0x02, 0x08})
@@ -34,8 +35,11 @@ _WITH_ID: Final = frozenset({0x02, 0x08})
 # File capabilities consist of the version and flags, then two pairs of masks. Version 3 adds the id
 # of the root user of the user namespace in which the capabilities are valid.
 _MASKS_END: Final = 20
+#: VFS_CAP_REVISION_MASK of <linux/capability.h>.
 _VERSION_MASK: Final = 0xFF000000
+#: VFS_CAP_REVISION_2: capabilities without the id of a root user.
 _VERSION_2: Final = 0x02000000
+#: VFS_CAP_REVISION_3: capabilities with that id.
 _VERSION_3: Final = 0x03000000
 
 _IdMap = Callable[[int], int]

@@ -123,4 +123,5 @@ _READERS: Final[dict[bytes, Callable[[IO[bytes]], Any]]] = {
     b"\xfd7zXZ\0": XzFile,
 }
 _ZSTD: Final = b"\x28\xb5\x2f\xfd"
+#: This much of a file is read to recognize its compression. It covers each magic number above.
 _START_BYTES: Final = 8

@@ -10,6 +10,7 @@ from array import array
 from dataclasses import dataclass, field
 from typing import Final
 
+#: The unit of the tar format (POSIX ustar): the size of a header, to which data is also padded.
 BLOCK: Final = 512
 #: Prefix of the key of a pax record with an extended attribute, as GNU tar and bsdtar write it.
 ATTRIBUTE: Final = b"SCHILY.xattr."

@@ -22,9 +22,11 @@ from prism_formats.archive.writer import ArchiveWriter, NewFile, check_replaceab
 #: Windows reports all permissions for everybody, so on Windows the write permission of group and
 #: others is removed.
 _MODE_MASK: Final = 0o755 if sys.platform == "win32" else 0o7777
+#: Setuid and setgid. They are removed from unpacked files.
 _SET_ID_BITS: Final = 0o6000
 #: The reparse tag of a Windows junction: a directory that is a link to another directory.
 _JUNCTION: Final = 0xA0000003
+#: Windows forbids these in names. There, an entry with one of them is skipped.
 _WINDOWS_CHARACTERS: Final = frozenset('<>:"/\\|?*') | set(map(chr, range(32)))
 _WINDOWS_DEVICES: Final = frozenset(
     {"CON", "PRN", "AUX", "NUL", "CONIN$", "CONOUT$"}

@@ -23,6 +23,7 @@ PATH_BYTES_MAX: Final = 256 * KIB
 EXTENTS_MAX: Final = 65_536
 #: The largest file size in the kernel.
 _FILE_SIZE_MAX: Final = 2**63 - 1
+#: Times are clamped to this distance from 1970, so that they fit into a signed 64-bit number.
 _TIME_MAX_NS: Final = 2**63 - 1
 
 _MAGIC: Final = b"ustar\0"

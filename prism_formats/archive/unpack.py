@@ -26,6 +26,7 @@ from prism_formats.archive.writer import ArchiveWriter, NewFile, check_replaceab
 
 #: Without these bits the owner cannot add files to a directory.
 _OWNER_BITS: Final = 0o700
+#: Setuid and setgid. A file keeps them only if it also keeps its owner.
 _SET_ID_BITS: Final = 0o6000
 #: Maximum total size of the extended attributes of the current directory and its ancestors. They
 #: are kept in memory until their directory is complete.

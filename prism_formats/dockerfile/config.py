@@ -17,6 +17,7 @@ INSTRUCTIONS: Final = (
 _DEFAULT_SHELL: Final = ("/bin/sh", "-c")
 #: Docker ignores a host address and a host port in front of the port.
 _PORT: Final = re.compile(r"(?:.*:)?([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp|sctp)?)?")
+#: Port numbers have 16 bits. A larger number is refused.
 _PORT_MAX: Final = 65535
 _DURATION: Final = re.compile(
     r"0|(?:(?:[0-9]{1,9}\.?|[0-9]{0,9}\.[0-9]{1,9})(?:h|ms|us|ns|m|s)){1,9}"

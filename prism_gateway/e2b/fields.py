@@ -19,7 +19,9 @@ from prism_gateway.responses import read_body
 
 #: Enough for 64 KiB of environment variables and all metadata.
 _BODY_BYTES_MAX: Final = 1024 * 1024
+#: Items in a page of a list if the request has no `limit`.
 _PAGE_DEFAULT: Final = 100
+#: A larger `limit` is refused.
 _PAGE_MAX: Final = 1000
 #: Enough for a time in milliseconds.
 _DIGITS_MAX: Final = 15

@@ -17,8 +17,9 @@ from prism_gateway.hosts import Headers, SandboxPort
 from prism_gateway.ports.credentials import Access as PortAccess
 from prism_gateway.responses import RefusedError, Scope
 
-#: Size of the cache of records, and the lifetime of an entry. Users can change the labels.
+#: Size of the cache of records.
 _RECORDS_MAX: Final = 10_000
+#: An older record is read again, because users can change the labels.
 _RECORD_TTL_S: Final = 0.5
 #: The lifetime for requests with a token. Their record decides no access, but only defaults such as
 #: the user. So commands need no control node.

@@ -24,6 +24,7 @@ from prism_gateway.responses import RefusedError
 _CACHE_TTL_S: Final = 0.5
 #: While no control node answers, the list stays valid for as long as the shortest lease of a node.
 _STALE_MAX_S: Final = 15.0
+#: How long a request waits for a new list before it uses the cached one.
 _REFRESH_WAIT_S: Final = 0.5
 #: Stands for all clients of a cluster that needs no tokens.
 ANYBODY: Final = frozenset({""})

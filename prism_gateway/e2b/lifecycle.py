@@ -37,6 +37,7 @@ from prism_gateway.e2b.records import (
 
 logger = logging.getLogger(__name__)
 
+#: The timeout of a sandbox if the request has no `timeout`.
 TIMEOUT_DEFAULT_S: Final = 300
 #: The shortest time that a caller may ask to keep a paused sandbox, as in E2B.
 _RETENTION_MIN_S: Final = 3600

@@ -24,6 +24,7 @@ _HOST: Final = "host.e2b/"
 _VALID_HOST: Final = re.compile(
     r"(?=.{1,253}$)([A-Za-z0-9.-]|\$\{PORT\})+(:([0-9]{1,5}|\$\{PORT\}))?"
 )
+#: Characters of base64 in one label. Longer data is split over several labels.
 _PART_LENGTH: Final = 60
 _NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 _USER: Final = "e2b/user"

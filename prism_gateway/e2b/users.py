@@ -15,6 +15,7 @@ from prism_contract.limits import KIB
 
 USER: Final = "user"
 HOME: Final = f"/home/{USER}"
+#: Limit for reading each of a sandbox's files with accounts, such as /etc/passwd.
 _FILE_BYTES_MAX: Final = 128 * KIB
 _IDS: Final = range(1000, 60_000)
 #: A locked password: no password matches. With `x`, sudo would look for the user in /etc/shadow.

@@ -28,6 +28,7 @@ _CONNECT_TIMEOUT_S: Final = 2.0
 _OPEN_TIMEOUT_S: Final = 10.0
 #: How long the gateway does not try again to reach an agent that it could not reach.
 _UNREACHABLE_S: Final = 60.0
+#: When this many agents are marked as unreachable, all marks are forgotten.
 _UNREACHABLE_MAX: Final = 10_000
 #: How long a grant is kept after the last connection, for the next one.
 _IDLE_TIMEOUT_S: Final = 1.0

@@ -14,6 +14,7 @@ from prism_gateway.responses import RefusedError
 
 #: A connection without requests is closed after this time. Some web servers close them after 2 s.
 _IDLE_TIMEOUT_S: Final = 1.5
+#: How often the pool looks for such connections.
 _CHECK_INTERVAL_S: Final = 0.5
 #: Maximum number of idle connections for one port and one client.
 _IDLE_MAX: Final = 64

@@ -26,7 +26,9 @@ from prism_gateway.hosts import SandboxPort
 from prism_gateway.ports.direct import DirectStream, Permission, Permissions
 from prism_gateway.responses import RefusedError
 
+#: Time to connect to a control node, and again to get a grant from it.
 _CONNECT_TIMEOUT_S: Final = 10.0
+#: Data that goes through a control node is split into messages of this size.
 _PART_BYTES: Final = 256 * 1024
 _REFUSALS: Final = (UnauthenticatedError, PermissionDeniedError)
 

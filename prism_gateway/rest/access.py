@@ -25,6 +25,7 @@ _HOST_PREFIX: Final = "__Host-"
 #: Headers and parameters that choose where a call is served.
 _PROJECT: Final = "prism-project"
 _REGION: Final = "prism-region"
+#: A query with more parameters is refused before it is parsed.
 _PARAMETERS_MAX: Final = 1000
 #: Values of Sec-Fetch-Site: the gateway's own page, and a URL that a person has entered.
 _OWN_SITES: Final = frozenset({"same-origin", "none"})

@@ -33,11 +33,13 @@ _BEGIN_S: Final = 1.0
 _SLOW_BEGIN_S: Final = {"PullImage": 50.0, "ListChanges": 50.0}
 #: Proxies close a connection on which nothing is sent for a minute or so.
 KEEPALIVE_INTERVAL_S: Final = 15.0
+#: A larger value of the header Prism-Timeout is refused.
 _TIMEOUT_S_MAX: Final = 3600
 #: These calls copy disks or images. Others take as long as the client library allows.
 _SLOW_CALLS: Final = frozenset(
     {"CommitSandbox", "CreateSnapshot", "ForkSandbox", "PushImage", "RestoreSandbox"}
 )
+#: The timeout of these calls if the request has no Prism-Timeout.
 _SLOW_TIMEOUT_S: Final = 600.0
 
 

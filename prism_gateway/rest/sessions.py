@@ -24,6 +24,7 @@ from prism_gateway.responses import (
 )
 from prism_gateway.rest.access import COOKIE, Access, find_cookie, make_cookie
 
+#: The body of a login has only a token. A larger one is refused.
 _BODY_BYTES_MAX: Final = 4 * KIB
 #: How long a browser that signs out may wait for the cluster.
 _END_TIMEOUT_S: Final = 5.0

@@ -31,6 +31,7 @@ from prism_gateway.rest.messages import (
 
 #: Timeout for the first message of a client.
 _START_TIMEOUT_S: Final = 30.0
+#: RFC 6455, 7.4.1: the close code for an end without an error.
 _NORMAL_CLOSE_CODE: Final = 1000
 #: Close codes from 4000 on are for applications. The close code is this number plus the HTTP status
 #: of the error.

@@ -44,6 +44,7 @@ _WAIT_MARGIN: Final = 1.5
 _FILES_MAX: Final = 1000
 #: How often a program is started. It may be the cause of a failure that looks like the cluster's.
 _STARTS_MAX: Final = 8
+#: The pause between two attempts doubles up to this time.
 _PAUSE_MAX_S: Final = 10.0
 #: Reasons with the origin "caller" that a client of this API cannot avoid.
 _TEMPORARY: Final = ("QUOTA_EXCEEDED", "REQUESTED", "IDLE_TIMEOUT", "DISCONNECTED")

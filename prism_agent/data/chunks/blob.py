@@ -39,6 +39,7 @@ _MMAP_THRESHOLD_BYTES: Final = 256 * 1024
 _MAGIC: Final = b"prism-b1"
 #: The magic, `content_bytes`, `device_bytes`, and the numbers of chunks and of extents.
 _HEADER: Final = struct.Struct("<8sQQII")
+#: Size of the digest of each chunk in the index.
 _DIGEST_BYTES: Final = 32
 #: Maximum number of extents in a chunk-sized range of the device.
 _EXTENTS_MAX: Final = 4096
@@ -48,6 +49,7 @@ _DISK_ERRORS: Final = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
 #: Other chunks may have lost data in a power failure. The value comes from the boot ID, because the
 #: clock can be wrong after a power failure.
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
+#: Derived from the boot ID: never 0, and at most 2^30.
 VERIFIED_MTIME: Final = int(_BOOT_ID[:8], 16) // 4 + 1
 
 

@@ -26,6 +26,7 @@ LANES: Final = 4
 _CHUNKS_PER_REQUEST: Final = 32
 #: Threads that compute an index. Each reads more than 1 GB a second.
 _INDEX_THREADS: Final = 2
+#: Data is searched for zeros in blocks of this size.
 _BLOCK_BYTES: Final = 4096
 #: Such a block is not written, so it stays a hole.
 _ZERO_BLOCK: Final = bytes(_BLOCK_BYTES)

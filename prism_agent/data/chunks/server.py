@@ -94,14 +94,17 @@ _ROOT: Final = 1
 _FEATURES: Final = 1 << 0 | 1 << 15 | 1 << 22
 #: FOPEN_KEEP_CACHE: a blob never changes.
 _KEEP_CACHE: Final = 2
+#: How long the kernel may cache the attributes of a blob: 68 years.
 _FOREVER_S: Final = 1 << 31
 #: Length, operation, id of the request, file; then for a read: handle, offset and size.
 _REQUEST: Final = struct.Struct("<IIQQ16xQQI")
+#: Size of `struct fuse_in_header`. The arguments of a request follow it.
 _HEADER_BYTES: Final = 40
 _REPLY: Final = struct.Struct("<IiQ")
 _INIT_REPLY: Final = struct.Struct("<IIIIHHIIH34x")
 #: Inode, size, blocks, three times, mode, links, owner, group, device, size of a block.
 _ATTRIBUTES: Final = struct.Struct("<QQQ36xII12xI4x")
+#: Length of a blob's id in hexadecimal digits, as a file name and in the stored list of names.
 _ID_BYTES: Final = 64
 
 

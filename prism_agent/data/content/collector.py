@@ -20,6 +20,7 @@ from prism_daemon_base.cancellation import join_thread
 
 logger = logging.getLogger(__name__)
 
+#: Pause between two rounds of the collector.
 _INTERVAL_S: Final = 1.0
 #: Maximum number of cache records. Each also takes inodes, and space in the database.
 _CACHES_MAX: Final = 50_000

@@ -15,6 +15,7 @@ from prism_daemon_base.files import sync_directory
 #: The kind and the name of a record.
 Key: TypeAlias = tuple[str, str]
 
+#: The `user_version` of the schema. A database with another one is refused.
 _VERSION: Final = 1
 #: `boot_id` is set while the data of a record is not synced. `writes` counts the transactions.
 _SCHEMA: Final = f"""

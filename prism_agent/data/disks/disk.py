@@ -45,6 +45,7 @@ _MKFS: Final = (
     "mkfs.ext4", "-q", "-F", "-b", "4096", "-m", "0", "-O", "^resize_inode,^inline_data",
     "-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard,root_owner=0:0",
 )  # fmt: skip
+#: The block size of the file system. It must match `-b` in `_MKFS`.
 BLOCK_BYTES: Final = 4096
 #: Timeout for mkfs.ext4, e2fsck or resize2fs. A disk can have millions of files to check.
 _TOOL_TIMEOUT_S: Final = 600.0
@@ -53,6 +54,7 @@ _E2FSCK_SUCCESS_CODES: Final = (0, 1, 2)
 #: Fields of the superblock: all inodes, blocks, inodes of a group, bytes of an inode, and log2 of
 #: the number of groups whose inodes are next to each other.
 _SUPERBLOCK: Final = struct.Struct("<II32xI44xH282xB")
+#: Where ext4 has its superblock, in bytes from the start of the file system.
 _SUPERBLOCK_OFFSET: Final = 1024
 #: Position of the first block with inodes: a 32-bit number in the descriptor of the first group.
 _INODES_OFFSET: Final = BLOCK_BYTES + 8
@@ -64,6 +66,7 @@ _READ_AHEAD_BLOCKS: Final = 40
 OPTIONS: Final = {"noinit_itable": None, "discard": None, "errors": "continue"}
 #: Fields of the superblock: the magic number, the device with the journal, and mount options.
 _EXTERNAL_FIELDS: Final = struct.Struct("<56xH170xI280x64s")
+#: EXT4_SUPER_MAGIC of <linux/magic.h>.
 _EXT4_MAGIC: Final = 0xEF53
 #: Errors of the kernel if it cannot mount a damaged file system.
 _CORRUPTION_ERRNOS: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, errno.EBADMSG})
@@ -71,7 +74,9 @@ _CORRUPTION_ERRNOS: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, e
 _EXT4_IOC_SHUTDOWN: Final = 0x8004_587D
 #: EXT4_GOING_FLAGS_NOLOGFLUSH: the shutdown writes neither the journal nor data first.
 _NO_FLUSH: Final = 2
+#: By default, the wait until a disk is unmounted fails with EBUSY after this time.
 _RELEASE_TIMEOUT_S: Final = 30.0
+#: Time between two checks during that wait.
 _RELEASE_INTERVAL_S: Final = 0.005
 #: Release timeout for a deleted disk. The last process has flushed its data before it ended.
 _DISCARD_TIMEOUT_S: Final = 0.5

@@ -20,6 +20,7 @@ from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
 from prism_formats.archive.system import system
 
+#: ioctl request for a reflink, from <linux/fs.h>.
 _FICLONE: Final = 0x4004_9409
 #: A copy can be cancelled after each part of this size.
 _PART_BYTES: Final = 64 * MIB

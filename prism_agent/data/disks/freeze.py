@@ -17,6 +17,7 @@ from typing import Final
 from prism_agent.data.disks.disk import mount_again
 from prism_agent.linux.libc import check, libc
 
+#: Numbers of ioctl requests, from <linux/fs.h>.
 _FIFREEZE: Final = 0xC004_5877
 _FITHAW: Final = 0xC004_5878
 #: Maximum duration of a freeze.

@@ -48,6 +48,7 @@ _CLAIM: Final = "claim-"
 _DISK: Final = "disk-"
 #: How long to wait until a node that still runs has unmounted a volume.
 _RELEASE_TIMEOUT_S: Final = 10.0
+#: Time between two checks during that wait, and between two reads of a claim that is invalid.
 _RELEASE_INTERVAL_S: Final = 0.1
 #: How long a file server may need for an answer.
 _ANSWER_TIMEOUT_S: Final = 5.0
@@ -55,6 +56,7 @@ _ANSWER_TIMEOUT_S: Final = 5.0
 _READS_MAX: Final = 20
 #: Errors if another node has removed a file.
 _GONE: Final = frozenset({errno.ENOENT, errno.ESTALE})
+#: The disk of a volume is copied in pieces of this size.
 _PART_BYTES: Final = 1 * MIB
 _ZEROS: Final = bytes(_PART_BYTES)
 

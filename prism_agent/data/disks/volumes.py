@@ -37,8 +37,9 @@ FILL_LOCKS: Final = "fill-locks"
 LOST_AND_FOUND: Final = "lost+found"
 #: Polling interval for network volumes that are no longer mounted.
 _INTERVAL_S: Final = 0.5
-#: The polling interval and the timeout while the agent shuts down.
+#: The polling interval while the agent shuts down.
 _SHUTDOWN_INTERVAL_S: Final = 0.05
+#: After this time, the shutdown continues even if network volumes are not released yet.
 _SHUTDOWN_TIMEOUT_S: Final = 5.0
 
 

@@ -17,6 +17,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_image
 from prism_contract.limits import MIB
 
+#: Archives are read in pieces of this size. The decompressed size is checked for each piece.
 _READ_BYTES: Final = 1 * MIB
 #: The first bytes of files of gzip, bzip2, xz and zstd.
 _COMPRESSION_MAGICS: Final = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")

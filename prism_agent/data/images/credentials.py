@@ -14,6 +14,7 @@ from prism_contract.image_names import parse_registry
 
 #: Parts of Docker's config.json that have an entry for each registry.
 _CONFIG_SECTIONS: Final = ("auths", "credHelpers")
+#: A credential helper that takes longer is killed.
 _HELPER_TIMEOUT_S: Final = 30.0
 #: The output of a Docker credential helper that has no credentials for a registry.
 _NOT_FOUND: Final = b"credentials not found"

@@ -29,6 +29,7 @@ USER_ID: Final = 1000
 #: The node's system users below this id are the same on all machines of a distribution.
 _SYSTEM_IDS_MAX: Final = 100
 _SYSTEM_NAMES: Final = ("_apt", "nobody", "nogroup")
+#: The id of the group `shadow` in Debian.
 _SHADOW_GROUP: Final = 42
 _NSSWITCH: Final = """passwd: files
 group: files

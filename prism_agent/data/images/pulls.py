@@ -25,6 +25,7 @@ logger = logging.getLogger(__name__)
 
 #: Maximum number of concurrent manifest requests.
 _LOOKUPS_MAX: Final = 16
+#: The shortest time between two reports of progress. A finished layer is reported at once.
 _REPORT_EVERY_S: Final = 0.1
 
 #: Takes the reference and the digest of an image that is about to be pulled. Returns other nodes

@@ -33,6 +33,7 @@ from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.image_names import ImageName
 
 _FLAG: Final = "--registries"
+#: The port of a registry whose address has none.
 _HTTPS_PORT: Final = 443
 #: Where the images of Docker Hub really are.
 _DOCKER_HUB: Final = {"docker.io": "registry-1.docker.io"}

@@ -25,6 +25,7 @@ from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_daemon_base.cancellation import join_thread
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
+#: For zlib: 15 bits for the window, plus 16 for the header and trailer of gzip.
 _GZIP_WBITS: Final = 31
 #: This timeout is long, because the registry verifies an upload before it responds.
 _PUSH_TIMEOUT_S: Final = 120.0

@@ -27,7 +27,9 @@ FOLDER: Final = re.compile("[a-z0-9-]{16,64}")
 RECORD: Final = "record.json"
 #: The number of its folder in `Table.folders`, and the other fields of a `Place`.
 PLACE: Final = struct.Struct("<IIII")
+#: Limit for the record of a folder, which is read into memory as a whole.
 _RECORD_BYTES_MAX: Final = 16 * MIB
+#: Limit for the table of a blob, compressed and decompressed. It has the index and the places.
 _TABLE_BYTES_MAX: Final = 2 * INDEX_BYTES_MAX
 #: zstd makes random data slightly larger.
 _FRAME_BYTES_MAX: Final = CHUNK_BYTES + 4096

@@ -27,6 +27,7 @@ from prism_contract.limits import MIB, STORED_NEEDS_MAX
 _PACK_BYTES: Final = 8 * MIB
 #: Maximum number of concurrent requests.
 _REQUESTS_MAX: Final = 4
+#: The fastest of the regular levels of zstd. It is used for chunks and tables.
 _ZSTD_LEVEL: Final = 1
 
 

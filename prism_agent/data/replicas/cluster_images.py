@@ -35,8 +35,9 @@ from prism_daemon_base.objects import is_object, replaced_mount
 
 logger = logging.getLogger(__name__)
 
-#: Maximum attempts of a transfer whose connection breaks, and the retry delay.
+#: Maximum attempts of a transfer whose connection breaks.
 _ATTEMPTS: Final = 4
+#: Pause before a failed transfer or call is tried again.
 _RETRY_S: Final = 1.0
 #: The leader may have to wait for a node that hangs, and then for a region that does not respond.
 _FIND_TIMEOUT_S: Final = 30.0

@@ -13,6 +13,7 @@ from prism_contract.limits import KIB, MIB
 MEMORY_BYTES_MAX: Final = 512 * MIB
 #: In each worker, only one save at a time may allocate more than this: enough for 100,000 files.
 _LARGE_BYTES: Final = 64 * MIB
+#: A save that waits for its turn calls `on_wait` at this interval.
 _POLL_INTERVAL_S: Final = 0.1
 #: Saves that take much memory run one at a time in a process.
 _large_save_lock: Final = threading.Lock()

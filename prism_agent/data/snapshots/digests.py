@@ -10,6 +10,7 @@ from prism_agent.data.workers.allowance import check_allowance
 from prism_contract.limits import KIB, MIB
 from prism_formats.archive.system import system
 
+#: Files are hashed in aligned blocks of this size. Blocks of zeros are skipped like holes.
 _BLOCK_BYTES: Final = 64 * KIB
 _ZEROS: Final = bytes(_BLOCK_BYTES)
 #: A pass stores this much data although it is not needed, so that small changes are read once.

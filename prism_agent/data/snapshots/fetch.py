@@ -30,8 +30,9 @@ from prism_contract.rpc.status import to_status
 
 #: Takes a reference. Returns what the leader says about it, and the sources, the best first.
 Locate: TypeAlias = Callable[[str], Awaitable[tuple[image_pb2.FindImageResponse, Sequence[Source]]]]
-#: Maximum attempts of a transfer whose sources fail, and the retry delay.
+#: Maximum attempts of a transfer whose sources fail.
 _ATTEMPTS: Final = 4
+#: Pause between two of these attempts.
 _RETRY_S: Final = 1.0
 #: Maximum number of snapshots through which a layer is looked up. Hundreds can share a layer.
 _ASKED_SNAPSHOTS_MAX: Final = 4

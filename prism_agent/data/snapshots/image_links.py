@@ -26,6 +26,7 @@ from prism_formats.archive.attributes import read_attributes
 
 #: The header of `struct ovl_fb`: the type of the file handle, and the UUID of its file system.
 _HEADER: Final = struct.Struct("4xB16s")
+#: The superblock of EROFS begins at byte 1024, and has the UUID at its byte 48.
 _EROFS_UUID_OFFSET: Final = 1024 + 48
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY
 _Layer: TypeAlias = Path | MountedLayer

@@ -47,6 +47,7 @@ _FRAME_BYTES_MAX: Final = 2 * 1024 * 1024
 _DATABASES_MAX: Final = 64
 #: Their total size, which bounds the delay of the start.
 _DATABASE_BYTES_MAX: Final = 256 * 1024 * 1024
+#: PATH_MAX of Linux without the NUL. A database with a longer path is not among those copied.
 _PATH_BYTES_MAX: Final = 4095
 _REDIRECT: Final = b"trusted.overlay.redirect"
 _DEFAULT_DIRECTORY: Final = File(stat.S_IFDIR | 0o755)

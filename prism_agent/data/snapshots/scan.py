@@ -33,6 +33,7 @@ from prism_agent.paths import SUPERVISOR
 
 _FILE: Final = struct.Struct("=QqqqIIIIII")
 _DIRECTORY: Final = struct.Struct("=IIIIQ")
+#: Where a directory's own `_FILE` begins in its listing: after four 32-bit numbers.
 _SELF_AT: Final = 16
 #: Bits in the exit status of the C scanner: an entry vanished or was replaced during the scan.
 CHANGED: Final = 3

@@ -69,6 +69,7 @@ _PLACE: Final = struct.Struct("<IQI")
 _PASSES: Final = 3
 #: The node's free space shows only what was synced, so the receiver syncs after this much.
 _SYNC_BYTES: Final = 256 * MIB
+#: The receiver fetches chunks in batches of this size, one batch at a time in each lane.
 _CHUNKS_PER_REQUEST: Final = 32
 #: Maximum size of the index, the manifest and the places of a disk together.
 _LISTS_BYTES_MAX: Final = 1 * GIB

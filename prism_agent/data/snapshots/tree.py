@@ -30,6 +30,7 @@ _SPARSE_BYTES: Final = 1024 * 1024
 _KINDS: Final = frozenset({stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK})
 #: No entry of a directory has one of these names.
 _RESERVED_NAMES: Final = frozenset({b"", b".", b".."})
+#: The highest valid id of a user or group. Linux reserves the next one, which is -1 in 32 bits.
 _ID_MAX: Final = 2**32 - 2
 #: The length of the BLAKE3 hash that names a chunk.
 _DIGEST_BYTES: Final = 32

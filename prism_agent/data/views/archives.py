@@ -24,6 +24,7 @@ _WHITEOUT_PREFIX: Final = b".wh."
 #: In an OCI layer, this file hides all that the lower layers have in its directory.
 _OPAQUE_MARKER: Final = b".wh..wh..opq"
 _KINDS: Final = {stat.S_IFREG: Kind.FILE, stat.S_IFDIR: Kind.DIRECTORY, stat.S_IFLNK: Kind.SYMLINK}
+#: In a layer, the times of files are rounded down to a multiple of this.
 _SECOND_NS: Final = 10**9
 #: Readers limit the extents of a file, so its smallest holes may have to be written as zeros. This
 #: is the limit for such zeros in one archive.

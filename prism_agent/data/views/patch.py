@@ -22,6 +22,7 @@ from prism_contract.limits import MIB
 _TEXT_BYTES_MAX: Final = 8 * MIB
 #: The same for files with more lines, because even a short line is an object in memory.
 _LINES_MAX: Final = 250_000
+#: The memory that is counted for each such object before a file is split into lines.
 _LINE_MEMORY_BYTES: Final = 50
 #: Maximum size of a file in a patch. Holes in sparse files take as long to encode as data, and git
 #: rejects patches of 1 GiB or more.
@@ -30,10 +31,12 @@ _FILE_BYTES_MAX: Final = 256 * MIB
 _GIT: Final = b".git"
 #: A line of a binary patch begins with a letter for the number of its bytes.
 _LENGTHS: Final = b" ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
+#: The bytes in a full line of a binary patch: 52, for the letter z.
 _LINE_BYTES: Final = len(_LENGTHS) - 1
 #: Characters that make a file name need quotes. Unlike git, Prism also quotes names with spaces,
 #: because patch(1) could not tell where such a name ends.
 _SPECIAL: Final = re.compile(rb'[^!-~]|["\\]')
+#: The id that git writes for the side on which a file does not exist.
 _NO_FILE: Final = b"0" * 40
 
 

@@ -34,6 +34,7 @@ from prism_contract.limits import CHUNK_BYTES_MAX
 
 #: Programs cannot open longer paths. This also limits how deep a walk goes.
 PATH_BYTES_MAX: Final = 4095
+#: NAME_MAX of <linux/limits.h>. A longer name is never found.
 _NAME_BYTES_MAX: Final = 255
 #: Links in one path, as in the kernel.
 _LINKS_MAX: Final = 40

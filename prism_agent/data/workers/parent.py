@@ -23,7 +23,9 @@ from typing import IO, Final
 from prism_agent.linux.missing_calls import add_missing_calls
 from prism_agent.linux.project_processes import raise_oom_score
 
+#: By default, the parent ends after this time without a task.
 _IDLE_TIMEOUT_S: Final = 60.0
+#: The buffer for the message with the name of a task.
 _NAME_BYTES_MAX: Final = 4096
 
 

@@ -37,6 +37,7 @@ _IDLE_S: Final = 60.0
 #: A worker that sends nothing for this time during a call is killed. The longest silent part of a
 #: call is a scan, which has ten minutes.
 _SILENT_S: Final = 900.0
+#: How often the agent checks whether a worker is idle, and tells it of dropped runners.
 _WATCH_INTERVAL_MS: Final = 1000
 #: A stream from the agent itself is in memory as a whole. It counts this many times less.
 _STREAM_DISCOUNT: Final = 4

@@ -33,6 +33,7 @@ _GC_THRESHOLDS: Final = 50_000, 20, 100
 #: After each system call, a small job waits this long for the GIL of a large one. With Python's
 #: default of 5 ms, a step of a few hundred calls would take seconds.
 _SWITCH_INTERVAL_S: Final = 0.0003
+#: Size of a runner's key in the message with which the agent drops that runner.
 KEY_BYTES: Final = 8
 #: The request of `ioctl` for the blocks of a file.
 _FS_IOC_FIEMAP: Final = 0xC020_660B

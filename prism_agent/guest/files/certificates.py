@@ -19,6 +19,7 @@ _BUNDLE_PATHS: Final = (
     "/etc/ssl/ca-bundle.pem",  # SUSE
     "/etc/ssl/cert.pem",
 )
+#: A larger CA bundle in a sandbox is not used, and causes a warning.
 _BYTES_MAX: Final = 4 * 1024 * 1024
 
 

@@ -25,6 +25,7 @@ _GREETING_TIMEOUT_S: Final = 5.0
 #: Maximum connections that have not sent their greeting yet. A new one evicts the oldest, so that
 #: silent clients cannot lock gateways out.
 _UNAUTHENTICATED_MAX: Final = 256
+#: Connections that can wait in the kernel until the agent accepts them.
 _BACKLOG: Final = 256
 #: Idle time after which the kernel checks that the gateway still exists.
 _KEEPALIVE_S: Final = 300

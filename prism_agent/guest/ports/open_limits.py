@@ -47,6 +47,7 @@ CONNECTIONS: Final = OpenLimit(
 ACCEPTED: Final = CONNECTIONS._replace(
     sandbox_max=limits.FORWARDS_MAX // 2, node_max=limits.FORWARDS_NODE_MAX // 2
 )
+#: While a sandbox has fewer connections, `CONNECTIONS` applies to it in place of `ACCEPTED`.
 FEW_CONNECTIONS: Final = 4
 #: Each listener has four descriptors.
 LISTENERS: Final = OpenLimit("reverse forwards", 16, 4096, 5.0)

@@ -17,6 +17,7 @@ from prism_daemon_base.files import write_all
 
 logger = logging.getLogger(__name__)
 
+#: The most of a ring that is in the agent's memory during a copy.
 _COPY_BYTES: Final = 1 << 20
 _READ: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _WRITE: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC

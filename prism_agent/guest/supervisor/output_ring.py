@@ -8,10 +8,14 @@ from prism_agent import limits
 from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.protocol import Output, ProtocolError, RingHeader
 
+#: A read is repeated if the supervisor has written over it. After this many attempts, it raises a
+#: `ProtocolError`.
 _READ_ATTEMPTS_MAX: Final = 1000
-#: Bounds for values in a header. Code that has taken over a sandbox's own kernel (gVisor) can write
-#: anything to the file. An offset plus the capacity must still fit into a message.
+#: A header with a larger capacity is invalid. Code that has taken over a sandbox's own kernel
+#: (gVisor) can write anything to the file.
 _CAPACITY_MAX: Final = 1 << 32
+#: A header with a larger head or tail is invalid. An offset plus the capacity must still fit into a
+#: message.
 _OFFSET_MAX: Final = 1 << 62
 
 

@@ -17,6 +17,7 @@ from typing import Final
 from prism_agent.linux.process import Process
 from prism_agent.paths import SUPERVISOR
 
+#: How long killing the processes of a sandbox may take before it counts as failed.
 _KILL_TIMEOUT_S: Final = 10.0
 
 

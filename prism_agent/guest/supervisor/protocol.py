@@ -14,6 +14,7 @@ from prism_agent.guest.supervisor import wire
 from prism_agent.guest.supervisor.wire import *  # noqa: F403
 from prism_agent.guest.supervisor.wire import MAGIC, Reason, Request, State
 
+#: The longest lease of the protocol. The agent shortens a longer one to this time.
 LEASE_S_MAX: Final = wire.LEASE_NS_MAX / 1e9
 #: Maximum records decoded in one call. A program that writes single bytes creates a record for each
 #: byte, and must not block the event loop for long.
@@ -26,6 +27,7 @@ MESSAGE_BYTES: Final = wire.MESSAGE.size
 RECORD_BYTES: Final = wire.RECORD_HEADER.size
 HEADER_BYTES: Final = wire.RING_HEADER.size
 
+#: The first version of the protocol that has `Forward.LISTEN`.
 _LISTEN_SINCE: Final = 4
 _PORTS: Final = struct.Struct(f"={wire.PORTS_MAX}H")
 #: Matches the length and stream fields of a record. It is a lookahead, because false matches can

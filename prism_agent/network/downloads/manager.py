@@ -45,6 +45,7 @@ logger = logging.getLogger(__name__)
 
 #: Time between two saves of a recording while its sandboxes run. Each syncs the disk.
 _SAVE_EVERY_S: Final = 30.0
+#: Pause after a failed attempt to save a recording.
 _RETRY_S: Final = 1.0
 #: The end of a sandbox waits this long for the save of its recording.
 _FINAL_SAVE_TIMEOUT_S: Final = 120.0

@@ -40,6 +40,7 @@ _SALT_BYTES: Final = 16
 _PART_BYTES: Final = CHUNK_BYTES - _SALT_BYTES
 #: The number of bytes that a thread reads or writes at a time.
 _IO_BATCH_BYTES: Final = 4 * _PART_BYTES
+#: Characters of the digest that names a response. Its ticket begins with this name.
 _NAME_LENGTH: Final = 32
 
 

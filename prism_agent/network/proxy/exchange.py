@@ -21,10 +21,11 @@ from prism_agent.network.proxy.headers import (
 
 #: Maximum size of all headers of a request or a response.
 _HEADERS_BYTES_MAX: Final = 64 * 1024
+#: The most that one read takes from a connection. Other connections get a turn between reads.
 _BLOCK_BYTES: Final = 64 * 1024
-#: Time without any data after which a connection is closed: between two requests, and during one.
-#: Language models can think for minutes before they answer.
+#: Time without any data after which a connection is closed between two requests.
 _KEEP_ALIVE_S: Final = 60.0
+#: The same during a request. Language models can think for minutes before they answer.
 _IDLE_TIMEOUT_S: Final = 900.0
 #: After this time without data, the program gets the bytes that `Redaction` holds back. The packets
 #: of one secret follow each other faster than that.

@@ -20,6 +20,7 @@ _SERVER_NAME: Final = 0
 #: The type of the TLS extension ALPN (RFC 7301).
 _PROTOCOLS: Final = 16
 _NAME: Final = re.compile(rb"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
+#: The longest DNS name as text (RFC 1035, 2.3.4). A longer text counts as no name.
 _NAME_BYTES_MAX: Final = 253
 _LINE_START: Final = re.compile(rb"[A-Z]{0,20}|[A-Z]{1,20} (/[ -~\x80-\xff]*\r?)?")
 _LINE: Final = re.compile(rb"[A-Z]{1,20} /[^ ]* HTTP/1\.[01]\r?")

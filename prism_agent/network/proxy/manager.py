@@ -38,6 +38,7 @@ logger = logging.getLogger(__name__)
 #: Opens a connection from the network of a sandbox to a host and a port.
 Dial: TypeAlias = Callable[[str, int], Awaitable[socket.socket]]
 
+#: Pause before a proxy is started again, unless it has ended because it was idle.
 _RESTART_DELAY_S: Final = 1.0
 #: The process of a project ends after this time without sandboxes.
 _IDLE_TIMEOUT_S: Final = 60.0

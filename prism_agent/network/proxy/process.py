@@ -80,9 +80,11 @@ _FIRST_BYTES_TIMEOUT_S: Final = 60.0
 #: Time for the TLS handshake of a program. Some read all certificate authorities in the middle of
 #: it, which takes many seconds in a sandbox that gets little CPU time.
 _PROGRAM_HANDSHAKE_TIMEOUT_S: Final = 60.0
+#: Time for the TLS handshake with a host. After that, the connection fails.
 _HOST_HANDSHAKE_TIMEOUT_S: Final = 15.0
 #: Time for the agent to resolve the name of a host, and to connect to it.
 _CONNECT_TIMEOUT_S: Final = 30.0
+#: Size of one read in a tunnel, and the `limit` of the stream reader of each connection.
 _BUFFER_BYTES: Final = 64 * 1024
 #: Wait after an error of the listening socket, or while the proxy has too many connections.
 _ACCEPT_PAUSE_S: Final = 0.5

@@ -22,7 +22,9 @@ from prism_agent.network.proxy.headers import Headers
 
 #: Maximum size of the body of a recorded request. The body is held in memory.
 REQUEST_BYTES_MAX: Final = 1024 * 1024
+#: Room for such a body and the other fields. A larger message is treated as the end of the link.
 _MESSAGE_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX
+#: The `limit` of the link's stream reader, which bounds how far it reads ahead.
 _BUFFER_BYTES: Final = 256 * 1024
 _SIZE: Final = struct.Struct("<I")
 

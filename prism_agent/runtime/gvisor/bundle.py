@@ -20,6 +20,7 @@ CAPABILITIES: Final = (
 #: Only the supervisor has this capability, and drops it after it has hidden its own mounts.
 _MOUNT_CAPABILITY: Final = "CAP_SYS_ADMIN"
 _NAMESPACES: Final = ("pid", "mount", "ipc", "uts", "user")
+#: The `oom_score_adj` of a sandbox. Above 0, the kernel prefers to kill it when memory runs out.
 _OOM_SCORE: Final = 500
 
 

@@ -19,6 +19,7 @@ RECOMMENDED: Final = 20260817
 VARIABLE: Final = "PRISM_RUNSC"
 #: Where deploy/fetch_gvisor.sh installs runsc.
 _INSTALL_PATHS: Final = ("/usr/local/lib/prism/runsc", "~/.local/lib/prism/runsc")
+#: Time for runsc to print its version.
 _TIMEOUT_S: Final = 10.0
 _HINT: Final = "install gVisor from gvisor.dev, or run deploy/fetch_gvisor.sh in a checkout"
 

@@ -16,6 +16,7 @@ from prism_agent.storage.file_remover import remove_tree
 
 #: File name of the supervisor's control socket.
 CONTROL_SOCKET: Final = "control"
+#: By default, this many connections can wait at a socket of `listen` until they are accepted.
 _BACKLOG: Final = 4
 
 

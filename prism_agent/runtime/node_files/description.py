@@ -36,6 +36,7 @@ _KERNEL_FILE_SYSTEMS: Final = frozenset(
 #: Directories that file calls never use, whatever is mounted there. Only the supervisor may use the
 #: last two: gVisor hides them from programs, but its file server has them.
 _KERNEL_DIRECTORIES: Final = ("/proc/", "/sys/", f"{SHARED}/", f"{SUPERVISOR_INSIDE}/")
+#: TMPFS_MAGIC of <linux/magic.h>.
 _TMPFS: Final = 0x01021994
 #: A protobuf Timestamp begins with the year 1. A file's time may be earlier.
 _TIME_MIN_NS: Final = -62_135_596_800 * 10**9

@@ -12,14 +12,18 @@ from prism_agent.linux.libc import check, libc, syscall
 from prism_agent.runtime.guest import ROOT, User
 from prism_contract.errors import NotServedError
 
+#: From <linux/sched.h>.
 _CLONE_FS: Final = 0x200
 #: System call numbers of setgroups, setresgid and setresuid. The functions of the C library are not
 #: used, since they change all threads of the process.
 _SET_USER_CALLS: Final = {"x86_64": (116, 119, 117), "aarch64": (159, 149, 147)}
+#: From <linux/prctl.h>.
 _PR_SET_KEEPCAPS: Final = 8
+#: _LINUX_CAPABILITY_VERSION_3 of <linux/capability.h>.
 _CAPABILITY_VERSION: Final = 0x2008_0522
 #: CAP_CHOWN, DAC_OVERRIDE, FOWNER and FSETID, which root needs to change any file of the sandbox.
 _FILE_CAPABILITIES: Final = 0b11011
+#: The bit of the capability that allows setting those of files, from <linux/capability.h>.
 _CAP_SETFCAP: Final = 1 << 31
 
 

@@ -15,6 +15,7 @@ from prism_agent.data.disks.block_map import BLOCK_BYTES
 from prism_agent.linux.libc import punch_hole
 from prism_agent.runtime.vm.monitor import COPIES_SOCKET, connect
 
+#: The memory that one entry of /proc/PID/pagemap describes.
 _PAGE_BYTES: Final = 4096
 #: A block with only zeros takes no space on the disk.
 _ZEROS: Final = bytes(BLOCK_BYTES)
@@ -24,6 +25,7 @@ _WINDOW_BYTES: Final = 64 * 1024 * 1024
 #: space, and is not file-backed. The guest has changed such a page since its start.
 _IS_CHANGED: Final = bytes(bool(each & 0xC0) and not each & 0x20 for each in range(256))
 _UCRED: Final = struct.Struct("=3i")
+#: The end of user space with five levels of page tables. A copy at a higher address is refused.
 _ADDRESSES_END: Final = 1 << 56
 
 

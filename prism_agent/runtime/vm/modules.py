@@ -24,6 +24,7 @@ _MODULE_PATTERNS: Final = (
 )  # fmt: skip
 #: Files of the kernel's package from which `depmod` knows the modules that are built in.
 _DEPMOD_INPUTS: Final = ("modules.builtin", "modules.builtin.modinfo", "modules.order")
+#: If `depmod` takes longer, it is killed, and a `StartError` is raised.
 _DEPMOD_TIMEOUT_S: Final = 120.0
 
 

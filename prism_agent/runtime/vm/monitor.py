@@ -21,6 +21,7 @@ COPIES_SOCKET: Final = "copies"
 #: Time for one step of the bridge or the helper, and for all steps of QEMU on one connection. They
 #: may wait for the node's disk, or for data of the image.
 STEP_TIMEOUT_S: Final = 30.0
+#: Size of one read from QEMU. More than twice as much unparsed data is a protocol error.
 _LINE_BYTES_MAX: Final = 64 * 1024
 _CAPABILITIES: Final = [
     {"capability": name, "state": True} for name in ("x-ignore-shared", "events")

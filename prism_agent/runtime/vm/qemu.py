@@ -31,6 +31,7 @@ _TRANSLATIONS_MIB: Final = 64
 OVERHEAD_BYTES: Final = {KVM: MACHINE_OVERHEAD_BYTES, EMULATION: (128 + _TRANSLATIONS_MIB) * MIB}
 #: The first PCI slot for disks. Each slot holds eight disks. Lower slots hold the other devices.
 _FIRST_DISK_SLOT: Final = 8
+#: The disks that fit into the slots from there up to slot 30.
 DISKS_MAX: Final = 8 * (31 - _FIRST_DISK_SLOT)
 #: The QEMU fdset of the block map. Each disk uses the fdset with its own number, so this is free.
 _MAP_SET: Final = DISKS_MAX

@@ -70,6 +70,7 @@ from prism_daemon_base.capabilities import Capability, can_resume
 MEMORY_LIBRARY: Final = Path(__file__).parent / "preload" / "libprism-memory.so"
 #: Timeout of a boot. A broken /dev/kvm can make a VM hang.
 _BOOT_TIMEOUT_S: Final = {qemu.KVM: 20.0, qemu.EMULATION: 120.0}
+#: Time between two checks whether a VM has booted, or has ended.
 _POLL_INTERVAL_S: Final = 0.01
 
 

@@ -52,6 +52,7 @@ _EXECS: Final = "execs"
 #: `enum saving_kind` in guest/supervisor/src/vm/agent.h, and the beginning of each answer.
 _HOLD, _GO_ON, _ADOPT, _RESUME = (struct.pack("=Q", each) for each in range(1, 5))
 _ERROR: Final = struct.Struct("=q")
+#: While the bridge does not answer, `on_part` is called and the deadline is checked this often.
 _CHECK_INTERVAL_MS: Final = 100
 #: QEMU_USER in guest/supervisor/src/launcher/jail.c.
 _QEMU_USER: Final = 1

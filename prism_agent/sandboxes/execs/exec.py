@@ -30,6 +30,7 @@ from prism_daemon_base.notifier import NextChange
 
 logger = logging.getLogger(__name__)
 
+#: The format of `ExecRecord`. A record with another version is treated as invalid.
 VERSION: Final = 1
 #: The exit reason of an exec that ended because its sandbox was stopped.
 SANDBOX_ENDED: Final = "SANDBOX_ENDED"

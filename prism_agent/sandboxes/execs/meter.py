@@ -19,6 +19,7 @@ _INTERVAL_MAX_S: Final = 1.0
 #: After this many samples without a new exec, `_RARE_INTERVAL_S` is used, because a server can run
 #: for days.
 _FREQUENT_READINGS: Final = 600
+#: Time between two samples from then on.
 _RARE_INTERVAL_S: Final = 30.0
 
 

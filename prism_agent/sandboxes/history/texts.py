@@ -29,6 +29,7 @@ from prism_daemon_base.programs import limit_programs
 PATHS_MAX: Final = 100
 #: A longer path is truncated in that message.
 PATH_LENGTH_MAX: Final = 300
+#: A longer command is truncated in its step.
 _ARGV_LENGTH_MAX: Final = 16 * KIB
 #: How much of a command is kept for lists on a screen, and for a project whose quota is full.
 _BRIEF_ARGV_LENGTH: Final = 300

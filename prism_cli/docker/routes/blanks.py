@@ -21,6 +21,7 @@ CONFIG: Final = _blank(
     flags="AttachStderr AttachStdin AttachStdout OpenStdin StdinOnce Tty",
     nulls="Cmd Entrypoint Env Labels OnBuild Volumes",
 )
+#: `HostConfig` in the description of a container. The container's settings replace these values.
 HOST_CONFIG: Final = _blank(
     texts="Cgroup CgroupParent CgroupnsMode ContainerIDFile CpusetCpus CpusetMems Isolation "
     "PidMode UTSMode UsernsMode VolumeDriver",

@@ -30,6 +30,7 @@ _FILTERS: Final = (
 _STATES: Final = ("created", "dead", "exited", "paused", "removing", "restarting", "running")
 #: The interval between two samples of `docker stats`, as in Docker.
 _STATS_INTERVAL_S: Final = 1.0
+#: Time limit of the command that lists the processes for `docker top`.
 _TOP_TIMEOUT_S: Final = 30.0
 #: Lists the processes with the shell alone, since many images have no `ps`.
 _TOP: Final = r"""for p in /proc/[0-9]*; do

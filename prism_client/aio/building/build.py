@@ -50,9 +50,11 @@ _ARCHITECTURES: Final = ("amd64", "arm64")
 #: RUN commands get these ARGs even if the Dockerfile does not declare them. They affect neither the
 #: image nor the cache keys.
 _PROXIES: Final = ("ALL_PROXY", "FTP_PROXY", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
+#: Timeout of the call that stores the sandbox of a stage as an image.
 _COMMIT_TIMEOUT_S: Final = 3600.0
 #: The sandbox of a stage waits while other stages are built.
 _IDLE_TIMEOUT_S: Final = 6 * 3600.0
+#: The description of an instruction is truncated after this many characters.
 _STEP_TEXT_LENGTH_MAX: Final = 200
 #: Attempts to start a stage, if its base image is replaced during the start.
 _FROM_ATTEMPTS: Final = 3

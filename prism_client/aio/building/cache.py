@@ -18,6 +18,7 @@ from prism_contract.image_names import BUILD_CACHE
 from prism_formats.dockerfile.parser import Instruction, copy_words
 from prism_formats.dockerfile.words import expand
 
+#: Files are hashed in pieces of this size, so that a large file is never in memory as a whole.
 _READ_BYTES: Final = 1 << 20
 
 

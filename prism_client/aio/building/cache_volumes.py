@@ -21,9 +21,9 @@ from prism_contract.image_names import BUILD_CACHE_VOLUME
 from prism_contract.limits import GIB
 from prism_contract.names import NODE_LABEL
 
-#: Limits per project and node. They are needed because a Dockerfile controls the number of caches
-#: and their contents.
+#: Limit per project and node. It is needed because a Dockerfile controls the number of caches.
 _VOLUMES_MAX: Final = 8
+#: The size of each cache volume. It bounds what a Dockerfile can store there.
 _SIZE_BYTES: Final = 4 * GIB
 #: A cache that is this full is emptied, if no other build uses it.
 _FULL_PERCENT: Final = 90

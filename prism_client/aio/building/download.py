@@ -25,11 +25,15 @@ from prism_client.errors import ClientError
 from prism_contract import egress
 from prism_contract.names import shorten
 
-#: Limits of one download.
+#: A larger download fails.
 SIZE_MAX_BYTES: Final = 4 << 30
+#: A download, or a git command of a clone, fails if it takes longer.
 TIME_MAX_S: Final = 900.0
+#: A download fails if the server is silent for this time.
 _IDLE_MAX_S: Final = 60.0
+#: A download fails if this many requests in a row are redirected.
 _REDIRECTS_MAX: Final = 10
+#: The limits for size and time are checked after each piece of this size.
 _READ_BYTES: Final = 1 << 20
 _PORTS: Final = {"http": 80, "https": 443}
 _CHECKSUM_PREFIX: Final = "sha256:"

@@ -35,8 +35,9 @@ from prism_formats.dockerfile import config as settings
 from prism_formats.dockerfile.parser import DockerfileError, Instruction, copy_words, parse_change
 from prism_formats.dockerfile.words import WordError, expand, expand_text, split
 
-#: How much of the end of a command's output a `BuildError` keeps, in chunks and in characters.
+#: How many of the last chunks of a command's output a `BuildError` keeps.
 _OUTPUT_TAIL_CHUNKS: Final = 64
+#: Of these chunks, it keeps at most this many characters.
 _OUTPUT_TAIL_LENGTH: Final = 4096
 _RUN_FLAGS: Final = {"network": ("default", "none"), "security": ("sandbox",)}
 _DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

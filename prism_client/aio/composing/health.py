@@ -18,6 +18,7 @@ from prism_client.errors import ClientError
 #: A service is often ready long before the first interval of its check, so the first tries are
 #: closer together.
 _FIRST_CHECK_DELAY_S: Final = 0.25
+#: Bytes of output that are kept of a service that must complete, for the error if it fails.
 _OUTPUT_MAX: Final = 2000
 #: Commands that only keep a container running.
 _KEEP_ALIVE_COMMAND: Final = re.compile(
@@ -25,10 +26,11 @@ _KEEP_ALIVE_COMMAND: Final = re.compile(
 )
 #: Docker Compose takes about this long from starting a container to running commands in it.
 _HEAD_START_S: Final = 1.5
-#: A service counts as idle if its CPU usage stays below this number of cores for some time. Some
-#: services never become idle.
+#: A service counts as idle if its CPU usage stays below this number of cores.
 _QUIET_CORES: Final = 0.02
+#: The period over which that usage is measured.
 _QUIET_S: Final = 0.3
+#: The wait ends after this time without an error, because some services never become idle.
 _QUIET_WAIT_MAX_S: Final = 10.0
 
 

@@ -47,6 +47,7 @@ from prism_client.integrations.task_volumes import own_volumes, remove_volumes
 from prism_contract.downloads import parse_downloads
 from prism_contract.limits import DISK_BYTES_DEFAULT
 
+#: Harbor's sizes of memory and storage are in this unit.
 _MIB: Final = 1 << 20
 #: Number of chunks of a build's output that are kept for an error message.
 _OUTPUT_TAIL_CHUNKS: Final = 200

@@ -60,6 +60,7 @@ _START_TIMEOUT_S: Final = 600.0
 _ENDED: Final = frozenset({"NOT_FOUND", "SANDBOX_GONE", "WRONG_STATE"})
 #: Label with the user and the machine that run the evaluation.
 _OWNER: Final = "inspect-owner"
+#: Time limit of a command that reads or writes a file in the sandbox.
 _FILE_TIMEOUT_S: Final = 600
 #: Names of the volumes of samples.
 _VOLUME: Final = re.compile(r"inspect-[0-9a-f]{12}-[0-9]+")

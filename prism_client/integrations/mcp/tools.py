@@ -32,8 +32,11 @@ _URL_TTL_S: Final = 86_400
 _FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 #: Maximum length of the code shown in command listings. The history has the same limit.
 _LISTED_CODE_MAX: Final = 16_384
+#: A listing shows the model this many entries, and omits the others.
 _ENTRIES_MAX: Final = 200
+#: A search returns only this many matching lines of each file.
 _MATCHES_PER_FILE_MAX: Final = 20
+#: A search that takes longer is killed.
 _SEARCH_SECONDS: Final = 30.0
 #: Many clients give up after 60 s. Time out earlier, so that the model learns why its sandbox was
 #: not scheduled.

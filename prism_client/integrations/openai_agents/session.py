@@ -54,7 +54,9 @@ _log = logging.getLogger(__name__)
 _is_checking_path: Final = ContextVar("is_checking_path", default=False)
 #: Rows and columns of the terminals that the model uses.
 _TERMINAL: Final = (24, 80)
+#: Files and archives are copied in pieces of this size.
 _COPY_BYTES: Final = 1 << 20
+#: How often files are sent if the connection breaks meanwhile. The last error is raised.
 _SEND_ATTEMPTS: Final = 5
 #: Number of bytes that are kept from the end of a command's standard error.
 _ERRORS_BYTES: Final = 4096

@@ -10,6 +10,7 @@ from typing import Any, Final
 from prism_client import ClientError, PrismError, Sandbox
 
 _PROGRAM: Final = Path(__file__).with_name("program.py")
+#: The number of this signal on Linux. Code that exceeds its timeout gets it before it is killed.
 _SIGINT: Final = 2
 #: Time that interrupted code has to end. Afterwards the process is killed.
 _GRACE_S: Final = 5.0

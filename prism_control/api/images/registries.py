@@ -27,6 +27,7 @@ from prism_control.state.commands import RemoveRegistryLogin, SetRegistryLogin
 from prism_control.state.secrets import RegistryLogin
 from prism_daemon_base import caller
 
+#: A login with a longer user name is refused.
 _USERNAME_BYTES_MAX: Final = 256
 #: Tokens of cloud providers have up to 5 KB.
 _PASSWORD_BYTES_MAX: Final = 16 * KIB

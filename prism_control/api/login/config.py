@@ -18,6 +18,7 @@ from prism_control.calls.context import DEFAULT_PROJECT
 logger = logging.getLogger(__name__)
 
 
+#: The file is read into memory as a whole. A larger one is refused.
 _BYTES_MAX: Final = 1024 * 1024
 
 

@@ -25,6 +25,7 @@ _KEYS_VALID_S: Final = 3600
 _REFRESH_INTERVAL_S: Final = 10
 #: Providers have two or three keys.
 _KEYS_MAX: Final = 50
+#: A longer ID token is refused before it is parsed.
 _TOKEN_LENGTH_MAX: Final = 64 * 1024
 
 

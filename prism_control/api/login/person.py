@@ -14,6 +14,7 @@ Claims = Mapping[str, Any]
 #: Characters that a name in the audit log cannot have. `/` and `#` separate the parts of the name
 #: of a token.
 _UNSAFE: Final = re.compile(r"[^\w.@+-]")
+#: A longer name from a claim is truncated.
 _NAME_LENGTH_MAX: Final = 100
 
 

@@ -30,9 +30,11 @@ from prism_daemon_base import caller
 
 #: Timeout for all requests to the provider that one call of a client needs.
 _TIMEOUT_S: Final = 10.0
+#: An answer is held in memory. A larger one fails the request.
 _ANSWER_BYTES_MAX: Final = 512 * 1024
 #: How long the provider's discovery document is cached.
 _DISCOVERY_VALID_S: Final = 3600
+#: Only this many characters are read from the file with the client's secret.
 _SECRET_LENGTH_MAX: Final = 4096
 _DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
 #: Answers that mean: the person has not entered the code yet (RFC 8628, section 3.5).

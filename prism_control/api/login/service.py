@@ -30,6 +30,7 @@ from prism_control.state.tokens import LOGIN_MARK, PutToken, RemoveToken
 logger = logging.getLogger(__name__)
 
 
+#: Characters of each text in a request. A longer one is refused.
 _TEXT_LENGTH_MAX: Final = 16 * 1024
 _VERIFIER: Final = re.compile(r"[A-Za-z0-9._~-]{43,128}")
 _CHALLENGE: Final = re.compile(r"[A-Za-z0-9_-]{43}")

@@ -46,6 +46,7 @@ from prism_daemon_base import caller
 from prism_daemon_base.isolation import ANY_ISOLATION, ISOLATIONS
 from prism_daemon_base.objects import unknown_name
 
+#: A project with a larger weight is refused.
 _WEIGHT_MAX: Final = 1000
 #: Maximum snapshots that the refusal to delete a project names.
 _NAMED_MAX: Final = 5

@@ -13,6 +13,7 @@ from prism_control.state.machine import Machine
 from prism_control.state.usage import UsedAmounts
 
 _EPOCH: Final = date(1970, 1, 1)
+#: Sizes are clamped to this value to fit into the response. It also stands for "no last day".
 _INT64_MAX: Final = (1 << 63) - 1
 
 

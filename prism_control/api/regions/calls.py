@@ -41,6 +41,7 @@ _FORK: Final = f"/{_SANDBOXES.full_name}/ForkSandbox"
 #: For this time, clients are told to retry if no control node of a region responds, because the
 #: control nodes may be restarting. After that, the calls fail at once.
 _RETRY_WINDOW_S: Final = 5.0
+#: The delay before a retry that clients are told during that time.
 _RETRY_AFTER_S: Final = 0.2
 
 

@@ -51,6 +51,7 @@ from prism_daemon_base import tokens
 
 logger = logging.getLogger(__name__)
 
+#: API addresses in a request to join a region. More are refused.
 _ADDRESSES_MAX: Final = 7
 #: Advice for the user if the other cluster refuses a join, by error reason; if empty, use the
 #: error's own message.
@@ -68,6 +69,7 @@ _NOT_TRUSTED: Final = (
     "the connection broke, or its certificate has expired or is not that of a control node of its "
     "authority; the log of the leader says more"
 )
+#: Time to fetch the other region's certificate authority from one address.
 _CONNECT_TIMEOUT_S: Final = 3.0
 #: The longest time for which a long poll of another region stays open.
 _WAIT_MAX_S: Final = 60.0

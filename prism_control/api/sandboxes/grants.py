@@ -33,6 +33,7 @@ from prism_daemon_base import caller
 from prism_daemon_base.audit import AuditLog, level_of
 from prism_daemon_base.direct_ports import SECRET_BYTES
 
+#: Port numbers have 16 bits. A larger number is refused.
 _PORT_MAX: Final = 65_535
 #: Details of the error that a client reports. They are parsed on the event loop.
 _DETAILS_MAX: Final = 8

@@ -30,6 +30,7 @@ from prism_control.state.machine import Machine
 from prism_control.state.nodes import NODE_LABEL, NodeRow
 from prism_daemon_base.objects import unknown_name
 
+#: A snapshot's `ttl` of more than a day is refused.
 _TTL_S_MAX: Final = 86_400.0
 
 

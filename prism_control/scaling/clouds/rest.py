@@ -6,6 +6,7 @@ from typing import Any, Final, Protocol
 
 import httpx2
 
+#: Timeout of a request to the cloud, unless the caller gives another one.
 _TIMEOUT_S: Final = 30.0
 
 

@@ -21,6 +21,7 @@ _OPTIONS: Final = ("region", "type", "image", "subnet", "security_group", "spot"
 #: EC2 accepts two calls a second that start machines, and each machine needs its own call, because
 #: it has its own certificate. The cluster asks again for those that are missing.
 _STARTS_MAX: Final = 100
+#: Threads that make these calls. Further starts wait.
 _PARALLEL_STARTS: Final = 4
 #: A limit of EC2 for one call.
 _STOPS_MAX: Final = 1000

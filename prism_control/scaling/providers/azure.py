@@ -35,6 +35,7 @@ _USER: Final = "azureuser"
 #: Maximum starts in one call, so that the call ends before its timeout. The cluster asks again for
 #: the missing machines.
 _STARTS_MAX: Final = 100
+#: Machines that are created or deleted at a time. The others wait.
 _PARALLEL_CALLS: Final = 8
 #: Azure accepts starts for which it has no machine, and refuses them after some seconds.
 _START_WAIT_S: Final = 30.0

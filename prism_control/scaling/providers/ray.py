@@ -24,6 +24,7 @@ from prism_control.scaling import agent_job
 
 _ADDRESS: Final = "RAY_API_SERVER_ADDRESS"
 _TOKEN: Final = "RAY_AUTH_TOKEN"  # noqa: S105
+#: Timeout of each request to the API of Ray.
 _TIMEOUT_S: Final = 30
 #: For each option: the parameter with which Ray reserves that resource for a job.
 _RESOURCES: Final = {

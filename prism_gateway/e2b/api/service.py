@@ -52,6 +52,7 @@ from prism_gateway.e2b.volumes.contents import VolumeContents
 from prism_gateway.e2b.volumes.service import Volumes
 from prism_gateway.responses import RefusedError, http_status
 
+#: The largest `count` of a fork. A larger one is refused.
 _FORKS_MAX: Final = 100
 #: Allowed clock skew of a client that asks for the measurements up to the present.
 _CLOCK_SKEW_S: Final = 30

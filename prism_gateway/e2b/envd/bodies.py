@@ -13,10 +13,11 @@ from prism_contract.limits import CHUNK_BYTES_MAX, KIB, MIB
 
 #: Maximum size of the headers of one file in a multipart body.
 _PART_HEADERS_BYTES_MAX: Final = 16 * KIB
+#: An upload fails when its multipart body has more files.
 _FILES_MAX: Final = 1000
-#: Limits for the number and total size of the parts that are not files. They are ignored, but still
-#: read.
+#: Allowance for the number of parts that are not files. They are ignored, but still read.
 _FIELDS_MAX: Final = 1000
+#: Total size of these parts. Beyond it, the upload fails.
 _FIELDS_BYTES_MAX: Final = 1 * MIB
 
 

@@ -14,6 +14,7 @@ from prism_contract.names import shorten, validate_user
 from prism_gateway.e2b.users import HOME, USER
 
 _HOMES: Final = {"": "/root", "root": "/root", USER: HOME}
+#: Limit for reading a sandbox's /etc/passwd, in which the home directory of a user is looked up.
 _FILE_BYTES_MAX: Final = 128 * 1024
 
 

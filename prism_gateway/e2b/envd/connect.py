@@ -23,6 +23,7 @@ from prism_gateway.responses import STATUS_OF_CODE, BodyMemory, RefusedError, gr
 #: Input for a command comes in base64, which is a third larger.
 MESSAGE_BYTES_MAX: Final = 16 * MIB
 STREAM_TYPE: Final = "application/connect+json"
+#: The flag with which the Connect protocol marks the last message of a stream.
 _END: Final = 0b10
 _PREFIX: Final = struct.Struct(">BI")
 _CODES_OF_HTTP: Final = {

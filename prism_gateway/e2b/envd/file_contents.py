@@ -22,6 +22,7 @@ from prism_gateway.responses import Receive, RefusedError, Send, read_chunks, se
 
 #: Size limit for files of the kernel, such as those in /proc.
 _KERNEL_FILE_BYTES_MAX: Final = 512 * KIB
+#: Time limit of the command that reads such a file.
 _KERNEL_FILE_TIMEOUT_S: Final = 10.0
 _METADATA_HEADER: Final = "x-metadata-"
 

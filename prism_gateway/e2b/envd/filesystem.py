@@ -34,6 +34,7 @@ _Message = Mapping[str, Any]
 _ENTRIES_MAX: Final = 10_000
 #: Limit for the total size of their descriptions. Each entry can have 64 KiB of attributes.
 _ENTRIES_BYTES_MAX: Final = 16 * MIB
+#: A chain of symbolic links is followed this far, like MAXSYMLINKS in Linux. That ends loops.
 _LINKS_MAX: Final = 40
 _TYPES: Final = {
     pb.FILE_TYPE_REGULAR: "FILE_TYPE_FILE",

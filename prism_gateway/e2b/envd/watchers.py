@@ -23,6 +23,7 @@ from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.fields import get_text
 
 _Message = Mapping[str, Any]
+#: Watches in this gateway. A project that has used up its share is told to retry later.
 _WATCHERS_MAX: Final = 1000
 #: Limit for the events of one watch. Older events are dropped.
 _EVENTS_MAX: Final = 10_000

@@ -34,6 +34,7 @@ _DIRECTORY: Final = f"/opt/prism/interpreter-{_DIGEST[:12]}"
 #: Requests within this time window share one start of the interpreter. A later request can start it
 #: again, because the first process may have ended.
 _START_WINDOW_S: Final = 10
+#: How long to wait until a started interpreter listens on its port.
 _START_TIMEOUT_S: Final = 30.0
 #: The first delay between two attempts to connect to the interpreter.
 _PROBE_MIN_S: Final = 0.02

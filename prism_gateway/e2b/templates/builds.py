@@ -37,9 +37,11 @@ _UPDATE_INTERVAL_S: Final = 2.0
 _SILENCE_MAX_S: Final = 60.0
 #: Maximum number of output lines. The process of the build limits their length.
 _LINES_MAX: Final = 10_000
+#: Log entries in one response, even if the client asks for more.
 _PAGE_MAX: Final = 100
 #: Label of the sandboxes of a build.
 _BUILD_LABEL: Final = "e2b/build"
+#: Time to delete the remaining sandboxes of a build. After that, the cleanup gives up.
 _CLEANUP_TIMEOUT_S: Final = 10.0
 
 

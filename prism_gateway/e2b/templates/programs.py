@@ -25,6 +25,7 @@ from prism_gateway.responses import RefusedError
 #: Minimum and maximum number of cores of a sandbox, and of its memory in MiB.
 CPU_RANGE: Final = (1, 256)
 MEMORY_RANGE: Final = (16, 4 * 1024 * 1024)
+#: If a template's program is not ready after this time, the request gets the status 504.
 _READY_TIMEOUT_S: Final = 50.0
 #: The first delay between two readiness checks. It doubles after each failure.
 _PROBE_MIN_S: Final = 0.05

@@ -21,7 +21,9 @@ _HASH: Final = re.compile(r"[0-9a-f]{64}")
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _MODE: Final = re.compile(r"[0-7]{3,4}")
 _OWNER: Final = re.compile(r"[A-Za-z0-9._-]{1,64}(:[A-Za-z0-9._-]{1,64})?")
+#: A template with more steps is refused.
 _STEPS_MAX: Final = 1000
+#: The title of a step is truncated to this many characters.
 _TITLE_MAX: Final = 200
 #: Adds the user, unless the image has it, with the first free user id.
 _ADD_USER: Final = f"""\

@@ -46,6 +46,7 @@ from prism_gateway.e2b.templates.recipes import check_hash, make_recipe
 from prism_gateway.e2b.templates.snapshots import find_snapshot, has_snapshot
 from prism_gateway.responses import RefusedError, read_chunks
 
+#: A request with more tags is refused.
 _TAGS_MAX: Final = 10
 _BUILD_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 #: Whether a level of the log includes the output of builds.

@@ -32,9 +32,11 @@ from prism_gateway.e2b.templates.workers import (
     Setup,
 )
 
-#: Maximum length of one line, and of the whole output of a build.
+#: A longer line of output is truncated.
 _LINE_LENGTH_MAX: Final = 8192
+#: Characters of the whole output of a build. Later output is dropped.
 _OUTPUT_LENGTH_MAX: Final = 1024 * 1024
+#: Lines of the output of a build. Later lines are dropped.
 LINES_MAX: Final = 10_000
 #: If the machine has no memory left, the kernel ends a worker, and not the gateway.
 _OOM_SCORE: Final = "1000"

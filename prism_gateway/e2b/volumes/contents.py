@@ -31,7 +31,9 @@ _TYPES: Final = {
 }
 #: Maximum number of entries in a recursive listing.
 _ENTRIES_MAX: Final = 10_000
+#: The highest id of a user or group in a sandbox. A larger one is refused.
 _ID_MAX: Final = 65_535
+#: All permissions, with setuid, setgid and the sticky bit. A larger mode is refused.
 _MODE_MAX: Final = 0o7777
 
 

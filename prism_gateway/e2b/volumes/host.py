@@ -20,7 +20,9 @@ from prism_contract.limits import MIB
 
 #: Where the volume is in the sandbox.
 DIRECTORY: Final = "/volume"
+#: The idle timeout of such a sandbox. Until then, further requests use the same one.
 _IDLE_S: Final = 60.0
+#: How often a request tries to find or start the sandbox before it fails.
 _ATTEMPTS: Final = 3
 _ENDED: Final = (pb.SANDBOX_STATE_FAILED, pb.SANDBOX_STATE_LOST, pb.SANDBOX_STATE_DELETING)
 

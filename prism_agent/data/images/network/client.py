@@ -38,9 +38,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+#: Timeout for requests to a registry, unless the caller gives another one.
 _TIMEOUT_S: Final = 60.0
 #: Registries accept manifests of up to 4 MiB.
 MANIFEST_BYTES_MAX: Final = 4 * MIB
+#: Default limit for a response that is read into memory, such as one with a token.
 _RESPONSE_BYTES_MAX: Final = 1 * MIB
 _MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 _DOCKER: Final = "application/vnd.docker.distribution.manifest"

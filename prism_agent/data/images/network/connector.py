@@ -22,6 +22,7 @@ from prism_agent.data.images.registries import (
 )
 from prism_contract.egress import Address, allowed_networks, is_public, parse_cidr
 
+#: Time to connect through a proxy, or to the last address of a host.
 _CONNECT_TIMEOUT_S: Final = 10.0
 #: Connect timeout if more addresses remain to try: a node can have an IPv6 address but no route.
 _FALLBACK_TIMEOUT_S: Final = 1.0
@@ -39,6 +40,7 @@ _NLM_F_REQUEST: Final = 1
 #: The structs nlmsghdr, rtmsg and rtattr: the length, the kind and the flags of a message; the
 #: family, the length and the type of a route; the length and the kind of an attribute.
 _QUERY: Final = struct.Struct("=IHH8x BB5xB4x HH")
+#: The buffer for the kernel's answer, of which only the beginning is needed.
 _ANSWER_BYTES: Final = 4096
 
 

@@ -19,6 +19,7 @@ from prism_contract.limits import MIB
 
 _PORTS: Final = {"http": 80, "https": 443}
 _HEADERS: Final = {"User-Agent": "prism", "Accept-Encoding": "identity", "Connection": "close"}
+#: Redirects that a GET or HEAD request follows. Other methods follow none.
 _REDIRECTS_MAX: Final = 10
 #: Each chunk of a body has a high overhead in Python, so small chunks would slow down pulls.
 _PART_BYTES: Final = 1 * MIB

@@ -17,13 +17,17 @@ from typing import Final, NamedTuple
 
 from prism_agent.data.images.worker.tree import HOLE_BYTES, LayerError, Node, Tree
 
+#: The block size. It must match the 12 bits that `build` writes into the superblock.
 _BLOCK: Final = 4096
 #: Inodes begin at multiples of this. Their number is their position divided by it.
 _SLOT: Final = 32
+#: EROFS_SUPER_MAGIC_V1 of <linux/magic.h>.
 _MAGIC: Final = 0xE0F5E1E2
+#: EROFS_SUPER_OFFSET of the kernel's fs/erofs/erofs_fs.h.
 _SUPERBLOCK_AT: Final = 1024
 #: Magic, bits of a block, root inode, inodes, blocks, UUID, required features.
 _SUPERBLOCK: Final = struct.Struct("<I8xBxHQ12xI8x16s16xI44x")
+#: EROFS_FEATURE_INCOMPAT_CHUNKED_FILE of the same header. It is set if a file has a block map.
 _FEATURE_BLOCK_MAPS: Final = 4
 #: Format, size of attributes, mode, size, block or device, number, owner, group, time, links.
 _INODE: Final = struct.Struct("<HHH2xQIIIIqII16x")
@@ -44,6 +48,7 @@ _FILE_TYPES: Final = {
     stat.S_IFREG: 1, stat.S_IFDIR: 2, stat.S_IFCHR: 3, stat.S_IFBLK: 4, stat.S_IFIFO: 5,
     stat.S_IFSOCK: 6, stat.S_IFLNK: 7,
 }  # fmt: skip
+#: S_IFMT of <linux/stat.h>: the part of a mode that has the file's type.
 _TYPE_BITS: Final = 0o170000
 _PREFIXES: Final = {
     b"user.": 1,
@@ -53,6 +58,7 @@ _PREFIXES: Final = {
     b"security.": 6,
 }
 _ATTRIBUTES_HEADER: Final = bytes(12)
+#: Block numbers have 32 bits, which is enough for 16 TiB. A larger layer is refused.
 _BLOCKS_MAX: Final = 2**32 - 2
 
 

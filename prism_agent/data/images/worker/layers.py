@@ -29,6 +29,7 @@ _PART_BYTES: Final = 256 * 1024
 #: Smaller files are not searched for zeros: overlayfs copies this much at once, with its holes.
 _SEARCHED_BYTES_MIN: Final = 1024 * 1024
 _ZEROS: Final = bytes(HOLE_BYTES)
+#: This much of a layer is read to recognize its compression.
 _MAGIC_BYTES: Final = 6
 _DAMAGED: Final[Any] = (
     ArchiveError, LayerError, OSError, EOFError, ValueError, isal_zlib.error, lzma.LZMAError,

@@ -34,6 +34,7 @@ logger = logging.getLogger(__name__)
 _RESULT_BYTES_MAX: Final = 8 * MIB
 #: Only this much of the end of a failed worker's text is used.
 _ERROR_BYTES_MAX: Final = 4096
+#: The capacity that is requested for a worker's pipes. If the kernel refuses, its default stays.
 _PART_BYTES: Final = 1 * MIB
 #: Smaller parts of the input are sent together.
 _FEED_BYTES: Final = 64 * 1024

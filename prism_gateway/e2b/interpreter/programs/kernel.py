@@ -17,6 +17,7 @@ from jupyter_client import BlockingKernelClient
 from jupyter_client.connect import write_connection_file
 from jupyter_client.kernelspec import KernelSpecManager
 
+#: After this time without a message, check whether the kernel still runs.
 POLL_INTERVAL_S = 0.5
 #: Kernels need a second or two, but longer on a busy node.
 START_TIMEOUT_S = 120

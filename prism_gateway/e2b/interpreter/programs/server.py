@@ -25,12 +25,15 @@ import threading
 import time
 import uuid
 
+#: E2B's SDKs expect the code interpreter on this port of a sandbox.
 PORT = 49999
 #: Marks the end of an execution in stdout and stderr.
 MARK = b"\0prism-end\0"
+#: After this time without output of the code, check whether the client is still connected.
 CLIENT_CHECK_S = 0.2
 #: Clients and proxies close a connection that is silent for a minute or more.
 KEEPALIVE_S = 5
+#: A larger request gets the status 413.
 BODY_BYTES_MAX = 64 * 1024 * 1024
 HERE = os.path.dirname(os.path.abspath(__file__))
 CONTEXT = os.path.join(HERE, "context.py")
