@@ -3,6 +3,9 @@
 #
 # __session_jobs has the text of each job, by its number. __session_processes has "JOB IDENTITY" for
 # each of their processes, by its pid. This code also runs with the options and aliases of the user.
+#
+# Bash numbers the jobs of this shell from 1. __prism_numbered has their numbers in the session, by
+# their first pids. __prism_last_seen is the value of $! at the last call of wait, jobs or disown.
 
 __prism_runs() {
   local __prism_entry=${__session_processes[$1]-}
@@ -21,9 +24,17 @@ __prism_list_processes() {
   done
 }
 
+# Sets __prism_job to the session's number for the job %$1 of this shell, whose first pid is $2.
+__prism_number_job() {
+  __prism_job=${__prism_numbered[$2]-$((__prism_offset + $1))}
+  __prism_offset=$((__prism_job - $1))
+  __prism_numbered[$2]=$__prism_job
+}
+
 # Forgets the jobs that have ended, and adds those of this shell.
 __prism_update_jobs() {
-  local __prism_pid __prism_job=0 __prism_is_new __prism_line __prism_running=()
+  local __prism_pid __prism_job=0 __prism_line __prism_running=()
+  local __prism_offset __prism_is_listed=yes
   for __prism_pid in "${!__session_processes[@]}"; do
     if __prism_runs "$__prism_pid"; then __prism_running[${__session_processes[__prism_pid]%% *}]=yes
     else unset "__session_processes[$__prism_pid]"
@@ -37,18 +48,29 @@ __prism_update_jobs() {
   [ "$!" ] || return 0
   # "[1]+ PID Running   TEXT", and "   PID   | TEXT" for the other processes of a pipeline.
   __prism_listing=$(\builtin jobs -l)
-  [ "$__prism_listing" ] || [ "$BASHPID" = "$$" ] || __prism_listing=$(__prism_list_processes)
+  if [ -z "$__prism_listing" ] && [ "$BASHPID" != "$$" ]; then
+    __prism_listing=$(__prism_list_processes)
+    __prism_is_listed=
+  fi
+  __prism_offset=$__prism_job
   __prism_listing+=$__prism_newline
   while [ "$__prism_listing" ]; do
     __prism_line=${__prism_listing%%"$__prism_newline"*}
     __prism_listing=${__prism_listing#*"$__prism_newline"}
-    case $__prism_line in \[[0-9]*) __prism_is_new=yes __prism_line=${__prism_line#*]?} ;; esac
+    __prism_index=
+    case $__prism_line in \[[1-9]*)
+      __prism_index=${__prism_line%%]*}
+      __prism_line=${__prism_line#*]?}
+    esac
     __prism_line=${__prism_line#"${__prism_line%%[! ]*}"}
     __prism_pid=${__prism_line%%[!0-9]*}
+    case $__prism_is_listed$__prism_index/$__prism_pid in
+      yes\[*[!0-9]*/*) ;;
+      yes\[*/[1-9]*) __prism_number_job "${__prism_index#?}" "$__prism_pid" ;;
+    esac
     [ "$__prism_pid" ] && __prism_identify "$__prism_pid" && [ "$__prism_parent" = "$$" ] || continue
     [ -z "${__session_processes[__prism_pid]-}" ] || continue
-    [ -z "${__prism_is_new-}" ] || ((__prism_job++))
-    __prism_is_new=
+    [ "$__prism_is_listed" ] || ((__prism_job++))
     __prism_line=${__prism_line#*  }
     __session_jobs[__prism_job]+=" ${__prism_line#"${__prism_line%%[! ]*}"}"
     __session_processes[__prism_pid]="$__prism_job $__prism_identity"
@@ -62,7 +84,13 @@ __prism_resolve_jobs() {
   for __prism_word; do
     __prism_job=0
     case $__prism_word in
-      % | %% | %+) __prism_job=${__prism_numbers[*]: -1} ;;
+      % | %% | %+)
+        # If the newest job has ended unnoticed, `kill %%` must not hit an older one.
+        if [ "$!" != "${__prism_last_seen-}" ] && [ -z "${__session_processes[$!]-}" ]; then
+          __prism_words+=("$!")
+          continue
+        fi
+        __prism_job=${__prism_numbers[*]: -1} ;;
       %-) __prism_job=${__prism_numbers[*]: -2:1} ;;
       %*[!0-9]*)
         for __prism_index in "${!__session_jobs[@]}"; do
@@ -85,6 +113,20 @@ __prism_is_earlier() { [[ $__prism_earlier == *" $1 "* ]]; }
 
 __prism_await() {
   while __prism_runs "$1"; do command -p sleep 0.05 || command -p sleep 1 || return 1; done
+}
+
+# If all arguments are jobs of this shell such as %2, adds their names in bash to __prism_words.
+# It has no loop, subshell, `eval` or `array=(...)`: each makes bash forget the jobs that have ended.
+__prism_resolve_new_jobs() {
+  [[ $1 == %[1-9]* && $1 != %*[!0-9]* ]] || return 1
+  # While the last of the earlier jobs runs, the numbers of all new jobs follow its number.
+  [ "${__session_processes[__prism_last_earlier]-}" ] || return 1
+  builtin kill -0 "$__prism_last_earlier" || return 1
+  local __prism_job=$((${1#%} - ${__session_processes[__prism_last_earlier]%% *}))
+  # Unlike `jobs`, this finds a job without removing it. This shell sends no SIGHUP anyway.
+  ((__prism_job > 0)) && builtin disown -h "%$__prism_job" || return 1
+  __prism_words[${#__prism_words[@]}]=%$__prism_job
+  (($# == 1)) || __prism_resolve_new_jobs "${@:2}"
 }
 
 __prism_wait() {
@@ -156,9 +198,15 @@ __prism_jobs() {
 __prism_call_with_jobs() {
   local __prism_flags=$- __prism_result
   set +u
-  __prism_update_jobs
-  "$@"
+  unset __prism_words
+  if [ "$1" = __prism_wait ] && __prism_resolve_new_jobs "${@:2}"; then
+    builtin wait "${__prism_words[@]}" 2>&9
+  else
+    __prism_update_jobs
+    "$@"
+  fi
   __prism_result=$?
+  [ "$1" = __prism_kill ] || __prism_last_seen=$!
   case $__prism_flags in *u*) set -u ;; esac
   return "$__prism_result"
 }
@@ -166,6 +214,8 @@ __prism_call_with_jobs() {
 __prism_resume_jobs() {
   __prism_update_jobs
   ((${#__session_jobs[@]})) || return 0
+  __prism_resolve_jobs %%
+  __prism_last_earlier=${__prism_words[0]}
   command printf -v __prism_earlier ' %s ' "${!__session_processes[@]}"
   for __prism_name in wait jobs kill disown; do
     declare -F "$__prism_name" || eval "$__prism_name() {

@@ -56,6 +56,8 @@ ONE = MISPRINTED % "echo one"
 LOOP = MISPRINTED % "for i in 1; do echo one; done"
 #: A job that ends some time after a later command has allowed that.
 JOB = "mkfifo go; (read <go; sleep 0.3; echo built >f)"
+#: Starts a job, and goes on when it has ended.
+ENDED = "(exit 3) & until [ ! -e /proc/$! ]; do sleep 0.01; done"
 #: The commands of a session, and then the answer to the last one.
 CASES = {
     "here-document": (ONE, "true", "f; cat out", "one\ntwo\nend\ndata\n[0]"),
@@ -108,6 +110,24 @@ CASES = {
         "sleep 600 &",
         "(exit 3) & wait $!; echo $?; kill $(jobs -p); wait",
         "3\n[0]",
+    ),
+    "wait for a new job that has ended": (
+        "sleep 600 &",
+        "mkfifo idle; (exit 4) & read -t 0.2 <>idle; wait %2; echo $?; "
+        f"{ENDED}; wait %%; echo $?; kill %%",
+        "4\n3\n[0]",
+    ),
+    "%% is not an earlier job": (
+        "sleep 600 &",
+        f"{ENDED}; kill %% 2>log; disown 2>log",
+        "jobs | tr -s ' '; kill %1",
+        "[1]+ Running sleep 600 &\n[0]",
+    ),
+    "a job keeps its number": (
+        "sleep 600 &",
+        "mkfifo go; read <go & P=$!; sleep 601 & echo >go; builtin wait $P",
+        "kill %1 %3",
+        "[0]",
     ),
     "quoted $!": (
         "true & P=$!",
