@@ -9,12 +9,13 @@ import typer
 
 from prism_cli.command import command
 from prism_cli.completion import complete_location
+from prism_cli.option_kinds import size_option
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import EXIT_FAILED, print_failures, print_message
 from prism_cli.terminal.output import write_all, write_data
 from prism_cli.terminal.progress import progress
-from prism_client.aio.copying import Copier, CopyResult, OnProgress
-from prism_client.errors import UnreachableError
+from prism_client.aio.copying import DOWNLOAD_LIMIT_BYTES, Copier, CopyResult, OnProgress
+from prism_client.errors import ClientError, UnreachableError
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
@@ -88,6 +89,14 @@ def cp(
             "capabilities.",
         ),
     ] = False,
+    limit_bytes: Annotated[
+        int | None,
+        size_option(
+            "--limit",
+            "Largest size of each SRC that is copied to a path on this machine. Holes count, and "
+            "each file counts as at least 4Ki.  [default: 1Gi]",
+        ),
+    ] = None,
 ) -> None:
     """Copy files and directories into a sandbox, out of a sandbox, or between two sandboxes.
 
@@ -116,9 +125,11 @@ def cp(
         raise typer.BadParameter(
             "- writes a tar archive to standard output, which is a terminal: add > FILE or | tar x"
         )
+    if limit_bytes is None:
+        limit_bytes = DOWNLOAD_LIMIT_BYTES
     what = sources[0] if len(sources) == 1 else f"{len(sources)} sources"
     with progress(f"copying {what} to {destination}", None, "bytes") as advance:
-        result = _copy_all(settings, source_locations, target, archive, advance)
+        result = _copy_all(settings, source_locations, target, archive, limit_bytes, advance)
     _write_result(settings, result, is_stdout_used=is_stdout_used)
 
 
@@ -143,17 +154,18 @@ def _copy_all(
     sources: list[Location],
     destination: Location,
     keep_owners: bool,
+    limit_bytes: int,
     on_progress: OnProgress,
 ) -> CopyResult:
     with Client(settings.client_config()) as client:
         copier = Copier(client.connection, run, on_progress, keep_owners=keep_owners)
         if len(sources) == 1:
-            return _copy(copier, sources[0], destination)
+            return _copy(copier, sources[0], destination, limit_bytes)
         copier.check_directory(destination.sandbox, destination.path)
         total = CopyResult()
         for source in sources:
             try:
-                total.add(_copy(copier, source, destination))
+                total.add(_copy(copier, source, destination, limit_bytes))
             except UnreachableError:
                 raise
             except PrismError as error:  # the message names the source
@@ -161,7 +173,7 @@ def _copy_all(
         return total
 
 
-def _copy(copier: Copier, source: Location, destination: Location) -> CopyResult:
+def _copy(copier: Copier, source: Location, destination: Location, limit_bytes: int) -> CopyResult:
     if source.sandbox and destination.sandbox:
         return copier.copy_between(
             source.sandbox, source.path, destination.sandbox, destination.path
@@ -172,7 +184,12 @@ def _copy(copier: Copier, source: Location, destination: Location) -> CopyResult
         return copier.upload(source.path, destination.sandbox, destination.path)
     if destination == _STDIO:
         return copier.download_archive(source.sandbox, source.path, partial(write_all, 1))
-    return copier.download(source.sandbox, source.path, destination.path)
+    try:
+        return copier.download(source.sandbox, source.path, destination.path, limit=limit_bytes)
+    except ClientError as error:
+        if error.reason != "FILE_TOO_LARGE":
+            raise
+        raise ClientError(f"{error.message}; raise --limit", reason=error.reason) from None
 
 
 def _write_result(settings: Settings, result: CopyResult, *, is_stdout_used: bool) -> None:

@@ -57,7 +57,7 @@ READ_LIMIT_BYTES: Final = 64 * MIB
 #: Default limit for what one call writes to the disk of this machine.
 DOWNLOAD_LIMIT_BYTES: Final = GIB
 #: An entry of a download counts as at least this size, so that the limit also protects inodes.
-_ENTRY_BYTES_MIN: Final = 4 * KIB
+ENTRY_BYTES_MIN: Final = 4 * KIB
 
 
 def check_size(subject: str, size: int, limit: int | None, reason: str = "FILE_TOO_LARGE") -> None:
@@ -421,10 +421,10 @@ class Copier:
             # Directories that the archive leaves out are created too.
             names = entry.path.rstrip(b"/").split(b"/")
             known = os.path.commonprefix([previous, names[:-1]])  # noqa: RUF071 - lists of names
-            size += (len(names) - 1 - len(known)) * _ENTRY_BYTES_MIN
+            size += (len(names) - 1 - len(known)) * ENTRY_BYTES_MIN
             previous = names
             # Holes count: some file systems fill them, and callers read the files afterwards.
-            size += max(entry.size, _ENTRY_BYTES_MIN)
+            size += max(entry.size, ENTRY_BYTES_MIN)
             size += sum(len(name) + len(value) for name, value in entry.attributes.items())
             check_size(source, size, limit)
 

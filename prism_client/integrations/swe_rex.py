@@ -18,6 +18,7 @@ import asyncio
 import atexit
 import logging
 import shlex
+import sys
 import uuid
 from contextlib import ExitStack, suppress
 from typing import Any, Final, Literal
@@ -27,13 +28,14 @@ from pydantic import BaseModel, ConfigDict, Field
 from swerex import PACKAGE_NAME, REMOTE_EXECUTABLE_NAME
 from swerex.deployment.abstract import AbstractDeployment
 from swerex.deployment.hooks.abstract import CombinedDeploymentHook, DeploymentHook
-from swerex.exceptions import DeploymentNotStartedError
-from swerex.runtime.abstract import IsAliveResponse
+from swerex.exceptions import DeploymentNotStartedError, SwerexException
+from swerex.runtime.abstract import IsAliveResponse, _ExceptionTransfer
 from swerex.runtime.remote import RemoteRuntime
 from swerex.utils.log import get_logger
 from swerex.utils.wait import _wait_until_alive
 
 from prism_client import PrismError, Sandbox
+from prism_client.aio.copying import READ_LIMIT_BYTES
 from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import read_entrypoint
 from prism_client.integrations.faults import FaultLatch
@@ -52,6 +54,8 @@ _COPIED_SERVER: Final = (
     "exec python3 -c 'import sys; sys.path.insert(0, sys.argv.pop(1)); "
     f"import swerex.server; swerex.server.main()' {_FOLDER} {{0}}"
 )
+#: The modules whose exceptions the server can raise in this process.
+_EXCEPTION_MODULES: Final = ("builtins", "swerex.exceptions")
 
 
 class PrismDeploymentConfig(BaseModel):
@@ -71,6 +75,8 @@ class PrismDeploymentConfig(BaseModel):
     """Time until the server must answer to `is_alive`."""
     deployment_timeout: Seconds = 3600.0
     """Time after which the cluster deletes the sandbox, whatever happens."""
+    response_limit: int = READ_LIMIT_BYTES
+    """Limit in bytes for each response of the server, such as a file or the output of a command."""
     sandbox: dict[str, Any] = Field(default_factory=dict)
     """More options of `prism_client.Sandbox.create`, such as {"memory": "4Gi", "cpu": 2}."""
     type: Literal["prism"] = "prism"
@@ -81,12 +87,47 @@ class PrismDeploymentConfig(BaseModel):
 
 
 class _Runtime(RemoteRuntime):
-    """Raises `ClusterFaultError` if the cluster, and not the model, has ended the server."""
+    """A client that does not trust the server, because the model can replace that program.
 
-    def __init__(self, sandbox: Sandbox, **options: Any) -> None:
+    Raises `ClusterFaultError` if the cluster, and not the model, has ended the server.
+    """
+
+    def __init__(self, sandbox: Sandbox, limit_bytes: int, **options: Any) -> None:
         super().__init__(**options)
         self._sandbox = sandbox
+        self._limit_bytes = limit_bytes
         self._faults = FaultLatch()
+
+    async def is_alive(self, *, timeout: float | None = None) -> IsAliveResponse:
+        """Return whether the server answers. The inherited method reads a response of any size."""
+        url = f"{self._api_url}/is_alive"
+        limit = aiohttp.ClientTimeout(total=self._get_timeout(timeout))
+        try:
+            async with aiohttp.request("GET", url, headers=self._headers, timeout=limit) as answer:
+                await self._handle_response_errors(answer)
+                return IsAliveResponse(**await answer.json())
+        except Exception as error:  # noqa: BLE001 - the server chooses the class
+            return IsAliveResponse(is_alive=False, message=f"{url}: {error!r}")
+
+    async def _handle_response_errors(self, response: aiohttp.ClientResponse) -> None:
+        """Check the size of a response. SWE-ReX calls this before it reads the body."""
+        is_encoded = any(it in response.headers for it in ("Content-Encoding", "Transfer-Encoding"))
+        if is_encoded or response.content_length is None:
+            raise SwerexException("the response of the server has an unknown size")
+        if response.content_length > self._limit_bytes:
+            raise SwerexException(
+                f"the response is larger than {self._limit_bytes} bytes; raise response_limit"
+            )
+        await super()._handle_response_errors(response)
+
+    def _handle_transfer_exception(self, exc_transfer: _ExceptionTransfer) -> None:
+        """Raise the server's exception. The inherited method calls any name, even `os.system`."""
+        module, _, name = exc_transfer.class_path.rpartition(".")
+        found = getattr(sys.modules[module], name, None) if module in _EXCEPTION_MODULES else None
+        if not (isinstance(found, type) and issubclass(found, Exception)):
+            exc_transfer.message = f"{exc_transfer.class_path}: {exc_transfer.message}"
+            exc_transfer.class_path = "swerex.exceptions.SwerexException"
+        super()._handle_transfer_exception(exc_transfer)
 
     async def _request(self, *arguments: Any, **options: Any) -> Any:
         self._faults.check()
@@ -179,6 +220,7 @@ class PrismDeployment(AbstractDeployment):
             address = await asyncio.to_thread(self._start_server, token)
             self._runtime = _Runtime(
                 self.sandbox,
+                self._config.response_limit,
                 host=f"http://{address}",
                 timeout=self._config.runtime_timeout,
                 auth_token=token,

@@ -62,6 +62,18 @@ def test_one_location_must_be_in_a_sandbox(inline: Run) -> None:
         assert inline("cp", *ends).returncode == 2
 
 
+def test_a_copy_to_this_machine_has_a_limit(inline: Run, workspace: Path, local_dir: Path) -> None:
+    size = 2**30 + 1
+    (workspace / "huge").touch()
+    os.truncate(workspace / "huge", size)
+    result = inline("cp", "web:huge", str(local_dir))
+    assert result.returncode == 1
+    assert b"raise --limit" in result.stderr
+    assert not any(local_dir.iterdir())
+    assert inline("cp", "--limit", "2Gi", "web:huge", str(local_dir)).returncode == 0
+    assert (local_dir / "huge").stat().st_size == size
+
+
 def test_a_directory_is_unchanged_after_a_copy_in_any_direction(
     inline: Run, fake: FakePrism, local_dir: Path
 ) -> None:

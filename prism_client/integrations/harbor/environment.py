@@ -41,6 +41,7 @@ from prism_client.integrations.harbor.commands import run_command
 from prism_client.integrations.harbor.faults import Faults
 from prism_client.integrations.harbor.networks import MAIN, follows_policy, network_options
 from prism_client.integrations.harbor.plugin import note_sandbox
+from prism_client.integrations.harbor.transfers import TRANSFER_PATTERN, check_unpacked_size
 from prism_client.integrations.leases import KEPT_S, LEASE_S, Leases
 from prism_client.integrations.task_images import ensure_image
 from prism_client.integrations.task_volumes import own_volumes, remove_volumes
@@ -584,6 +585,8 @@ class PrismEnvironment(BaseEnvironment):
         """Copy a file out of a service."""
         os.makedirs(os.path.dirname(resolve_local(target_path)), exist_ok=True)
         await self._download(service, source_path, target_path)
+        if Path(target_path).match(TRANSFER_PATTERN):
+            await asyncio.to_thread(check_unpacked_size, Path(target_path), self.options.copy_limit)
 
     async def service_download_dir(
         self, source_dir: str, target_dir: Path | str, *, service: str | None = None

@@ -107,6 +107,16 @@ def test_failed_build_is_the_only_error_of_its_trial(
     assert "Traceback" not in "".join(capfd.readouterr())
 
 
+@pytest.mark.parametrize("options", [(), ("--agent-include-logs", "*.bin")])
+def test_copies_of_logs_have_a_limit(tmp_path: Path, options: tuple[str, ...]) -> None:
+    for name, size in {"small": "500K", "large": "2M"}.items():
+        solution = f"truncate -s {size} /logs/agent/{name}.bin"
+        write_task(tmp_path / "tasks" / name, "host", solution=solution, test="true")
+    results = run_job(tmp_path / "tasks", "--ek", "copy_limit=1000000", *options)
+    assert [reward(result) for result in results.values()] == [1, 1]
+    assert [path.name for path in tmp_path.rglob("*.bin")] == ["small.bin"]
+
+
 def test_entrypoint_runs_with_the_variables_of_the_task(tmp_path: Path, debian: str) -> None:
     tasks = tmp_path / "tasks"
     start = 'COPY --chmod=755 start /start\nENTRYPOINT ["/start"]\nCMD ["false"]'

@@ -140,6 +140,20 @@ async def test_archive_that_leaves_the_workspace_is_refused(session: SandboxSess
         await session.hydrate_workspace(io.BytesIO(b"no archive"))
 
 
+async def test_files_and_the_stored_workspace_have_limits(
+    session: SandboxSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit = "prism_client.integrations.openai_agents.session._WORKSPACE_BYTES_MAX"
+    monkeypatch.setattr(limit, 1_000_000)
+    await session.exec("truncate -s 65M huge")
+    for call in (session.persist_workspace, lambda: read(session, "huge")):
+        with pytest.raises(WorkspaceArchiveReadError) as raised:
+            await call()
+        assert raised.value.cause.reason == "FILE_TOO_LARGE"
+    await session.exec("rm huge")
+    (await session.persist_workspace()).close()
+
+
 async def test_workspace_is_stored_while_a_program_writes(session: SandboxSession) -> None:
     await session.exec("(while :; do date >> log; done) > /dev/null 2>&1 &")
     await session.exec("head -c 30000000 /dev/zero > zeros")
