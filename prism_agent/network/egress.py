@@ -513,7 +513,7 @@ class NetworkManager:
             if entry.name in keep or not entry.is_dir(follow_symlinks=False):
                 continue
             directory = Path(entry.path)
-            if relay_process.is_running(directory):
+            if relay_process.has_processes(directory):
                 relay_process.end(directory)
                 removed.append(f"relay of {entry.name}")
         return removed

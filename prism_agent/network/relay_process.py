@@ -120,6 +120,11 @@ def is_running(directory: Path) -> bool:
     return _find_pid(directory, _RELAY_BYTE) != 0
 
 
+def has_processes(directory: Path) -> bool:
+    """Return whether the relay of a sandbox or its connector runs."""
+    return is_running(directory) or _find_pid(directory, _CONNECTOR_BYTE) != 0
+
+
 def enter(directory: Path, procs_files: Sequence[str]) -> None:
     """Move a relay and its connector into cgroups, given by their files for process ids.
 

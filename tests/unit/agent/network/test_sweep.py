@@ -1,0 +1,39 @@
+"""The removal of networks whose sandboxes the agent does not know."""
+
+import asyncio
+import signal
+import sys
+from asyncio.subprocess import PIPE
+from contextlib import closing
+from pathlib import Path
+
+from prism_agent.network.dns_server import DnsServers
+from prism_agent.network.egress import NetworkManager
+from prism_agent.storage.journal import Journal
+
+#: Holds the lock of a connector until its input ends.
+_CONNECTOR = """
+import fcntl, sys
+file = open(sys.argv[1], "w")
+fcntl.lockf(file, fcntl.LOCK_EX, 1, 1)
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+async def test_sweep_ends_a_connector_that_has_no_relay(tmp_path: Path) -> None:
+    with closing(Journal(tmp_path / "sandboxes")) as journal:
+        directory = journal.directory("sb-1")
+        directory.mkdir(parents=True)
+        networks = NetworkManager(journal, DnsServers([]))
+        connector = await asyncio.create_subprocess_exec(
+            sys.executable, "-Sc", _CONNECTOR, directory / "relay", stdin=PIPE, stdout=PIPE
+        )
+        try:
+            assert connector.stdout is not None
+            await connector.stdout.readline()
+            assert await networks.sweep({"sb-1"}) == []
+            assert await networks.sweep(set()) == ["relay of sb-1"]
+        finally:
+            await connector.communicate(b"")
+        assert connector.returncode == -signal.SIGKILL
