@@ -2,6 +2,8 @@
  *
  * Each UDP flow has its own socket, so the kernel matches replies to flows. All echo requests share
  * a raw socket, since only root can open one. The identifier in each reply selects the flow.
+ * That socket gets the replies for the whole node, and identifiers are too short to be unique there. So
+ * the relay inserts its mark before the data of each request, and accepts only replies with this mark.
  */
 #define _GNU_SOURCE
 #include "datagrams.h"
@@ -24,15 +26,13 @@
 enum {
     /* Number of datagrams to read from one socket before other sockets get their turn. */
     DATAGRAMS_MAX = 32,
-    /* Bits of an identifier that hold the number of the flow: FLOWS_MAX is 2 to the power of 13. */
-    NUMBER_BITS = 13,
     /* The size of a UDP header, and also of an ICMP header. */
     HEADER_BYTES = 8,
 };
 
 int pings[2] = {-1, -1};
-/* The remaining bits of the identifiers. They are random, and identify this process. */
-static uint16_t mark;
+/* Random. It comes first in the data, because some servers truncate their replies. */
+static uint64_t mark;
 static _Alignas(8) uint8_t buffer[HEADERS_BYTES_MAX + PACKET_BYTES_MAX];
 
 int open_pings(void)
@@ -44,7 +44,6 @@ int open_pings(void)
     ICMP6_FILTER_SETPASS(ICMP6_ECHO_REPLY, &only_answers6);
     if (getrandom(&mark, sizeof mark, 0) != sizeof mark)
         return -1;
-    mark = (uint16_t)(mark << NUMBER_BITS);
     pings[0] = socket(AF_INET, kind, IPPROTO_ICMP);
     pings[1] = socket(AF_INET6, kind, IPPROTO_ICMPV6);
     if (pings[0] >= 0 &&
@@ -60,15 +59,18 @@ int open_pings(void)
 
 static void send_ping(struct flow *flow, const struct packet *packet)
 {
-    struct icmphdr *request = (struct icmphdr *)packet->transport;
-    size_t size = packet->transport_length;
+    uint8_t *request = buffer + HEADERS_BYTES_MAX;
+    /* This fits, because the packet's IP header was longer than the mark. */
+    size_t size = packet->transport_length + sizeof mark;
     struct address none = {0};
-    memcpy(buffer + HEADERS_BYTES_MAX, request, size);
-    request = (struct icmphdr *)(buffer + HEADERS_BYTES_MAX);
-    request->un.echo.id = htons((uint16_t)(mark | flow_number(flow)));
+    memcpy(request, packet->transport, HEADER_BYTES);
+    memcpy(request + HEADER_BYTES, &mark, sizeof mark);
+    memcpy(request + HEADER_BYTES + sizeof mark, packet->transport + HEADER_BYTES,
+           packet->transport_length - HEADER_BYTES);
+    ((struct icmphdr *)request)->un.echo.id = htons((uint16_t)flow_number(flow));
     /* This computes the checksum for IPv4. For IPv6, the kernel computes it. */
-    finish_packet(buffer + HEADERS_BYTES_MAX, &size, false, IPPROTO_ICMP, &none, &none);
-    send_echo(flow, request, packet->transport_length);
+    finish_packet(request, &size, false, IPPROTO_ICMP, &none, &none);
+    send_echo(flow, request, packet->transport_length + sizeof mark);
 }
 
 void handle_datagram(struct packet *packet)
@@ -147,16 +149,16 @@ void receive_pings(int socket)
             memmove(message, message + header, length);
             memcpy(from.bytes, &((struct sockaddr_in *)&name)->sin_addr, 4);
         }
-        if (length < sizeof(struct icmphdr))
+        if (length < HEADER_BYTES + sizeof mark || memcmp(message + HEADER_BYTES, &mark, sizeof mark) != 0)
             continue;
         struct icmphdr *answer = (struct icmphdr *)message;
-        uint16_t identifier = ntohs(answer->un.echo.id);
-        struct flow *flow = flow_at(identifier & ((1u << NUMBER_BITS) - 1));
+        struct flow *flow = flow_at(ntohs(answer->un.echo.id));
         if (flow == NULL || flow->state != DATAGRAMS || flow->protocol == IPPROTO_UDP ||
-            flow->is_ipv6 != is_ipv6 || (identifier ^ mark) >> NUMBER_BITS != 0 ||
-            memcmp(&from, &flow->destination, sizeof from) != 0)
+            flow->is_ipv6 != is_ipv6 || memcmp(&from, &flow->destination, sizeof from) != 0)
             continue;
         answer->un.echo.id = flow->source_port;
+        length -= sizeof mark;
+        memmove(message + HEADER_BYTES, message + HEADER_BYTES + sizeof mark, length - HEADER_BYTES);
         send_answer(flow, length);
     }
 }

@@ -107,7 +107,7 @@ ssize_t fuzz_recvfrom(int socket, void *data, size_t size, int flags, struct soc
     return recv(socket, data, size, flags);
 }
 
-/* The identifiers of pings must not be different in each run. */
+/* The mark of pings must not be different in each run. */
 ssize_t fuzz_getrandom(void *data, size_t size, unsigned flags)
 {
     (void)flags;

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -35,6 +36,24 @@ from tests.integration.agent.process import AgentProcess, ExecCall
 from tests.integration.agent.steps import FAILED, wait_until
 
 GOOD = [pb.EgressName(name="good.example.org")]
+#: Sends each line of its input as a ping, and prints it if the next reply has the same data.
+PING = f"""
+import socket, sys
+one = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM, socket.IPPROTO_ICMPV6)
+for line in sys.stdin.buffer:
+    one.sendto(bytes([128, 0, 0, 0, 0, 0, 0, 1]) + line, ("{PUBLIC6}", 0))
+    data = one.recv(99)[8:]
+    assert data == line, data
+    print(data.decode(), end="", flush=True)
+"""
+#: Pings with each identifier whose low 13 bits are the number of a relay's first flow.
+NODE_PINGS = f"""
+import socket
+one = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
+for high in range(0, 256, 32):
+    one.sendto(bytes([128, 0, 0, 0, high, 0, 0, 1]) + b"from the node", ("{PUBLIC6}", 0))
+    one.recv(99)
+"""
 #: Sends each line of its input on the same UDP flow, and prints the line after the answer.
 TALK = """
 import socket, sys
@@ -204,6 +223,22 @@ async def test_a_restarted_agent_replaces_a_connector_that_has_outlived_its_rela
     await control_plane.wait_for_registrations(2)
     await expect(agent, "sb-1", {"tcp/good.example.org/80": HOST})
     assert connector not in internet.relays("prism-connector")
+
+
+async def test_a_sandbox_gets_only_the_replies_to_its_own_pings(
+    control_plane: FakeControlPlane, internet_agent: InternetAgent, internet: FakeInternet
+) -> None:
+    pings = {}
+    for sandbox in ("sb-1", "sb-2"):
+        await control_plane.create(sandbox, spec=egress(rule(PUBLIC6, 80)))
+        pings[sandbox] = internet_agent.start_exec(sandbox, ["python3", "-c", PING], stdin=True)
+        await say(pings[sandbox], f"first of {sandbox}".encode())
+    internet.on_host(sys.executable, "-c", NODE_PINGS)
+    for sandbox, ping in pings.items():
+        await say(ping, f"second of {sandbox}".encode())
+        ping.cancel()
+    await control_plane.create("sb-3", spec=egress(rule(PUBLIC, 80)))
+    await expect(internet_agent, "sb-3", {f"ping/{PUBLIC}/0": "answer"})
 
 
 def _lose_record(agent: AgentProcess, sandbox_id: str) -> None:
