@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import enum
+import fcntl
 import os
 import resource
 import signal
@@ -77,8 +78,13 @@ def has_own_users() -> bool:
     return any(first <= FIRST_USER <= first + size - _PROCESS_IDS for first, _, size in ranges)
 
 
-def confine(rights: Rights) -> None:
+def confine(rights: Rights, kill_pipe: Sequence[int] = ()) -> None:
     """Confine this process permanently. Call this before it reads input, or starts a thread.
+
+    Args:
+        rights: What the process can still do.
+        kill_pipe: Both ends of a pipe, which the caller must close next. When the daemon closes
+            its copies too, or ends, the kernel kills this process and all its descendants.
 
     Raises:
         OSError: The kernel has refused a step.
@@ -106,6 +112,8 @@ def confine(rights: Rights) -> None:
     for each in kept:
         prctl(*_PR_CAP_AMBIENT, each)
     hide_memory()
+    if kill_pipe:
+        _kill_group_on_close(kill_pipe)
     code = _build_filter(rights)
     # Landlock would also refuse the directories that come later.
     if rights.readable is not None and not has_own_root and not rights.gets_directories:
@@ -113,6 +121,19 @@ def confine(rights: Rights) -> None:
     buffer = ctypes.create_string_buffer(code)
     program = struct.pack("HP", len(code) // calls.INSTRUCTION_BYTES, ctypes.addressof(buffer))
     prctl(*_PR_SET_SECCOMP, program)
+
+
+def _kill_group_on_close(pipe: Sequence[int]) -> None:
+    """Start a process group that gets SIGKILL when either end of a pipe is closed.
+
+    No filter allows `setpgid` or `setsid`, so no descendant can leave the group. The kernel sends
+    the signal as the current user, so call this after changing the user.
+    """
+    os.setpgid(0, 0)
+    for end in pipe:
+        fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpid())
+        fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
 
 
 def _enter_root(rights: Rights) -> bool:

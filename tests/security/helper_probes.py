@@ -10,6 +10,7 @@ import os
 import resource
 import socket
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -74,6 +75,22 @@ def open_through(granted: OpenFile, path: str, flags: int) -> None:
         os.close(os.open(f"/proc/self/fd/{descriptor}{path}", flags))
     finally:
         os.close(descriptor)
+
+
+@job()
+def leave_child() -> int:
+    """In a real data worker: start a process that tries to detach itself, and return its id."""
+    check_allowance(GIB)
+    reading, writing = os.pipe()
+    if pid := os.fork():
+        os.read(reading, 1)
+        return pid
+    for detach in (os.setsid, os.setpgrp):
+        with contextlib.suppress(OSError):
+            detach()
+    os.write(writing, b"x")
+    time.sleep(120)
+    os._exit(0)
 
 
 @job()

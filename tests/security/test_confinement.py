@@ -2,9 +2,11 @@
 
 import errno
 import os
+import select
 import socket
 import subprocess
 import sys
+from array import array
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +14,7 @@ import pytest
 
 import prism_agent.node.parts  # noqa: F401 - declares all jobs
 from prism_agent.data.chunks import mounts
+from prism_agent.data.chunks.blob import FIRST_READS, INDEX, Blob, Index, blake3_digest
 from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.images.grants import DirectoryAccess
 from prism_agent.data.images.layer_files import index_layer
@@ -151,6 +154,72 @@ def test_the_agent_follows_no_link_of_the_chunk_server(
             pytest.fail(f"the device has {device.read(7)!r}")
     finally:
         blob_mounts.close(is_needed=False)
+
+
+@needs.mounted_layers
+@pytest.mark.parametrize("chunks", [256, 8192], ids=["small", "large"])
+def test_a_change_of_a_verified_index_reaches_no_reader(chunks: int, tmp_path: Path) -> None:
+    real = b"real" * 1024
+    fake = b"fake" * 1024
+    size = chunks * len(real)
+
+    def index_of(chunk: bytes) -> bytes:
+        ends = array("Q", range(len(chunk), size + 1, len(chunk)))
+        digests = bytes.fromhex(blake3_digest(chunk)) * chunks
+        return Index.encode(ends, digests, size, size, array("Q", [0, 0, size]).tobytes())
+
+    store = ChunkStore(tmp_path / "store")
+    directory = store.directory / "blobs" / blake3_digest(index_of(real))
+    directory.mkdir()
+    (directory / INDEX).write_bytes(index_of(real))
+    (directory / FIRST_READS).touch()  # so the C code serves all reads
+    for chunk in (real, fake):
+        (directory / blake3_digest(chunk)).write_bytes(chunk)
+    blob = Blob(str(directory))
+    blob_mounts = mounts.BlobMounts(store)
+    try:
+        with open(blob_mounts.open_device(blob.id), "rb") as device:
+            (directory / INDEX).write_bytes(index_of(fake))
+            assert os.pread(device.fileno(), 4, size // 2) == b"real"
+            assert blob.read(chunks - 1) == real
+            os.truncate(directory / INDEX, 0)
+            assert os.pread(device.fileno(), 4, size // 4) == b"real"
+            assert blob.read(chunks - 1) == real
+    finally:
+        blob_mounts.close(is_needed=False)
+
+
+def _ends(pidfd: int) -> bool:
+    with open(pidfd, "rb", buffering=0) as process:
+        poll = select.poll()
+        poll.register(process, select.POLLIN)
+        return bool(poll.poll(20_000))
+
+
+def test_the_children_of_a_data_worker_end_with_the_worker() -> None:
+    child = os.pidfd_open(JobRunner("red").call(helper_probes.leave_child))
+    for each in project_processes.running():
+        each.kill()
+    assert _ends(child)
+
+
+def test_the_children_of_a_data_worker_end_with_a_killed_agent() -> None:
+    program = f"""
+from {JobRunner.__module__} import JobRunner
+from {helper_probes.__name__} import leave_child
+print(JobRunner("red").call(leave_child), flush=True)
+input()
+"""
+    with subprocess.Popen(
+        [sys.executable, "-c", program],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])},
+    ) as agent:
+        assert agent.stdout is not None
+        child = os.pidfd_open(int(agent.stdout.readline()))
+        agent.kill()
+    assert _ends(child)
 
 
 def test_a_running_data_worker_can_import_all_jobs() -> None:

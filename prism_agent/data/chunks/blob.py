@@ -33,8 +33,8 @@ DAMAGED: Final = ".damaged"
 #: Maximum number of chunks listed in the file `FIRST_READS`.
 FIRST_READS_MAX: Final = 1024
 
-#: A larger index is memory-mapped, so that the kernel can reclaim its memory. A mapping keeps the
-#: file open.
+#: A larger index is copied to a mapped file, so that the kernel can reclaim its memory. A mapping
+#: keeps the file open.
 _MMAP_THRESHOLD_BYTES: Final = 256 * 1024
 _MAGIC: Final = b"prism-b1"
 #: The magic, `content_bytes`, `device_bytes`, and the numbers of chunks and of extents.
@@ -200,13 +200,7 @@ class Blob:
     def __init__(self, path: str) -> None:
         self.path = path
         self.id = os.path.basename(path)
-        with open(f"{path}/{INDEX}", "rb") as file:
-            size = min(os.fstat(file.fileno()).st_size, INDEX_BYTES_MAX)
-            data: bytes | memoryview = (
-                memoryview(mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ))
-                if size > _MMAP_THRESHOLD_BYTES
-                else file.read()
-            )
+        data = _copy_index(path)
         if blake3_digest(data) != self.id:
             raise ValueError("the index is damaged")
         self.index = Index(data)
@@ -244,6 +238,22 @@ class Blob:
             data = file.read(numbers.itemsize * FIRST_READS_MAX)
             numbers.frombytes(data[: len(data) - len(data) % numbers.itemsize])
         return [number for number in numbers if number < self.index.count]
+
+
+def _copy_index(directory: str) -> bytes | memoryview:
+    """Return a private copy of a blob's index: a data worker can change each file of the store."""
+    with open(f"{directory}/{INDEX}", "rb") as file:
+        size = min(os.fstat(file.fileno()).st_size, INDEX_BYTES_MAX)
+        if size > _MMAP_THRESHOLD_BYTES:
+            with (
+                contextlib.suppress(OSError),  # blobs must stay readable on a full disk
+                open(os.open(directory, os.O_TMPFILE | os.O_RDWR, 0o600), "wb") as copy,
+            ):
+                for offset in range(0, size, CHUNK_BYTES):
+                    copy.write(os.pread(file.fileno(), CHUNK_BYTES, offset))
+                copy.flush()
+                return memoryview(mmap.mmap(copy.fileno(), size)).toreadonly()
+        return file.read(size)
 
 
 def record_read_failure(directory: str, reason: str) -> None:

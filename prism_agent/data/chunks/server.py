@@ -122,7 +122,8 @@ class _OpenBlob:
         self._recorded: set[int] | None = set()
         self._end_s = 0.0
         self._allow = functools.partial(library.reads_allow, file)
-        library.reads_add(file, self.blob.path.encode())
+        index = _shared_mapping(self.blob.index.data)
+        library.reads_add(file, self.blob.path.encode(), _address(index), len(index))
         if os.path.exists(self._path):
             self._stop_recording()
 
@@ -391,6 +392,15 @@ class _Server:
             self._last_timeout_s[key[0]] = now_s
             for slot in self._pop_waiting(key):
                 self._reply_timeout(slot, key[0])
+
+
+def _shared_mapping(index: bytes | memoryview) -> memoryview:
+    """Return the mapping that holds an index, or else a new one with a copy."""
+    if isinstance(index, memoryview):
+        return memoryview(index.obj)
+    mapping = mmap.mmap(-1, len(index))
+    mapping.write(index)
+    return memoryview(mapping)
 
 
 def _address(memory: memoryview) -> int:

@@ -4,6 +4,7 @@ import contextlib
 import errno
 import itertools
 import logging
+import os
 import select
 import socket
 import threading
@@ -195,7 +196,11 @@ class _Worker:
         with other, contextlib.ExitStack() as stack:
             stack.enter_context(self._socket).settimeout(_SILENT_S)
             task = " ".join(_modules)
-            self._process = stack.enter_context(_parent.fork(task, [other.fileno()]))
+            # Closing this pipe kills the worker and all processes that it has started.
+            kill_pipe = os.pipe()
+            for end in kill_pipe:
+                stack.callback(os.close, end)
+            self._process = stack.enter_context(_parent.fork(task, [other.fileno(), *kill_pipe]))
             charge = charged("worker", project, self._process.fileno(), self._buffered_bytes)
             self.charge = stack.enter_context(charge)
             threading.Thread(target=self._watch, args=(stack.pop_all(),), daemon=True).start()

@@ -2,6 +2,7 @@
 
 Its standard input is a socket. A packet has either the socket of a new call, or the key of a
 runner that the worker may forget. The worker ends as soon as the agent closes its end.
+The other two standard descriptors are the `kill_pipe` of `confine`.
 """
 
 import contextlib
@@ -84,11 +85,11 @@ def _serve(_modules: str) -> None:
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)
-    # These were the machine's /dev/null, whose owner and mode a worker could change.
+    confine(RIGHTS, kill_pipe=(1, 2))
+    # Do not use the machine's /dev/null here: a worker could change its owner and mode.
     unused, _ = os.pipe()
     os.dup2(unused, 1)
     os.dup2(unused, 2)
-    confine(RIGHTS)
     agent = socket.socket(fileno=0)
     while True:
         key, descriptors, _, _ = socket.recv_fds(agent, KEY_BYTES, 1)

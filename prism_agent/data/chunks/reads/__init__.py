@@ -36,7 +36,7 @@ def load() -> ctypes.CDLL:
     number = ctypes.c_uint32
     pointer = ctypes.c_void_p
     size = ctypes.c_size_t
-    library.reads_add.argtypes = (number, ctypes.c_char_p)
+    library.reads_add.argtypes = (number, ctypes.c_char_p, pointer, size)
     library.reads_allow.argtypes = (number, number)
     library.reads_remove.argtypes = (number,)
     library.reads_serve.argtypes = (ctypes.c_int, pointer, size, pointer)

@@ -161,19 +161,13 @@ static void replace(uint32_t file, struct blob *blob)
 }
 
 /* Register the blob in a directory as a file. If that fails, all reads of the file are passed to
- * the caller. */
-void reads_add(uint32_t file, const char *directory)
+ * the caller. `verified` is a shared mapping with the index, which the caller may unmap afterwards. */
+void reads_add(uint32_t file, const char *directory, void *verified, size_t size)
 {
-    char path[DIRECTORY_BYTES + sizeof "/index"];
     if (strlen(directory) >= DIRECTORY_BYTES)
         return;
-    snprintf(path, sizeof path, "%s/index", directory);
-    int descriptor = open(path, O_RDONLY | O_CLOEXEC);
-    if (descriptor < 0)
-        return;
-    size_t size = (size_t)lseek(descriptor, 0, SEEK_END);
-    void *index = mmap(NULL, size, PROT_READ, MAP_SHARED, descriptor, 0);
-    close(descriptor);
+    /* With an old size of 0, this maps the same pages again. */
+    void *index = mremap(verified, 0, size, MREMAP_MAYMOVE);
     if (index == MAP_FAILED)
         return;
     struct blob *blob = parse_index(index, size);
