@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
@@ -67,23 +68,31 @@ def _row_of(process: psutil.Process, secret: Path) -> str:
     return f"without a row: {command}"
 
 
-def _rows_below(agent: int, secret: Path) -> set[str]:
+def _rows_below(agent: int, secret: Path, runtime: str) -> set[str]:
     rows = set()
     for each in psutil.Process(agent).children(recursive=True):
         # The links in /proc of a process that is ending can also fail with EACCES.
         with contextlib.suppress(psutil.NoSuchProcess, OSError):
             is_of_node = os.path.samefile(f"/proc/{each.pid}/ns/pid", "/proc/self/ns/pid")
             is_starter = each.ppid() == agent and _STARTERS.search(" ".join(each.cmdline()))
-            if is_of_node and not is_starter and each.status() != psutil.STATUS_ZOMBIE:
+            if is_starter or each.status() == psutil.STATUS_ZOMBIE:
+                continue
+            # With the platform ptrace, gVisor's kernel stays in the node's PID namespace.
+            has_node_users = os.path.samefile(f"/proc/{each.pid}/ns/user", "/proc/self/ns/user")
+            if runtime == "gvisor" and not has_node_users:
+                rows.add("gVisor as root" if 0 in each.uids() else "gVisor")
+            elif is_of_node:
                 rows.add(_row_of(each, secret))
     return rows
 
 
+@pytest.mark.parametrize("runtime", ["namespaces", "gvisor"])
 async def test_the_processes_of_a_busy_node_have_the_rights_in_the_table(
-    control_plane: FakeControlPlane, internet: FakeInternet, tmp_path: Path
+    control_plane: FakeControlPlane, internet: FakeInternet, runtime: str, tmp_path: Path
 ) -> None:
+    needs.runtime(runtime)
     control = await internet.bridge(False, control_plane.address)
-    flags = "--on-exit=delete", "--egress", f"--dns-servers={PUBLIC}"
+    flags = "--on-exit=delete", "--egress", f"--dns-servers={PUBLIC}", f"--runtime={runtime}"
     agent = InternetAgent(internet, tmp_path / "data", control, *flags)
     agent.program = _PRELUDE + agent.program
     async with running(agent):
@@ -96,11 +105,13 @@ async def test_the_processes_of_a_busy_node_have_the_rights_in_the_table(
         save = snapshot_pb2.CreateSnapshotRequest(sandbox="sb-1", name="ready")
         await control_plane.create("sb-2", spec=(await agent.snapshots.CreateSnapshot(save)).spec)
         expected = {"relay", "connector", "parser", "proxy", "data worker", "chunk server"}
+        if runtime == "gvisor":
+            expected.add("gVisor")
         seen: list[set[str]] = []
 
         # Helpers are root while they start, and the agent runs tools such as nft for a moment.
         def has_only_helpers() -> bool:
-            seen.append(_rows_below(agent.pid, agent.data_dir / "node"))
+            seen.append(_rows_below(agent.pid, agent.data_dir / "node", runtime))
             return seen[-1] == expected
 
         try:
