@@ -344,12 +344,14 @@ class Gate:
 
     async def _explain_end(self, before: SandboxRow, error: PrismError) -> PrismError:
         def is_known(row: SandboxRow | None) -> bool:
-            if row is None or row.state not in HAS_PROCESSES:
+            if row is None:
                 return True
-            return row.placed_epoch != before.placed_epoch or before.node_id not in (
-                "",
-                row.node_id,
-            )
+            if row.state in STARTING and row.epoch == before.epoch and row.transition is None:
+                # A sandbox takes calls before its start is reported, so both reports can be late.
+                return error.reason != SandboxGoneError.reason and not is_restorable(row)
+            if row.state not in HAS_PROCESSES or row.placed_epoch != before.placed_epoch:
+                return True
+            return before.node_id not in ("", row.node_id)
 
         deadline_s = asyncio.get_running_loop().time() + _REPORT_WAIT_S
         try:

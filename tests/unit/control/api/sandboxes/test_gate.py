@@ -12,21 +12,27 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_contract.errors import DeadlineError, NodeUnreachableError, WrongStateError
+from prism_contract.errors import (
+    DeadlineError,
+    NodeUnreachableError,
+    SandboxGoneError,
+    WrongStateError,
+)
 from prism_control.api.access.rules import ROLES
 from prism_control.api.images.service import ImageServicer
 from prism_control.api.sandboxes.kept_requests import KeptRequests
 from prism_control.api.snapshots.files import SnapshotFileServicer
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.calls.agent_calls import find_method
-from prism_control.calls.gate import Gate
+from prism_control.calls.gate import Gate, comes_back
 from prism_control.calls.waiter import SandboxWaiter
 from prism_control.node import services as _services  # noqa: F401  # loads the descriptors of all services
 from prism_control.state import commands as c
 from prism_control.state.histories import ResumeHistory
 from prism_control.state.model import ObservedState
+from prism_control.state.specs import OnNodeLoss
 from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import register, reports
+from tests.unit.control.state.builders import create, register, reports
 from tests.unit.control.state.test_histories import start
 
 #: The methods and services that name a sandbox, but need neither its node nor its programs.
@@ -129,6 +135,23 @@ async def test_a_call_is_repeated_until_the_node_has_reported_the_end_of_its_san
     ended = WrongStateError("its lease has expired", metadata={"ended": "true"})
     leader.agents["StatFile"] = Mock(side_effect=[ended, b"found"])
     assert await leader.sandboxes.StatFile(pb.StatFileRequest(sandbox="sb-1"), CALL) == b"found"
+
+
+@pytest.mark.parametrize("is_reported", [False, True])
+async def test_a_call_is_repeated_if_its_sandbox_ends_before_its_start_is_reported(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch, is_reported: bool
+) -> None:
+    leader.run(create("sb-2", on_node_loss=OnNodeLoss.RESTORE, history_ms=1000))
+    leader.place("sb-2")
+    before = leader.sandbox("sb-2")
+    if is_reported:
+        report = c.Report("sb-2", 1, ObservedState.STOPPED, reason="LEASE_EXPIRED")
+        asyncio.get_running_loop().call_soon(leader.run, reports(report))
+    else:
+        monkeypatch.setattr("prism_control.calls.gate._REPORT_WAIT_S", 0)
+    cause = await Gate(leader.api, CALL).explain(before, SandboxGoneError("the sandbox ended"))
+    assert comes_back(before, cause)
+    assert (leader.sandbox("sb-2").epoch == 2) == is_reported
 
 
 async def test_a_call_without_a_deadline_waits_for_ten_minutes(
