@@ -139,6 +139,7 @@ async def test_failed_build_names_the_line_and_leaves_no_sandbox(
     with pytest.raises(BuildError, match="line 2: RUN: the command took longer than") as failed:
         await run_build(prism, directory, slow, run_timeout=slack)
     assert failed.value.output == "why\n"
+    assert failed.value.origin == "sandbox"
     assert {each.state for each in await prism.sandboxes()} <= {"DELETING"}
 
 
@@ -306,8 +307,9 @@ async def test_build_survives_a_restart_of_the_agent_and_a_lost_one_leaves_nothi
     building = asyncio.get_running_loop().create_task(build_it(slack))
     await asyncio.wait_for(begun.wait(), 20)
     await node.kill()
-    with pytest.raises(BuildError, match="line 2: RUN: "):
+    with pytest.raises(BuildError, match="line 2: RUN: ") as failed:
         await building
+    assert failed.value.origin == "cluster"  # otherwise a rollout would score it
     await node.start()
     await harness.until_result(prism.sandboxes, lambda found: not found)
 

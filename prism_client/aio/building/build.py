@@ -23,7 +23,7 @@ from prism_client.aio.building.cache_volumes import CacheVolumes
 from prism_client.aio.building.context import Context
 from prism_client.aio.building.files import StageFiles
 from prism_client.aio.building.plan import Stage, make_plan, needs_platform
-from prism_client.aio.building.stage import BuildError, StageBuilder
+from prism_client.aio.building.stage import BuildError, StageBuilder, to_build_error
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import (
     import_image,
@@ -193,9 +193,7 @@ class _Build:
         except BuildError:
             raise
         except ClientError as error:
-            raise BuildError(
-                f"line {start.line}: FROM: {error.message}", metadata={"line": str(start.line)}
-            ) from error
+            raise to_build_error(start, error) from error
         self._check_platform(stage, builder.image)
         self._built[id(stage)] = builder
         known = {**_platform(builder.image), **stage.arguments}

@@ -60,6 +60,14 @@ class BuildError(ClientError):
     exit_code: int = 0
 
 
+def to_build_error(step: Instruction, error: PrismError | OSError) -> BuildError:
+    """Return the error with the line of its instruction. A fault of the cluster stays one."""
+    metadata = {"line": str(step.line)}
+    if isinstance(error, PrismError) and error.origin == "cluster":
+        metadata["origin"] = error.origin
+    return BuildError(f"line {step.line}: {step.name}: {error}", metadata=metadata)
+
+
 class StageBuilder:
     """Applies the instructions of a stage to a sandbox.
 
@@ -161,10 +169,7 @@ class StageBuilder:
         except ValueError as error:
             raise step.error(str(error)) from None
         except (PrismError, OSError) as error:
-            text = error.message if isinstance(error, PrismError) else str(error)
-            raise BuildError(
-                f"line {step.line}: {step.name}: {text}", metadata={"line": str(step.line)}
-            ) from error
+            raise to_build_error(step, error) from error
 
     async def _perform(
         self, step: Instruction, known: Mapping[str, str], given: Mapping[str, str]
