@@ -80,6 +80,11 @@ def count_finished(job: Path) -> int:
     return len(list(job.glob("*/result.json")))
 
 
+def count_repeats(job: Path) -> int:
+    """Return how often Harbor has started a trial of a job again."""
+    return int(json.loads((job / "result.json").read_text())["stats"]["n_retries"])
+
+
 def read_trials(job: Path) -> list[Trial]:
     """Return the trials of a job that has ended."""
     trials = []

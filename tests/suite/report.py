@@ -38,6 +38,7 @@ class Job:
         snapshot_bytes: The disk space of snapshots and histories after such a job.
         histories: Only in a job that has recorded them.
         losses: Only in a job with crashes: the result of `list_losses`.
+        repeats: How often Harbor has repeated a trial of such a job, also for a lost build.
     """
 
     trials: list[Trial]
@@ -49,6 +50,7 @@ class Job:
     snapshot_bytes: int = 0
     histories: Histories | None = None
     losses: list[str | None] | None = None
+    repeats: int = 0
 
     def save(self, path: Path) -> None:
         """Write the job for `load`."""
@@ -129,7 +131,8 @@ def describe(jobs: Mapping[str, Job]) -> Iterator[str]:
             )
         if job.killed:
             yield f"\nKilled during {name}: {', '.join(job.killed)}."
-        if job.losses:
+        if job.losses is not None:
+            yield f"Trials that Harbor has repeated: {job.repeats}."
             reasons = Counter(filter(None, job.losses))
             yield f"\n{reasons.total()} of its {len(job.losses)} losses were not hidden.\n"
             yield from (f"- {count}: {reason}" for reason, count in reasons.most_common())

@@ -111,7 +111,8 @@ class Round:
             switch = f"--on-node-loss={on_node_loss}"
             victim.prismctl("project", "update", "default", "--history=1d", switch)
             job = self._job(name, options, attempts=self.settings.attempts, crashed=victim)
-            self._save(name, replace(job, losses=histories.list_losses(prism)))
+            repeats = harbor.count_repeats(self.output / name)
+            self._save(name, replace(job, losses=histories.list_losses(prism), repeats=repeats))
         if not job.killed:
             raise SystemExit(f"{name} has ended before its first crash: use more attempts")
 

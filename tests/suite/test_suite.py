@@ -99,6 +99,15 @@ def test_the_report_names_its_tasks() -> None:
     assert "\nTasks (2): a, b." in describe({"prism-solved": job})
 
 
+def test_the_report_counts_the_losses_that_were_not_hidden() -> None:
+    job = Job([], 1, 1, [], ["agent1"], losses=["a server", None, "a server"], repeats=4)
+    assert {
+        "Trials that Harbor has repeated: 4.",
+        "\n2 of its 3 losses were not hidden.\n",
+        "- 2: a server",
+    } <= set(describe({"recoveries-solved": job}))
+
+
 def test_a_missing_python_is_named_with_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.providers.run.find_python", lambda _: None)
     with pytest.raises(SystemExit, match=r"needs Python 3\.\d+ or later"):
