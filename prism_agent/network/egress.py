@@ -455,8 +455,10 @@ class NetworkManager:
     async def _remove(self, sandbox_id: str) -> None:
         directory = self._journal.directory(sandbox_id)
         self._reserves.pop(sandbox_id, None)
-        network = self._active.pop(sandbox_id, None) or _ActiveNetwork(Policy())
+        network = self._active.get(sandbox_id) or _ActiveNetwork(Policy())
         async with network.lock:
+            # Not earlier: if this call is cancelled, the next one must wait for the same lock.
+            self._active.pop(sandbox_id, None)
             self.dns_servers.remove(sandbox_id)  # the holder of the lock may have started it again
             await asyncio.to_thread(relay_process.end, directory)
             remove = partial(namespace.remove, namespace_path(directory))

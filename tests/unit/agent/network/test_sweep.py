@@ -1,4 +1,4 @@
-"""The removal of networks whose sandboxes the agent does not know."""
+"""The removal of networks leaves no relay behind."""
 
 import asyncio
 import signal
@@ -6,7 +6,11 @@ import sys
 from asyncio.subprocess import PIPE
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
+import pytest
+
+from prism_agent.network import egress
 from prism_agent.network.dns_server import DnsServers
 from prism_agent.network.egress import NetworkManager
 from prism_agent.storage.journal import Journal
@@ -37,3 +41,21 @@ async def test_sweep_ends_a_connector_that_has_no_relay(tmp_path: Path) -> None:
         finally:
             await connector.communicate(b"")
         assert connector.returncode == -signal.SIGKILL
+
+
+async def test_a_repeated_removal_waits_for_a_relay_that_is_starting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(egress.relay_process, "end", end := Mock())
+    with closing(Journal(tmp_path / "sandboxes")) as journal:
+        networks = NetworkManager(journal, DnsServers([]))
+        lock = asyncio.Lock()
+        networks._active["sb-1"] = Mock(lock=lock)  # noqa: SLF001
+        record = Mock(sandbox_id="sb-1")
+        async with lock:  # as during the restart of a relay
+            for _ in range(2):
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(networks.remove(record), 0.1)
+        end.assert_not_called()
+        await networks.remove(record)
+        end.assert_called_once()
