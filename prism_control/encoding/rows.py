@@ -211,6 +211,8 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
         proto.lost_programs.extend(row.spec.lost_programs)
     if row.image_digest:
         proto.image_digest = row.image_digest
+    if row.recovery is not None:
+        proto.spec.image = without_owner(row.recovery.image)
     if row.recovery is not None and row.recovery.count:
         proto.restored_step = row.recovery.step
         proto.recoveries = row.recovery.count

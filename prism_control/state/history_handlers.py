@@ -54,7 +54,7 @@ def leave_node(tables: Tables, row: SandboxRow, cause: str, why: str) -> dict[st
         return changes
     if row.restore is not None:
         changes |= {"restore": None, "failed_restore": FailedRestore(row.restore.epoch, why)}
-    recovery = replace(row.recovery or Recovery(), cause=cause, message=why)
+    recovery = replace(row.recovery or Recovery(image=row.spec.image), cause=cause, message=why)
     node = tables.nodes.get(row.node_id)
     has_files = row.ready_ms or (not history.streams and history.origin[0].startswith(SNAPSHOT))
     if has_files and node is not None and (SNAPSHOTS_LABEL, "") in node.labels:

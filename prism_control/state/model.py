@@ -192,6 +192,8 @@ class Recovery(Struct, frozen=True, array_like=True, gc=False):
         count: The number of recoveries whose step is chosen.
         calls: An encoded prism.agent.v1.Calls, which only nodes read (docs/adr/0251).
         needs_root: It was on a node with root, whose files other nodes cannot always use.
+        image: What `spec.image` would be without recoveries. Clients see this name, because they
+            read the image's settings by it.
     """
 
     step: int = 0
@@ -201,6 +203,7 @@ class Recovery(Struct, frozen=True, array_like=True, gc=False):
     count: int = 0
     calls: bytes = b""
     needs_root: bool = False
+    image: str = ""
 
 
 class Source(enum.IntEnum):

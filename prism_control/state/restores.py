@@ -50,6 +50,6 @@ def adopt(tables: Tables, row: SandboxRow, restore: Restore, **changes: object) 
         image_digest="" if image is None else image.id,
         restore=None,
         restored_epoch=restore.epoch,
-        recovery=row.recovery and replace(row.recovery, pin=""),
+        recovery=row.recovery and replace(row.recovery, pin="", image=restore.image),
         **changes,
     )

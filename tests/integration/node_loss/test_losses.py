@@ -47,6 +47,7 @@ async def _the_patch_has_each_edit_once(lab: Lab, fault: Fault) -> None:
     assert (await call).exit_code == 0
     assert (await (await sandbox.diff()).patch("/repo")).endswith("@@\n+1\n+2\n")
     assert "notice" not in [it.kind for it in await sandbox.history()]
+    assert (await sandbox.info()).image == "host"  # harnesses look up its settings by this name
 
 
 async def _a_restore_takes_effect_once(lab: Lab, fault: Fault) -> None:
@@ -62,6 +63,7 @@ async def _a_restore_takes_effect_once(lab: Lab, fault: Fault) -> None:
     await fault()
     await lab.call("RestoreSandbox", **request)  # as if the first answer were lost
     assert await sandbox.files.read("a") == "1\n2\n"
+    assert (await sandbox.info()).image.endswith(step_name(sandbox.id, step))
 
 
 async def _a_restore_without_a_copy_happens_again(lab: Lab, fault: Fault) -> None:
