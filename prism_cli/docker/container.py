@@ -43,6 +43,12 @@ _RESTART_MIN_S: Final = 0.1
 _RESTART_MAX_S: Final = 60.0
 #: After a container has run for this long, the delay returns to its minimum.
 _RESTART_RESET_S: Final = 10.0
+#: SIGKILL is sent again after this time, because a recovery may have started the command again.
+_KILL_AGAIN_S: Final = 1.0
+#: The errors of a signal for a command that does not run. The command's stream says why.
+_NOTHING_TO_KILL: Final = frozenset(
+    {"EXEC_ENDED", "WRONG_STATE", "NOT_FOUND", "SANDBOX_GONE", "SANDBOX_LOST", "SANDBOX_RESTORED"}
+)
 #: Maximum number of execs per container that can still be inspected.
 _EXECS_MAX: Final = 1000
 #: Maximum total size of the archives that are buffered in memory until a container has a sandbox.
@@ -462,7 +468,7 @@ class Container:
                 if self.status == "restarting":
                     self._set_status("exited", "stop")
                     return
-        if self.box is not None and self.stream is not None:
+        while self.box is not None and self.stream is not None and self.runs == runs:
             request = pb.KillExecRequest(exec_id=self.stream.exec_id, signal=signal)
             request.first_process_only = signal != SIGKILL
             if signal == SIGKILL:
@@ -470,10 +476,13 @@ class Container:
             try:
                 await self.box.call("KillExec", request)
             except PrismError as error:
-                if error.reason not in ("EXEC_ENDED", "WRONG_STATE", "NOT_FOUND", "SANDBOX_GONE"):
+                if error.reason not in _NOTHING_TO_KILL:
                     raise
-            if signal == SIGKILL:
-                await self.wait_for(lambda: self.runs > runs)
+            if signal != SIGKILL:
+                return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_KILL_AGAIN_S):
+                    await self.wait_for(lambda: self.runs > runs)
 
     async def stop(self, timeout_s: float, signal: int) -> None:
         """Send a signal, and SIGKILL after `timeout_s`. A negative timeout waits forever."""

@@ -246,6 +246,7 @@ class AsyncExec(HintsMixin):
         """
         if self._exit is not None:
             return
+        self._stream.note_signal()
         request = pb.KillExecRequest(sandbox=self._sandbox, exec_id=self.id, signal=signal)
         timeout_s = _KILL_TIMEOUT_S if signal == _SIGKILL else None
         try:

@@ -205,8 +205,12 @@ class ExecStream:
 
     async def send_signal(self, number: int) -> None:
         """Send a signal to all processes of the command."""
-        self._has_sent_signal = True
+        self.note_signal()
         await self._send(signal=number)
+
+    def note_signal(self) -> None:
+        """Do not run the command again after a recovery, because that run would miss a signal."""
+        self._has_sent_signal = True
 
     async def end_input(self) -> None:
         """Close the command's standard input."""

@@ -48,6 +48,7 @@ def _wrap(owner: type, name: str, before: str = "", after: str = "") -> None:
 def install() -> None:
     """Add the points."""
     _wrap(Gate, "admit", before="arrived")
+    _wrap(Gate, "raise_if_missing", before="looked_up")
     _wrap(GatedCommand, "release_start", before="launched", after="running")
     _wrap(Recorder, "_store", before="ran")
     _wrap(Recorder, "_store_with_files", after="stored")

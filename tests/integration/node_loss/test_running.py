@@ -203,6 +203,16 @@ async def _a_lost_command_is_not_just_absent(lab: Lab, fault: Fault) -> None:
     await sandbox.execs()
 
 
+async def _a_killed_command_does_not_run_again(lab: Lab, fault: Fault) -> None:
+    sandbox = await lab.create()
+    process = await sandbox.start_exec("sleep 600")
+    await fault()
+    with contextlib.suppress(SandboxRestoredError):  # if the old node has listed the command
+        await process.kill()
+    with pytest.raises(SandboxRestoredError):
+        await asyncio.wait_for(process.wait(), 60)
+
+
 async def _share_a_fault(lab: Lab, *cases: Callable[[Lab, Fault], Awaitable[None]]) -> None:
     barrier = asyncio.Barrier(len(cases))
 
@@ -244,6 +254,7 @@ async def test_what_anybody_has_seen_of_a_command_stays_or_is_reported(
             _a_download_leaves_the_report_to_the_next_call,
             _a_start_error_has_shown_the_files,
             _a_lost_command_is_not_just_absent,
+            _a_killed_command_does_not_run_again,
         )
 
 

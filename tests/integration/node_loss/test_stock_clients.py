@@ -1,5 +1,6 @@
 """What E2B's own package and Docker's own CLI show when a node is lost."""
 
+import asyncio
 import importlib.util
 from functools import partial
 from pathlib import Path
@@ -98,6 +99,10 @@ async def test_docker_shows_a_loss_and_a_second_start(tmp_path: Path, slack: int
             arrived = lab.hold(bound.id, "arrived")
             ran.unlink()
             await reached(arrived, call)
+            doomed = await lab.prism.connect(
+                (await run("run", "-d", BASE, "sleep", "1000")).stdout[:12]
+            )
+            restarting = lab.hold(doomed.id, "arrived", node=1)
             await lab.strike("kill")
             for done in (await call, await run("exec", idle, "true")):
                 assert done.returncode == 255
@@ -106,3 +111,12 @@ async def test_docker_shows_a_loss_and_a_second_start(tmp_path: Path, slack: int
             (await run("exec", bound.name, "touch", "/shared/a")).check_returncode()
             assert (shared / "a").exists()
             await until_result(partial(run, "logs", idle), lambda it: "again" in it.stderr)
+
+            # The signal reaches the next node before the second start of the command.
+            signalled = lab.hold(doomed.id, "looked_up")
+            removal = lab.begin(run("rm", "-f", doomed.name))
+            await reached(signalled, removal)
+            signalled.unlink()
+            await doomed.execs()  # this call passes the same point
+            restarting.unlink()
+            (await asyncio.wait_for(removal, 30 * slack)).check_returncode()
