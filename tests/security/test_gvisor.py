@@ -272,3 +272,29 @@ async def test_memory_bomb_ends_only_its_own_sandbox(
     report = await control_plane.wait_for("sb-bomb", STOPPED)
     assert report.reason == "OUT_OF_MEMORY"
     assert (await agent.run(sandbox, ["echo", "on"])).stdout == b"on\n"
+
+
+async def test_busy_processes_at_the_limit_do_not_end_the_sandbox(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    """Each of them runs on many threads of the sandbox's kernel, which costs host threads."""
+    await control_plane.create("sb-busy", spec=limited(processes_max=24))
+    program = (
+        "import os, time\n"
+        "start, started = os.pipe()\n"
+        "made = 0\n"
+        "try:\n"
+        "    while made < 100:\n"
+        "        if os.fork() == 0:\n"
+        "            os.close(started)\n"
+        "            os.read(start, 1)\n"
+        "            for _ in range(30): time.sleep(0.001)\n"
+        "            os._exit(0)\n"
+        "        made += 1\n"
+        "except BlockingIOError: print('EAGAIN')\n"
+        "os.close(started)\n"
+        "for _ in range(made): os.wait()\n"
+    )
+    result = await agent.run("sb-busy", ["python3", "-S", "-c", program])
+    assert result.code == 0
+    assert result.stdout == b"EAGAIN\n"

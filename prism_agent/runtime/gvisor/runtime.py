@@ -50,19 +50,22 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
-from prism_contract.limits import MIB
+from prism_contract.limits import MIB, PROCESSES_DEFAULT
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.capabilities import Capability
 
 #: Limit of open files for runsc, which opens files on the host for the sandbox. Each exec has the
 #: sandbox's own limit.
 _FILES_MAX: Final = 65_536
-#: Host threads to allow for each process of the sandbox. A process needs up to about four threads,
-#: which run it or trace it for the sandbox's kernel. If a thread cannot be created, the whole
-#: sandbox ends.
+#: Host threads to allow for each process of the sandbox. With a current release, a process needs
+#: about three. If a thread cannot be created, the whole sandbox ends.
 _THREADS_PER_PROCESS: Final = 6
 #: Host threads to allow for the sandbox's kernel, runsc and its file server.
 _OVERHEAD_THREADS: Final = 128
+#: An old release gets at least this many host threads. With ptrace, a process keeps one for each
+#: thread of the kernel that has ever run it, so the need grows with the square of the processes.
+#: A limit that grew like that would let one sandbox take the threads of all others.
+_OLD_THREADS_MIN: Final = PROCESSES_DEFAULT * _THREADS_PER_PROCESS
 #: An idle gVisor kernel takes 14 MiB; with a limit of 16 MiB it does not start.
 _MEMORY_BYTES_MIN: Final = 32 * MIB
 _TOO_LITTLE_MEMORY: Final = (
@@ -103,12 +106,11 @@ _SHARED: Final = "shared"
 _POLL_INTERVAL_S: Final = 0.002
 
 
-def _cgroup_limits(limits: sandbox_pb2.Limits) -> CgroupLimits:
-    return CgroupLimits(
-        limits.memory_bytes,
-        limits.processes_max * _THREADS_PER_PROCESS + _OVERHEAD_THREADS,
-        limits.cpu_millicores,
-    )
+def _cgroup_limits(limits: sandbox_pb2.Limits, runsc: release.Runsc) -> CgroupLimits:
+    threads = limits.processes_max * _THREADS_PER_PROCESS + _OVERHEAD_THREADS
+    if not runsc.is_current:
+        threads = max(threads, _OLD_THREADS_MIN)
+    return CgroupLimits(limits.memory_bytes, threads, limits.cpu_millicores)
 
 
 class GvisorRuntime(CgroupRuntime):
@@ -219,7 +221,7 @@ class GvisorRuntime(CgroupRuntime):
         limits = limits_with_defaults(spec)
         directory = self._journal.directory(record.sandbox_id)
         if self._cgroups is not None:
-            self._cgroups.create(RuntimeState(record).cgroup, _cgroup_limits(limits))
+            self._cgroups.create(RuntimeState(record).cgroup, _cgroup_limits(limits, self._runsc))
         self._create_shared_directory(record, limits)
         for name in ("bundle", "runsc"):
             remove_tree(directory / name, ignore_errors=True)
@@ -393,7 +395,8 @@ class GvisorRuntime(CgroupRuntime):
         if limits.memory_bytes < _MEMORY_BYTES_MIN:
             raise OSError(errno.EOPNOTSUPP, _TOO_LITTLE_MEMORY)
         if self._cgroups is not None and RuntimeState(record).cgroup:
-            self._cgroups.set_limits(RuntimeState(record).cgroup, _cgroup_limits(limits))
+            cgroup_limits = _cgroup_limits(limits, self._runsc)
+            self._cgroups.set_limits(RuntimeState(record).cgroup, cgroup_limits)
         directory = self._journal.directory(record.sandbox_id)
         if os.path.ismount(self._output_directory(record)):
             resize_tmpfs(self._output_directory(record), memory_bytes(limits), "exec outputs")
