@@ -327,7 +327,10 @@ def why_unreachable(machine: Machine, row: SavedRow) -> str:
     """Explain to users where the replicas of an unreachable object are, and what to do."""
     nodes = expected_holders(machine, row)
     if machine.catalogue.store_of(row):
-        return "no node can read its copy in the object store: check --object-store, and the store"
+        return (
+            "no READY node can read its copy in the object store: check the nodes, their "
+            "--object-store, and the store"
+        )
     if not nodes:
         return "no node has a copy of it any more"
     state = "does not answer" if nodes[0].state is NodeState.READY else f"is {nodes[0].state.name}"

@@ -48,11 +48,11 @@ _NEIGHBOURS_MAX: Final = 3
 _SEARCHES_MAX: Final = 10_000
 
 
-async def find_object(api: ApiContext, row: SavedRow) -> list[Found]:
+async def find_object(api: ApiContext, row: SavedRow, reader_id: str = "") -> list[Found]:
     """Return the nodes with the data that a row describes; first the node that has made it.
 
     If no node has the complete data, the first result is a node that can read the data from the
-    object store.
+    object store. `reader_id` is the node that asks, if any.
     """
     machine = api.machine()
     found = await records.ask_for_copy(
@@ -63,7 +63,7 @@ async def find_object(api: ApiContext, row: SavedRow) -> list[Found]:
         is_by_digest=not row.is_snapshot,
     )
     if not any(each.is_complete for each, _ in found):
-        for node, folder in _store_readers(machine, row):
+        for node, folder in _store_readers(machine, row, reader_id):
             with contextlib.suppress(PrismError):
                 return [await check_node_has_object(api, row, node, folder), *found]
     return found
@@ -167,11 +167,15 @@ def with_neighbours(found: list[Found], reader: NodeRow) -> pb.FindImageResponse
     return first
 
 
-def _store_readers(machine: Machine, row: SavedRow) -> list[_Sender]:
+def _store_readers(machine: Machine, row: SavedRow, reader_id: str) -> list[_Sender]:
     """Return some nodes that can read an object in the object store, in a random order."""
     if (copy := machine.catalogue.stored.copies.get(row.reference)) is None:
         return []
     nodes = [node for node in ready_nodes(machine) if object_store_of(node) == copy.folder.store]
+    # The node that asks is alive, even if its heartbeats are late.
+    reader = machine.node(reader_id)
+    if not nodes and reader is not None and object_store_of(reader) == copy.folder.store:
+        nodes = [reader]
     chosen = random.sample(nodes, min(len(nodes), _STORE_READERS_MAX))
     return [(node, copy.folder.name) for node in chosen]
 
@@ -205,7 +209,8 @@ class ChunkRelay:
         else:
             source_request.digest = request.digest if row is None else row.id
         failure = not_found(request.image) if row is None else unreachable(self._api.machine(), row)
-        async with contextlib.aclosing(self._senders(owner, row, source_request)) as senders:
+        senders = self._senders(owner, row, source_request, request.node_id)
+        async with contextlib.aclosing(senders):
             async for node, source_request.stored_folder in senders:
                 if node.id == request.node_id and not source_request.stored_folder:
                     continue
@@ -228,7 +233,7 @@ class ChunkRelay:
         raise failure
 
     async def _senders(
-        self, owner: str, row: SavedRow | None, wanted: pb.ReadChunksRequest
+        self, owner: str, row: SavedRow | None, wanted: pb.ReadChunksRequest, reader_id: str
     ) -> AsyncGenerator[_Sender, None]:
         machine = self._api.machine()
         key = (owner, wanted.digest)
@@ -236,7 +241,7 @@ class ChunkRelay:
         senders = list[_Sender]()
         if row is not None:
             holder_ids.update(machine.catalogue.holders(row))
-            senders += _store_readers(machine, row)
+            senders += _store_readers(machine, row, reader_id)
             # The node that created the snapshot may not have reported it yet.
             if row.is_snapshot and not row.origin:
                 holder_ids.add(row.node_id)

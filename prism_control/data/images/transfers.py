@@ -50,7 +50,7 @@ class TransferHandler:
         if is_step:
             return await locate_step(self._api, row, reader)
         await self._copies.imports.check_arrived(row, reader)
-        found = await sources.find_object(self._api, row)
+        found = await sources.find_object(self._api, row, reader.id)
         has_complete_replica = any(each.is_complete for each, _ in found)
         if not has_complete_replica and (
             from_region := await self._copies.imports.begin(row, reader, needed_by)

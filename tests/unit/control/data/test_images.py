@@ -133,6 +133,16 @@ async def test_a_sandbox_gets_an_image_that_was_saved_after_its_create(leader: L
     assert leader.sandbox().pin == row.reference
 
 
+async def test_a_node_with_late_heartbeats_still_reads_the_store(leader: Leader) -> None:
+    leader.run(register("n1", labels=((OBJECT_STORE_LABEL, "s"),)))
+    leader.agents["FindImage"] = lambda _, it: IMAGE if it.stored_folder else pb.FindImageResponse()
+    leader.upload(row := leader.save("app:1", id=DIGEST))
+    leader.run(c.SuspectNode("n1", "i1", 0), c.SuspectNode("n2", "i1", 0))
+    with leader.copies.pulling("n1", row.reference):
+        assert await read(leader, row.reference) == [b"chunk"]
+        assert (await find(leader, row.reference)).is_from_store
+
+
 async def test_a_sandbox_loads_a_removed_image_that_only_the_store_has(leader: Leader) -> None:
     leader.run(register("n3", labels=((OBJECT_STORE_LABEL, "s"),)))
     leader.agents["FindImage"] = lambda _, it: IMAGE if it.stored_folder else pb.FindImageResponse()
