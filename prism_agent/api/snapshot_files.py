@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import logging
 import os
 import stat
 from collections import Counter
@@ -20,7 +21,7 @@ from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
 from prism_agent.data.views.archives import rechunk, write_archive
 from prism_agent.data.views.diff import Comparison, Difference, Touched, walk
 from prism_agent.data.views.patch import Binaries, write_patch
-from prism_agent.data.views.view import PATH_BYTES_MAX, Node, is_within
+from prism_agent.data.views.view import PATH_BYTES_MAX, Node, is_missing_on_node, is_within
 from prism_agent.data.workers.jobs import job
 from prism_agent.guest.files.errors import translate_os_errors
 from prism_contract import direct
@@ -28,6 +29,8 @@ from prism_contract.errors import InvalidArgumentError, PrismError, WrongStateEr
 from prism_contract.limits import KIB, MIB
 from prism_contract.names import shorten
 from prism_daemon_base import caller
+
+logger = logging.getLogger(__name__)
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Target size of one message with changes.
@@ -163,6 +166,10 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             async with self._views.reading(sandbox_id, reference) as reader:
                 yield reader
         except OSError as error:
+            if is_missing_on_node(error):
+                logger.warning("cannot read saved files", extra={"error": str(error)})
+                text = f"{shorten(_text(path))}: the node has lost or moved its data: try again"
+                raise WrongStateError(text, reason="FILE_EIO") from None
             if error.errno in _PATH_ERRNOS:
                 with translate_os_errors(_text(path)):
                     raise

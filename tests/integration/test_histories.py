@@ -100,6 +100,22 @@ async def test_steps_outlive_their_sandbox_and_each_can_be_read_and_started(tmp_
             await prism.history(sandbox.id)
 
 
+async def test_a_log_that_vanishes_under_a_reader_is_no_missing_file(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        sandbox = await cluster.prism.create(history="1h", node_selector={"n": "one"})
+        await sandbox.exec("echo one > a")
+        files = (await sandbox.history())[1].snapshot.files
+        assert not await files.exists("b")
+        await replicated(cluster.prism, sandbox)
+        (log,) = cluster.agents["one"].data_dir.glob("steps/log-*")
+        hidden = log.rename(tmp_path / "hidden")
+        with pytest.raises(PrismError) as failed:
+            await files.read("a")
+        hidden.rename(log)
+        assert failed.value.reason == "FILE_EIO"
+        assert failed.value.origin == "cluster"
+
+
 async def test_each_of_many_quick_steps_has_exactly_its_own_files(tmp_path: Path) -> None:
     async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
         sandbox = await cluster.prism.create(history="1h")

@@ -1,14 +1,13 @@
 """Finds the paths at which two views differ. The cost depends on how much their trees differ."""
 
 import errno
-import os
 import stat
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from prism_agent.data.snapshots.digests import digest_of
 from prism_agent.data.snapshots.tree import Tree, join, unshared_paths
-from prism_agent.data.views.view import Node, View
+from prism_agent.data.views.view import Node, View, no_such_path
 
 
 class Difference(NamedTuple):
@@ -88,7 +87,7 @@ class Comparison:
         """
         top = Difference(b"", find_top(self.old, path), find_top(self.new, path))
         if top.old is None and top.new is None:
-            raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
+            raise no_such_path()
         stack = [iter((top,))]
         while stack:
             if (pair := next(stack[-1], None)) is None:

@@ -38,6 +38,8 @@ PATH_BYTES_MAX: Final = 4095
 _NAME_BYTES_MAX: Final = 255
 #: Links in one path, as in the kernel.
 _LINKS_MAX: Final = 40
+#: The text of `no_such_path`. Unlike a subclass of OSError, it survives the way from a worker.
+_NO_SUCH_PATH: Final = "no such path"
 #: The root of an overlay that no sandbox has changed.
 _DEFAULT_DIRECTORY: Final = File(stat.S_IFDIR | 0o755)
 
@@ -240,7 +242,7 @@ class View:
                 del ancestors[max(1, len(ancestors) - 1) :]
             elif name not in (b"", b"."):
                 if (found := self.find(ancestors[-1], name)) is None:
-                    raise _error(errno.ENOENT)
+                    raise no_such_path()
                 if not (stat.S_ISLNK(found.file.mode) and (follows or waiting)):
                     ancestors.append(found)
                     continue
@@ -319,6 +321,16 @@ class View:
 def is_within(path: bytes, top: bytes) -> bool:
     """Return whether a path is at or below another one. Neither ends with a slash."""
     return not top or path == top or path.startswith(top + b"/")
+
+
+def no_such_path() -> OSError:
+    """Return the error for a path that a view does not have."""
+    return OSError(errno.ENOENT, _NO_SUCH_PATH)
+
+
+def is_missing_on_node(error: OSError) -> bool:
+    """Return whether the node lacks a file of its own, which says nothing about a view's paths."""
+    return error.errno == errno.ENOENT and error.strerror != _NO_SUCH_PATH
 
 
 def _error(code: int) -> OSError:

@@ -11,6 +11,7 @@ from prism.snapshot.v1 import files_pb2, files_pb2_grpc, snapshot_pb2
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.image_names import SNAPSHOT, add_owner
 from prism_contract.names import validate_name
+from prism_contract.origins import origin_of
 from prism_control.calls import validation
 from prism_control.calls.agent_calls import call_leader, only, open_call, pass_on, ready_nodes
 from prism_control.calls.context import (
@@ -117,9 +118,21 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
                 setattr(agent_request, field, _reference_for(machine, node, each))
             rows = _needs(machine, found.values())
             responses = self._ask(node, path, agent_request, rows, context)
-        async with contextlib.aclosing(responses):
-            async for response in responses:
-                yield response
+        has_answered = False
+        try:
+            async with contextlib.aclosing(responses):
+                async for response in responses:
+                    has_answered = True
+                    yield response
+        except PrismError as error:
+            if has_answered or not steps or origin_of(error.reason) == "sandbox":
+                raise
+            machine = await latest_machine(self._api, context)
+            if not any(_has_moved(machine, it) for it in steps.values()):
+                raise
+            async with contextlib.aclosing(self._serve(path, given, context, own)) as repeated:
+                async for response in repeated:
+                    yield response
 
     async def _find(self, name: str) -> SavedRow | Step:
         """Return a snapshot or a step of the project."""
@@ -178,6 +191,12 @@ def _reader_of(machine: Machine, step: Step) -> NodeRow:
         error.message = f"the history of sandbox {step.history.name}: {error.message}"
         raise error
     return nodes[0]
+
+
+def _has_moved(machine: Machine, step: Step) -> bool:
+    """Return whether a replica that had a step was given up since the step was found."""
+    log = machine.histories.logs.find(step.stream.log_id)
+    return log is None or log.id != step.log.id or not set(step.log.holders) <= set(log.holders)
 
 
 def _has_step(machine: Machine, node: NodeRow, step: Step) -> bool:

@@ -1,0 +1,49 @@
+"""A read of a step's files follows its log to another replica."""
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+from prism.snapshot.v1 import files_pb2
+
+from prism_contract.errors import WrongStateError
+from prism_control.api.snapshots.files import SnapshotFileServicer
+from prism_control.state.logs import ChangeLog
+from tests.unit.control.leader import CALL, Leader
+from tests.unit.control.state.builders import register
+from tests.unit.control.state.test_histories import first_log, start
+
+
+@pytest.fixture
+def leader() -> Leader:
+    """The log of sb-1 is on n1 and n2."""
+    made = Leader()
+    made.run(*(register(key, address=key) for key in ("n1", "n2")))
+    start(made, "sb-1")
+    return made
+
+
+async def read(leader: Leader) -> list[bytes]:
+    request = files_pb2.ReadSnapshotFileRequest(snapshot="sb-1-step-1", path="a")
+    servicer = SnapshotFileServicer(leader.api, leader.copies)
+    return [it async for it in servicer.ReadSnapshotFile(request, CALL)]
+
+
+async def test_a_read_is_repeated_if_its_replica_was_given_up_meanwhile(leader: Leader) -> None:
+    def answer(node: str, _request: Any) -> bytes:
+        if node == "n2":
+            return b"data"
+        leader.run(ChangeLog.to(replace(first_log(leader), holders=("n2",), stale=("n1",))))
+        raise WrongStateError("", reason="FILE_EIO")
+
+    leader.agents["ReadSnapshotFile"] = answer
+    assert await read(leader) == [b"data"]
+
+
+async def test_a_read_is_not_repeated_while_the_replicas_are_the_same(leader: Leader) -> None:
+    answer = Mock(side_effect=WrongStateError("", reason="FILE_EIO"))
+    leader.agents["ReadSnapshotFile"] = answer
+    with pytest.raises(WrongStateError):
+        await read(leader)
+    answer.assert_called_once()
