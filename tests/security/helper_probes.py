@@ -89,7 +89,7 @@ def leave_child() -> int:
         with contextlib.suppress(OSError):
             detach()
     os.write(writing, b"x")
-    time.sleep(120)
+    time.sleep(120)  # bounds its life, if nothing kills it
     os._exit(0)
 
 
