@@ -114,7 +114,10 @@ class ImageFiles:
 
     def _open(self, layer: Layer, path: bytes, flags: int) -> int:
         if (mount := self._mounts.get(layer)) is None:
-            mount = mount_layer(layer)
+            try:
+                mount = mount_layer(layer)
+            except FileNotFoundError as error:  # it would look like a file that the layer lacks
+                raise OSError(errno.EIO, "a layer of the image is missing on the node") from error
             self._mounts[layer] = mount
         return open_deep(mount, path, flags)
 

@@ -11,6 +11,7 @@ import subprocess
 import tarfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -387,3 +388,9 @@ def test_an_archive_fills_only_small_holes_of_a_file_that_has_too_many(
     else:
         with pytest.raises(OSError, match="holes, too many for an archive"):
             next(parts)
+
+
+def test_a_missing_layer_is_not_an_empty_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{ImageFiles.__module__}.mount_layer", Mock(side_effect=FileNotFoundError))
+    with pytest.raises(OSError, match="missing on the node"):
+        ImageFiles().find(Mock(path=b"", layers=[Mock()]), b"a")
