@@ -125,7 +125,7 @@ def main() -> int:
     names = [it.name for it in HARNESSES]
     parser.add_argument("--only", nargs="+", choices=names, default=names)
     parser.add_argument("--rounds", nargs="*", choices=ROUNDS, default=list(ROUNDS))
-    parser.add_argument("--episodes", type=int, default=20, help="in each column of the table")
+    parser.add_argument("--episodes", type=int, default=8, help="in each column of the table")
     parser.add_argument("--no-install", action="store_true", help="use build/providers as it is")
     parser.add_argument("--record", action="store_true", help="write the table")
     arguments = parser.parse_args()
