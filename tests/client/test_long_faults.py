@@ -68,6 +68,17 @@ async def test_a_command_that_was_killed_while_its_client_was_cut_off_has_no_res
     assert raised.value.origin == "cluster"
 
 
+async def test_a_repeat_leaves_nothing_in_a_request_that_its_caller_uses_again() -> None:
+    route = AsyncMock(side_effect=ClientError("the test needs only the request"))
+    start = sandbox_pb2.ExecStart()
+    stream = ExecStream(Mock(sandbox_timeout_s=600, route=route), "web", start)
+    vars(stream).update(_run=1, _sequence=5, _must_repeat=True)
+    with pytest.raises(ClientError):
+        await stream.open()
+    assert route.call_args.args[0].start.received.sequence == 5
+    assert not start.HasField("received")
+
+
 async def test_a_submission_and_a_file_are_read_again_if_their_stream_breaks_midway(
     tmp_path: Path,
 ) -> None:

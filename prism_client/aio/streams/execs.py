@@ -275,9 +275,9 @@ class ExecStream:
                 is_repeated=self._call is not None,
             )
         first.not_reading = not is_reading
-        if self._run:
-            first.received.CopyFrom(self._describe_received())
         request = self._request_type(start=first)
+        if self._run:  # only in the copy, because the caller may use `start` for further commands
+            request.start.received.CopyFrom(self._describe_received())
         self._link = link = await self._connection.route(request)
         stubs: Any = link.stubs
         attempts = self._reconnection.attempts
