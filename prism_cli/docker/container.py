@@ -129,6 +129,8 @@ class Container:
         self._lock = asyncio.Lock()
         #: Whether a client has stopped the container. The restart policy then does not apply.
         self._is_stopped = False
+        #: The last signal with which a client has tried to stop this run, or 0.
+        self._stop_signal = 0
         #: Whether a restart or a removal by a client is in progress.
         self._is_restarting = self._is_removing = False
         #: Number of copies and commits in progress. The sandbox keeps running until they end.
@@ -393,9 +395,15 @@ class Container:
             await self._restart()
 
     def _record_move(self) -> None:
-        """Separate the output of two runs, because the log keeps both."""
+        """Handle a second start of the command, after a recovery. The log keeps both outputs."""
         text = b"Prism has moved the container to another node, and has started its command again\n"
         self._context.spawn(self.output.add(STDERR, text))
+        self._context.spawn(self._repeat_stop_signal())
+
+    async def _repeat_stop_signal(self) -> None:
+        if self._stop_signal:
+            with suppress(PrismError):  # the command's stream reports a fault
+                await self._send_signal(self._stop_signal)
 
     async def _record_lost(self, why: str) -> None:
         """Record that the cluster ended the command, so that clients do not blame the program."""
@@ -418,6 +426,7 @@ class Container:
         is_wanted = has_retries if policy == "on-failure" else policy != "no"
         will_restart = is_wanted and not self._is_stopped
         self.stream = None
+        self._stop_signal = 0
         self.ports = []
         self.end_ns = time.time_ns()
         self.runs += 1
@@ -468,21 +477,28 @@ class Container:
                 if self.status == "restarting":
                     self._set_status("exited", "stop")
                     return
-        while self.box is not None and self.stream is not None and self.runs == runs:
-            request = pb.KillExecRequest(exec_id=self.stream.exec_id, signal=signal)
-            request.first_process_only = signal != SIGKILL
+        while self.stream is not None and self.runs == runs:
+            if self._is_stopped:
+                self._stop_signal = signal
             if signal == SIGKILL:
                 self.output.disable_back_pressure()
-            try:
-                await self.box.call("KillExec", request)
-            except PrismError as error:
-                if error.reason not in _NOTHING_TO_KILL:
-                    raise
+            await self._send_signal(signal)
             if signal != SIGKILL:
                 return
             with suppress(TimeoutError):
                 async with asyncio.timeout(_KILL_AGAIN_S):
                     await self.wait_for(lambda: self.runs > runs)
+
+    async def _send_signal(self, signal: int) -> None:
+        if self.box is None or self.stream is None:
+            return
+        request = pb.KillExecRequest(exec_id=self.stream.exec_id, signal=signal)
+        request.first_process_only = signal != SIGKILL
+        try:
+            await self.box.call("KillExec", request)
+        except PrismError as error:
+            if error.reason not in _NOTHING_TO_KILL:
+                raise
 
     async def stop(self, timeout_s: float, signal: int) -> None:
         """Send a signal, and SIGKILL after `timeout_s`. A negative timeout waits forever."""

@@ -1,0 +1,32 @@
+"""What a container does when a recovery starts its command again."""
+
+import asyncio
+from signal import SIGHUP, SIGTERM
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from prism_cli.docker.container import Container
+from prism_contract.errors import NotFoundError
+
+
+def _running(box: Mock, tasks: asyncio.TaskGroup) -> Container:
+    settings = Mock(config={"Labels": {}, "Image": "a"}, stop_signal=SIGTERM)
+    container = Container(Mock(spawn=tasks.create_task), "web", settings, ("a", "a", 0))
+    container.status = "running"
+    container.box = box
+    container.stream = Mock(exec_id="ex-1")
+    return container
+
+
+@pytest.mark.parametrize("first_answer", [None, NotFoundError("it has not started again yet")])
+@pytest.mark.parametrize(("signal", "count"), [(SIGTERM, 2), (SIGHUP, 1)])
+async def test_only_a_signal_that_stops_a_container_is_sent_again(
+    first_answer: Exception | None, signal: int, count: int
+) -> None:
+    call = AsyncMock(side_effect=[first_answer, None])
+    async with asyncio.TaskGroup() as tasks:
+        container = _running(Mock(call=call), tasks)
+        await container.kill(signal)
+        container._record_move()  # noqa: SLF001
+    assert [it.args[1].signal for it in call.call_args_list] == [signal] * count
