@@ -399,6 +399,8 @@ class Container:
         text = b"Prism has moved the container to another node, and has started its command again\n"
         self._context.spawn(self.output.add(STDERR, text))
         self._context.spawn(self._repeat_stop_signal())
+        if self.health is not None:
+            self.health.begin_start_period()
 
     async def _repeat_stop_signal(self) -> None:
         if self._stop_signal:

@@ -50,6 +50,8 @@ class Health:
         )
         self.status = "starting"
         self._failures = 0
+        #: When the start period ends, in monotonic time. The first success ends it early.
+        self._period_end_ns = 0
         self._results: deque[dict[str, Any]] = deque(maxlen=_RESULTS_MAX)
 
     @classmethod
@@ -66,12 +68,17 @@ class Health:
         """Return Docker's `Health`."""
         return {"Status": self.status, "FailingStreak": self._failures, "Log": list(self._results)}
 
+    def begin_start_period(self) -> None:
+        """Give a command that has just started its whole start period and all retries."""
+        self._period_end_ns = time.monotonic_ns() + self._start_period_ns
+        self._failures = 0
+
     async def watch(self, box: Box, on_change: Callable[[str], None]) -> None:
         """Run the check again and again, and call `on_change` with each new status."""
-        period_end_ns = time.monotonic_ns() + self._start_period_ns
+        self.begin_start_period()
 
         def is_starting() -> bool:
-            return self.status == "starting" and time.monotonic_ns() < period_end_ns
+            return time.monotonic_ns() < self._period_end_ns
 
         while True:
             wait_ns = self._start_interval_ns if is_starting() else self._interval_ns
@@ -86,8 +93,9 @@ class Health:
                 continue
             if is_healthy:
                 self._failures = 0
+                self._period_end_ns = 0
                 status = "healthy"
-            elif not is_in_start_period:
+            elif not (is_in_start_period or is_starting()):
                 self._failures += 1
                 status = "unhealthy" if self._failures >= self._retries else status
             if status != self.status:

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from prism_cli.docker.container import Container
+from prism_cli.docker.health import Health
 from prism_contract.errors import NotFoundError
 
 
@@ -30,3 +31,28 @@ async def test_only_a_signal_that_stops_a_container_is_sent_again(
         await container.kill(signal)
         container._record_move()  # noqa: SLF001
     assert [it.args[1].signal for it in call.call_args_list] == [signal] * count
+
+
+@pytest.mark.parametrize(("moves", "status"), [(True, "healthy"), (False, "unhealthy")])
+async def test_a_command_that_starts_again_gets_its_start_period_again(
+    monkeypatch: pytest.MonkeyPatch, moves: bool, status: str
+) -> None:
+    settings = {"Test": ["CMD", "a"], "Interval": 1, "Retries": 1, "StartPeriod": 10**13}
+    health = Health.of({"Healthcheck": settings, "WorkingDir": "", "User": ""})
+    assert health is not None
+    results = [True, False]
+
+    async def check(_box: object) -> bool:
+        if not results:
+            raise EOFError
+        if moves and not results[0]:
+            container._record_move()  # noqa: SLF001
+        return results.pop(0)
+
+    monkeypatch.setattr(health, "_check", check)
+    async with asyncio.TaskGroup() as tasks:
+        container = _running(Mock(), tasks)
+        container.health = health
+        with pytest.raises(EOFError):
+            await health.watch(Mock(), Mock())
+    assert health.status == status
