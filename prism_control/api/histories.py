@@ -129,8 +129,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         for stream in (it for it in row.streams if it.may_have(page.first_step)):
             log = readers.log_of(machine, stream)
             try:
-                read = partial(self._read_steps, log, stream, page)
-                answer = await readers.ask_readers(machine, log, read)
+                answer = await self._read_page(log, stream, page, context)
             except PrismError as error:
                 answer = pb.ListStepsResponse(warning=error.message)
                 error.message = f"the history of sandbox {row.name}: {error.message}"
@@ -148,6 +147,22 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if failure is not None and not (response.steps or request.page_token):
             raise failure
         return response
+
+    async def _read_page(
+        self, log: LogRow, stream: Stream, page: pb.ListStepsRequest, context: Context
+    ) -> pb.ListStepsResponse:
+        """Ask the readers of a log, and its new readers if it moves meanwhile."""
+        while True:
+            try:
+                read = partial(self._read_steps, log, stream, page)
+                return await readers.ask_readers(self._api.machine(), log, read)
+            except PrismError as error:
+                if error.reason == StepPendingError.reason:
+                    raise
+                machine = await latest_machine(self._api, context)
+                if not readers.has_moved(machine, log, stream):
+                    raise
+            log = readers.log_of(machine, stream)
 
     async def _read_steps(
         self, log: LogRow, stream: Stream, page: pb.ListStepsRequest, node: NodeRow

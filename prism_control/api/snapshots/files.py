@@ -128,7 +128,7 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
             if has_answered or not steps or origin_of(error.reason) == "sandbox":
                 raise
             machine = await latest_machine(self._api, context)
-            if not any(_has_moved(machine, it) for it in steps.values()):
+            if not any(readers.has_moved(machine, it.log, it.stream) for it in steps.values()):
                 raise
             async with contextlib.aclosing(self._serve(path, given, context, own)) as repeated:
                 async for response in repeated:
@@ -191,12 +191,6 @@ def _reader_of(machine: Machine, step: Step) -> NodeRow:
         error.message = f"the history of sandbox {step.history.name}: {error.message}"
         raise error
     return nodes[0]
-
-
-def _has_moved(machine: Machine, step: Step) -> bool:
-    """Return whether a replica that had a step was given up since the step was found."""
-    log = machine.histories.logs.find(step.stream.log_id)
-    return log is None or log.id != step.log.id or not set(step.log.holders) <= set(log.holders)
 
 
 def _has_step(machine: Machine, node: NodeRow, step: Step) -> bool:

@@ -56,6 +56,12 @@ def log_of(machine: Machine, stream: Stream) -> LogRow:
     return log
 
 
+def has_moved(machine: Machine, before: LogRow, stream: Stream) -> bool:
+    """Return whether a replica of a stream was given up since `before` was its log."""
+    log = machine.histories.logs.find(stream.log_id)
+    return log is None or log.id != before.id or not set(before.holders) <= set(log.holders)
+
+
 def can_read(node: NodeRow, log: LogRow) -> bool:
     """Return whether a node can read one of a log's holders."""
     return node.id in log.holders or (bool(log.store) and object_store_of(node) == log.store)

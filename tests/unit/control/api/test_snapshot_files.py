@@ -1,13 +1,15 @@
-"""A read of a step's files follows its log to another replica."""
+"""A read of steps or their files follows the log to another replica."""
 
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
+from prism.history.v1 import history_pb2
 from prism.snapshot.v1 import files_pb2
 
 from prism_contract.errors import WrongStateError
+from prism_control.api.histories import HistoryServicer
 from prism_control.api.snapshots.files import SnapshotFileServicer
 from prism_control.state.logs import ChangeLog
 from tests.unit.control.leader import CALL, Leader
@@ -47,3 +49,20 @@ async def test_a_read_is_not_repeated_while_the_replicas_are_the_same(leader: Le
     with pytest.raises(WrongStateError):
         await read(leader)
     answer.assert_called_once()
+
+
+async def test_a_list_of_steps_is_repeated_only_if_its_log_has_moved(leader: Leader) -> None:
+    def answer(node: str, _request: Any) -> history_pb2.ListStepsResponse:
+        if node == "n3":
+            return history_pb2.ListStepsResponse(steps=[history_pb2.Step(number=1)])
+        leader.run(ChangeLog.to(replace(first_log(leader), holders=("n3",), stale=("n1", "n2"))))
+        raise WrongStateError("")
+
+    leader.run(register("n3", address="n3"))
+    servicer = HistoryServicer(leader.api)
+    request = history_pb2.ListStepsRequest(sandbox="sb-1")
+    leader.agents["ReadSteps"] = Mock(side_effect=WrongStateError(""))
+    with pytest.raises(WrongStateError):
+        await servicer.ListSteps(request, CALL)
+    leader.agents["ReadSteps"] = answer
+    assert [it.number for it in (await servicer.ListSteps(request, CALL)).steps] == [1]
