@@ -68,7 +68,7 @@ async def save_disk(
         snapshot.spec.network.CopyFrom(assignment_proto(sandbox, with_spec=True).spec.network)
     if not request.ttl.ToNanoseconds():
         snapshot.ClearField("expire_time")
-    previous = sandbox.spec.image_object if snapshot.parent else ""
+    previous = sandbox.spec.image_object if sandbox.spec.image.startswith(SNAPSHOT) else ""
     for row in reversed(catalogue.of_owner(owner)):
         if row.sandbox_id == sandbox.id and row.is_durable and row.is_listed:
             previous = row.reference
@@ -94,7 +94,9 @@ def _set_origin(machine: Machine, sandbox: SandboxRow, snapshot: pb.Snapshot) ->
         snapshot.spec.parent.step = step
     if sandbox.spec.image.startswith(SNAPSHOT):
         image = machine.catalogue.rows.get(machine.catalogue.image_of(sandbox.pin))
-        snapshot.parent = sandbox.spec.image.removeprefix(SNAPSHOT)
         snapshot.image = snapshot.image if image is None else image.name
     else:
         snapshot.image = sandbox.spec.image
+    source = sandbox.spec.image if sandbox.recovery is None else sandbox.recovery.image
+    if source.startswith(SNAPSHOT):
+        snapshot.parent = source.removeprefix(SNAPSHOT)
