@@ -49,6 +49,7 @@ def install() -> None:
     """Add the points."""
     _wrap(Gate, "admit", before="arrived")
     _wrap(Gate, "raise_if_missing", before="looked_up")
+    _wrap(GatedCommand, "start", before="requested")
     _wrap(GatedCommand, "release_start", before="launched", after="running")
     _wrap(Recorder, "_store", before="ran")
     _wrap(Recorder, "_store_with_files", after="stored")

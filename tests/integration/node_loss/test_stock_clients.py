@@ -102,7 +102,7 @@ async def test_docker_shows_a_loss_and_a_second_start(tmp_path: Path, slack: int
             doomed = await lab.prism.connect(
                 (await run("run", "-d", BASE, "sleep", "1000")).stdout[:12]
             )
-            restarting = lab.hold(doomed.id, "arrived", node=1)
+            restarting = lab.hold(doomed.id, "requested", node=1)
             await lab.strike("kill")
             for done in (await call, await run("exec", idle, "true")):
                 assert done.returncode == 255
@@ -116,6 +116,7 @@ async def test_docker_shows_a_loss_and_a_second_start(tmp_path: Path, slack: int
             signalled = lab.hold(doomed.id, "looked_up")
             removal = lab.begin(run("rm", "-f", doomed.name))
             await reached(signalled, removal)
+            await reached(restarting, removal)
             signalled.unlink()
             await doomed.execs()  # this call passes the same point
             restarting.unlink()
