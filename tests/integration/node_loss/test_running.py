@@ -205,7 +205,8 @@ async def _a_lost_command_is_not_just_absent(lab: Lab, fault: Fault) -> None:
 
 async def _a_killed_command_does_not_run_again(lab: Lab, fault: Fault) -> None:
     sandbox = await lab.create()
-    process = await sandbox.start_exec("sleep 600")
+    # As when `exec` is cancelled. The next node need not know such a command.
+    process = await sandbox.start_exec("sleep 600", buffered=True)
     await fault()
     with contextlib.suppress(SandboxRestoredError):  # if the old node has listed the command
         await process.kill()
