@@ -1,7 +1,7 @@
 """Checks that each statement does one thing: `python deploy/check_style.py [FILE ...]`.
 
 ruff has no rules for `a, b = x, y`, for `assert (a, b) == (x, y)` and for `fmt: skip`. Its rule
-PT018 finds `assert a and b`.
+PT018 finds `assert a and b`. This also finds annotations that break in Python 3.14.
 """
 
 import ast
@@ -16,6 +16,8 @@ from typing import Final
 SKIP: Final = re.compile(r"\s*# fmt: (?:skip|off)(?=$|  #)")
 #: A shorter collection is easy to read with one entry on each line.
 _TABLE_ENTRIES_MIN: Final = 6
+#: Keeps the annotations of a file as text.
+_POSTPONE: Final = "from __future__ import annotations"
 
 
 def source_files() -> list[Path]:
@@ -61,6 +63,16 @@ def is_swap(pairs: list[tuple[ast.expr, ast.expr]]) -> bool:
     )
 
 
+def _packs_constants(node: ast.AST) -> bool:
+    """Return whether a statement is like `A, B = range(2)`, which leaves no room for comments."""
+    match node:
+        case ast.Assign([ast.Tuple(names)], value):
+            source = value.generators[0].iter if isinstance(value, ast.GeneratorExp) else value
+            is_constant = any(isinstance(each, ast.Name) and each.id.isupper() for each in names)
+            return is_constant and ast.unparse(source).startswith("range(")
+    return False
+
+
 def _compares_tuples(node: ast.AST) -> bool:
     match node:
         case ast.Assert(ast.Compare(ast.Tuple(found), [ast.Eq()], [ast.Tuple(expected)])):
@@ -101,15 +113,36 @@ def needless_skips(source: str, tree: ast.Module) -> list[int]:
     return sorted(skips - set(_table_ends(tree)))
 
 
+def _hidden_annotations(scope: ast.ClassDef) -> Iterator[int]:
+    """Yield the lines of annotations that name a method of their class, such as `list`.
+
+    Python 3.14 evaluates annotations when they are read (PEP 649). By then, the name means the
+    method, and `inspect.signature` fails.
+    """
+    methods = [it for it in scope.body if isinstance(it, ast.FunctionDef | ast.AsyncFunctionDef)]
+    names = {each.name for each in methods}
+    annotations = [each.annotation for each in scope.body if isinstance(each, ast.AnnAssign)]
+    for method in methods:
+        annotations.append(method.returns)
+        annotations += [it.annotation for it in ast.walk(method.args) if isinstance(it, ast.arg)]
+    for annotation in filter(None, annotations):
+        if any(isinstance(it, ast.Name) and it.id in names for it in ast.walk(annotation)):
+            yield annotation.lineno
+
+
 def problems(source: str) -> Iterator[tuple[int, str]]:
     """Yield the line number and the advice for each problem in a file."""
     tree = ast.parse(source)
+    evaluates_annotations = _POSTPONE not in source
     for node in statements(tree):
         pairs = packed_pairs(node)
-        if pairs and not is_swap(pairs):
+        if (pairs and not is_swap(pairs)) or _packs_constants(node):
             yield node.lineno, "write one assignment on each line"
         if _compares_tuples(node):
             yield node.lineno, "check one thing in each assertion"
+        if isinstance(node, ast.ClassDef) and evaluates_annotations:
+            for number in _hidden_annotations(node):
+                yield number, f"a method hides a name in this annotation: add `{_POSTPONE}`"
     for number in needless_skips(source, tree):
         yield number, "turn the formatter off only for a table in a constant or a decorator"
 

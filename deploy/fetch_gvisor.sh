@@ -68,6 +68,10 @@ fetch_official() {
   url=${GVISOR_MIRROR:-https://storage.googleapis.com/gvisor/releases/release}/$wanted.0/$(uname -m)/gvisor.tar.bz2
   expected=${GVISOR_SHA512:-}
   if [ -z "$expected" ]; then
+    case $url in
+    https://* | http://127.0.0.1:[0-9]*) ;;
+    *) fail "anyone on the way could change both the archive and its digest: use https, or set GVISOR_SHA512" ;;
+    esac
     download "$url.sha512" "$scratch/digest"
     expected=$(cut -d ' ' -f 1 "$scratch/digest")
   fi

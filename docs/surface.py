@@ -1,10 +1,12 @@
 """Adds new stable names to docs/surface.txt: `make docs`.
 
 This program never removes a line. So `tests/unit/test_stability.py` fails after a breaking change,
-until somebody removes the line by hand. docs/stability.md says when that is allowed.
+until somebody removes the line by hand. CONTRIBUTING.md says when that is allowed.
 """
 
+import builtins
 import re
+import tomllib
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -17,8 +19,10 @@ from docs.generate import DOCS, walk
 from prism_agent.main import command as agent_command
 from prism_cli.app import app
 from prism_cli.global_options import GLOBAL_OPTIONS
+from prism_contract.errors import PrismError
 from prism_contract.origins import CLUSTER_FAULTS, REASONS, origin_of
 from prism_control.main import command as control_command
+from prism_daemon_base.settings import ENV_PREFIX
 from prism_gateway.main import command as gateway_command
 from prism_gateway.rest.routes import read_routes
 
@@ -49,25 +53,69 @@ def listed() -> set[str]:
 
 def current() -> set[str]:
     """Return the stable names that the code has now."""
-    names = {*_sdk(), *_reasons(), *_options("prismctl", list(GLOBAL_OPTIONS))}
-    names.update(f"rest {route.http_method} {route.template}" for route in read_routes())
+    names = {*_sdk(), *_reasons(), *_routes(), *_client_variables()}
+    names.update(describe_command("prismctl", list(GLOBAL_OPTIONS)))
     for words, command in walk(app, ("prismctl",)):
         own = [each for each in command.params if each not in GLOBAL_OPTIONS]
-        names.update(_options(" ".join(words), own))
+        names.update(describe_command(" ".join(words), own))
     for daemon in (control_command, agent_command, gateway_command):
-        names.update(_options(str(daemon.name), daemon.params))
+        names.update(_daemon(daemon))
     values = (DOCS.parent / "deploy/helm/prism/values.yaml").read_text(encoding="utf-8")
     names.update(_helm_values("helm ", yaml.safe_load(values)))
     return names
 
 
-def _options(command: str, parameters: list[click.Parameter]) -> Iterator[str]:
-    yield command
+def _stable_options(parameters: list[click.Parameter]) -> Iterator[click.Option]:
     for option in parameters:
         if not isinstance(option, click.Option) or option.hidden:
             continue
         if not (option.help or "").startswith("Experimental."):
-            yield from (f"{command} {flag}" for flag in option.opts + option.secondary_opts)
+            yield option
+
+
+def describe_command(command: str, parameters: list[click.Parameter]) -> Iterator[str]:
+    """Yield lines for a command, so that an added optional parameter or choice changes no line."""
+    required = []
+    arguments = [each for each in parameters if isinstance(each, click.Argument)]
+    for position, argument in enumerate(arguments, 1):
+        text = f"{position}..." if argument.nargs == -1 else str(position)
+        yield f"{command} accepts argument {text}"
+        if argument.required:
+            required.append(str(position))
+    for option in _stable_options(parameters):
+        yield from (f"{command} {flag}" for flag in option.opts + option.secondary_opts)
+        flag = max(option.opts, key=len)
+        yield from (f"{command} {flag}={each}" for each in getattr(option.type, "choices", ()))
+        if option.required:
+            required.append(flag)
+    yield f"{command} requires {', '.join(sorted(required)) or 'nothing'}"
+
+
+def _daemon(daemon: click.Command) -> Iterator[str]:
+    yield from describe_command(str(daemon.name), daemon.params)
+    # The name of a parameter gives both its variable and its key in the TOML file.
+    for option in _stable_options(daemon.params):
+        yield f"{daemon.name} reads {ENV_PREFIX}_{str(option.name).upper()}"
+    if isinstance(daemon, click.Group):
+        for words, command in walk(daemon, (str(daemon.name),)):
+            yield from describe_command(" ".join(words), command.params)
+
+
+def _routes() -> Iterator[str]:
+    for route in read_routes():
+        bodies = f"takes {route.body or 'no body'}, returns {route.response_body or '*'}"
+        yield f"rest {route.http_method} {route.template} {bodies}"
+
+
+def _strings(*packages: str) -> set[str]:
+    """Return the strings of capital letters in the code of packages, except for origins.py."""
+    files = (file for each in packages for file in DOCS.parent.glob(f"{each}/**/*.py"))
+    texts = (each.read_text(encoding="utf-8") for each in files if each.name != "origins.py")
+    return {found for text in texts for found in re.findall(r'"([A-Z_]+)"', text)}
+
+
+def _client_variables() -> Iterator[str]:
+    yield from (f"sdk reads {it}" for it in _strings("prism_client") if it.startswith("PRISM_"))
 
 
 def _helm_values(prefix: str, values: dict[str, Any]) -> Iterator[str]:
@@ -78,13 +126,17 @@ def _helm_values(prefix: str, values: dict[str, Any]) -> Iterator[str]:
 
 
 def _reasons() -> Iterator[str]:
-    """Yield the reasons in the table of docs/stability.md, with their origins."""
+    """Yield the reasons in the table of docs/stability.md, with what they tell a caller."""
     known = CLUSTER_FAULTS.union(*(text.split() for text in REASONS.values()))
+    used = _strings("prism_*")
     page = (DOCS / "stability.md").read_text(encoding="utf-8")
     for reason in re.findall(r"^\| `([A-Z_]+)` \|", page, re.M):
         if reason not in known:
             raise ValueError(f"docs/stability.md names {reason}, but origins.py does not")
-        yield f"reason {reason} has the origin {origin_of(reason)}"
+        if reason not in used:
+            raise ValueError(f"docs/stability.md names {reason}, but no code uses it")
+        retry = PrismError("", reason=reason).retry
+        yield f"reason {reason} has the origin {origin_of(reason)} and the retry {retry}"
 
 
 def _sdk() -> Iterator[str]:
@@ -94,10 +146,14 @@ def _sdk() -> Iterator[str]:
     loader.load("prism_formats")
     package = loader.load("prism_client")
     for name in prism_client.__all__:
+        getattr(prism_client, name)  # the package imports its classes on first use
         yield from (f"sdk {line}" for line in describe_class(package[name].final_target))
     for name in _INTEGRATIONS:
         if package[f"integrations.{name}"].is_class:
             yield f"sdk integrations.{name}"
+    project = tomllib.loads((DOCS.parent / "prism_client/pyproject.toml").read_text("utf-8"))
+    for group, points in project["project"]["entry-points"].items():
+        yield from (f"sdk has the entry point {name} in {group}" for name in points)
 
 
 def describe_class(class_: griffe.Class) -> Iterator[str]:
@@ -105,6 +161,8 @@ def describe_class(class_: griffe.Class) -> Iterator[str]:
     yield class_.name
     exported_bases = [base for base in class_.mro() if base.name in prism_client.__all__]
     yield from (f"{class_.name} is a {base.name}" for base in exported_bases)
+    named_bases = {str(base) for each in (class_, *class_.mro()) for base in each.bases}
+    yield from (f"{class_.name} is a {base}" for base in named_bases if hasattr(builtins, base))
     for name, member in class_.all_members.items():
         if member.inherited and any(name in base.all_members for base in exported_bases):
             continue
@@ -116,6 +174,8 @@ def describe_class(class_: griffe.Class) -> Iterator[str]:
             continue
         if member.is_function:
             yield from _describe_method(f"{class_.name}.{name}", member.parameters)
+            kind = "async" if "async" in member.labels else "not async"
+            yield f"{class_.name}.{name} is {kind}"
         else:
             yield f"{class_.name}.{name}"
 

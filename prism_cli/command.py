@@ -261,7 +261,8 @@ def _split(
         if word == "--":
             return args[:position], args[position + 1 :]
         if len(word) > 1 and word.startswith("-"):
-            position += _takes_next_word(word, with_value)
+            if _takes_next_word(word, with_value):
+                position += 1
         elif arguments_left or command_line is CommandLine.AFTER_DASHES:
             arguments_left -= 1
         else:

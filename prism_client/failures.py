@@ -234,6 +234,8 @@ _RETRIED_ON_REQUEST: Final = frozenset(
         errors.RegistryUnreachableError.reason,
         errors.IdentityProviderError.reason,
         "REGISTRY_BUSY",
+        "HISTORY_UNREACHABLE",
+        "OBJECT_STORE_FAILED",
     }
 )
 

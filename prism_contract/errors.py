@@ -71,14 +71,14 @@ class PrismError(Exception):
 
     @property
     def retry(self) -> str | None:
-        """How to retry: "repeat" the call, or "recreate" the sandbox; None if neither helps."""
+        """Whether to "repeat" the call or to "recreate" the sandbox; None if neither helps."""
         if (retry := self.metadata.get("retry")) is not None:
             return retry if retry in (REPEAT, RECREATE) else None
         return REPEAT if self.retry_after_s is not None or self.reason in _TEMPORARY else None
 
     @property
     def origin(self) -> Origin:
-        """Who has caused the error: the programs of a "sandbox", the "caller" or the "cluster"."""
+        """Whether the programs of a "sandbox", the "caller" or the "cluster" caused the error."""
         if cause := self.metadata.get("cause"):
             return origin_of(cause)
         stated = (each for each in REASONS if each == self.metadata.get("origin"))
@@ -231,7 +231,7 @@ class SandboxSavedError(NodeUnreachableError):
 
 
 class StepPendingError(PrismError):
-    """The node is still storing a step that the call needs. Nothing was done: repeat the call."""
+    """The node still stores or loads a step that the call needs. Nothing was done: repeat it."""
 
     reason = "STEP_PENDING"
 

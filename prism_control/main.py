@@ -172,8 +172,8 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "--login-config",
     default="",
     metavar="FILE",
-    help="TOML file that configures the identity provider (OpenID Connect) for logins, and "
-    "the mapping of users to roles.",
+    help="Experimental. TOML file that configures the identity provider (OpenID Connect) for "
+    "logins, and the mapping of users to roles.",
 )
 @click.option(
     "--secrets-key",

@@ -1,5 +1,7 @@
 """Limits the memory that unauthenticated clients can make the gateway hold."""
 
+from __future__ import annotations
+
 import time
 from collections.abc import Callable
 from typing import ClassVar, Final
@@ -27,7 +29,7 @@ class RequestBufferCounter:
 
     _all_bytes: ClassVar[int] = 0
     #: The requests that currently store data.
-    _active: ClassVar[set["RequestBufferCounter"]] = set()
+    _active: ClassVar[set[RequestBufferCounter]] = set()
 
     def __init__(self, end: Callable[[], None]) -> None:
         self._end = end

@@ -19,6 +19,5 @@ lint:
     - RPC_REQUEST_RESPONSE_UNIQUE
 breaking:
   use:
-    - WIRE_JSON
-    - PACKAGE_SERVICE_NO_DELETE
-    - RPC_NO_DELETE
+    # Also what breaks only generated code, such as a removed field whose number stays reserved.
+    - PACKAGE

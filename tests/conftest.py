@@ -19,6 +19,7 @@ import hypothesis
 import pytest
 from _pytest.runner import runtestprotocol
 
+from prism_agent.linux.missing_calls import add_missing_calls
 from tests import forks, needs, parts, rootless
 from tests.expired import is_expired_wait
 from tests.registry import Registry, run_registry, write_settings
@@ -34,6 +35,9 @@ os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
 _SETTINGS = tempfile.TemporaryDirectory(prefix="prism-settings-")
 atexit.register(_SETTINGS.cleanup)
 os.environ["XDG_CONFIG_HOME"] = _SETTINGS.name
+
+# Tests call the code of the agent without its `main`, which would do this.
+add_missing_calls()
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGQUIT, signal.SIG_DFL)

@@ -44,7 +44,8 @@ class Registry:
             name: Repository and tag, such as `tools/python:3.12`.
         """
         reference = f"{self.address}/{name}"
-        login = ["--dest-creds", f"{USER}:{PASSWORD}"] if self.needs_login else []
+        # Otherwise skopeo reads /run/containers, which root's Podman closes to other users.
+        login = f"--dest-creds={USER}:{PASSWORD}" if self.needs_login else "--dest-no-creds"
         subprocess.run(
             [
                 "skopeo",
@@ -52,7 +53,7 @@ class Registry:
                 "--quiet",
                 "--all",
                 "--dest-tls-verify=false",
-                *login,
+                login,
                 f"oci:{layout}:latest",
                 f"docker://{reference}",
             ],

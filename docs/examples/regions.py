@@ -19,8 +19,10 @@ print(min(abs(math.pi - random.uniform(3, 4)) for _ in range(1000)))
 
 
 async def attempt(seed, region):
+    # By default, a command waits ten minutes for its region to come back.
+    prism = AsyncPrism(region=region, request_timeout=30)
     try:
-        async with AsyncPrism(region=region) as prism, prism.create(ttl="5m") as sandbox:
+        async with prism, prism.create(ttl="5m") as sandbox:
             return float((await sandbox.exec(["python3", "-c", SEARCH, str(seed)])).stdout), seed
     except RegionUnreachableError:
         return await attempt(seed, "any")

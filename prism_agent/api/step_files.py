@@ -7,6 +7,8 @@ from typing import Final
 
 from prism.agent.v1 import steps_pb2
 
+from prism_agent.data.chunks.fetcher import DataUnavailableError
+from prism_agent.data.content.progress import OnProgress
 from prism_agent.data.images.image import Image
 from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader
@@ -17,7 +19,8 @@ from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotUnusableError,
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.sandboxes.history.histories import Histories
-from prism_contract.errors import PrismError
+from prism_contract.causes import HISTORY_UNREACHABLE
+from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.image_names import parse_step_name, split_owner
 from prism_contract.limits import UNCOPIED_STEPS_MAX
 from prism_daemon_base.objects import no_step
@@ -95,21 +98,25 @@ class StepOpener:
         return needed
 
     async def get_below(
-        self, wanted: steps_pb2.StepFiles, below: Checkpoint, hold: Callable[[str], None]
+        self,
+        wanted: steps_pb2.StepFiles,
+        below: Checkpoint,
+        hold: Callable[[str], None],
+        report: OnProgress = lambda _: None,
     ) -> Image:
         """Get the layers of a checkpoint, which `hold` pins, and return its image."""
-        await self._get_base(wanted, below, hold)
+        await self._get_base(wanted, below, hold, report)
         return await self._get_image(wanted, below)
 
     async def get_earlier(
-        self, wanted: steps_pb2.StepFiles, hold: Callable[[str], None]
+        self, wanted: steps_pb2.StepFiles, hold: Callable[[str], None], report: OnProgress
     ) -> tuple[str, ...]:
         """Get and return the layers for `Step.earlier`, which `hold` pins."""
         if (earlier := await self._find_snapshot(wanted.earlier)) is None:
             raise damaged("it needs a step of an earlier stream")
         for blob_id in earlier.blobs:
             hold(blob_id)
-        await self._snapshots.fetch_missing_chunks(earlier)
+        await self._snapshots.fetch_missing_chunks(earlier, report)
         return earlier.blobs
 
     async def _find_snapshot(self, reference: str) -> Snapshot | None:
@@ -118,7 +125,11 @@ class StepOpener:
         return self._snapshots.find(name)
 
     async def _get_base(
-        self, wanted: steps_pb2.StepFiles, below: Checkpoint, hold: Callable[[str], None]
+        self,
+        wanted: steps_pb2.StepFiles,
+        below: Checkpoint,
+        hold: Callable[[str], None],
+        report: OnProgress,
     ) -> None:
         if not below.layers:
             return
@@ -128,7 +139,12 @@ class StepOpener:
             raise damaged("it does not fit the snapshot from which its sandbox has started")
         for blob_id in below.layers:
             hold(blob_id)
-        await self._snapshots.fetch_missing_chunks(base)
+        try:
+            await self._layers.loader.complete(base.blobs, base.owner, report)
+        except DataUnavailableError as error:  # the cluster keeps replicas of it for the history
+            text = f"snapshot {plain_name(base.name)}: {error.message}"
+            raise WrongStateError(text, reason=HISTORY_UNREACHABLE, retry_after_s=1.0) from None
+        await self._snapshots.fetch_missing_chunks(base)  # marks it as complete
 
     async def _get_image(self, wanted: steps_pb2.StepFiles, below: Checkpoint) -> Image:
         sources = [it.reference for it in wanted.images if it.digest == below.image_digest]

@@ -1,7 +1,8 @@
 """Makes snapshots of steps: first the metadata, and the data when it is read (docs/adr/0200)."""
 
+import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
@@ -13,18 +14,21 @@ from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_STEP
 from prism_agent.api.step_files import StepOpener, find_entries
 from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.content.leases import Lease
+from prism_agent.data.content.progress import OnProgress
 from prism_agent.data.images.image import Image
 from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader, LogWriter
+from prism_agent.data.logs.replica import is_outage
 from prism_agent.data.logs.segment import ENTRY, IS_CUT, Entry, damaged
-from prism_agent.data.logs.source import Claims, Location, StepSource
+from prism_agent.data.logs.source import Claims, Location, StepSource, describe_error
 from prism_agent.data.logs.steps import Step, StepTrees
 from prism_agent.data.logs.store import LogStore, in_thread
 from prism_agent.data.snapshots.saving import Saved
-from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotUnusableError, plain_name
+from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotUnusableError, key_of, plain_name
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.workers.runner import JobRunner
-from prism_contract.errors import PrismError
+from prism_contract.causes import HISTORY_UNREACHABLE
+from prism_contract.errors import PrismError, StepPendingError, WrongStateError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.limits import MIB
 from prism_contract.names import generate_id
@@ -66,9 +70,16 @@ class StepSnapshots:
         store.layers.is_in_log = self._is_in_log
 
     async def make(
-        self, wanted: steps_pb2.StepFiles, name: str, image_object: str = ""
+        self,
+        wanted: steps_pb2.StepFiles,
+        name: str,
+        image_object: str = "",
+        report: OnProgress = lambda _: None,
     ) -> tuple[Snapshot, Image, tuple[str, ...]]:
         """Store the snapshot of a step. Also return its image, and the programs that were running.
+
+        `report` follows the load of the snapshots below the step. It may raise a StepPendingError:
+        what was loaded stays for the next call.
 
         Raises:
             PrismError, OSError: No replica has the step, or it cannot be stored.
@@ -77,9 +88,13 @@ class StepSnapshots:
         for replica in (wanted.log, *wanted.other_logs):
             try:
                 with self._layers.content.lease() as lease:
-                    return await self._make(wanted, replica, name, image_object, lease)
+                    return await self._make(wanted, replica, name, image_object, lease, report)
+            except StepPendingError:
+                raise
             except (PrismError, OSError) as error:
                 errors.append(error)
+        if outage := next(filter(is_outage, errors), None):
+            raise outage if isinstance(outage, PrismError) else _unreachable(outage)
         raise errors[0]
 
     async def _make(
@@ -89,13 +104,16 @@ class StepSnapshots:
         name: str,
         image_object: str,
         lease: Lease,
+        report: OnProgress,
     ) -> tuple[Snapshot, Image, tuple[str, ...]]:
         owner = split_owner(wanted.name)[0]
         log = self._logs.reader(replica)
         step, programs = await in_thread(log, _read_step, log, replica, wanted)
-        image = await self.opener.get_below(wanted, step.checkpoint, lease.hold)
+        image = await self.opener.get_below(wanted, step.checkpoint, lease.hold, report)
         if step.checkpoint.needs_earlier:
-            step = step._replace(earlier=await self.opener.get_earlier(wanted, lease.hold))
+            with _reporting_outage(lambda: self._sources.get(key_of(wanted.earlier))):
+                earlier = await self.opener.get_earlier(wanted, lease.hold, report)
+            step = step._replace(earlier=earlier)
         saved, tables = await self._save(step, owner, lease)
         snapshot = _describe(name, owner, image, saved)
         snapshot = replace(snapshot, spec=wanted.spec, image_object=image_object)
@@ -104,7 +122,7 @@ class StepSnapshots:
         loader = self._layers.loader
         missing_bytes = sum(size for it, size in saved.layers if not loader.has_all([it]))
         if wanted.loads_all or missing_bytes <= _EAGER_BYTES:
-            with loader.offered(snapshot.blobs, [source]):
+            with loader.offered(snapshot.blobs, [source]), _reporting_outage(lambda: source):
                 await loader.complete(snapshot.blobs, owner)
             snapshot = replace(snapshot, is_partial=False)
         await self._store.put(snapshot, waits_for_disk=False)  # as for a fork
@@ -184,6 +202,23 @@ class StepSnapshots:
     def _readers(self, wanted: steps_pb2.StepFiles, first: steps_pb2.Log) -> list[LogReader]:
         others = (it for it in (wanted.log, *wanted.other_logs) if it != first)
         return [*map(self._logs.reader, (first, *others))]
+
+
+@contextlib.contextmanager
+def _reporting_outage(find_source: Callable[[], StepSource | None]) -> Iterator[None]:
+    """Make the error of a load temporary if its source has met an outage meanwhile."""
+    began_s = time.monotonic()
+    try:
+        yield
+    except PrismError as error:
+        source = find_source()
+        if is_outage(error) or source is None or source.outage_s < began_s:
+            raise
+        raise _unreachable(error) from None
+
+
+def _unreachable(error: PrismError | OSError) -> WrongStateError:
+    return WrongStateError(describe_error(error), reason=HISTORY_UNREACHABLE, retry_after_s=1.0)
 
 
 def _read_step(

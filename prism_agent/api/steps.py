@@ -15,6 +15,7 @@ from prism.history.v1 import history_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_agent.api.step_snapshots import StepSnapshots
+from prism_agent.data.content.progress import PullProgress
 from prism_agent.data.logs import drafts, segment, summaries
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import READ_PLACES_MAX
@@ -37,6 +38,8 @@ from prism_daemon_base.objects import is_object
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: How long SummarizeLog waits for copies. The caller then looks at the state, and asks again.
 _COPIES_WAIT_S: Final = 2.0
+#: After this time, a load that makes progress asks to be called again. So it outlasts each timeout.
+_LOAD_S: Final = 10.0
 #: This many entries fit into a message. With more, the reader gets them from the log's index.
 _SHARED_ENTRIES_MAX: Final = 30_000
 
@@ -222,8 +225,16 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         self, request: steps_pb2.SaveStepRequest, context: _Context
     ) -> snapshot_pb2.Snapshot:
         """Make a snapshot of the files after a step."""
+        end_s = time.monotonic() + _LOAD_S
+
+        def report(progress: PullProgress) -> None:
+            if time.monotonic() > end_s and progress.done_bytes < progress.total_bytes:
+                raise StepPendingError("its node is still loading the data below the step")
+
         with _explained(request.step.name):
-            snapshot, image, programs = await self._snapshots.make(request.step, request.name)
+            snapshot, image, programs = await self._snapshots.make(
+                request.step, request.name, report=report
+            )
             sources = (it.reference for it in request.step.images if it.digest == image.digest)
             if request.step.log.key != self._logs.public_key and not any(map(is_object, sources)):
                 # Other nodes will get the image from here.
@@ -281,7 +292,8 @@ def _explained(snapshot: str = "") -> Iterator[None]:
     try:
         yield
     except ObjectStoreError as error:
-        raise ObjectStoreError(f"the object store: {error.message}") from None
+        text = f"the object store: {error.message}"
+        raise ObjectStoreError(text, retry_after_s=error.retry_after_s) from None
     except OSError as error:
         if snapshot:
             raise explain(snapshot, error) from None

@@ -35,8 +35,9 @@ _CONTROL: Final = "/dev/loop-control"
 _NO_DRIVER: Final = frozenset({errno.ENOENT, errno.ENODEV, errno.ENXIO})
 #: The device that was last attached to a file, by the file's device and inode; empty if none was.
 _device_names: dict[tuple[int, int], str] = {}
-#: The same from the last scan, which may be old. So a restarted agent needs only one scan.
-_scanned_names: dict[tuple[int, int] | None, str] = {}
+#: The file of each device at its last scan, which may be old. So a restarted agent needs only one
+#: scan for the disks of all sandboxes.
+_scanned_files: dict[str, tuple[int, int] | None] = {}
 #: Another program can take a free device first.
 _ATTEMPTS: Final = 64
 #: Randomized backoff: the maximum delay grows by this much after each failure. Otherwise 20 agents
@@ -170,20 +171,41 @@ def find(path: Path) -> str | None:
     """
     status = path.stat()
     file = (status.st_dev, status.st_ino)
-    name = _device_names.get(file, _scanned_names.get(file))
+    name = _device_names.get(file)
+    if name is None:
+        name = _scanned_device(_scanned_files.copy(), file)
     if name and _backing_file_by_name(name) != file:
         name = None
     if not name and file not in _device_names:
-        names = (it for it in os.listdir("/sys/block") if it.startswith("loop"))
-        scanned = {_backing_file_by_name(it): it for it in names}
-        _scanned_names.clear()
-        _scanned_names.update(scanned)
-        name = scanned.get(file)
+        names = [it for it in os.listdir("/sys/block") if it.startswith("loop")]
+        if status.st_nlink == 1 and not path.is_symlink():  # the file has no other name
+            names = [it for it in names if _may_use(it, path.name)]
+        scanned = {it: _backing_file_by_name(it) for it in names}
+        _scanned_files.update(scanned)
+        name = _scanned_device(scanned, file)
     if name:
         _device_names[file] = name
         return f"/dev/{name}"
     _device_names.pop(file, None)
     return None
+
+
+def _scanned_device(files: dict[str, tuple[int, int] | None], file: tuple[int, int]) -> str | None:
+    return next((name for name, each in files.items() if each == file), None)
+
+
+def _may_use(name: str, file_name: str) -> bool:
+    """Return whether a loop device may use a file with this name, without touching the device.
+
+    Opening a device, and asking for its inode, can wait as long as its file does not answer: a
+    network volume or a layer of an image. That must not delay the disks of other sandboxes.
+    """
+    try:
+        known_as = os.fsdecode(Path(f"/sys/block/{name}/loop/backing_file").read_bytes())
+    except OSError as error:
+        return error.errno != errno.ENOENT
+    # A file whose first name was removed can still have a second one.
+    return known_as.endswith((f"/{file_name}\n", " (deleted)\n"))
 
 
 def open_device(path: Path) -> int | None:

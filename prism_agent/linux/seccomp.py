@@ -11,7 +11,7 @@ machine share the limit fs.aio-max-nr) and `sync`, which does nothing.
 """
 
 import errno
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 from prism_agent.linux import socket_rules
@@ -94,6 +94,12 @@ _SUPERVISOR_CALLS: Final = {
     "sched_setscheduler": 0,
     "setpriority": 1,
 }
+#: SECCOMP_FILTER_FLAG_NEW_LISTENER of <linux/seccomp.h>.
+_NEW_LISTENER: Final = 8
+#: Answers as a kernel without the notifications of seccomp_unotify(2).
+NO_NOTIFICATIONS: Final = Rule(
+    "seccomp", errno.EINVAL, ((1, _MASKED_EQ, _NEW_LISTENER, _NEW_LISTENER),)
+)
 
 
 def _argument_rules() -> Iterator[Rule]:
@@ -113,18 +119,15 @@ def _argument_rules() -> Iterator[Rule]:
         yield Rule(call, errno.EPERM, ((0, _MASKED_EQ, 0xFFFFFFFF, which),))
 
 
-def build_filter(refused: Mapping[str, int]) -> bytes:
+def build_filter(refused: Iterable[Rule]) -> bytes:
     """Return a filter that refuses some system calls, as a BPF program for the kernel.
-
-    Args:
-        refused: The errno values of the refused calls, by their names.
 
     Raises:
         SeccompError: libseccomp is missing or failed.
     """
     builder = Builder(ALLOW)
-    for call, error in refused.items():
-        builder.add(Rule(call, error))
+    for rule in refused:
+        builder.add(rule)
     return builder.export()
 
 

@@ -111,7 +111,7 @@ def set_proxy(directory: Path, address: Address, port: int, *, for_https: bool) 
     with (directory / _FILE).open("r+b", buffering=0) as file:
         if has_entries := bool(file.read(1)):
             entry = _PROXY.pack(address.packed, port, address.version == 6)
-            os.pwrite(file.fileno(), entry, for_https * _PROXY.size)
+            os.pwrite(file.fileno(), entry, _PROXY.size if for_https else 0)
     return has_entries
 
 

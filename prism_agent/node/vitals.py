@@ -79,7 +79,8 @@ class Vitals:
             await asyncio.sleep(_INTERVAL_S)
 
     def _sample(self) -> agent_pb2.Vitals:
-        disk, *others = self._uses = [*measure_disk(self._data_dir), *self._limit_uses()]
+        self._uses = [*measure_disk(self._data_dir), *self._limit_uses()]
+        disk, *others = self._uses
         idle = read_idle_time()
         totals = self._totals()
         self._samples.append((idle, totals))

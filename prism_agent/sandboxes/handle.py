@@ -121,6 +121,12 @@ class SandboxHandle:
     ready_wait: ReadyWait | None = None
     #: The commands of the processes that ended execs have left, as they were last listed.
     orphans: tuple[list[str], ...] = ([MORE],)
+    #: The monotonic time when that list was begun.
+    orphans_listed_s: float = 0.0
+    #: In a restorable sandbox: some names in /dev/shm, as they were last listed.
+    memory_files: tuple[str, ...] = (MORE,)
+    #: The monotonic time when that list was begun.
+    memory_files_listed_s: float = 0.0
     #: Code that needs both this lock and `guest_lock` must take this lock first.
     disk: DiskLock = field(default_factory=DiskLock)
     #: Held while the guest is frozen, thawed or resized, and while its end is handled.

@@ -8,7 +8,7 @@ from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
-from prism_agent.sandboxes.history.programs import update_orphans
+from prism_agent.sandboxes.history.programs import update_losses
 from prism_agent.sandboxes.leases import Leases
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.errors import SandboxGoneError
@@ -44,7 +44,7 @@ class PauseHandler:
         needs_disk = Capability.OWN_KERNEL in state.runtimes[record.runtime].capabilities
         if not is_urgent:
             needs_disk = True
-            await update_orphans(handle)  # for snapshots during the pause
+            await update_losses(handle, state.runtimes)  # for snapshots during the pause
             await self._histories.wait_for_files(record.sandbox_id)  # a paused machine is silent
         async with handle.disk if needs_disk else contextlib.nullcontext(), handle.guest_lock:
             if not self._has_phase(handle, Phase.PAUSING) or handle.running is None:

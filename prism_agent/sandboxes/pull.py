@@ -35,7 +35,7 @@ _REPORT_INTERVAL_S: Final = 2.0
 _RETRY_S: Final = 2.0
 #: How long other sandboxes wait for a leader or a replica. An election or a restart takes less.
 _OUTAGE_S: Final = 60.0
-#: Outages outside the cluster can last much longer, so the caller hears of them at once.
+#: Outages of registries and regions can last much longer, so the caller hears of them at once.
 _OUTSIDE: Final = ("REGISTRY_UNREACHABLE", "REGISTRY_BUSY", "REGION_UNREACHABLE")
 
 
@@ -53,7 +53,9 @@ async def despite_outages(
         try:
             return await pull()
         except PrismError as error:
-            if error.reason != StepPendingError.reason:
+            if error.reason == StepPendingError.reason:
+                end_s = math.inf  # an earlier outage is over
+            else:
                 end_s = min(end_s, clock() + _OUTAGE_S)
             if not _is_outage(error) or clock() >= end_s:
                 raise

@@ -6,6 +6,7 @@ import logging
 import os
 import posixpath
 import shlex
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -51,6 +52,9 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
         SandboxGoneError: The sandbox has ended.
     """
     handle.orphans = ()
+    handle.orphans_listed_s = time.monotonic()
+    handle.memory_files = ()
+    handle.memory_files_listed_s = time.monotonic()
     await _make_directories(handle)
     await _write_certificates(handle, directory)
     await _link_libraries(handle)

@@ -13,11 +13,14 @@ from prism_agent.reconciler.model import Desired, Phase
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.handle import GracePeriod, SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
+from prism_agent.sandboxes.history.programs import update_losses
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.pause import PauseHandler
 from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState, log_warning
 
+#: The fraction of the grace period that the lists for the last step may take.
+_LIST_SHARE: Final = 0.5
 #: The fraction of the grace period in which only the image's command is asked to stop.
 _MAIN_SHARE: Final = 0.8
 #: How long SIGTERM waits for the files of a step, which then becomes a gap. A virtual machine can
@@ -95,10 +98,11 @@ class StopHandler:
         if not delete and handle.running is not None:
             # A stopped sandbox pays for its disk, which can be measured only while it runs.
             usage.count_now(state, handle)
+        lists_losses = history is not None and (history.is_leaving or not delete)
         retry_s = limits.DELETE_RETRY_S
         while True:
             try:
-                await self._terminate(handle, grace)
+                await self._terminate(handle, grace, lists_losses=lists_losses)
                 if runtime is not None:
                     usage.count_end(state, handle)
                     end = runtime.delete if delete and not history else runtime.kill
@@ -167,7 +171,9 @@ class StopHandler:
         handle.detach()
         state.perform(actions)
 
-    async def _terminate(self, handle: SandboxHandle, grace: GracePeriod) -> None:
+    async def _terminate(
+        self, handle: SandboxHandle, grace: GracePeriod, *, lists_losses: bool
+    ) -> None:
         """Send SIGTERM to all processes, and wait until they end or the grace period is over.
 
         The command of the image gets its stop signal first. So a database can shut down gracefully,
@@ -183,6 +189,8 @@ class StopHandler:
             await self._pause_handler.thaw(handle, running)
             sandbox = self._state.reconciler.sandboxes.get(handle.record.sandbox_id)
             handle.execs.begin_stop(sandbox.message if sandbox is not None else "")
+            if lists_losses:
+                await self._wait(grace, [update_losses(handle, self._state.runtimes)], _LIST_SHARE)
             main = handle.execs.signal_main()
             if main is not None:
                 await self._wait(grace, [running.guest.wait(), main.wait()], _MAIN_SHARE)

@@ -31,7 +31,9 @@ GROUP_SIZE: Final = 8
 #: The median, the 90th and the 99th percentile of 158 recorded episodes of a coding agent on
 #: SWE-rebench (eunomia-bpf/agentcgroup).
 _COMMANDS: Final = (42, 96, 150)
+#: The same percentiles of the pause before a command.
 _PAUSE_S: Final = (3.3, 12, 28)
+#: The same percentiles of the output of a command.
 _OUTPUT_CHARACTERS: Final = (517, 3414, 10_352)
 _DIRECTORY: Final = "/workspace/task"
 _FIRST_LINE: Final = "task"
@@ -319,7 +321,9 @@ class Episodes:
     async def _read(self, sandbox: AsyncSandbox) -> str:
         with self._timing("read", sandbox.id):
             result = await sandbox.exec(_READ, cwd=_DIRECTORY)
-        return result.stderr + result.stdout  # a file that cannot be read is wrong too
+        # A file that cannot be read is wrong too.
+        failure = f"exit status {result.exit_code}: " if result.exit_code else ""
+        return failure + result.stderr + result.stdout
 
     def _compare(self, subject: str, found: str, expected: str) -> None:
         self._tally.compared += 1

@@ -63,7 +63,7 @@ AllNodes = Annotated[bool, typer.Option("--all-nodes", help="Pull it on all node
     examples=[
         "prismctl image pull python:3.12-slim",
         "prismctl image pull ghcr.io/team/app:v1 --all-nodes",
-        "prismctl image pull node:22 --node agent-1",
+        "prismctl image pull node:22 --node agent1",
     ],
 )
 def pull(
@@ -114,7 +114,7 @@ def pull_on_nodes(
 
 @command(
     "ls",
-    examples=["prismctl image ls", "prismctl image ls --node agent-1", "prismctl image ls -o json"],
+    examples=["prismctl image ls", "prismctl image ls --node agent1", "prismctl image ls -o json"],
 )
 def ls(
     settings: Settings,
@@ -153,7 +153,7 @@ def info(settings: Settings, image: Image) -> None:
 
 @command(
     "rm",
-    examples=["prismctl image rm python:3.12-slim", "prismctl image rm node:22 --node agent-1"],
+    examples=["prismctl image rm python:3.12-slim", "prismctl image rm node:22 --node agent1"],
 )
 def rm(
     settings: Settings,

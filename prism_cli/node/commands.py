@@ -78,7 +78,7 @@ def ls(settings: Settings) -> None:
     )
 
 
-@command("info", examples=["prismctl node info agent-1", "prismctl node info agent-1 -o yaml"])
+@command("info", examples=["prismctl node info agent1", "prismctl node info agent1 -o yaml"])
 def info(settings: Settings, node: Node) -> None:
     """Show a node with its runtimes and health checks.
 
@@ -144,7 +144,7 @@ def measure(client: Client) -> list[dict[str, Any]]:
     return measured
 
 
-@command("cordon", examples=["prismctl node cordon agent-1"])
+@command("cordon", examples=["prismctl node cordon agent1"])
 def cordon(settings: Settings, node: Node) -> None:
     """Stop placing new sandboxes on a node. Its running sandboxes are not affected."""
     request = node_pb2.CordonNodeRequest(node=node)
@@ -152,7 +152,7 @@ def cordon(settings: Settings, node: Node) -> None:
     write_change(settings.format, updated, updated.name)
 
 
-@command("uncordon", examples=["prismctl node uncordon agent-1"])
+@command("uncordon", examples=["prismctl node uncordon agent1"])
 def uncordon(settings: Settings, node: Node) -> None:
     """Allow new sandboxes on a node again. This also cancels a drain."""
     request = node_pb2.UncordonNodeRequest(node=node)
@@ -163,8 +163,8 @@ def uncordon(settings: Settings, node: Node) -> None:
 @command(
     "drain",
     examples=[
-        "prismctl node drain agent-1 --deadline 10m --wait",
-        "prismctl node drain agent-1",
+        "prismctl node drain agent1 --deadline 10m --wait",
+        "prismctl node drain agent1",
     ],
 )
 def drain(
@@ -233,7 +233,7 @@ def drain(
 
 @command(
     "crash",
-    examples=["prismctl node crash agent-1", "prismctl node crash agent-1 --downtime 5m --yes"],
+    examples=["prismctl node crash agent1", "prismctl node crash agent1 --downtime 5m --yes"],
 )
 def crash(
     settings: Settings,
@@ -269,7 +269,7 @@ def crash(
     write_change(settings.format, lost, lost.name)
 
 
-@command("rm", examples=["prismctl node rm agent-1", "prismctl node rm agent-1 --force"])
+@command("rm", examples=["prismctl node rm agent1", "prismctl node rm agent1 --force"])
 def rm(
     settings: Settings,
     node: Node,

@@ -85,7 +85,7 @@ def create(
             metavar="PROVIDER",
             help="Program that starts and stops the nodes: aws, azure, gcp, "
             "kubernetes, local, ray, slurm, or a file in the directory prismd --providers. "
-            "aws, azure and gcp are experimental.",
+            "aws, azure, gcp and kubernetes are experimental.",
         ),
     ],
     maximum: Annotated[

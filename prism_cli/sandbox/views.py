@@ -170,6 +170,8 @@ def info_rows(
         lines.append(("On node loss", f"reschedule, without its files (epoch {sandbox.epoch})"))
     elif spec.on_node_loss == pb.ON_NODE_LOSS_RESTORE:
         lines.append(("On node loss", f"restore from its history (epoch {sandbox.epoch})"))
+    elif spec.history.ToNanoseconds():
+        lines.append(("On node loss", "the sandbox is lost; only its steps stay"))
     if spec.unprotected_reason:
         lines.append(("Not restorable", spec.unprotected_reason))
     if sandbox.HasField("restored_step"):

@@ -87,7 +87,11 @@ def snapshot(
 
 @command(
     "restore",
-    examples=["prismctl sandbox snapshot web --name ready", "prismctl restore web ready"],
+    examples=[
+        "prismctl sandbox snapshot web --name ready",
+        "prismctl restore web ready",
+        "prismctl restore rollout-7 11",
+    ],
 )
 def restore(
     settings: Settings,

@@ -1,5 +1,7 @@
 """The files of a sandbox."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Callable
 from functools import partial

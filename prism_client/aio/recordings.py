@@ -1,5 +1,7 @@
 """The recordings of a project."""
 
+from __future__ import annotations
+
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable

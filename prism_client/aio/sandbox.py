@@ -138,8 +138,8 @@ class AsyncSandbox(HintsMixin):
     async def create(cls, image: str = "host", **options: Unpack[SandboxOptions]) -> "AsyncSandbox":
         """Create a sandbox, and wait until it accepts commands.
 
-        If its node has the image, this call returns while the sandbox starts, which takes a few
-        milliseconds. If the start then fails, the first call to the sandbox raises the error.
+        If its node has the image, the node accepts commands at once, and holds them until the
+        sandbox has started. If that start fails, the first call to the sandbox raises the error.
 
         Args:
             image: Image of the root file system, as Docker names it, such as "python:3.12-slim". A

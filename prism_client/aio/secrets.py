@@ -1,5 +1,7 @@
 """The secrets of a project."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 
 from prism.secret.v1 import secret_pb2 as pb

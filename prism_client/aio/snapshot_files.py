@@ -1,5 +1,7 @@
 """The files of snapshots, and what has changed in them or in a sandbox."""
 
+from __future__ import annotations
+
 import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable
@@ -149,7 +151,7 @@ async def compare(
     sandbox: str = "",
     snapshot: str = "",
     known_recoveries: Callable[[], int | None] = lambda: None,
-) -> "AsyncDiff":
+) -> AsyncDiff:
     """Return the changes in a sandbox or in a snapshot."""
     request = pb.ListChangesRequest(
         sandbox=sandbox,
@@ -380,7 +382,7 @@ class AsyncSnapshot(str):
 
     _connection: Connection
 
-    def __new__(cls, name: str, connection: Connection) -> "AsyncSnapshot":
+    def __new__(cls, name: str, connection: Connection) -> AsyncSnapshot:
         """Return the name of a snapshot in the region of a connection."""
         snapshot = super().__new__(cls, name)
         snapshot._connection = connection

@@ -1,5 +1,7 @@
 """The snapshots and the images of a cluster."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 

@@ -1,5 +1,7 @@
 """The volumes of a cluster."""
 
+from __future__ import annotations
+
 from prism.volume.v1 import volume_pb2 as pb
 
 from prism_client.aio.connection import Connection

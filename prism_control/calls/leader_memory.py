@@ -22,6 +22,8 @@ class LeaderMemory:
         self.has_new_rows = asyncio.Event()
         #: Set when a call may have left garbage for the collector.
         self.has_garbage = asyncio.Event()
+        #: By the reference of a step's snapshot that was used again: its new expiry, in Unix ms.
+        self.renewed_steps: dict[str, int] = {}
         #: Chooses the moves of volumes and stopped sandboxes, and knows why some have failed.
         self.moves = MovePlanner()
         #: By owner: the size of its logs, also of the open ones, at the last pass of `LogKeeper`.

@@ -117,6 +117,10 @@ class Collector:
             await asyncio.sleep(_NAMES_S)
             machine = self._api.machine()
             now_ms = time.time_ns() // 1_000_000
+            memory = self._api.memory
+            memory.renewed_steps = {
+                key: end_ms for key, end_ms in memory.renewed_steps.items() if end_ms > now_ms
+            }
             rows = machine.catalogue.rows.values()
             ended = [row for row in rows if row.is_named and self._has_ended(row, now_ms)]
             ended += replaced_versions(machine, by_recording(rows).values())
@@ -136,7 +140,8 @@ class Collector:
             return row.expire_ms <= now_ms
         catalogue = self._api.machine().catalogue
         may_exist = catalogue.reporters(row.reference) or catalogue.unlisted(row.node_id)
-        return 0 < row.expire_ms <= now_ms or (
+        expire_ms = self._api.memory.renewed_steps.get(row.reference, row.expire_ms)
+        return 0 < expire_ms <= now_ms or (
             not may_exist and now_ms > row.create_ms + _REPORT_TIMEOUT_MS
         )
 

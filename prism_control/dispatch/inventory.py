@@ -12,6 +12,7 @@ from prism_contract.limits import (
 )
 from prism_control.state.nodes import Inventory, ReportedObject
 
+#: An inventory lists objects, and sizes.
 _ENTRIES_MAX: Final = INVENTORY_OBJECTS_MAX + INVENTORY_SIZES_MAX
 #: A longer digest from a node is truncated before it gets into the log.
 _DIGEST_LENGTH_MAX: Final = 140

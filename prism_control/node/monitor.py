@@ -1,5 +1,7 @@
 """Measures the limits and the protection of a cluster, for Prometheus and for `prismctl info`."""
 
+from __future__ import annotations
+
 import asyncio
 import logging
 import time

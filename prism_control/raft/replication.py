@@ -262,7 +262,13 @@ class Replication:
         previous_index = progress.next - 1
         self._outbox.send_now(
             AppendRequest(
-                self._id, member, self._term, previous_index, previous_term, entries, commit
+                sender=self._id,
+                receiver=member,
+                term=self._term,
+                previous_index=previous_index,
+                previous_term=previous_term,
+                entries=entries,
+                commit=commit,
             )
         )
         sent_commit = min(commit, previous_index + len(entries))

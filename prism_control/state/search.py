@@ -197,7 +197,8 @@ class CreationOrder:
         page_rows: list[SandboxRow] = []
         cost = 0
         while position != end and cost < ROWS_READ_MAX:
-            number = (position - newest_first) // _BLOCK_SIZE
+            next_row = position - 1 if newest_first else position
+            number = next_row // _BLOCK_SIZE
             candidates, block_cost = self._find(number, wanted)
             offset = bisect_left(candidates, position)
             if newest_first:

@@ -27,6 +27,8 @@ _CLONE_NAMESPACES: Final = 0x7E02_0000
 _CLONE_THREAD: Final = 0x1_0000
 #: Python lacks this command of `fcntl` if it was built for an old Linux.
 _F_SETPIPE_SZ: Final = 1031
+#: The flag of `sendto` and `sendmsg` for TCP Fast Open.
+_MSG_FASTOPEN: Final = 0x2000_0000
 
 
 def named(names: str) -> Calls:
@@ -82,9 +84,13 @@ _RECEIVING: Final = (
     *with_arguments("setsockopt", 1, socket.IPPROTO_TCP, socket.TCP_NODELAY),
     *when("ioctl", 1, termios.FIONBIO),
 )
-#: Use sockets that are open.
-SOCKETS: Final = (*_RECEIVING, *named("sendmsg sendto"))
-#: Send only to the peer of a socket. With an address, UDP and TCP Fast Open would reach any host.
+#: Use sockets that are open. With TCP Fast Open, a send would make a new connection to any address.
+SOCKETS: Final = (
+    *_RECEIVING,
+    *when("sendmsg", 2, 0, mask=_MSG_FASTOPEN),
+    *when("sendto", 3, 0, mask=_MSG_FASTOPEN),
+)
+#: Send only to the peer of a socket. With an address, UDP would reach any host.
 CONNECTED_SOCKETS: Final = (*_RECEIVING, *when("sendto", 4, 0, mask=_POINTER_MASK))
 #: Open and read files, and import modules. `F_SETOWN` is missing, because it sends signals.
 READING: Final = (

@@ -31,6 +31,9 @@ _FILE_BYTES = 24 * MIB
 _MBIT_PER_S = 40
 _READ: Final = "busybox sha256sum </large"
 _NO_LIMIT: Final = 100_000
+#: Just after the fault of the scenario before, the leader may not reach the first node yet. Then
+#: the second one pulls the whole image from the registry, and the scenario needs another image.
+_IMAGES_MAX: Final = 2
 
 
 @dataclass
@@ -121,10 +124,15 @@ async def _wait_for_nodes(cluster: ChaosCluster) -> None:
 @contextlib.asynccontextmanager
 async def _on_demand(cluster: ChaosCluster) -> AsyncIterator[tuple[_Image, AsyncSandbox]]:
     """Yield a sandbox on the second node, whose image only the first one has pulled."""
-    async with _new_image(cluster) as image:
-        await (await image.create(image.first)).delete()
-        async with await image.create(image.second) as sandbox:
-            yield image, sandbox
+    for _ in range(_IMAGES_MAX):
+        async with _new_image(cluster) as image:
+            await (await image.create(image.first)).delete()
+            before_bytes = image.second.traffic()[0]
+            async with await image.create(image.second) as sandbox:
+                if image.second.traffic()[0] - before_bytes < _FILE_BYTES // 2:
+                    yield image, sandbox
+                    return
+    raise AssertionError(f"{image.second.name} has fetched each image before its sandbox started")
 
 
 def _cut_off(worker: Worker, cluster: ChaosCluster, *others: Worker) -> Awaitable[None]:

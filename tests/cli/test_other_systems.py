@@ -31,6 +31,7 @@ signal.SIGBREAK = signal.SIGQUIT
 for name in ("SIGCONT", "SIGHUP", "SIGKILL", "SIGPIPE", "SIGQUIT", "SIGWINCH", "pthread_kill"):
     delattr(signal, name)
 del asyncio.SelectorEventLoop.add_signal_handler
+asyncio.new_event_loop().close()  # Python 3.14 chooses the system's kind of loop only now
 sys.platform = "win32"
 
 from prism_cli.app import app

@@ -34,8 +34,11 @@ TEMPORARY = (
     errors.NodeUnreachableError("the node was removed"),
     errors.SandboxSavedError("the sandbox moves to another node"),
     errors.TooManyCallsError("too many calls wait for lost nodes", retry_after_s=0),
+    errors.NotFoundError("its replicas are away", reason="HISTORY_UNREACHABLE", retry_after_s=0),
+    errors.WrongStateError("the store is away", reason="OBJECT_STORE_FAILED", retry_after_s=0),
 )
 FINAL = (
+    errors.WrongStateError("access is denied", reason="OBJECT_STORE_FAILED"),
     SandboxRestoredError("sandbox a was restarted"),
     errors.SandboxGoneError("lost", reason="SANDBOX_LOST"),
     errors.DiskFullError("the disk of the sandbox is full"),

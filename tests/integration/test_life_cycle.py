@@ -67,7 +67,7 @@ async def test_an_outage_of_the_control_plane_ends_nothing(tmp_path: Path, slack
                 wait_for, "it is frozen", lambda: agent.records()[restorable.id].is_frozen
             )
             tasks.create_task(restorable.files.write("go", ""))
-            # The outage outlasts the timeout of one command, and the grace for both clients.
+            # The outage outlasts the timeout of one command.
             await asyncio.sleep(10 * slack)  # the length of the fault
         finally:
             for node in (cluster.leader, cluster.control):

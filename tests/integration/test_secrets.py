@@ -28,7 +28,8 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
     needs.sandboxes,
 ]
-VALUE, CERTIFICATE = (f"not-on-a-disk-{secrets.token_hex(16)}" for _ in range(2))
+VALUE = f"not-on-a-disk-{secrets.token_hex(16)}"
+CERTIFICATE = f"not-on-a-disk-{secrets.token_hex(16)}"
 #: Prints digests, because the output of a command is on the disk.
 SHOW = 'printf %s "$TOKEN" | sha256sum; sha256sum </run/secrets/cert'
 

@@ -144,7 +144,9 @@ def run_tests(provider: str, python: Path, api: str, arguments: list[str]) -> bo
         environment["PYTHONPATH"] = f"{ROOT}{os.pathsep}{ROOT / 'proto'}"
     # This module enters a network namespace, where the threads of earlier tests would not follow.
     apart = HERE / provider / "test_own_cluster.py"
-    parts = [(str(HERE / provider), f"--ignore={apart}"), *[(str(apart),)] * apart.exists()]
+    parts: list[tuple[str, ...]] = [(str(HERE / provider), f"--ignore={apart}")]
+    if apart.exists():
+        parts.append((str(apart),))
     statuses = {subprocess.call([*command, *it], cwd=HERE, env=environment) for it in parts}
     return statuses - {pytest.ExitCode.NO_TESTS_COLLECTED} == {0}
 

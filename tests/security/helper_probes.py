@@ -30,6 +30,7 @@ from prism_daemon_base.confinement.rights import confine
 from prism_daemon_base.process import call_libc
 
 _CLONE_NEWUTS = 0x0400_0000
+_MSG_FASTOPEN = 0x2000_0000
 _DAEMON = os.getpid()
 
 
@@ -38,8 +39,12 @@ def _connect(family: int, kind: int, address: object) -> None:
         client.connect(address)  # type: ignore[arg-type]
 
 
-def successes(top: str, neighbour: int, port: int) -> list[str]:
-    """Return the names of the probes that have worked. None of them changes the machine."""
+def successes(top: str, neighbour: int, port: int, given: list[socket.socket]) -> list[str]:
+    """Return the names of the probes that have worked. None of them changes the machine.
+
+    `given` has two TCP sockets. A helper gets such sockets when it shuts down its connections.
+    """
+    address = b"127.0.0.1", port
     unix = socket.AF_UNIX, socket.SOCK_SEQPACKET
     probes: dict[str, Callable[[], object]] = {
         "key": Path(top, "key").read_bytes,
@@ -53,7 +58,9 @@ def successes(top: str, neighbour: int, port: int) -> list[str]:
         "signal": lambda: os.kill(neighbour, 0),
         "signal-by-file": lambda: fcntl.fcntl(1, fcntl.F_SETOWN, neighbour),
         "limits": lambda: resource.prlimit(_DAEMON, resource.RLIMIT_CPU),
-        "tcp": lambda: _connect(socket.AF_INET, socket.SOCK_STREAM, (b"127.0.0.1", port)),
+        "tcp": lambda: _connect(socket.AF_INET, socket.SOCK_STREAM, address),
+        "fast-open": lambda: given[0].sendto(b"x", _MSG_FASTOPEN, address),
+        "fast-open-message": lambda: given[1].sendmsg([b"x"], [], _MSG_FASTOPEN, address),
         "unix": lambda: _connect(*unix, f"\0prism-probe-{port}"),
         "namespace": lambda: call_libc("unshare", _CLONE_NEWUTS),
         "root": lambda: os.setuid(0),
@@ -126,9 +133,10 @@ def main(daemon: str, top: str, port: str) -> None:
     assert own.recv(1)
     for name, rights in kinds.items():
         if not (pid := os.fork()):
+            given = [socket.socket(), socket.socket()]
             if rights:
                 confine(rights)
-            print(f"{name}:", *successes(top, neighbour, int(port)), flush=True)
+            print(f"{name}:", *successes(top, neighbour, int(port), given), flush=True)
             os._exit(0)
         os.waitpid(pid, 0)
     own.close()

@@ -9,6 +9,7 @@ import sys
 from array import array
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,12 +17,13 @@ import prism_agent.node.parts  # noqa: F401 - declares all jobs
 from prism_agent.data.chunks import mounts
 from prism_agent.data.chunks.blob import FIRST_READS, INDEX, Blob, Index, blake3_digest
 from prism_agent.data.chunks.store import ChunkStore, Draft
-from prism_agent.data.images.grants import DirectoryAccess
+from prism_agent.data.images.grants import DirectoryAccess, LayerAccess
 from prism_agent.data.images.layer_files import index_layer
 from prism_agent.data.workers.grants import OpenFile
 from prism_agent.data.workers.jobs import JOBS
 from prism_agent.data.workers.runner import JobRunner
 from prism_agent.linux import loop_device, project_processes
+from prism_agent.linux.mounts import clone_mount
 from prism_agent.network.proxy import process as proxy
 from prism_control.archive.protocol import Reply, Update, encode
 from prism_daemon_base.confinement.files import landlock_version
@@ -34,6 +36,7 @@ from tests.integration.agent.unprivileged import (
     second_user,
     with_subordinate_ids,
 )
+from tests.integration.harness import wait_for
 from tests.rights import WITH_MORE_RIGHTS
 from tests.security import helper_probes, linking_chunk_server
 from tests.unit.control.archive.test_index import part
@@ -47,16 +50,23 @@ _ALLOWED = {
     "parser": [],
     "proxy": [],
     "relay": [],
-    "connector": ["tcp"],
+    "connector": ["tcp", "fast-open", "fast-open-message"],
     "index worker": ["own-files"],
 }
 
 
-@pytest.fixture(autouse=True)
-def _end_workers() -> Iterator[None]:
-    yield
+def _end_workers() -> None:
     for each in project_processes.running():
         each.kill()
+
+
+@pytest.fixture(autouse=True)
+def _new_workers() -> Iterator[None]:
+    """A worker of an earlier test is already confined, so it may fail to import the probes."""
+    _end_workers()
+    wait_for("no worker is left", lambda: not project_processes.running())
+    yield
+    _end_workers()
 
 
 def _probe(daemon: str, top: Path, *python: str) -> dict[str, list[str]]:
@@ -82,7 +92,7 @@ def _probe(daemon: str, top: Path, *python: str) -> dict[str, list[str]]:
 def test_no_helper_reaches_keys_neighbours_or_servers() -> None:
     with home() as top:
         found = _probe("root", top, *WITH_MORE_RIGHTS, sys.executable)
-    assert len(found.pop("unconfined")) == 15
+    assert len(found.pop("unconfined")) == 17
     assert found == _ALLOWED
 
 
@@ -130,6 +140,8 @@ def test_a_granted_descriptor_leads_a_data_worker_no_further(tmp_path: Path) -> 
     for path in ("/../key", "/link"):
         assert _error_in_worker(os.open(own, os.O_RDONLY), path, os.O_RDONLY) == errno.ENOENT
     assert _error_in_worker(DirectoryAccess(own).mount(), "/file", os.O_RDWR) == errno.EROFS
+    unpacked = LayerAccess(Mock(blob="a", mount=lambda: clone_mount(own)))
+    assert _error_in_worker(unpacked.mount(), "/file", os.O_RDWR) == errno.EROFS
     assert _error_in_worker(loop_device.attach(key), "", os.O_RDWR) == errno.EACCES
 
 

@@ -1,5 +1,6 @@
 """Programs in a sandbox can make only the `ioctl` requests of a list."""
 
+import errno
 import json
 import os
 import subprocess
@@ -58,10 +59,10 @@ OF_DRIVERS: Final = {
     "KVM_CREATE_VM": 0xAE01,
     "RNDADDTOENTCNT": 0x40045201,
 }
-#: Prints the requests that get another answer than ENOTTY. The path "" means no file: then only
+#: Prints the requests that get another answer than a refusal. The path "" means no file: then only
 #: the filter answers ENOTTY.
 _ASK: Final = """
-import ctypes, errno, os
+import ctypes, os
 libc = ctypes.CDLL(None, use_errno=True)
 for path in {paths!r}:
     file = os.open(path, os.O_RDONLY) if path else -1
@@ -69,7 +70,7 @@ for path in {paths!r}:
         for upper in (0, 1 << 32):  # the kernel ignores these bits
             buffer = ctypes.create_string_buffer(8192)
             result = libc.ioctl(file, ctypes.c_ulong(request | upper), buffer)
-            if result >= 0 or ctypes.get_errno() != errno.ENOTTY:
+            if result >= 0 or ctypes.get_errno() not in {refusals!r}:
                 print(name)
 """
 #: Each line uses requests of the list, and fails without them.
@@ -136,10 +137,15 @@ async def agent(
 
 
 async def answered(
-    agent: AgentProcess, sandbox: str, requests: dict[str, int], *paths: str
+    agent: AgentProcess,
+    sandbox: str,
+    requests: dict[str, int],
+    *paths: str,
+    refusals: tuple[int, ...] = (errno.ENOTTY,),
 ) -> set[str]:
     """Return the requests that reach a file system or a driver."""
-    result = await agent.python(sandbox, _ASK.format(paths=paths, requests=requests))
+    program = _ASK.format(paths=paths, requests=requests, refusals=refusals)
+    result = await agent.python(sandbox, program)
     assert result.code == 0, result.stderr
     return set(result.stdout.decode().split())
 
@@ -152,7 +158,13 @@ async def test_file_systems_get_no_requests_of_their_own_and_programs_work(
     result = await agent.run(sandbox, ["sh", "-c", _PROGRAMS])
     assert result.code == 0, (result.stdout, result.stderr)
     paths = ("/", "/data", "/data/a", "/sys", "/sys/devices/system/cpu/possible", "/dev/shm")
-    assert await answered(agent, sandbox, OF_FILE_SYSTEMS, *paths) == set()
+    requests = dict(OF_FILE_SYSTEMS)
+    if runtime == "gvisor":
+        # Its current release refuses this request itself. Linux has another error for directories.
+        dedupe = {"FIDEDUPERANGE": requests.pop("FIDEDUPERANGE")}
+        refusals = (errno.ENOTTY, errno.EOPNOTSUPP)
+        assert await answered(agent, sandbox, dedupe, *paths, refusals=refusals) == set()
+    assert await answered(agent, sandbox, requests, *paths) == set()
 
 
 @one_runtime

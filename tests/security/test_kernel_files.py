@@ -28,7 +28,7 @@ _OWN: Final = {
 }  # fmt: skip
 IN_PROC: Final = {
     "namespaces": _OWN | {"swaps", "sysvipc", "vmstat"},
-    "gvisor": _OWN | {"cmdline", "sentry-meminfo"},  # of the sandbox's own kernel
+    "gvisor": _OWN | {"cmdline", "devices", "sentry-meminfo"},  # of the sandbox's own kernel
 }
 IN_SYS: Final = re.compile(
     r"/sys/devices/system/cpu/(kernel_max|online|possible|present|cpu\d+/(cache|topology)/.*)"

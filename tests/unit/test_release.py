@@ -87,6 +87,7 @@ class Released:
     [
         (FIELD, f"{FIELD} int32 size = 2;", True),
         (FIELD, "string title = 1;", False),
+        (FIELD, 'reserved 1; reserved "name";', False),
         (CALL, "", False),
     ],
 )

@@ -52,6 +52,36 @@ def test_a_breaking_change_of_a_method_loses_a_line(arguments: str, is_compatibl
     assert (_describe("path, limit=0") <= _describe(arguments)) == is_compatible
 
 
+def test_a_method_that_becomes_async_loses_a_line() -> None:
+    source = "class Files:\n    async def read(self): ..."
+    with griffe.temporary_visited_module(source) as module:
+        assert not _describe("") <= set(surface.describe_class(module["Files"]))
+
+
+_SOURCE = click.Argument(["source"])
+_FORMAT = click.Option(["--format"], type=click.Choice(["json"]))
+
+
+@pytest.mark.parametrize(
+    ("parameters", "is_compatible"),
+    [
+        ([_SOURCE, _FORMAT, click.Option(["--all"])], True),
+        ([_SOURCE, _FORMAT, click.Argument(["target"], required=False)], True),
+        ([_SOURCE, click.Option(["--format"], type=click.Choice(["json", "csv"]))], True),
+        ([_SOURCE, _FORMAT, click.Option(["--all"], required=True)], False),
+        ([_SOURCE, _FORMAT, click.Argument(["target"])], False),
+        ([_SOURCE, click.Option(["--format"], type=click.Choice(["jsonl"]))], False),
+        ([_SOURCE], False),
+        ([_FORMAT], False),
+    ],
+)
+def test_a_breaking_change_of_a_command_loses_a_line(
+    parameters: list[click.Parameter], is_compatible: bool
+) -> None:
+    before = set(surface.describe_command("cp", [_SOURCE, _FORMAT]))
+    assert (before <= set(surface.describe_command("cp", parameters))) == is_compatible
+
+
 def test_the_examples_decide_only_by_stable_reasons(current: set[str]) -> None:
     stable = {line.split()[1] for line in current if line.startswith("reason ")}
     for file in ROOT.glob("docs/examples/**/*.py"):

@@ -11,6 +11,8 @@ from deploy.check_style import problems
         "a, b = 1, 2",
         "old, self.rows = self.rows, []",
         "try: pass\nexcept OSError: a, b = 1, 2",
+        "A, B = range(2)",
+        "_A, _B = (1 << it for it in range(2))",
         "assert (a, b) == (1, 2)",
         "call(1, 2)  # fmt: skip",
         "PAIR = (1, 2)  # fmt: skip",
@@ -33,3 +35,9 @@ def test_packed_code_is_refused(source: str) -> None:
 )
 def test_swaps_and_tables_are_allowed(source: str) -> None:
     assert not list(problems(source))
+
+
+def test_an_annotation_that_breaks_in_python_3_14_is_refused() -> None:
+    source = "class Files:\n    def list(self) -> list[str]: ...\n"
+    assert [number for number, _ in problems(source)] == [2]
+    assert not list(problems(f"from __future__ import annotations\n{source}"))

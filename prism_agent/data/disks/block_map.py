@@ -20,7 +20,14 @@ from prism_agent.data.disks.disk_copy import data_ranges
 
 #: A block is a cluster of qcow2, and a chunk of a snapshot.
 BLOCK_BYTES: Final = CHUNK_BYTES
-_REFCOUNT_TABLE, _REFCOUNTS, _L1_TABLE, _ENTRIES = (each * BLOCK_BYTES for each in range(1, 5))
+#: The offset of the table that lists the blocks of reference counts.
+_REFCOUNT_TABLE: Final = 1 * BLOCK_BYTES
+#: The offset of the reference counts.
+_REFCOUNTS: Final = 2 * BLOCK_BYTES
+#: The offset of the table that lists the L2 tables.
+_L1_TABLE: Final = 3 * BLOCK_BYTES
+#: The offset of the entries of the L2 tables.
+_ENTRIES: Final = 4 * BLOCK_BYTES
 #: The header of qcow2 version 3, as in docs/interop/qcow2.txt of QEMU.
 _HEADER: Final = struct.Struct(">4sI12xIQ4xIQQI12xQ16xII")
 #: A feature bit of qcow2: the blocks are in an external file.

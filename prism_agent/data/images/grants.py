@@ -42,8 +42,8 @@ class LayerAccess(Grant):
 
     @request
     def mount(self) -> Descriptor:
-        """Call `MountedLayer.mount`."""
-        return Descriptor(self._layer.mount())
+        """Return a new read-only mount of the layer. All projects share an unpacked layer."""
+        return _read_only(self._layer.mount())
 
     @request
     def open_device(self) -> Descriptor:
@@ -66,18 +66,21 @@ class DirectoryAccess(Grant):
     @request
     def mount(self) -> Descriptor:
         """Return a new read-only mount of the directory."""
-        mount = clone_mount(self._path)
-        try:
-            make_read_only(mount)
-        except OSError:
-            os.close(mount)
-            raise
-        return Descriptor(mount)
+        return _read_only(clone_mount(self._path))
 
     @request
     def find_inodes(self, handles: _Handles) -> list[int]:
         """Call `inodes_of`."""
         return inodes_of(self._path, handles)
+
+
+def _read_only(mount: int) -> Descriptor:
+    try:
+        make_read_only(mount)
+    except OSError:
+        os.close(mount)
+        raise
+    return Descriptor(mount)
 
 
 def mount_layer(layer: Path | MountedLayer) -> int:

@@ -19,7 +19,9 @@ from prism_agent.data.logs.segment import SEGMENT_BYTES_MAX, Place, damaged, is_
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
 from prism_agent.data.object_store.upload import remove_folder
 from prism_agent.storage.file_remover import remove_tree
+from prism_contract.errors import REPEAT, PrismError
 from prism_contract.limits import KIB, MIB
+from prism_contract.rpc.status import from_rpc_error
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.files import sync_directory, write_atomically
 
@@ -259,11 +261,24 @@ class RemoteReplica:
         certified_name = node.name if node.is_certified else ""
         channel = self._channels.get(node.address, PeerRole.AGENT, certified_name)
         request = steps_pb2.ReadSegmentsRequest(ticket=self._ticket, places=chain(*places))
-        with contextlib.suppress(grpc.RpcError, ValueError):  # the channel may be closed
+        text = f"node {node.name} does not send the steps"
+        try:
             stub = steps_pb2_grpc.SegmentServiceStub(channel)
             if len((answer := stub.ReadSegments(request, timeout=TIMEOUT_S)).parts) == len(places):
                 return answer
-        raise OSError(errno.EIO, f"node {node.name} does not send the steps")
+        except grpc.RpcError as error:
+            if from_rpc_error(error).retry == REPEAT:
+                raise ConnectionError(errno.EIO, text) from None
+        except ValueError:  # the channel is closed
+            raise ConnectionError(errno.EIO, text) from None
+        raise OSError(errno.EIO, text)
+
+
+def is_outage(error: PrismError | OSError) -> bool:
+    """Return whether a read has failed only because a replica or the leader is away."""
+    if isinstance(error, PrismError):
+        return error.retry == REPEAT
+    return isinstance(error, ConnectionError)
 
 
 def _runs(places: Sequence[Place]) -> list[list[Place]]:

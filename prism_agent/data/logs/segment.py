@@ -33,11 +33,26 @@ SEGMENT_BYTES_MAX: Final = 4 * MIB
 FIRST_PACK: Final = 1 << 31
 #: Maximum size of a decompressed footer or record.
 TEXT_BYTES_MAX: Final = MIB
-#: The flags of an entry. A *checkpoint* describes its files without the earlier steps.
-COMMAND, HAS_EXIT_CODE, END, HAS_FILES, HAS_CHANGES, CHECKPOINT = (1 << it for it in range(6))
-#: Whether the step lists changed paths; whether it has changed others too; whether its command or
-#: output is truncated; and whether the command has ended with the reason DATA_UNAVAILABLE.
-HAS_PATHS, LACKS_PATHS, LACKS_TEXT, LACKED_DATA = (1 << it for it in range(6, 10))
+#: The first of the flags of an entry: the step is a command.
+COMMAND: Final = 1 << 0
+#: The step has an exit status.
+HAS_EXIT_CODE: Final = 1 << 1
+#: The step records the end of the sandbox's processes.
+END: Final = 1 << 2
+#: The files after the step were recorded, so the step is no gap.
+HAS_FILES: Final = 1 << 3
+#: The step has changed files.
+HAS_CHANGES: Final = 1 << 4
+#: The step is a *checkpoint*: it describes its files without the earlier steps.
+CHECKPOINT: Final = 1 << 5
+#: The step lists changed paths.
+HAS_PATHS: Final = 1 << 6
+#: The step has changed paths that it does not list.
+LACKS_PATHS: Final = 1 << 7
+#: The command or the output of the step is truncated.
+LACKS_TEXT: Final = 1 << 8
+#: The command has ended with the reason DATA_UNAVAILABLE.
+LACKED_DATA: Final = 1 << 9
 #: The step records that a caller was told of a loss.
 NOTICE: Final = 1 << 10
 #: A start with files that are not those of a step of the same sandbox. Diffs compare with it.

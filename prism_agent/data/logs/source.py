@@ -11,7 +11,7 @@ from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.chunks.fetcher import SourceError
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.logs.log import LogReader
-from prism_agent.data.logs.replica import LocalReplica
+from prism_agent.data.logs.replica import LocalReplica, is_outage
 from prism_agent.data.logs.segment import Place
 from prism_agent.data.logs.steps import place_in_table
 from prism_contract.errors import PrismError
@@ -83,6 +83,8 @@ class StepSource:
         self._locate = locate
         #: During an outage: the monotonic time after which no read waits for its end.
         self._wait_until_s = math.inf
+        #: The monotonic time when a read last met an outage.
+        self.outage_s = -math.inf
         #: None after a restart of the agent.
         self.location: Location | None = None
         #: Returns whether sandboxes use the step, so that a read should outlast an outage.
@@ -104,7 +106,7 @@ class StepSource:
                 if must_locate:  # replicas move, tickets expire, and logs are compacted
                     self.location = self._locate()
             except (PrismError, OSError) as error:
-                problem = _describe(error)
+                problem = self._note(error)
             if (location := self.location) is not None:  # it may still be good without a leader
                 failure = yield from self._read_any(location, blob, numbers)
                 problem = failure and "; ".join(filter(None, (failure, problem)))
@@ -118,6 +120,11 @@ class StepSource:
                 time.sleep(_RETRY_S)
             must_locate = True
 
+    def _note(self, error: PrismError | OSError) -> str:
+        if is_outage(error):
+            self.outage_s = time.monotonic()
+        return describe_error(error)
+
     def _read_any(
         self, location: Location, blob: Blob, numbers: Sequence[int]
     ) -> Generator[tuple[int, bytes, int], None, str | None]:
@@ -130,7 +137,7 @@ class StepSource:
             try:
                 yield from self._read_from(log, blob, places)
             except (PrismError, OSError) as error:
-                problem = _describe(error)
+                problem = self._note(error)
                 others = (it for it in location.logs if it is not log)
                 self.location = location._replace(logs=[*others, log])
                 if not all(map(blob.has, wanted)):
@@ -164,5 +171,6 @@ def _read_ahead(table: bytes, wanted: Mapping[int, Place]) -> dict[int, Place]:
     return {number: it for number, it in places if it and range_of(it) in ranges}
 
 
-def _describe(error: PrismError | OSError) -> str:
+def describe_error(error: PrismError | OSError) -> str:
+    """Return why a read has failed, for users."""
     return error.message if isinstance(error, PrismError) else error.strerror or str(error)

@@ -62,8 +62,10 @@ _RESULT_KEPT_S: Final = 30.0
 _CACHED_MAX: Final = 16
 #: Threads that read logs. The lists and searches of one project get half of them.
 READERS_MAX: Final = pool_size(16)
+#: The threads that read from this node's disk.
+_LOCAL_READERS: Final = ThreadPoolExecutor(READERS_MAX, "log-reader")
 #: Separate threads, so that a store or a node that hangs delays no read from this node's disk.
-_LOCAL_READERS, _REMOTE_READERS = (ThreadPoolExecutor(READERS_MAX, "log-reader") for _ in range(2))
+_REMOTE_READERS: Final = ThreadPoolExecutor(READERS_MAX, "log-reader")
 #: A copy of a log can take minutes. The leader runs at most 16 such calls at a time.
 _DRAFT_WRITERS: Final = ThreadPoolExecutor(16, "log-draft")
 #: How long such a call waits for the order of its log.

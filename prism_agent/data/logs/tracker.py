@@ -30,6 +30,7 @@ from prism_agent.data.snapshots.tree import (
     memory_bytes_of,
 )
 from prism_agent.data.workers.allowance import check_allowance
+from prism_contract.errors import PrismError
 from prism_contract.limits import KIB
 
 #: A larger delta is stored as chunks, so that a list of steps need not read it.
@@ -252,9 +253,12 @@ class FileTracker:
         return Trees(last.tree, tree, read)
 
     def _replay_last(self) -> steps.StepFiles | None:
-        """Return the last files that an earlier tracker has stored, if their layers are here."""
+        """Return the last files that an earlier tracker has stored, if they can be read now.
+
+        Only the list of changed paths needs them, so their absence must not fail the step.
+        """
         entries = [it for it in self._log.entries(self._stream) if it.flags & HAS_FILES]
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError, PrismError):  # only the object store may have them
             if entries:
                 needed = steps.steps_to_replay(entries, entries[-1].number)
                 checkpoint = steps.read_checkpoint(self._log, needed[0])

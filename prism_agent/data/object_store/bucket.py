@@ -25,12 +25,19 @@ _WRITE_ATTEMPTS: Final = 4
 _BYTES_PER_S_MIN: Final = 64 * KIB
 #: Connections that stay open. Further requests at the same time each need a new one.
 _CONNECTIONS_MAX: Final = pool_size(64)
+#: The pause that clients make during an outage.
+_RETRY_S: Final = 1.0
+#: HTTP statuses after which the same request can succeed.
+_TEMPORARY_STATUSES: Final = (408, 429, 500, 502, 503, 504)
 #: A bucket, and an optional key prefix.
 _NAME: Final = re.compile(r"[a-z0-9][-.\w]{1,62}(/[-\w][-.\w]{0,62}){0,3}", re.ASCII)
 
 
 class ObjectStoreError(WrongStateError):
-    """The object store has failed, or its data is missing or wrong."""
+    """The object store has failed, or its data is missing or wrong.
+
+    `retry_after_s` is set for an outage, so that clients wait for its end.
+    """
 
     reason = "OBJECT_STORE_FAILED"
 
@@ -91,6 +98,14 @@ class Bucket:
         self._bucket, _, prefix = location.name.partition("/")
         self._prefix = f"{prefix}/" if prefix else ""
         self._errors = (exceptions.BotoCoreError, exceptions.ClientError, HTTPError, OSError)
+        self._tls_error = exceptions.SSLError
+        self._broken_connections = (
+            exceptions.ConnectionError,
+            exceptions.HTTPClientError,
+            exceptions.IncompleteReadError,
+            HTTPError,
+            OSError,
+        )
 
         def client(timeout_s: float, attempts: int) -> Any:
             settings = config.Config(
@@ -126,7 +141,7 @@ class Bucket:
                     if len(data) > size_max:
                         raise ObjectStoreError("it sends wrong data")
                     if time.monotonic() - began_s > _READ_TIMEOUT_S + len(data) / _BYTES_PER_S_MIN:
-                        raise ObjectStoreError("it is too slow")
+                        raise ObjectStoreError("it is too slow", retry_after_s=_RETRY_S)
         return bytes(data)
 
     def write(self, key: str, data: bytes) -> None:
@@ -162,4 +177,13 @@ class Bucket:
             answer = getattr(error, "response", None)
             code = answer.get("Error", {}).get("Code") if isinstance(answer, dict) else None
             text = f"it answers {code}" if code else f"it cannot be used ({type(error).__name__})"
-            raise ObjectStoreError(text[:200]) from error
+            retry_after_s = _RETRY_S if self._is_outage(error) else None
+            raise ObjectStoreError(text[:200], retry_after_s=retry_after_s) from error
+
+    def _is_outage(self, error: Exception) -> bool:
+        if isinstance(error, self._tls_error) and "CERTIFICATE_VERIFY_FAILED" in str(error):
+            return False
+        if not isinstance(answer := getattr(error, "response", None), dict):
+            return isinstance(error, self._broken_connections)
+        status = answer.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+        return status in _TEMPORARY_STATUSES

@@ -277,7 +277,16 @@ class ScanPass:
             mode, uid, gid, time_ns = self._properties(status)
             is_database = status.inode in self._databases
             file = File(
-                mode, uid, gid, time_ns, attributes, size, tuple(pieces), target, link, is_database
+                mode=mode,
+                uid=uid,
+                gid=gid,
+                modified_ns=time_ns,
+                attributes=attributes,
+                size=size,
+                pieces=tuple(pieces),
+                target=target,
+                link=link,
+                is_database=is_database,
             )
             for read, name in names:
                 read.add(name, file)

@@ -13,6 +13,7 @@ import errno
 import os
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -125,17 +126,16 @@ class Parent:
     def _start(self) -> socket.socket:
         agent_socket, parent_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with parent_socket:
-            pid = os.posix_spawn(
-                sys.executable,
+            # `os.posix_spawn` cannot start a session if Python was built for an old Linux.
+            process = subprocess.Popen(  # noqa: S603
                 # Without the module `site`, it starts in half the time.
                 [sys.executable, "-SP", "-m", self._module],
-                {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                file_actions=[
-                    (os.POSIX_SPAWN_DUP2, parent_socket.fileno(), 0),
-                    (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
-                    (os.POSIX_SPAWN_DUP2, 1, 2),
-                ],
-                setsid=True,
+                env={"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                stdin=parent_socket.fileno(),
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                close_fds=False,  # `make_workers` closes them
+                start_new_session=True,
             )
-        threading.Thread(target=os.waitpid, args=(pid, 0), name="workers", daemon=True).start()
+        threading.Thread(target=process.wait, name="workers", daemon=True).start()
         return agent_socket

@@ -170,22 +170,22 @@ def decode_header(content: bytes) -> RingHeader | None:
     reason = _REASONS.get(fields.reason, Reason.NONE)
     try:
         return RingHeader(
-            _STATES[fields.state],
-            fields.capacity,
-            fields.head,
-            fields.tail,
-            fields.sequence,
-            fields.drained_head,
-            fields.start_ns / 1e9,
-            fields.exit_ns / 1e9,
-            fields.exit_code,
-            fields.signal,
-            reason,
-            fields.error,
-            bool(fields.killed),
-            bool(fields.waits_for_space),
-            fields.pid,
-            bool(fields.has_orphans),
+            state=_STATES[fields.state],
+            capacity=fields.capacity,
+            head=fields.head,
+            tail=fields.tail,
+            sequence=fields.sequence,
+            drained_head=fields.drained_head,
+            start_s=fields.start_ns / 1e9,
+            exit_s=fields.exit_ns / 1e9,
+            exit_code=fields.exit_code,
+            signal=fields.signal,
+            reason=reason,
+            error=fields.error,
+            killed=bool(fields.killed),
+            waits_for_space=bool(fields.waits_for_space),
+            pid=fields.pid,
+            has_orphans=bool(fields.has_orphans),
         )
     except KeyError:
         raise ProtocolError(f"{fields.state} is not a valid state") from None

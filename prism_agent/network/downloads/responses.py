@@ -37,6 +37,7 @@ _OPEN_MAX: Final = 25_000
 #: Each chunk begins with a secret salt of its project. So projects share no chunk, and neither the
 #: speed of a download nor an eviction tells whether another project has the same data.
 _SALT_BYTES: Final = 16
+#: The part of a response that fits into one chunk.
 _PART_BYTES: Final = CHUNK_BYTES - _SALT_BYTES
 #: The number of bytes that a thread reads or writes at a time.
 _IO_BATCH_BYTES: Final = 4 * _PART_BYTES

@@ -53,6 +53,7 @@ from prism_agent.storage.record import Record
 from prism_contract.limits import MIB, PROCESSES_DEFAULT
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.capabilities import Capability
+from prism_daemon_base.seccomp import Rule
 
 #: Limit of open files for runsc, which opens files on the host for the sandbox. Each exec has the
 #: sandbox's own limit.
@@ -98,7 +99,10 @@ _FLAGS: Final = (
 )
 #: An old release reads extended attributes in a way that fails with EBADF for symbolic links, which
 #: `ls -l` reports as an error. It cannot write them anyway.
-_OLD_REFUSED_SYSCALLS: Final = {"fgetxattr": errno.EOPNOTSUPP}
+_OLD_REFUSED_SYSCALLS: Final = (Rule("fgetxattr", errno.EOPNOTSUPP),)
+#: If it can, systrap talks to its stub processes through notifications of seccomp. A freeze of the
+#: cgroup interrupts these, and gVisor then kills programs or ends. Without them, it uses futexes.
+_CURRENT_REFUSED_SYSCALLS: Final = (seccomp.NO_NOTIFICATIONS,)
 _CONTAINER: Final = "sandbox"
 _MEMINFO: Final = "meminfo"
 _SHARED: Final = "shared"
@@ -176,7 +180,9 @@ class GvisorRuntime(CgroupRuntime):
                 "gvisor needs cgroups, to kill sandboxes reliably; see the node's health"
             )
         self._runsc = release.find_runsc()
-        if not self._runsc.is_current:
+        if self._runsc.is_current:
+            self._filters = (seccomp.build_filter(_CURRENT_REFUSED_SYSCALLS),)
+        else:
             self.capabilities -= NEED_CURRENT_RELEASE
             self._filters = (seccomp.build_filter(_OLD_REFUSED_SYSCALLS),)
         super()._prepare()

@@ -49,8 +49,15 @@ FORMAT: Final = 2
 #: A marker file in the sandbox's directory, which exists while a save is in progress.
 _UNFINISHED: Final = "unfinished-save"
 _EXECS: Final = "execs"
-#: `enum saving_kind` in guest/supervisor/src/vm/agent.h, and the beginning of each answer.
-_HOLD, _GO_ON, _ADOPT, _RESUME = (struct.pack("=Q", each) for each in range(1, 5))
+#: The first of `enum saving_kind` in guest/supervisor/src/vm/agent.h: freeze the disk and programs.
+_HOLD: Final = struct.pack("=Q", 1)
+#: Let the programs go on.
+_GO_ON: Final = struct.pack("=Q", 2)
+#: Give an exec to a new bridge.
+_ADOPT: Final = struct.pack("=Q", 3)
+#: Give a restored guest its settings.
+_RESUME: Final = struct.pack("=Q", 4)
+#: The beginning of each answer: 0, or an errno.
 _ERROR: Final = struct.Struct("=q")
 #: While the bridge does not answer, `on_part` is called and the deadline is checked this often.
 _CHECK_INTERVAL_MS: Final = 100

@@ -137,7 +137,7 @@ async def follow(
     Raises:
         DiskFullError: The exec's output waits for disk space. Nothing of it is lost.
         NotFoundError: The exec has ended, and its output and exit status were deleted.
-        SandboxGoneError: The sandbox ended before the exec, or its stop ended the exec.
+        SandboxGoneError: The sandbox ended before the output did, or its stop ended the exec.
     """
     ring = exec_.open_ring()
     token = object()
@@ -168,6 +168,8 @@ async def follow(
         if status is None or status.reason == SANDBOX_ENDED:
             why = f": {execs.stop_reason}" if execs.stop_reason else ""
             raise SandboxGoneError(f"the sandbox ended during the command{why}")
+        if execs.ended and (header := exec_.refresh()) and header.state is State.EXITED:
+            raise SandboxGoneError("the sandbox ended before all output of the command was read")
         yield sandbox_pb2.ExecResponse(exit=status)
     finally:
         execs.remove_reader(exec_, token)

@@ -86,6 +86,8 @@ class ExecTracker(ExecControl):
         self._ended_execs: list[Exec] | None = None
         #: Whether ended execs may have left processes.
         self.has_orphans = False
+        #: The monotonic time when a command last ended by itself, and may have left processes.
+        self.orphaned_s = -math.inf
         #: The values that requests have given to environment variables, which orphans may have as
         #: arguments. None if some are unknown.
         self.variables: set[str] | None = set()
@@ -280,6 +282,9 @@ class ExecTracker(ExecControl):
         for exec_ in self._table.all():
             exec_.session = None  # the next start can have other files
             if not exec_.running:
+                if not self.is_saved:  # readers must not wait for the rest of its output
+                    exec_.removed_by_supervisor = True
+                    exec_.notify()
                 continue
             header = exec_.refresh()
             if header is not None and header.state >= State.EXITED:
@@ -389,6 +394,8 @@ class ExecTracker(ExecControl):
         )
         if not record.exec_id.startswith(LISTER):  # programs can cause lists, with marks
             self.activity.record_use(header.exit_s)
+            if header.has_orphans and self._ended_execs is None:
+                self.orphaned_s = time.monotonic()
         exec_.input.close()
         self._metrics.execs_with_result(exec_.result()).inc()
         if not record.detached:

@@ -139,7 +139,8 @@ class StepAppender:
                     chunks, has_all = _add_paths(log, step, paths, all_paths)
                     record = msgspec.structs.replace(changes.record, path_chunks=chunks)
                     last = log.last_entry(stream)
-                    flags = segment.LACKS_PATHS * _lacks_paths(steps, last, record, has_all=has_all)
+                    if _lacks_paths(steps, last, record, has_all=has_all):
+                        flags |= segment.LACKS_PATHS
                 if changes.is_cut:
                     flags |= segment.HAS_FILES | segment.IS_CUT
                 if is_over_quota:

@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import errno
 import math
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from itertools import takewhile
 from typing import Final
 
@@ -25,7 +27,7 @@ from prism_agent.sandboxes.history.appender import PendingStep
 from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
-from prism_contract.errors import SandboxGoneError, WrongStateError
+from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.image_names import split_owner
 
 #: Polling interval for a sandbox whose processes are ending.
@@ -129,18 +131,34 @@ class RecordedDisk:
                     return
             await asyncio.sleep(_POLL_INTERVAL_S)
 
+    async def load_after(self, error: PrismError | OSError) -> bool:
+        """Load the layers if a read may have failed for their data. Return whether it has come."""
+        record = self._handle.record
+        loader = self._layers.loader
+        is_missing_data = isinstance(error, OSError) and error.errno == errno.EIO
+        if not is_missing_data or loader.has_all(record.layers):
+            return False
+        try:
+            await self._despite_outage(partial(loader.complete, record.layers))
+        except (PrismError, OSError):
+            return False
+        return True
+
     async def _load_layers(self) -> None:
-        """Get the data that a checkpoint copies. A restorable sandbox waits through an outage."""
+        """Get the data that a checkpoint copies."""
         record = self._handle.record
         stream = record.wanted.stream or Stream()
-        if record.layers == stream.earlier_layers:
-            return
+        if record.layers != stream.earlier_layers:
+            load = partial(self._layers.load_unless_in_log, record.layers, stream.log)
+            await self._despite_outage(load)
+
+    async def _despite_outage(self, load: Callable[[str], Awaitable[None]]) -> None:
+        """Call `load` with the project. For a restorable sandbox, repeat that during an outage."""
+        record = self._handle.record
         clock = asyncio.get_running_loop().time
         while True:
             try:
-                await self._layers.load_unless_in_log(
-                    record.layers, stream.log, record.wanted.project
-                )
+                await load(record.wanted.project)
             except DataUnavailableError:
                 self._wait_until_s = min(self._wait_until_s, clock() + _OUTAGE_S)
                 phase = self._state.reconciler.sandboxes[record.sandbox_id].phase

@@ -8,6 +8,7 @@ from prism.agent.v1 import calls_pb2 as pb
 from prism_agent.data.logs.calls import CALLS_NAMED_MAX
 from prism_agent.reconciler.model import WantedSandbox
 from prism_contract.errors import SandboxRestoredError
+from prism_daemon_base.programs import MORE
 
 _OBSTACLES: Final = {
     pb.OBSTACLE_UNSPECIFIED: "was interrupted, and its changes are undone: run it again",
@@ -50,11 +51,15 @@ def describe(losses: pb.Losses, earlier: pb.Losses | None = None) -> str:
         sentences.append(f"{name} {_OBSTACLES.get(call.obstacle, 'was interrupted')}")
     if len(losses.calls) > CALLS_NAMED_MAX:
         sentences.append("More commands are affected")
-    if losses.programs:
+    if losses.programs == [MORE]:
+        sentences.append("If programs were running in the background, they have ended")
+    elif losses.programs:
         sentences.append(f"Start these programs again if you need them: {_quote(losses.programs)}")
     if losses.has_connections:
         sentences.append("The latest changes that were made through its ports may be lost")
-    if losses.memory_files:
+    if losses.memory_files == [MORE]:
+        sentences.append("If there were files in /dev/shm, they are gone")
+    elif losses.memory_files:
         sentences.append(f"These files in /dev/shm are gone: {_quote(losses.memory_files)}")
     return ". ".join(sentences)
 

@@ -2,29 +2,39 @@
 
 These are its running execs, and the orphans that ended execs have left. Only orphans cost anything
 to find, and the supervisor says with each exit status whether there are any.
+
+Only a running sandbox can be asked. So the lists are also updated before a pause and before a stop.
+
+Invariant: the lists of a step were begun after its call had ended, or they end with `MORE`.
 """
 
 import asyncio
 import contextlib
 import re
+import time
 from collections.abc import Mapping
 from typing import Final, NamedTuple
+
+from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.guest.files.base import FileAccess
 from prism_agent.guest.supervisor.protocol import LIST_ARGV_BYTES, RING_BYTES_MIN, State
 from prism_agent.limits import HIDDEN_VALUE_LENGTH_MIN
 from prism_agent.reconciler.model import Phase
 from prism_agent.runtime.base import Runtime
+from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.texts import Programs, is_script, program_name, read_output
-from prism_contract.errors import NotFoundError, NotServedError, PrismError, SandboxGoneError
+from prism_contract.errors import NotFoundError, PrismError
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.programs import MORE
 
 #: A list takes a millisecond, unless the programs hinder it. The next command waits for it.
 _LIST_S: Final = 5.0
+#: Timeout for the list of /dev/shm. It is long, because a recovery without that list fails a call.
+_MEMORY_LIST_S: Final = 30.0
 #: The time that a forked shell gets to execute its program, as after `server &`.
 _EXECUTE_S: Final = 0.01
 #: More orphans than this do not fit into a list of programs anyway.
@@ -46,7 +56,9 @@ async def find_programs(handle: SandboxHandle) -> Programs:
     if (execs := handle.execs_or_none) is None:
         return Programs()
     if handle.record.phase is Phase.READY:
-        await update_orphans(handle)
+        await _update_orphans(handle)
+    elif execs.orphaned_s > handle.orphans_listed_s and [MORE] not in handle.orphans:
+        handle.orphans = (*handle.orphans, [MORE])
     records = (it.record for it in execs.last_running())
     commands = [it.argv for it in records if not it.helper and it.exec_id != MAIN_ID]
     orphans = [program_name(it) if execs.variables is None else it for it in handle.orphans]
@@ -58,38 +70,64 @@ async def find_programs(handle: SandboxHandle) -> Programs:
 
 
 async def find_memory_files(
+    handle: SandboxHandle, runtimes: Mapping[str, Runtime], changed_s: float
+) -> list[str]:
+    """Return the names in /dev/shm, which a call may have changed up to this monotonic time."""
+    if handle.record.phase is Phase.READY or changed_s > handle.memory_files_listed_s:
+        await _update_memory_files(handle, runtimes)
+    if changed_s > handle.memory_files_listed_s and MORE not in handle.memory_files:
+        return [*handle.memory_files, MORE]
+    return [*handle.memory_files]
+
+
+async def update_losses(handle: SandboxHandle, runtimes: Mapping[str, Runtime]) -> None:
+    """List what the end of a sandbox's processes would lose. The sandbox must not be frozen."""
+    await _update_orphans(handle)
+    await _update_memory_files(handle, runtimes)
+
+
+async def _update_memory_files(handle: SandboxHandle, runtimes: Mapping[str, Runtime]) -> None:
+    """Set `handle.memory_files` of a restorable sandbox. After a failure, the old list stays."""
+    if handle.spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE:
+        began_s = time.monotonic()
+        names = await _list_memory_files(handle, runtimes)
+        if names is not None and began_s >= handle.memory_files_listed_s:
+            handle.memory_files = tuple(names)
+            handle.memory_files_listed_s = began_s
+
+
+async def _list_memory_files(
     handle: SandboxHandle, runtimes: Mapping[str, Runtime]
 ) -> list[str] | None:
-    """Return some names in /dev/shm, which no step has. None if the sandbox does not run."""
-    if handle.running is None or handle.record.phase is not Phase.READY:
+    """Return some names in /dev/shm, which no step has. None if they cannot be listed now."""
+    if handle.running is None:
         return None
     capabilities = runtimes[handle.record.runtime].capabilities
+    if Capability.OWN_KERNEL in capabilities and handle.record.phase is Phase.PAUSED:
+        return None  # only that kernel has the files, and it is frozen
     if Capability.PROGRAMS in capabilities and Capability.SPECIAL_FILES not in capabilities:
-        data, is_whole = await _run_lister(handle.execs, _SHARED_MEMORY)
-        if is_whole:
-            return data.decode(errors="replace").split("\0")[:-1][:_ORPHANS_MAX]
-        is_running = handle.record.phase is Phase.READY and not handle.execs.ended
-        return [MORE] if is_running else None
+        data, is_whole = await _run_lister(handle.execs, _MEMORY_LIST_S, _SHARED_MEMORY)
+        return data.decode(errors="replace").split("\0")[:-1][:_ORPHANS_MAX] if is_whole else None
     try:
         files = handle.running.guest.open_files(FileAccess())
         try:
-            async with asyncio.timeout(_LIST_S):
+            async with asyncio.timeout(_MEMORY_LIST_S):
                 found = await files.list_directory(_SHARED_MEMORY, False)
         finally:
             files.end()
     except NotFoundError:
         return []
-    except (SandboxGoneError, NotServedError):
-        return None
     except (PrismError, OSError):  # includes TimeoutError
-        return [MORE]
+        return None
     return [it.path.rpartition("/")[2] for it in found[:_ORPHANS_MAX]]
 
 
-async def update_orphans(handle: SandboxHandle) -> None:
+async def _update_orphans(handle: SandboxHandle) -> None:
     """Set `handle.orphans`. The sandbox must not be frozen."""
+    began_s = time.monotonic()
     if (execs := handle.execs_or_none) is None or not execs.has_orphans:
         handle.orphans = ()
+        handle.orphans_listed_s = began_s
         return
     processes, is_complete = await _list_processes(execs)
     found = _orphans(handle, processes)
@@ -100,6 +138,7 @@ async def update_orphans(handle: SandboxHandle) -> None:
     if not is_complete:
         found = [*(it for it in found or handle.orphans if it != [MORE]), [MORE]]
     handle.orphans = tuple(found)
+    handle.orphans_listed_s = began_s
 
 
 async def find_sessions(execs: ExecManager) -> tuple[int, ...]:
@@ -128,17 +167,17 @@ def _orphans(handle: SandboxHandle, processes: list[_Process]) -> list[list[str]
 
 async def _list_processes(execs: ExecManager) -> tuple[list[_Process], bool]:
     """Return the processes that the sandbox claims to have, and whether these are all."""
-    data, is_whole = await _run_lister(execs)
+    data, is_whole = await _run_lister(execs, _LIST_S)
     return [_parse(*it) for it in _LINE.findall(data)], is_whole
 
 
-async def _run_lister(execs: ExecManager, *arguments: str) -> tuple[bytes, bool]:
+async def _run_lister(execs: ExecManager, timeout_s: float, *arguments: str) -> tuple[bytes, bool]:
     """Return the output of `ExecManager.start_lister`, and whether it is complete."""
     with contextlib.suppress(PrismError, OSError):  # includes TimeoutError
         lister = execs.start_lister(*arguments)
         try:
-            async with asyncio.timeout(_LIST_S):
-                while lister.running and not lister.not_received:
+            async with asyncio.timeout(timeout_s):
+                while _is_listing(lister):
                     await lister.changed.wait()
             data, is_whole = await asyncio.to_thread(read_output, lister, RING_BYTES_MIN)
         finally:
@@ -147,6 +186,13 @@ async def _run_lister(execs: ExecManager, *arguments: str) -> tuple[bytes, bool]
         is_whole &= bool(header and header.state is State.DRAINED and not header.exit_code)
         return data[-RING_BYTES_MIN:], is_whole and len(data) <= RING_BYTES_MIN
     return b"", False
+
+
+def _is_listing(lister: Exec) -> bool:
+    """Return whether a lister runs, or a part of its output is still on the way to the ring."""
+    if lister.header is not None and lister.header.state is State.EXITED:
+        return not lister.removed_by_supervisor  # it also is when its sandbox has ended
+    return lister.running and not lister.not_received
 
 
 def _parse(pid: bytes, parent: bytes, session: bytes, digits: bytes) -> _Process:

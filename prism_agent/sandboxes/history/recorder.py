@@ -126,6 +126,8 @@ class Recorder:
         self._appender.run = self.run if self.is_restorable else 0
         #: The last record of `calls` that has its second copy.
         self._copied_calls = -1
+        #: In a restorable sandbox: the monotonic time when the last command with a result ended.
+        self._command_ended_s = 0.0
         #: Whether the last step is an end.
         self._has_ended = True
         if handle.record.boot_id:
@@ -221,7 +223,7 @@ class Recorder:
         return reason in CUT_OFF or is_unassigned or bool(sandbox and sandbox.successor)
 
     @property
-    def _is_leaving(self) -> bool:
+    def is_leaving(self) -> bool:
         """Whether the cluster stops the sandbox, so that its running calls must stay open."""
         return self.stream.is_leaving or self._node.is_shutting_down
 
@@ -354,10 +356,10 @@ class Recorder:
 
     def exec_ends(self, exec_: Exec) -> None:
         """Record a finished or lost exec as a step, and store the step number in the exec."""
-        if self.is_restorable and self._is_leaving and exec_ in self.handle.execs.last_running():
+        if self.is_restorable and self.is_leaving and exec_ in self.handle.execs.last_running():
             exec_.record.interrupted = True  # also if it has handled SIGTERM
         if _is_in_background(exec_) and (exec_.record.interrupted or exec_.lost):
-            if not (self.is_abandoned or self._is_leaving):
+            if not (self.is_abandoned or self.is_leaving):
                 self.calls.drop(key_of(exec_.record.exec_id))
             return
         if not exec_.record.helper and not exec_.record.step:
@@ -575,10 +577,11 @@ class Recorder:
         if self._head and (start := self._head.start) and step.number >= start.number:
             self._unread[-1].restored_epoch = start.restored_epoch
         if exec_ is not None and self.is_restorable and exec_.record.exec_id != MAIN_ID:
-            is_cut_off = self._is_leaving and (exec_.record.interrupted or exec_.lost)
+            is_cut_off = self.is_leaving and (exec_.record.interrupted or exec_.lost)
             if not is_cut_off:
                 self._finish_call(key_of(exec_.record.exec_id))
                 self.awaits_repeats = False
+                self._command_ended_s = time.monotonic()
                 # Commands can talk to each other, so this result may depend on their first runs.
                 self.calls.forbid_running(calls_pb2.OBSTACLE_OVERLAP)
         if self.is_idle.is_set():
@@ -610,9 +613,13 @@ class Recorder:
         """Store all steps that have ended. A failure here never affects the sandbox."""
         try:
             while self._unread:
-                if not self.gap:
+                had_files = not self.gap
+                if had_files:
                     self.gap_since_s = time.monotonic()
                 ended = await self._store()
+                if had_files and self.gap and self.is_restorable and not self.is_abandoned:
+                    extra = {"sandbox": self.handle.record.sandbox_id, "why": self.gap}
+                    logger.warning("a step of a restorable sandbox has no files", extra=extra)
                 del self._unread[: len(ended)]
                 self._node.steps += len(ended)
                 self._node.gaps += len(ended) if self.gap else 0
@@ -652,6 +659,8 @@ class Recorder:
         node = self._node
         appender = self._appender
         await self._learn_secrets()
+        # A recovery reports these lists, so a step that ends from now on needs newer ones.
+        listed = self._unread[:] if self.is_restorable else self._unread
         await self._find_programs()
         for each in self._unread:
             if each.exec_ is not None and self.handle.record.phase is Phase.READY:
@@ -668,13 +677,15 @@ class Recorder:
                     return ended
             self._check_quota(1)
             # They also share a failure. Otherwise a broken machine would boot for each of them.
-            ended = self._unread[: max(1, self._count_steps_sharing_files(ended[0]))]
+            ended = _steps_sharing_files(listed)
             async with self._disk.hold(ended[0]) as source:
-                ended = self._unread[: max(1, self._count_steps_sharing_files(ended[0]))]
+                ended = _steps_sharing_files(listed)
                 self.gap = await self._store_with_files(log, ended, source)
         except SandboxGoneError:  # a stop interrupted the read; retry after the processes end
             return await self._store()
         except (PrismError, OSError) as error:
+            if not self.is_abandoned and await self._disk.load_after(error):
+                return await self._store()
             self.gap = _describe_gap(error)
             if self.is_abandoned:
                 # These calls get no answer, and run again. A gap in the log would be a loss.
@@ -708,11 +719,10 @@ class Recorder:
             appender.programs = Programs()
             appender.memory_files = []
             return
+        ended_s = self._command_ended_s
+        runtimes = self._node.state.runtimes
         appender.programs = await find_programs(self.handle)
-        if self.is_restorable:
-            names = await find_memory_files(self.handle, self._node.state.runtimes)
-            if names is not None:
-                appender.memory_files = names
+        appender.memory_files = await find_memory_files(self.handle, runtimes, ended_s)
 
     async def _store_with_files(
         self, log: LogWriter, ended: list[PendingStep], source: SourceDisk
@@ -746,19 +756,21 @@ class Recorder:
             node.quota_left[project] -= ended[0].step.added_bytes
         return gap
 
-    def _count_steps_sharing_files(self, first: PendingStep) -> int:
-        """Return how many of the next steps share the files that are read now."""
-        others = (
-            number
-            for number, each in enumerate(self._unread)
-            if (each.disk_key, each.gap) != (first.disk_key, first.gap) or each.layers is not None
-        )
-        return next(others, len(self._unread))
-
     def _check_quota(self, size_bytes: int) -> None:
         room_bytes = self._node.quota_left.get(self.handle.record.wanted.project, size_bytes)
         if size_bytes > room_bytes and not self.stream.is_leaving:
             raise SnapshotQuotaError("the quota of the project for snapshots is full")
+
+
+def _steps_sharing_files(steps: list[PendingStep]) -> list[PendingStep]:
+    """Return the first step, and the next ones that share the files that are read now."""
+    first = steps[0]
+    others = (
+        number
+        for number, each in enumerate(steps)
+        if (each.disk_key, each.gap) != (first.disk_key, first.gap) or each.layers is not None
+    )
+    return steps[: max(1, next(others, len(steps)))]
 
 
 def _describe_gap(error: PrismError | OSError) -> str:

@@ -10,7 +10,12 @@ from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call
 from prism_client.aio.snapshot_files import list_changes
 
-_MODIFIED, _ADDED, _DELETED = range(3)
+#: Docker's `Kind` of a path that was changed.
+_MODIFIED: Final = 0
+#: The same for a new path.
+_ADDED: Final = 1
+#: The same for a path that is gone.
+_DELETED: Final = 2
 _KINDS: Final = {pb.CHANGE_TYPE_ADDED: _ADDED, pb.CHANGE_TYPE_REMOVED: _DELETED}
 
 

@@ -80,13 +80,16 @@ def readers_of(machine: Machine, log: LogRow) -> list[NodeRow]:
 
 
 def unreachable(machine: Machine, log: LogRow) -> NotFoundError:
-    """Return the error for a log without a reader."""
+    """Return the error for a log without a reader. It is temporary if a replica can return."""
     nodes = filter(None, map(machine.node, log.holders))
     places = [f"on node {it.name}, which is {it.state.name}" for it in nodes]
     if log.store:
         places.append("in an object store that no node can read")
     where = ", and ".join(places) or "only on nodes that were removed"
-    return NotFoundError(f"its steps are {where}", reason=HISTORY_UNREACHABLE)
+    retry_after_s = 1.0 if places else None
+    return NotFoundError(
+        f"its steps are {where}", reason=HISTORY_UNREACHABLE, retry_after_s=retry_after_s
+    )
 
 
 async def ask_readers(

@@ -6,13 +6,14 @@ is in sync can be read, a restorable sandbox waits for one, without a time limit
 
 import asyncio
 import contextlib
+import math
 from typing import Final
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 from prism.agent.v1 import calls_pb2, steps_pb2
 
-from prism_contract.errors import PrismError, WrongStateError
+from prism_contract.errors import PrismError, StepPendingError, WrongStateError
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
 from prism_control.calls.context import ApiContext, commit
 from prism_control.data.histories.readers import (
@@ -47,10 +48,20 @@ _RETRY_MIN_S: Final = 0.25
 _RETRY_MAX_S: Final = 4.0
 #: When the pause has grown to this, the sandbox leaves a node that cannot prepare its step.
 _REJECT_AT_S: Final = 2.0
+#: After progress, a node may fail for this time. The next node would have to begin again.
+_STALL_S: Final = 60.0
+#: How long a node may load data. The leader cannot check the progress that the node reports.
+_LOAD_MAX_S: Final = 3600.0
+#: The beginning of the message of a sandbox whose recovery has met a fault.
+_WAITS: Final = "it waits for its history: "
 
 
 class _NewNodeError(PrismError):
     """The log can be read, but the new node of the sandbox has not prepared the step."""
+
+
+class _StillLoadingError(_NewNodeError):
+    """The new node says that it makes progress with the data that the step needs."""
 
 
 class Recoveries:
@@ -86,17 +97,29 @@ class Recoveries:
         shown = row.message
         if row.transition is not None:
             await asyncio.sleep(row.transition.lease_left_ms / 1000)
+        clock = asyncio.get_running_loop().time
+        load_end_s = math.inf
+        keep_until_s = -math.inf
         while True:
             try:
                 async with self._turns_on(row.node_id).turn(row.project):
                     command = await self._find_start(row)
                 await commit(self._api, command, 512)
             except PrismError as error:
-                if (message := f"it waits for its history: {error.message[:400]}") != shown:
+                is_loading = isinstance(error, _StillLoadingError) and clock() < load_end_s
+                message = f"{_WAITS}{error.message[:400]}"
+                # A load is no fault, so it is shown only in place of a fault that is over.
+                if message != shown and (not is_loading or shown.startswith(_WAITS)):
                     with contextlib.suppress(PrismError):
                         await commit(self._api, DelayHistory(row.id, row.epoch, message), 512)
                         shown = message
-                if isinstance(error, _NewNodeError) and pause_s >= _REJECT_AT_S:
+                if is_loading:
+                    load_end_s = min(load_end_s, clock() + _LOAD_MAX_S)
+                    keep_until_s = clock() + _STALL_S
+                    await asyncio.sleep(_RETRY_MIN_S)
+                    continue
+                is_late = pause_s >= _REJECT_AT_S and clock() >= keep_until_s
+                if isinstance(error, _NewNodeError) and is_late:
                     with contextlib.suppress(PrismError):
                         await commit(self._api, RejectNode(row.id, row.epoch), 512)
             else:
@@ -134,13 +157,7 @@ class Recoveries:
                 skipped = UNCOPIED_STEPS_MAX
             if history and summary.HasField("files_step"):
                 step = Step(history, stream, log_of(machine, stream).in_sync, summary.files_step)
-                node = machine.find_node(row.node_id)
-                try:
-                    saved = await make_snapshot(
-                        self._api, step, self._pulling, node, is_recovery=True
-                    )
-                except PrismError as error:
-                    raise _NewNodeError(error.message) from None
+                saved = await self._prepare(step, machine.find_node(row.node_id))
                 return ResumeHistory(
                     sandbox_id=row.id,
                     epoch=row.epoch,
@@ -154,6 +171,15 @@ class Recoveries:
             text = "it cannot be restored: no step was replicated, and no node has its first files"
             return DelayHistory(row.id, row.epoch, text, is_final=True)
         return ResumeHistory(row.id, row.epoch, tuple(ends), calls=calls)
+
+    async def _prepare(self, step: Step, node: NodeRow) -> SavedRow:
+        """Make the snapshot of a step on the new node."""
+        try:
+            return await make_snapshot(self._api, step, self._pulling, node, is_recovery=True)
+        except PrismError as error:
+            if error.reason == StepPendingError.reason:
+                raise _StillLoadingError(error.message) from None
+            raise _NewNodeError(error.message) from None
 
     async def _read(
         self, stream: Stream, calls: calls_pb2.Calls | None = None

@@ -47,7 +47,7 @@ from prism_daemon_base.objects import known_as, no_step, object_reference
 
 #: `CopyTable.pulling`.
 Pulling: TypeAlias = Callable[[str, str], contextlib.AbstractContextManager[None]]
-#: The snapshot of a step keeps its name for this time. It is created again when it is needed.
+#: How long the snapshot of a step keeps its name after its last use. It can be created again.
 _STEP_SNAPSHOT_TTL_MS: Final = 600_000
 #: Timeout for saving a step. The node may first have to get the snapshot below it.
 _SAVE_TIMEOUT_S: Final = 600.0
@@ -208,6 +208,7 @@ async def make_snapshot(
         is_recovery: Only `target` and the writer are then trusted with that description.
 
     Raises:
+        StepPendingError: A node is still storing or loading data. The next call goes on.
         PrismError: There is no such step, it has no files, or no node can read them.
     """
     machine = api.machine()
@@ -215,6 +216,8 @@ async def make_snapshot(
     nodes = {it.id: it for it in (target, machine.node(step.log.writer)) if it is not None}
     if (known := machine.catalogue.named(step.name)) is not None:
         if not is_recovery or known.node_id in nodes:
+            # Otherwise it could expire again and again while a later step is loading its data.
+            api.memory.renewed_steps[known.reference] = _expire_ms()
             return known
         with contextlib.suppress(NotFoundError):
             await commit(api, RemoveNames((known.reference,)), 128)
@@ -233,6 +236,10 @@ async def make_snapshot(
     if (saved := api.machine().catalogue.named(step.name)) is None:
         raise no_step(step.history.id, step.number)
     return saved
+
+
+def _expire_ms() -> int:
+    return time.time_ns() // 1_000_000 + _STEP_SNAPSHOT_TTL_MS
 
 
 async def _save(
@@ -266,7 +273,7 @@ async def _save(
         snapshot.layers.extend(saved.layers)
         snapshot.programs.extend(saved.programs)
         snapshot.host_directories.extend(saved.host_directories)
-        snapshot.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + _STEP_SNAPSHOT_TTL_MS)
+        snapshot.expire_time.FromMilliseconds(_expire_ms())
         content = saved.image_digest, saved.image_content_digest
         image = next((it for it in needs if not it.is_snapshot and it.content == content), None)
         snapshot.image = image.name if image else snapshot.image if content[0] else HOST_IMAGE

@@ -1,5 +1,7 @@
 """Images of two nodes through a control node: real stores, a real registry, and gRPC between."""
 
+from __future__ import annotations
+
 import contextlib
 import tarfile
 from collections.abc import AsyncIterator
@@ -36,7 +38,7 @@ class Cluster:
         in_use: Digests of the images that sandboxes use.
     """
 
-    api: "image_pb2_grpc.ImageServiceAsyncStub"
+    api: image_pb2_grpc.ImageServiceAsyncStub
     stores: list[ImageStore]
     in_use: set[str]
 

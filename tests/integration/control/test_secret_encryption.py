@@ -11,7 +11,9 @@ from tests.runbooks import commands, run
 
 #: Where the package has the keys.
 PATH = "/etc/prism/secrets.key"
-OLD, NEW, OTHER = (base64.b64encode(os.urandom(32)).decode() for _ in range(3))
+OLD = base64.b64encode(os.urandom(32)).decode()
+NEW = base64.b64encode(os.urandom(32)).decode()
+OTHER = base64.b64encode(os.urandom(32)).decode()
 
 
 def files_with(directory: Path, text: str) -> list[str]:

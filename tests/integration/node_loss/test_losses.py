@@ -249,3 +249,19 @@ async def test_a_drain_waits_for_a_result_that_no_step_keeps(tmp_path: Path, sla
         await until_result(idle.info, lambda it: it.node == "two")
         lab.hold(sandbox.id, "copied").unlink()
         assert (await call).stdout == "1\n"
+
+
+async def test_a_drain_after_a_restart_of_the_agent_reports_only_real_losses(
+    tmp_path: Path, slack: int
+) -> None:
+    async with run_lab(tmp_path, slack) as lab:
+        plain = await lab.create()
+        with_server = await lab.create()
+        with_cache = await lab.create()
+        await with_server.exec("sleep 600 >/dev/null 2>&1 &")
+        await with_cache.exec("touch /dev/shm/cache")
+        await lab.strike("restart")
+        await lab.strike("drain")
+        await plain.exec("true")
+        await _fails(with_server, with_server.exec("true"), "`sleep 600`")
+        await _fails(with_cache, with_cache.exec("true"), "/dev/shm are gone: `cache`")

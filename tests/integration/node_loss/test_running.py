@@ -266,5 +266,13 @@ async def test_files_in_memory_are_named_under_gvisor(tmp_path: Path, slack: int
         await fault()
         await sandbox.exec("true")
 
+    async def the_list_comes_late(lab: Lab, fault: Fault) -> None:
+        # The command uses up the burst of this limit, so the lister exits before its output ends.
+        sandbox = await lab.create(output_rate=4096)
+        files = f"for n in $(seq 30); do : > /dev/shm/{'x' * 200}$n; done"
+        await sandbox.exec(f"{files}; head -c 65536 /dev/zero")
+        await fault()
+        await _fails(sandbox, sandbox.exec("true"), "/dev/shm are gone: `xxx")
+
     async with run_lab(tmp_path, slack, flags=["--runtime=gvisor"]) as lab:
-        await _share_a_fault(lab, _files_in_memory_are_named, nothing_is_lost)
+        await _share_a_fault(lab, _files_in_memory_are_named, nothing_is_lost, the_list_comes_late)

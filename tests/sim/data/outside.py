@@ -42,7 +42,7 @@ class Bucket:
     def _travel(self) -> None:
         block()
         if self.outages or current.get().is_silent:
-            raise ObjectStoreError("the object store does not answer")
+            raise ObjectStoreError("the object store does not answer", retry_after_s=1.0)
 
     def find(self, folder: str, key: str = "record") -> Any:
         self._travel()

@@ -1,6 +1,7 @@
 """Lets the real recorders of a node record sandboxes that are only files."""
 
 import asyncio
+import math
 from types import SimpleNamespace as Fake
 from typing import Any
 
@@ -97,6 +98,8 @@ class Recording:
             restored_epoch=sandbox.restored_epoch,
         )
         handle: Any = Fake(
+            memory_files=(),
+            memory_files_listed_s=math.inf,
             record=record,
             spec=parse_spec(wanted.spec),
             disk=DiskLock(),

@@ -68,7 +68,7 @@ class Quota(_message.Message):
     snapshot_bytes: _builtins.int
     """Total size of the snapshots' data, in bytes."""
     devices: _builtins.int
-    """Number of devices, such as GPUs, of all kinds together."""
+    """Number of devices, such as GPUs, of all kinds together. Experimental."""
     def __init__(
         self,
         *,

@@ -1242,6 +1242,7 @@ class SandboxSpec(_message.Message):
         """Devices for the exclusive use of the sandbox: the number of each kind, such as
         {"nvidia.com/gpu": 1}. The kinds are named as in the Container Device Interface (CDI), and the
         node chooses the devices. Up to 16 kinds. The runtime needs the capability "devices".
+        Experimental.
         """
 
     @_builtins.property

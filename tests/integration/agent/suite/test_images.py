@@ -74,7 +74,8 @@ async def test_devices_and_whiteouts_of_an_image(
     result = await agent.attach("sb-files", "main").result()
     assert result.stdout == b"old:\nnew\n"
     # The devices of a virtual machine are its own.
-    is_refused = b"can't open disk: Permission denied" in result.stderr
+    refusals = (b"Permission denied", b"Operation not permitted")  # the second is gVisor's
+    is_refused = any(b"can't open disk: " + it in result.stderr for it in refusals)
     assert is_refused == (Capability.PRIVILEGED not in capabilities)
     assert b"bin/sed: No such file" in result.stderr
 

@@ -58,6 +58,23 @@ async def test_paused_sandbox_runs_nothing_but_serves_files_also_after_a_kill_of
     attached.cancel()
 
 
+async def test_pauses_do_not_harm_programs_that_are_starting(
+    agent: AgentProcess, control_plane: FakeControlPlane, sandbox: str
+) -> None:
+    loop = "while [ ! -e end ]; do ls / | sort | cksum >/dev/null || echo failed; done"
+    call = agent.start_exec(sandbox, ["sh", "-c", f"echo up; {loop} & {loop}; wait"])
+    await call.read_until(b"up\n")
+    for _ in range(100):
+        await pause(control_plane, sandbox)
+        await resume(control_plane, sandbox)
+        await asyncio.sleep(0.01)  # the programs go on
+    await agent.sh(sandbox, "touch end")
+    result = await call.result()
+    assert result.stdout == b"up\n"
+    assert result.stderr == b""
+    assert result.code == 0
+
+
 async def test_pause_does_not_use_up_time_limits_but_the_ttl(
     agent: AgentProcess, control_plane: FakeControlPlane, slack: int
 ) -> None:

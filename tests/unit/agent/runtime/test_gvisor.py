@@ -106,6 +106,16 @@ def test_the_installed_release_is_used_in_place_of_old_ones(tmp_path: Path, arch
 
 
 @needs.programs("curl", "bzip2")
+def test_a_digest_is_not_taken_from_a_mirror_without_tls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GVISOR_MIRROR", "http://mirror.invalid")
+    result = fetch(tmp_path / "own")
+    assert result.returncode == 1
+    assert "set GVISOR_SHA512" in result.stderr
+
+
+@needs.programs("curl", "bzip2")
 @pytest.mark.parametrize("fault", ["changed", "no digest", "empty digest", "pinned"])
 def test_an_archive_without_the_right_digest_is_not_installed(
     tmp_path: Path, archive: Path, fault: str

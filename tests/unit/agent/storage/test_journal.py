@@ -176,6 +176,7 @@ def test_a_record_saved_after_a_failed_forget_is_kept(
     journal.save(record)
     journal.flush()
     assert read_journal(path)[0] == {"sb-1": record}
+    journal.close()
 
 
 def test_after_a_failed_sync_the_database_gets_all_transactions(

@@ -1,5 +1,7 @@
 """Builds of templates: their output has a limit, and all gateways can read their state."""
 
+from __future__ import annotations
+
 import asyncio
 import io
 import json

@@ -98,7 +98,8 @@ async def test_headers_cannot_take_the_memory_of_the_agent(
     os.truncate(tmp_path / "file", 2 << 30)
     with refused("IMAGE_INVALID", "docker save.*headers are too large"):
         await import_archive(store, tmp_path / "file")
-    os.truncate(tmp_path / "file", 10_000)
+    # Newer versions of `tarfile` read a header in pieces, so the file must be above the limit.
+    os.truncate(tmp_path / "file", 17 << 20)
     with refused("IMAGE_INVALID", "headers are too large"):
         await import_rootfs(store, tmp_path / "file", "localhost/minimal:1")
 

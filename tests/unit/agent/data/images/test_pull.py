@@ -64,7 +64,12 @@ async def test_layers_can_be_compressed_with_zstd(
     # As builders write it, with only two empty blocks at the end. This format drops further ones.
     ImageLayout(tmp_path).add_image([layer([file("a", content)]).rstrip(b"\0") + bytes(1024)])
     reference = f"{registry.address}/{name}:1"
-    options = ("--quiet", "--dest-tls-verify=false", f"--dest-compress-format={kind}")
+    options = (
+        "--quiet",
+        "--dest-no-creds",
+        "--dest-tls-verify=false",
+        f"--dest-compress-format={kind}",
+    )
     skopeo = await asyncio.create_subprocess_exec(
         "skopeo", "copy", *options, f"oci:{tmp_path}:latest", f"docker://{reference}"
     )

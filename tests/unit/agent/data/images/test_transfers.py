@@ -423,7 +423,9 @@ async def test_node_sends_chunks_only_to_who_knows_the_id_of_their_blob(
         for digest, blob_id in ((secret.digest, blobs(known)[0]), (known.digest, blobs(secret)[0])):
             request = image_pb2.ReadChunksRequest(digest=digest, blob=blob_id)
             call: Any = image_pb2_grpc.ChunkServiceStub(channel).ReadChunks(request)
-            assert await call.code() is grpc.StatusCode.NOT_FOUND
+            with pytest.raises(grpc.aio.AioRpcError) as raised:
+                await call.read()
+            assert raised.value.code() is grpc.StatusCode.NOT_FOUND
 
 
 @pytest.mark.parametrize("restarts", [False, True])

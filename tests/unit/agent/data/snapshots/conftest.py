@@ -12,6 +12,7 @@ from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import Snapshot, SourceDisk
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.limits import MIB
+from tests.unit.agent.data.conftest import close_after_test
 
 
 def snapshot(name: str = "ready", number: int = 1, **fields: Any) -> Snapshot:
@@ -34,6 +35,7 @@ def open_store(directory: Path) -> SnapshotStore:
     content = ContentStore(directory)
     store = SnapshotStore(SnapshotLayers(content, directory.parent, directory.parent))
     content.recover()
+    close_after_test(content.records)
     content.collector.is_enabled = True
     return store
 

@@ -23,7 +23,15 @@ from tests.unit.agent.guest.supervisor.supervised import ISOLATED, RING_BYTES, o
 
 #: `struct frame` and `enum frame_kind` in src/vm/channel.h.
 FRAME = struct.Struct("=IIQ")
-MESSAGE, END, DATA, TAKEN, CLOSE, OPEN, _, _, EXEC, _, _, STDOUT, _, HEADER = range(1, 15)
+MESSAGE = 1
+END = 2
+DATA = 3
+TAKEN = 4
+CLOSE = 5
+OPEN = 6
+EXEC = 9
+STDOUT = 12
+HEADER = 14
 
 
 class Bridge:

@@ -352,7 +352,8 @@ async def test_the_listener_of_a_sandbox_ends_with_it(world: World, was_used: bo
     """A proxy that is starting or busy learns of the start and of the end at the same time."""
     await world.serve(sandbox_id="sb-2")
     if was_used:
-        (await world.connect())[1].transport.abort()
+        _, writer = await world.connect()
+        writer.transport.abort()
     await world.channel.send(Forget("sb-2"))
     async with asyncio.timeout(10):
         with pytest.raises(ConnectionError):

@@ -1,6 +1,7 @@
 """Execs that are killed when they have had no client for some time."""
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from pathlib import Path
 from signal import SIGKILL
@@ -44,6 +45,26 @@ async def test_only_an_exec_without_a_client_is_killed(
     await supervisor.until(lambda: len(supervisor.signals) >= 2)
     assert supervisor.signals == [(each.record.number, SIGKILL) for each in (left, never_followed)]
     await supervisor.until(lambda: supervisor.windows.get(kept.record.number) == protocol.OVERWRITE)
+
+
+async def test_no_exec_is_killed_while_an_outage_keeps_its_client_away(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    checks = asyncio.Semaphore(0)
+
+    def in_an_outage() -> float:
+        checks.release()
+        return 0.0
+
+    execs.since_outage_s = in_an_outage
+    exec_ = await execs.start(KILL)
+    async with asyncio.timeout(30):
+        await checks.acquire()
+        await checks.acquire()  # the grace has ended twice
+    assert not exec_.record.disconnected
+
+    execs.since_outage_s = lambda: math.inf
+    await supervisor.until(lambda: supervisor.signals == [(exec_.record.number, SIGKILL)])
 
 
 @pytest.mark.parametrize("agent_restarts", [False, True])

@@ -7,9 +7,10 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.guest.supervisor.output_ring import Ring
-from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, Output
+from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, Output, State
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.execs.streams import encode_output, encode_outputs, follow
+from prism_contract.errors import SandboxGoneError
 from tests.unit.agent.fakes import RECORD, make_exec, ring_header
 
 
@@ -27,6 +28,19 @@ async def test_endless_empty_records_do_not_block_the_event_loop(execs: ExecMana
 
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(read_all(), 0.2)
+
+
+async def test_output_that_the_end_of_its_sandbox_has_cut_is_no_result(execs: ExecManager) -> None:
+    execs.directory.mkdir()
+    each = make_exec(execs.directory)
+    ring = Ring.create(each.ring_path, 4096)
+    os.pwrite(ring.fileno(), ring_header(capacity=4096, state=State.EXITED), 0)
+    ring.close()
+    each.refresh()
+    each.removed_by_supervisor = True
+    execs.mark_ended()
+    with pytest.raises(SandboxGoneError, match="before all output"):
+        await anext(follow(execs, each, 0))
 
 
 OUT = sandbox_pb2.OUTPUT_STREAM_STDOUT

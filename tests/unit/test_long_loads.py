@@ -1,0 +1,115 @@
+"""The data below a step can load for a long time, and meet outages on the way (docs/adr/0200)."""
+
+# ruff: noqa: SLF001
+
+import contextlib
+import errno
+import time
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import pytest
+from prism.sandbox.v1.sandbox_pb2 import ON_NODE_LOSS_RESTORE
+
+from prism_agent.api.step_files import StepOpener
+from prism_agent.data.chunks.fetcher import DataUnavailableError
+from prism_agent.reconciler.model import Phase
+from prism_agent.sandboxes import pull
+from prism_agent.sandboxes.history import disk
+from prism_contract.errors import REPEAT, NodeUnreachableError, PrismError, StepPendingError
+from prism_control.calls.leader_memory import LeaderMemory
+from prism_control.data.collector import Collector
+from prism_control.data.histories import recoveries, steps
+from prism_control.state.histories import DelayHistory, RejectNode
+
+_AWAY = NodeUnreachableError("it is away")
+_PENDING = StepPendingError("it loads")
+
+
+async def test_an_outage_that_is_over_does_not_end_a_pull(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = Mock()
+    loop.time.return_value = 0
+
+    async def pass_time(time_s: float) -> None:
+        loop.time.return_value += time_s
+
+    monkeypatch.setattr(pull, "asyncio", Mock(get_running_loop=lambda: loop, sleep=pass_time))
+    attempts = AsyncMock(side_effect=[_AWAY, *[_PENDING] * 100, _AWAY, "image"])
+    assert await pull.despite_outages(attempts) == "image"
+
+
+@pytest.mark.parametrize(
+    ("errors", "load_max_s", "is_rejected"),
+    [
+        ([_PENDING] * 3, 3600, False),
+        ([_PENDING, _AWAY, _AWAY], 3600, False),
+        ([_AWAY], 3600, True),
+        ([_PENDING] * 3, 0, True),
+    ],
+)
+async def test_a_recovery_keeps_a_node_that_makes_progress_but_not_forever(
+    monkeypatch: pytest.MonkeyPatch, errors: list[PrismError], load_max_s: int, is_rejected: bool
+) -> None:
+    monkeypatch.setattr(recoveries, "_LOAD_MAX_S", load_max_s)
+    monkeypatch.setattr(recoveries, "_STALL_S", load_max_s)
+    commands = await _recover(monkeypatch, errors)
+    assert any(isinstance(it, RejectNode) for it in commands) == is_rejected
+
+
+async def test_a_load_replaces_the_message_of_an_outage_that_is_over(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    commands = await _recover(monkeypatch, [_PENDING, _AWAY, _PENDING, _PENDING])
+    messages = [it.message for it in commands if isinstance(it, DelayHistory)]
+    assert [it.rpartition(": ")[2] for it in messages] == ["it is away", "it loads"]
+
+
+async def _recover(monkeypatch: pytest.MonkeyPatch, errors: list[PrismError]) -> list[object]:
+    """Return what a recovery commits if its first attempts fail with these errors."""
+    monkeypatch.setattr(recoveries, "_RETRY_MIN_S", 0)
+    monkeypatch.setattr(recoveries, "_REJECT_AT_S", 0)
+    monkeypatch.setattr(recoveries, "commit", commit := AsyncMock())
+    monkeypatch.setattr(recoveries, "make_snapshot", AsyncMock(side_effect=[*errors, Mock()]))
+    task = recoveries.Recoveries(Mock(), Mock())
+    monkeypatch.setattr(task, "_turns_on", lambda _: Mock(turn=contextlib.nullcontext))
+    monkeypatch.setattr(task, "_find_start", lambda _: task._prepare(Mock(), Mock()))
+    await task._recover(Mock(transition=None, message=""))
+    return [it.args[1] for it in commit.call_args_list]
+
+
+async def test_a_base_whose_replicas_are_away_is_a_temporary_fault() -> None:
+    snapshots = MagicMock()
+    snapshots.find.return_value = Mock(is_machine=False, blobs=("layer",))
+    snapshots.find.return_value.name = "default/task"
+    snapshots.layers.loader.complete.side_effect = DataUnavailableError("no source has the data")
+    opener = StepOpener(Mock(), snapshots, Mock())
+    with pytest.raises(PrismError) as raised:
+        await opener.get_below(Mock(base=""), Mock(layers=("layer",)), Mock())
+    assert raised.value.retry == REPEAT
+
+
+async def test_each_use_renews_the_snapshot_of_a_step() -> None:
+    now_ms = time.time_ns() // 1_000_000
+    row = Mock(is_cache=False, is_durable=False, expire_ms=now_ms)
+    api = Mock(memory=LeaderMemory())
+    api.machine().catalogue.named.return_value = row
+    collector = Collector(api, lambda _: False)
+    assert collector._has_ended(row, now_ms)
+    await steps.make_snapshot(api, Mock(), Mock(), None)
+    assert not collector._has_ended(row, now_ms)
+    assert collector._has_ended(row, now_ms + 2 * steps._STEP_SNAPSHOT_TTL_MS)
+
+
+@pytest.mark.parametrize(("number", "reads_again"), [(errno.EIO, True), (errno.ENOSPC, False)])
+async def test_a_step_that_lacks_data_of_its_layers_waits_for_the_end_of_an_outage(
+    monkeypatch: pytest.MonkeyPatch, number: int, reads_again: bool
+) -> None:
+    monkeypatch.setattr(disk, "_RETRY_S", 0)
+    handle = Mock()
+    handle.spec.on_node_loss = ON_NODE_LOSS_RESTORE
+    state = MagicMock()
+    state.reconciler.sandboxes = {handle.record.sandbox_id: Mock(phase=Phase.READY)}
+    layers = Mock()
+    layers.loader.has_all.return_value = False
+    layers.loader.complete = AsyncMock(side_effect=[DataUnavailableError("it is away"), None])
+    recorded = disk.RecordedDisk(handle, state, layers, Mock(), Mock())
+    assert await recorded.load_after(OSError(number, "the read has failed")) == reads_again
