@@ -22,6 +22,7 @@ RUN --mount=type=bind,target=/context \
  && /usr/local/lib/prism/runsc --version \
  && site=$(/opt/prism/bin/python3 -c 'import site; print(site.getsitepackages()[0])') \
  && find /opt/prism/lib -mindepth 1 -maxdepth 1 ! -path "${site%/*}" -exec rm -r {} + \
+ && apt-get clean \
  && rm -rf /etc/prism/secrets.key /var/lib/apt/lists/* /var/log/*.log /var/log/apt
 
 ENV PRISM_DATA_DIR=/var/lib/prism

@@ -44,8 +44,18 @@ def share_equal_files(libraries: Path) -> None:
                 os.link(path, twin)
 
 
+def remove_origins(libraries: Path) -> None:
+    """Remove pip's notes of the temporary folder from which it has installed Prism's wheels."""
+    for note in libraries.glob("python*/site-packages/*.dist-info/direct_url.json"):
+        note.unlink()
+        record = note.with_name("RECORD")
+        lines = record.read_text(encoding="utf-8").splitlines(keepends=True)
+        write(record, "".join(each for each in lines if "/direct_url.json," not in each))
+
+
 def main(root: Path) -> None:
     environment = root / HOME.lstrip("/")
+    remove_origins(environment / "lib")
     share_equal_files(environment / "lib")
     write(environment / "pyvenv.cfg", CONFIGURATION)
     (environment / "bin").mkdir()

@@ -47,6 +47,7 @@ step() {
 build_documents() {
   python -m deploy.release.notes "$commit" >"$files/NOTES.md"
   git -C "$checkout" archive --prefix="prism-$version/" -o "$files/prism-$version-source.tar.gz" "$commit"
+  cp LICENSE deploy/helm/prism
   helm package deploy/helm/prism --destination "$scratch" >/dev/null
   mv "$scratch/prism-$version.tgz" "$files/prism-$version-chart.tgz"
   PYTHONPATH=$tools/site:proto python -m deploy.site.build >/dev/null

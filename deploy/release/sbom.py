@@ -7,7 +7,7 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
-from importlib.metadata import distributions
+from importlib.metadata import PackageMetadata, distributions
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -30,7 +30,19 @@ def python_packages(package: Path) -> Iterator[Component]:
     folders = [str(each) for each in package.glob("opt/prism/lib/python*/site-packages")]
     for each in distributions(path=folders):
         licence = each.metadata.get("License-Expression")
-        yield _component("pypi", canonicalize_name(each.name), each.version, licence)
+        component = _component("pypi", canonicalize_name(each.name), each.version, licence)
+        if not licence and (names := _licence_names(each.metadata)):
+            component["licenses"] = [{"license": {"name": name}} for name in names]
+        yield component
+
+
+def _licence_names(metadata: PackageMetadata) -> list[str]:
+    """Return the licences of a package that has no SPDX expression (PEP 639)."""
+    text = metadata.get("License", "").strip()
+    if text and "\n" not in text:  # others have the whole licence in this field
+        return [text]
+    classifiers = metadata.get_all("Classifier", [])
+    return [each.rpartition(" :: ")[2] for each in classifiers if each.startswith("License :: ")]
 
 
 def console_packages() -> Iterator[Component]:

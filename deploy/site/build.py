@@ -10,6 +10,7 @@ import shutil
 import sys
 from collections.abc import Iterator
 from html import escape
+from importlib import metadata
 from pathlib import Path
 
 from deploy.site import references
@@ -106,6 +107,14 @@ def _menus(text: str) -> Iterator[str]:
             yield f"\n```{{toctree}}\n:hidden:\n{caption}\n{''.join(entries)}```\n"
 
 
+def _copy_licences(html: Path) -> None:
+    """Add the licences of Prism, and of the packages whose scripts and styles the site has."""
+    shutil.copy(ROOT / "LICENSE", html)
+    for name in ("furo", "pygments", "sphinx"):
+        [licence] = (it for it in metadata.files(name) or () if it.match("licenses/LICENSE*"))
+        shutil.copy(licence.locate(), html / "_static" / f"LICENSE-{name}.txt")
+
+
 def main() -> int:
     from sphinx.cmd.build import build_main
 
@@ -124,6 +133,7 @@ def main() -> int:
     options += ["--conf-dir", Path(__file__).parent, source, html]
     status = build_main([os.fspath(each) for each in options])
     if status == 0:
+        _copy_licences(html)
         print(f"site: {len(pages)} pages; open {html / 'index.html'}")
     return status
 

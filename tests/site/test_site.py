@@ -63,7 +63,9 @@ def test_the_references_have_every_class_and_every_call() -> None:
 def test_search_works_without_a_server(page: Page, words: str, first: str) -> None:
     page.get_by_placeholder("Search").fill(words)
     page.keyboard.press("Enter")
-    expect(page.locator("ul.search a").first).to_have_attribute("href", re.compile(first))
+    # Pages with the word in a heading have the same score, in any order.
+    best = page.locator("ul.search a").first.get_attribute("data-score")
+    expect(page.locator(f"ul.search a[data-score='{best}'][href^='{first}']").first).to_be_visible()
 
 
 @pytest.mark.parametrize(
