@@ -126,9 +126,9 @@ nemesis: install-dev ## Inject faults into real clusters, as root: make nemesis 
 chaos: install-dev ## Check the failure contract on a real cluster, as root: make chaos ONLY=leader.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.chaos.run $(if $(ONLY),--only $(ONLY))
 
-soak: install-dev ## Run episodes under overlapping faults, as root: make soak MINUTES=90. Optional: STORE=no SEED=2 FAULTS=no PLANT=leak.
+soak: install-dev ## Run episodes under overlapping faults, as root: make soak MINUTES=60. Optional: FULL=no STORE=no SEED=2 FAULTS=no PLANT=leak.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.soak.run --minutes $(or $(MINUTES),3) --seed $(SEED) \
-	  --store $(or $(STORE),yes) --faults $(or $(FAULTS),yes) $(if $(PLANT),--plant $(PLANT)) $(OPTIONS)
+	  --store $(or $(STORE),yes) --faults $(or $(FAULTS),yes) $(if $(FULL),--full $(FULL)) $(if $(PLANT),--plant $(PLANT)) $(OPTIONS)
 
 kills: install-dev ## Kill an agent and its sandboxes at random times: make kills KILLS=1000 RUNTIME=both.
 	KILLS=$(KILLS) KILLS_SEED=$(SEED) KILLS_RUNTIME=$(RUNTIME) $(BIN)/python -m pytest -s tests/integration/agent/recovery/test_random_kills.py

@@ -17,8 +17,10 @@ from tests.soak.journal import Journal, Span
 
 RULES: Final = ROOT / "deploy/prometheus/alerts.yml"
 _ADDRESS: Final = "127.0.0.1:9090"
-_SPEED = 20
-_SCRAPE_S = 3
+#: The times in the rules are divided by this number.
+_SPEED: Final = 20
+#: The time between two scrapes, and between two evaluations of the rules.
+_SCRAPE_S: Final = 3
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600}
 
 

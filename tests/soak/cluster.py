@@ -14,6 +14,7 @@ from typing import Any, Final
 import psutil
 from prism.cluster.v1 import cluster_pb2, join_pb2
 from prism.node.v1 import node_pb2
+from prism.project.v1 import project_pb2
 
 from prism_agent.guest.supervisor.processes import find_supervisors
 from prism_client import PrismError
@@ -33,6 +34,8 @@ from tests.soak import daemons
 NODES: Final = 4
 #: The size of a node's disk, which is a sparse file.
 _DISK: Final = "32G"
+#: The same in a full run. A disk that is 90 % full must still have room for steps of 1 GB.
+_FULL_RUN_DISK: Final = "128G"
 #: A real store has its own CPUs. Moto serves one request at a time, so with only the share of one
 #: busy process, requests time out in its queue, and their retries keep that queue full.
 _STORE_NICENESS: Final = -10
@@ -41,34 +44,44 @@ _STORE_NICENESS: Final = -10
 class Node(Machine):
     """A machine with an agent. After `destroy`, `install` makes a new node at its address."""
 
-    def __init__(self, index: int, directory: Path) -> None:
+    def __init__(self, index: int, directory: Path, is_full: bool) -> None:
         super().__init__(10 + index)
+        self._is_full = is_full
         self._names = (f"w{index}-{it}" for it in itertools.count())
         self.disk = directory / f"w{index}"
-        self.name = self.id = ""
+        self.name = ""
+        self.id = ""
         #: Whether the agent should run now.
         self.is_up = False
 
     async def install(self, api: str, *flags: str) -> None:
         self.name = next(self._names)
-        image = self.disk.with_suffix(".img")
         self.agent = AgentProcess(
             self.disk / "data",
             api,
             f"--name={self.name}",
             f"--listen={self.address}:7117",
             f"--metrics={self.address}:9421",
-            "--runtime=namespaces",
+            "--runtime=auto" if self._is_full else "--runtime=namespaces",
             *flags,
             prefix=self.prefix,
         )
         self.agent.program = f"from {daemons.__name__} import run_agent; run_agent()"
         self.agent.log = self.disk.with_name(f"{self.name}.log")
-        self.disk.mkdir()
-        await asyncio.to_thread(run, "mkfs.ext4", "-qm0", "-Elazy_journal_init", str(image), _DISK)
-        await asyncio.to_thread(run, "mount", "-oloop,noinit_itable", str(image), str(self.disk))
-        image.unlink()  # so its space is freed however the run ends
+        await asyncio.to_thread(self._mount_new_disk)
         await self.start()
+
+    def _mount_new_disk(self) -> None:
+        image = self.disk.with_suffix(".img")
+        size = _DISK
+        options = "loop,noinit_itable"
+        if self._is_full:
+            size = _FULL_RUN_DISK
+            options += ",discard"  # otherwise the file keeps each block that was ever written
+        self.disk.mkdir()
+        run("mkfs.ext4", "-qm0", "-Jsize=256", "-Elazy_journal_init", str(image), size)
+        run("mount", "-o", options, str(image), str(self.disk))
+        image.unlink()  # so its space is freed however the run ends
 
     async def start(self) -> None:
         await self.agent.start()
@@ -87,7 +100,8 @@ class Node(Machine):
             with suppress(psutil.NoSuchProcess):
                 for each in (top := psutil.Process(pid), *top.children(recursive=True)):
                     with suppress(psutil.NoSuchProcess):
-                        each.send_signal(number)
+                        if number == signal.SIGKILL or not _is_gvisor_stub(each):
+                            each.send_signal(number)
 
     async def kill(self) -> None:
         await self.stop(signal.SIGKILL)
@@ -104,6 +118,11 @@ class Node(Machine):
             self.disk.rmdir()
 
 
+def _is_gvisor_stub(process: psutil.Process) -> bool:
+    """Return whether gVisor's kernel controls a process. It uses SIGSTOP itself for that."""
+    return process.name() in ("exe", "gvisor_sentry") and not any(process.cmdline())
+
+
 def processes_of(machine: Machine) -> list[int]:
     """Return the daemon of a machine and its helpers. Sandboxes have other network namespaces."""
     wanted = os.stat(f"/run/netns/{machine.namespace}").st_ino
@@ -118,11 +137,15 @@ def processes_of(machine: Machine) -> list[int]:
 class SoakCluster:
     """The first control node and the first node never restart: a restart would hide their leaks."""
 
-    def __init__(self, hosts: Hosts, store: ObjectStore | None, directory: Path) -> None:
+    def __init__(
+        self, hosts: Hosts, store: ObjectStore | None, directory: Path, is_full: bool
+    ) -> None:
         self.hosts = hosts
         self.store = store
         self.directory = directory
-        self.nodes = [Node(index, directory) for index in range(NODES)]
+        self.nodes = [Node(index, directory, is_full) for index in range(NODES)]
+        #: For each outage of the quorum, how long a client has tried in vain to write.
+        self.outages_s: list[float] = []
         self.api = ",".join(host.api for host in hosts.all)
         file = hosts.all[0].data / operator_file.FILE_NAME
         self.token = wait_for("the operator's token", lambda: operator_file.read(file)).token
@@ -131,6 +154,10 @@ class SoakCluster:
 
     async def call(self, method: Callable[[Stubs], Any], request: Any) -> Any:
         return await self.connection.call(method, request)
+
+    async def create_project(self, name: str, isolation: str = "") -> None:
+        request = project_pb2.CreateProjectRequest(name=name, request_id=name, isolation=isolation)
+        await self.call(lambda it: it.projects.CreateProject, request)
 
     async def install(self, node: Node) -> None:
         request = join_pb2.CreateJoinTokenRequest()
@@ -170,7 +197,7 @@ class SoakCluster:
             ps -eo pid,ppid,stat,rss,nlwp,time,wchan:20,args >processes
             ls -l /proc/[0-9]*/fd >descriptors; cat /proc/mounts >mounts
             find ../w?/data -xdev -printf '%p %y %kK %TT\\n' >files
-            for project in honest hostile; do
+            for project in honest hostile large; do
                 "$@" --project $project ls -o json >sandboxes-$project.json
             done
             "$@" info >info; "$@" node ls -o json >nodes.json
@@ -198,7 +225,9 @@ def _start_store(stack: AsyncExitStack) -> ObjectStore:
 
 
 @asynccontextmanager
-async def soak_cluster(directory: Path, has_store: bool, hour_s: int) -> AsyncIterator[SoakCluster]:
+async def soak_cluster(
+    directory: Path, has_store: bool, hour_s: int, is_full: bool
+) -> AsyncIterator[SoakCluster]:
     """Run a cluster for the block. The caller must be in new namespaces."""
     os.environ[daemons.HOUR] = str(hour_s)
     hosts = Hosts(3, directory)
@@ -214,7 +243,7 @@ async def soak_cluster(directory: Path, has_store: bool, hour_s: int) -> AsyncIt
     async with AsyncExitStack() as stack:
         stack.enter_context(hosts)
         store = _start_store(stack) if has_store else None
-        cluster = SoakCluster(hosts, store, directory)
+        cluster = SoakCluster(hosts, store, directory, is_full)
         stack.push_async_callback(cluster.connection.close)
         await cluster.make_leader(hosts.all[0])
         async with asyncio.TaskGroup() as group:

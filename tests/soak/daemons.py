@@ -11,12 +11,14 @@ from functools import lru_cache, partial
 from typing import Any, Final
 from unittest import mock
 
-#: Environment variables: the seconds that stand for an hour of retention, and the planted bug.
-HOUR = "SOAK_HOUR_S"
-PLANT = "SOAK_PLANT"
-#: How long a certificate is valid, and its age at the renewal.
-CERTIFICATE_S = 600
-RENEWAL_S = 60
+#: The environment variable with the seconds that stand for an hour of retention.
+HOUR: Final = "SOAK_HOUR_S"
+#: The environment variable with the planted bugs.
+PLANT: Final = "SOAK_PLANT"
+#: How long a certificate is valid.
+CERTIFICATE_S: Final = 600
+#: The age of a certificate at its renewal.
+RENEWAL_S: Final = 60
 #: Longer than a call may take, because its retries need their request id.
 _REQUESTS_MS: Final = 240_000
 
@@ -41,7 +43,7 @@ def _shrink_control_caches() -> None:
     from prism_control.encoding import row_bytes
     from prism_control.state.events import EventRing
 
-    times = lru_cache(256)(vars(row_bytes)["_times"].__wrapped__)
+    times = lru_cache(256)(row_bytes._times.__wrapped__)  # noqa: SLF001
     _replace(row_bytes.__name__, _times=times)
     _replace(
         "prism_control.state.tables", EventRing=partial(EventRing, capacity=1024), _SPECS_MAX=128
@@ -98,10 +100,10 @@ def _send_steps_late() -> None:
     """Alone this is no bug. It lets a short run meet the moment in which steps have one replica."""
     from prism_agent.data.logs.sending import Sender
 
-    original = vars(Sender)["_send"]
+    original = Sender._send  # noqa: SLF001
 
     async def send(sender: Sender, number: int) -> None:
-        written_s = vars(sender)["_own"].replica.time_of(number)
+        written_s = sender._own.replica.time_of(number)  # noqa: SLF001
         await asyncio.sleep(written_s + 10 - time.time())
         await original(sender, number)
 

@@ -1,20 +1,23 @@
 """The faults of a round. Its lanes run at the same time, and each has one fault after the other.
 
 So at most two nodes, one control node and the object store fail together, and a round destroys one
-disk. docs/failure-contract.md promises that no answered step is lost then.
+disk. docs/failure-contract.md promises that no answered step is lost then. In a full run, an
+outage of the quorum follows the lanes.
 """
 
 import asyncio
 import random
 import shutil
 import signal
-from collections.abc import AsyncIterator, Callable
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Final, NamedTuple
 
+from prism.cluster.v1 import join_pb2
 from prism.node.v1 import node_pb2
 
-from prism_client import NotFoundError
+from prism_client import NotFoundError, PrismError
 from tests.nemesis.hosts import START_TIMEOUT_S
 from tests.nemesis.network import run
 from tests.soak.alerts import Alerts
@@ -25,6 +28,8 @@ from tests.soak.journal import Journal
 _ALERT_S: Final = 120
 #: A brief fault can end before or after the lease of a node.
 _BRIEF_S: Final = 25
+#: An outage of the quorum lasts at least this long: twice the lease of a node.
+_OUTAGE_S: Final = 30
 #: The alerts that a fault must fire if it lasts, each with the address that it must name, or "".
 Expected = dict[str, str]
 Fault = Callable[[SoakCluster, int], AbstractAsyncContextManager[Expected]]
@@ -124,6 +129,32 @@ async def leader_frozen(cluster: SoakCluster, index: int) -> AsyncIterator[Expec
 
 
 @asynccontextmanager
+async def quorum_lost(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
+    """Two control nodes and one node die together, and the leases of the other nodes expire."""
+    hosts = cluster.hosts.all
+    async with node_killed(cluster, index):
+        for host in hosts[1:]:
+            host.kill()
+        cluster.outages_s.append(await _try_to_write(cluster))
+        yield {"PrismNoLeader": ""}
+        for host in hosts[1:]:
+            host.start(hosts)
+        await cluster.make_leader(hosts[0])
+
+
+async def _try_to_write(cluster: SoakCluster) -> float:
+    """Check that no write is accepted during the outage, and return for how long."""
+    begin_s = time.monotonic()
+    request = join_pb2.CreateJoinTokenRequest()
+    while time.monotonic() < begin_s + _OUTAGE_S:
+        with suppress(PrismError):
+            await cluster.connection.call(lambda it: it.joining.CreateJoinToken, request, 5)
+            raise AssertionError("a write was accepted without a quorum")
+        await asyncio.sleep(1)
+    return time.monotonic() - begin_s
+
+
+@asynccontextmanager
 async def prismd_restarted(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
     host = cluster.hosts.all[index]
     status = await asyncio.to_thread(host.stop)
@@ -147,6 +178,17 @@ async def store_slow(cluster: SoakCluster, _: int) -> AsyncIterator[Expected]:
     cluster.store.fault = "slow"
     yield {"PrismReplicationSlow": ""}
     cluster.store.fault = ""
+
+
+#: The faults that can make a command run again.
+_INTERRUPTING: Final = (
+    node_killed,
+    node_replaced,
+    node_frozen,
+    node_drained,
+    agent_killed,
+    quorum_lost,
+)
 
 
 class Turn(NamedTuple):
@@ -184,11 +226,22 @@ def plan_round(source: random.Random, has_store: bool, is_long: bool) -> list[li
     return [source.sample(lane, len(lane)) for lane in lanes]
 
 
+def plan_outage(source: random.Random) -> list[Turn]:
+    """Return a lane that must run alone, because other faults and their alerts need a leader."""
+    return [Turn(quorum_lost, source.choice((1, 2, 3)), pause_s=0, length_s=None)]
+
+
 async def run_lane(
-    lane: list[Turn], cluster: SoakCluster, alerts: Alerts, journal: Journal
+    lane: list[Turn],
+    cluster: SoakCluster,
+    alerts: Alerts,
+    journal: Journal,
+    before_interruption: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
     for turn in lane:
         await asyncio.sleep(turn.pause_s)
+        if before_interruption and turn.fault in _INTERRUPTING:
+            await before_interruption()
         # The fault could restart a daemon that has crashed since the last sample.
         assert not (crashed := cluster.crashed()), f"{crashed} have crashed"
         name = turn.fault.__name__.replace("_", " ")

@@ -47,7 +47,8 @@ class Journal:
 
     @contextmanager
     def span(self, name: str, subject: str) -> Iterator[None]:
-        self.spans.append(span := Span(name, self.now_s))
+        span = Span(name, self.now_s)
+        self.spans.append(span)
         self.note(f"begins: {name} {subject}")
         yield
         span.end_s = self.now_s

@@ -9,8 +9,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from prism.project.v1 import project_pb2
-
 from prism_client import AsyncPrism, NotFoundError, PrismError
 from tests.soak.cluster import SoakCluster
 from tests.soak.journal import Journal
@@ -32,8 +30,6 @@ class Trainer:
         self._is_stopping = False
 
     async def start(self, cluster: SoakCluster) -> None:
-        request = project_pb2.CreateProjectRequest(name=self.project, request_id=self.project)
-        await cluster.call(lambda it: it.projects.CreateProject, request)
         with self._file.with_suffix(".log").open("a") as log:
             self._process = await asyncio.create_subprocess_exec(
                 sys.executable,
@@ -69,7 +65,8 @@ class Trainer:
         status = await self._process.wait()
         totals = self.totals()
         assert self._is_stopping, f"prismctl has ended early: see {log.name}"
-        if totals["wrong"] or status != int(totals["errors"] > 0):
+        expected_status = 1 if totals["errors"] else 0
+        if totals["wrong"] or status != expected_status:
             journal.fail(f"{self.name}: {totals['wrong']} wrong results, exit status {status}")
 
     def stop(self) -> None:
@@ -98,11 +95,13 @@ class Auditor:
     They share logs with episodes that expire earlier, so they are archived and copied meanwhile.
     """
 
-    def __init__(self, prism: AsyncPrism, journal: Journal, hour_s: int) -> None:
+    def __init__(self, prism: AsyncPrism, journal: Journal, hour_s: int, image: str) -> None:
+        self._image = image
         self._prism = prism
         self._journal = journal
         self._hour_s = hour_s
-        self.kept = self.expired = 0
+        self.kept = 0
+        self.expired = 0
         self.is_stopping = False
 
     async def run(self) -> None:
@@ -122,10 +121,13 @@ class Auditor:
     async def _record(self, text: str, history_s: int) -> tuple[str, int]:
         """Return the id of a deleted sandbox, and a step whose file `a` has the text."""
         # Without `async with`: after Ctrl-C, the delete would wait for a cluster that has ended.
-        sandbox = await self._prism.create(name=text, on_node_loss="restore", history=history_s)
+        sandbox = await self._prism.create(
+            self._image, name=text, on_node_loss="restore", history=history_s
+        )
         result = await sandbox.exec(f"printf {text} >a", check=True)
         await sandbox.delete()
-        return sandbox.id, result.step or 0
+        assert result.step is not None, f"{sandbox.id}: a command has no step"
+        return sandbox.id, result.step
 
     async def _check_kept(self, text: str) -> None:
         key, number = await self._record(text, 86_400)

@@ -7,24 +7,44 @@ from typing import Final
 from tests.soak.journal import Journal
 from tests.soak.resources import TOLERANCES, Sample
 
-_COLUMNS = 4
-_WIDTH = 300
-_HEIGHT = 140
-_LINE = 16
+#: The number of plots in a row.
+_COLUMNS: Final = 4
+#: The width of the cell of a plot. All lengths are in pixels.
+_WIDTH: Final = 300
+#: The height of a cell.
+_HEIGHT: Final = 140
+#: The height of a line of text.
+_LINE: Final = 16
+#: The width of the page.
 _PAGE: Final = _COLUMNS * _WIDTH
-#: The part of a cell that has the curve, and the room for the names of faults.
-_PLOT_WIDTH = 235
-_PLOT_HEIGHT = 90
-_NAMES_WIDTH = 200
+#: The width of the curve in a cell.
+_PLOT_WIDTH: Final = 235
+#: The height of the curve.
+_PLOT_HEIGHT: Final = 90
+#: The room for the names of faults and alerts.
+_NAMES_WIDTH: Final = 200
+#: A curve leaves out samples beyond this number.
 _POINTS_MAX: Final = 300
-_BLUE = "#2563eb"
-_ORANGE = "#d97706"
-_RED = "#dc2626"
-_GREY = "#f1f5f9"
+#: For curves and faults.
+_BLUE: Final = "#2563eb"
+#: For alerts.
+_ORANGE: Final = "#d97706"
+#: For limits.
+_RED: Final = "#dc2626"
+#: For backgrounds.
+_GREY: Final = "#f1f5f9"
+#: The series that have no limit.
 _OTHER_SERIES: Final = (
-    "honest: graded", "honest: restored", "honest: regraded", "honest: errors",
-    "hostile: graded", "hostile: errors", "commands a second", "oldest certificate, s",
-)  # fmt: skip
+    "honest: graded",
+    "honest: restored",
+    "honest: regraded",
+    "honest: errors",
+    "hostile: graded",
+    "hostile: errors",
+    "commands a second",
+    "oldest certificate, s",
+    "disk of this machine, MiB",
+)
 
 
 def _text(x: float, y: float, text: str, anchor: str = "start") -> str:
@@ -59,7 +79,8 @@ def draw(lines: Sequence[str], journal: Journal, samples: Sequence[Sample], limi
     y = _LINE // 2
     end_s = journal.now_s
     for line in (*lines, legend, ""):
-        parts.append(_text(15, y := y + _LINE, line[:180]))
+        y += _LINE
+        parts.append(_text(15, y, line[:180]))
     scale = (_PAGE - _NAMES_WIDTH - 15) / end_s
     for is_alert, name in sorted({(it.name.startswith("Prism"), it.name) for it in journal.spans}):
         parts += _text(15, y + 10, name), _box(_NAMES_WIDTH, y, scale * end_s, 12, _GREY)

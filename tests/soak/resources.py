@@ -62,14 +62,26 @@ TOLERANCES: Final = {
     # The calm period of a short run has so few episodes that one large step changes their mean.
     COST: Tolerance(0.25, 0, 800),
 }
+#: What a full run adds to these amounts.
+_FULL_RUN_AMOUNTS: Final = {
+    # The first very large step of an agent can come in any round, and enlarges its heap once.
+    "memory of w0, MiB": 30,
+    "memory of all, MiB": 120,
+    # The number of gVisor's processes depends on the attacks that happen to run.
+    "processes": 20,
+}
 
 
-def limits_of(reference: Sequence[Sample], is_first: bool) -> dict[str, float]:
+def limits_of(
+    reference: Sequence[Sample], is_first: bool, is_full: bool = False
+) -> dict[str, float]:
     """Return the limit of each series: the 90th percentile of a calm period, and its tolerance."""
     limits = {}
     for name, tolerance in TOLERANCES.items():
         if values := sorted(it[name] for it in reference if name in it):
             amount = tolerance.first_amount if is_first else tolerance.amount
+            if is_full:
+                amount += _FULL_RUN_AMOUNTS.get(name, 0)
             limits[name] = values[(len(values) - 1) * 9 // 10] * (1 + tolerance.share) + amount
     return limits
 
@@ -148,13 +160,15 @@ class Meter:
         before_s = self._cpu_s
         self._cpu_s = {}
         sample: Any = Counter({"processes": len(psutil.pids()), "mounts": _count_mounts()})
-        sample["memory of workers, MiB"] = sample["descriptors of workers"] = 0
+        sample["memory of workers, MiB"] = 0
+        sample["descriptors of workers"] = 0
         names = {cluster.hosts.all[0].pid: "n0", cluster.nodes[0].agent.pid: "w0"}
         for machine in (*cluster.hosts.all, *cluster.nodes):
             for pid in processes_of(machine):
                 with suppress(psutil.Error, OSError):
                     process = psutil.Process(pid)
-                    self._cpu_s[process] = cpu_s = sum(process.cpu_times()[:2])
+                    cpu_s = sum(process.cpu_times()[:2])
+                    self._cpu_s[process] = cpu_s
                     sample["CPU s"] += cpu_s - before_s.get(process, 0)
                     status = Path(f"/proc/{pid}/status").read_text()
                     sizes_kib = re.findall(r"(?:RssAnon|RssShmem|VmSwap):\s+(\d+)", status)

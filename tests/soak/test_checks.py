@@ -2,6 +2,8 @@
 
 import asyncio
 import random
+from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock, patch
@@ -10,11 +12,11 @@ import pytest
 
 from prism_cli.bench.episodes import Episodes, Tally, make_script
 from prism_client import PrismError
-from tests.soak import faults
+from tests.soak import faults, full
 from tests.soak.alerts import Alerts, shorten
 from tests.soak.load import Trainer, has_too_many_errors
 from tests.soak.resources import TOLERANCES, find_growth, find_unmeasured, limits_of
-from tests.soak.trainer import SoakEpisodes
+from tests.soak.trainer import NaiveSoakEpisodes, SoakEpisodes
 
 
 @pytest.mark.parametrize("name", TOLERANCES)
@@ -34,7 +36,8 @@ def test_one_error_in_a_thousand_episodes_is_allowed() -> None:
 
 def test_a_seed_decides_the_faults_and_no_round_destroys_two_disks() -> None:
     first, again, other = (faults.plan_round(random.Random(it), True, True) for it in (1, 1, 2))
-    assert first == again != other
+    assert first == again
+    assert first != other
     assert [it.fault for lane in first for it in lane].count(faults.node_replaced) == 1
 
 
@@ -69,7 +72,9 @@ async def test_a_recovery_must_bring_back_the_tree_of_the_last_large_step(
 ) -> None:
     prism, sandbox = fake_cluster()
     outputs = [(1, "right"), *enumerate(["of a small step", *reads], start=step)]
-    sandbox.exec.side_effect = [Mock(step=it, stdout=text, stderr="") for it, text in outputs]
+    sandbox.exec.side_effect = [
+        Mock(step=it, stdout=text, stderr="", exit_code=0) for it, text in outputs
+    ]
     load = Episodes(prism, "task", {})
     await load.run([make_script(1, 10, time_scale=0, length=1, step_scale=1)], concurrency=1)
     assert [each.split(": ")[1] for each in load.take_tally().wrong] == wrong
@@ -121,11 +126,14 @@ async def test_a_history_that_is_lost_is_wrong_and_not_only_an_error() -> None:
 async def test_a_trainer_can_fail_without_a_message(
     tmp_path: Path, status: int, errors: int, wrong: int, fails: bool
 ) -> None:
-    trainer = Trainer("honest", journal := Mock(directory=tmp_path))
+    journal = Mock(directory=tmp_path)
+    trainer = Trainer("honest", journal)
     process = MagicMock(wait=AsyncMock(return_value=status))
-    vars(trainer).update(_process=process, totals=lambda: {"errors": errors, "wrong": wrong})
+    with patch("asyncio.create_subprocess_exec", return_value=process):
+        await trainer.start(Mock(environment={}))
     trainer.stop()
-    await trainer.watch()
+    with patch.object(trainer, "totals", return_value={"errors": errors, "wrong": wrong}):
+        await trainer.watch()
     assert journal.fail.called == fails
 
 
@@ -140,3 +148,45 @@ def test_an_alert_that_outlasts_its_fault_is_found() -> None:
     alerts.expected = {"a", "b"}
     alerts.firing = {("b", ""): Mock(), ("c", ""): Mock()}
     assert alerts.find_stuck() == ["b"]
+
+
+async def test_an_episode_of_a_full_run_does_not_repeat_its_grader() -> None:
+    prism, _ = fake_cluster()
+    with patch("select.select", return_value=([], [], [])):
+        tally = await run_one(NaiveSoakEpisodes(prism, "task", {}))
+    assert tally.errors == {"NODE_LOST": 1}
+    prism.create_grader.assert_called_once()
+
+
+def test_each_missing_ingredient_of_a_full_run_is_found() -> None:
+    good = {"graded": 5000, "errors": 0, "regraded": 0}
+    seen = full.Observations(tree_bytes=10**9, tree_files=70_000)
+    seen.add_hostile([Mock(state="READY", runtime="gvisor")])
+    seen.add_tasks([Mock(image=full.IMAGE, expire_time=None)])
+
+    def missing(observations: full.Observations, **changes: Any) -> str:
+        arguments: dict[str, Any] = {"honest": good, "hostile": good, "outages_s": [30], **changes}
+        return ", ".join(it.ingredient for it in observations.prove(**arguments) if not it.is_shown)
+
+    assert not missing(seen)
+    assert "real sizes" in missing(replace(seen, tree_bytes=10**8))
+    assert "real sizes" in missing(replace(seen, tree_files=4000))
+    assert "image" in missing(replace(seen, images={}))
+    assert "image" in missing(replace(seen, images={"a": full.IMAGE, "b": "host"}))
+    assert "gVisor" in missing(replace(seen, hostile_runtimes={"a": "namespaces"}))
+    assert "gVisor" in missing(seen, hostile=good | {"graded": 0})
+    assert "quorum" in missing(seen, outages_s=[])
+    assert "no errors" in missing(seen, honest=good | {"errors": 1})
+    assert "no errors" in missing(seen, honest=good | {"regraded": 1})
+    assert "no errors" in missing(replace(seen, large=Tally(errors=Counter(["NO_LEADER"]))))
+
+
+async def test_each_round_of_a_full_run_compares_the_largest_trees() -> None:
+    large = full.LargeEpisodes(Mock(), "task", 20, Mock(), full.Observations())
+    with patch.object(large, "run") as run:
+        async with large.running(seed=1):
+            pass
+    scripts = [script for call in run.call_args_list for script in call.args[0]]
+    checked = " ".join(it.text for script in scripts for it in script.commands if it.check)
+    assert "head -c 1000000000 " in checked
+    assert "files=70000 " in checked

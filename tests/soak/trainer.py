@@ -19,14 +19,25 @@ from unittest import mock
 from prism_cli.bench import episodes
 from prism_cli.bench.episodes import Command, Script
 from prism_cli.main import main
-from prism_client import AsyncPrism, PrismError
+from prism_client import AsyncPrism, PrismError, Result, Submission
 
+#: The environment variable that is "yes" in a full run.
+FULL: Final = "SOAK_FULL"
+_IS_FULL: Final = os.environ.get(FULL) == "yes"
 _IS_HOSTILE: Final = os.environ.get("PRISM_PROJECT") == "hostile"
 #: For the sandbox of the hostile task. Its episodes inherit them.
 _LIMITS: Final = {"cpu": 0.5, "memory": "64Mi", "disk": "32Mi", "processes": 64}
-_ATTACKS: Final = (
+#: gVisor's kernel takes its memory and its threads from these limits.
+_GVISOR_LIMITS: Final = _LIMITS | {"memory": "1Gi", "processes": 512}
+#: Fails unless gVisor answers the system calls.
+_GVISOR_PROBE: Final = "dmesg | grep gVisor"
+#: Only for the runtime `namespaces`, because these attacks end a whole gVisor sandbox.
+_NAMESPACES_ATTACKS: Final = (
     "tail /dev/zero",  # all memory
     "sh -c 'while sleep 1 & do :; done'; exec sleep 2",  # all processes
+)
+#: For both runtimes.
+_ATTACKS: Final = (
     "cat /dev/zero >../full; rm ../full",
     "head -c 1M /dev/urandom >../noise",
     "truncate -s 8G ../sparse",
@@ -45,9 +56,21 @@ def with_attacks(script: Script) -> Script:
     """Return a script with three attacks, none of which changes the right reward."""
     source = random.Random(script.log)
     commands = [*script.commands]
-    for attack in source.sample(_ATTACKS, 3):
+    of_runtime = () if _IS_FULL else _NAMESPACES_ATTACKS
+    for attack in source.sample((*of_runtime, *_ATTACKS), 3):
         commands.insert(source.randrange(len(commands) + 1), Command(0, f"({attack}); true"))
+    if _IS_FULL:
+        commands.insert(0, Command(0, _GVISOR_PROBE))
     return script._replace(commands=commands)
+
+
+class NaiveEpisodes(episodes.Episodes):
+    """Episodes that handle no error. A grader has the SDK's defaults, so it outlives its node."""
+
+    async def _grade(self, submission: Submission, retries: int = 0) -> Result:
+        labels = self._options.get("labels", {})
+        async with self._prism.create_grader(submission, labels=labels) as grader:
+            return await grader.exec("cat log && grep -q solves log", cwd="/workspace/task")
 
 
 class SoakEpisodes(episodes.Episodes):
@@ -71,10 +94,15 @@ class SoakEpisodes(episodes.Episodes):
         traceback.print_exception(error, file=sys.stdout)
 
 
+class NaiveSoakEpisodes(NaiveEpisodes, SoakEpisodes):
+    """The episodes of a full run."""
+
+
 if __name__ == "__main__":
-    create = partialmethod(AsyncPrism.create, **(_LIMITS if _IS_HOSTILE else {}))
+    limits = _GVISOR_LIMITS if _IS_FULL else _LIMITS
+    create = partialmethod(AsyncPrism.create, **(limits if _IS_HOSTILE else {}))
     with (
-        mock.patch.object(episodes, "Episodes", SoakEpisodes),
+        mock.patch.object(episodes, "Episodes", NaiveSoakEpisodes if _IS_FULL else SoakEpisodes),
         mock.patch.object(AsyncPrism, "create", create),
     ):
         main()
