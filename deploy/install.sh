@@ -169,7 +169,9 @@ if [ "$kind" = dev ]; then
   need xfsprogs test -x /usr/sbin/mkfs.xfs
   # A second kernel, for the tests of cgroup v2 on a machine that uses version 1.
   if [ ! -e /sys/fs/cgroup/cgroup.controllers ] && [ "$(uname -m)" = x86_64 ]; then
-    need user-mode-linux command -v linux.uml
+    need qemu-system-x86 test -x /usr/bin/qemu-system-x86_64
+    need xz-utils command -v xz
+    need debian-archive-keyring test -e /usr/share/keyrings/debian-archive-keyring.gpg
     need kmod test -x /sbin/modprobe
   fi
 fi

@@ -1,4 +1,4 @@
-"""The parts of histories that depend on the kernel, for `make cgroup2 KERNEL=debian12`.
+"""The parts of histories that depend on the kernel, for `make cgroup2`.
 
 All checks share one cluster, because an emulated machine is slow to start one.
 """

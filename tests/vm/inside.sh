@@ -6,7 +6,6 @@ if [ -z "${layered:-}" ]; then
   # An overlay keeps all writes in memory. pivot_root makes it the root, since processes in a chroot
   # cannot create user namespaces.
   mount -t proc proc /proc
-  grep -q overlay /proc/filesystems || insmod /usr/lib/uml/modules/*/kernel/fs/overlayfs/overlay.ko
   mount -t tmpfs tmpfs /mnt
   mkdir /mnt/upper /mnt/work /mnt/root
   mount -t overlay -o lowerdir=/,upperdir=/mnt/upper,workdir=/mnt/work overlay /mnt/root
@@ -23,11 +22,7 @@ mkdir -p /dev/pts /dev/shm
 mount -t devpts devpts /dev/pts
 mount -t tmpfs tmpfs /dev/shm
 mount -t tmpfs tmpfs /run
-if grep -q hostfs /proc/filesystems; then
-  mount -t hostfs -o "$scratch" hostfs /mnt
-else
-  mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000 scratch /mnt
-fi
+mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000 scratch /mnt
 ip link set lo up
 
 # The kernel loads most modules itself, with this program.
@@ -47,7 +42,7 @@ if [ ! -e /mnt/none ]; then
   mount -o loop /run/disk /data
   mkdir /data/packages
   mount --bind /data/packages /var/lib/dpkg
-  mount -r -t erofs "$(ls /dev/ubda /dev/vda 2>/dev/null)" /usr
+  mount -r -t erofs /dev/vda /usr
 fi
 sysctl -q -w net.ipv4.ip_forward=1
 ulimit -Hn 524288 # as systemd does

@@ -3,50 +3,48 @@
 #
 # The kernel sees this machine's files read-only, keeps its writes in memory, and has no network. It
 # needs neither root nor hardware virtualisation, and leaves nothing on this machine. inside.sh is its
-# first process.
+# first process. QEMU emulates the processor. User-mode Linux would be five times as fast, but that of
+# Debian 12 starts no program on a processor with AMX, such as a current Xeon.
 #
 # Environment variables:
-#   KERNEL     uml: Debian's user-mode Linux, five times as fast (the default);
-#              debian12, debian13: the standard kernel of that release in QEMU, which gVisor needs.
+#   KERNEL     debian12 (the default), debian13: the standard kernel of that release.
 #                It is kept in build/KERNEL. The programs are still this machine's;
 #              arm64: Debian's kernel on an emulated ARM64 machine. Its files are those of arm64_root.sh.
 #   ARM64      the directory that keeps these files for the next run (build/arm64).
 #   TIMEOUT_S  seconds for the whole run (3600).
-#   MEMORY     memory of the kernel (4G, or 6G if emulated), kept in a file in TMPDIR or /dev/shm.
+#   MEMORY     memory of the kernel (6G).
 #   SYSTEM     a file that keeps the copy of /usr for the next run, which then starts a minute earlier.
 #              `none` makes no copy: then the tests start within seconds, but cannot run sandboxes.
 set -eu
 cd "$(dirname "$0")/../.."
-kernel=${KERNEL:-uml}
+kernel=${KERNEL:-debian12}
 
 case $kernel in
-  uml) needed="linux.uml:user-mode-linux modprobe:kmod" ;;
   debian12 | debian13) needed="xz:xz-utils qemu-system-x86_64:qemu-system-x86 modprobe:kmod busybox:busybox-static" ;;
   arm64)
     needed="xz:xz-utils qemu-system-aarch64:qemu-system-arm aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu"
     needed="$needed /usr/aarch64-linux-gnu/lib/ld-linux-aarch64.so.1:libc6-dev-arm64-cross modprobe:kmod busybox:busybox-static"
     ;;
   *)
-    echo "vm: KERNEL must be uml, debian12, debian13 or arm64, not $kernel" >&2
+    echo "vm: KERNEL must be debian12, debian13 or arm64, not $kernel" >&2
     exit 2
     ;;
 esac
 
-if [ $# -eq 0 ] && [ "$kernel" = uml ]; then
-  set -- tests/integration/agent/suite/test_limits.py \
+if [ $# -eq 0 ] && [ "$kernel" = arm64 ]; then
+  # An emulated processor cannot run a command in the 50 ms that a quiet exec may take.
+  set -- -k "not gvisor and not wrapped and not quiet_exec_needs_one_message" tests/integration/agent/suite/test_sandboxes.py \
+    tests/unit/agent/guest/supervisor/test_supervisor.py tests/unit/agent/network/test_relay.py \
+    tests/unit/agent/linux/test_seccomp.py
+elif [ $# -eq 0 ]; then
+  set -- tests/integration/test_kernel.py \
+    tests/integration/agent/suite/test_limits.py \
     tests/integration/agent/sandboxes/test_hostile_programs.py \
     tests/integration/agent/suite/test_pause.py \
     tests/integration/agent/sandboxes/test_lifecycle.py \
     tests/integration/agent/recovery/test_restart.py \
     tests/security/test_unprivileged_agent.py tests/security/namespaces/test_attacks.py \
     tests/unit/agent/linux/test_cgroups_kernel.py
-elif [ $# -eq 0 ] && [ "$kernel" = arm64 ]; then
-  # An emulated processor cannot run a command in the 50 ms that a quiet exec may take.
-  set -- -k "not gvisor and not wrapped and not quiet_exec_needs_one_message" tests/integration/agent/suite/test_sandboxes.py \
-    tests/unit/agent/guest/supervisor/test_supervisor.py tests/unit/agent/network/test_relay.py \
-    tests/unit/agent/linux/test_seccomp.py
-elif [ $# -eq 0 ]; then
-  set -- tests/integration/test_kernel.py
 fi
 
 [ "${SYSTEM:-}" = none ] || needed="$needed mkfs.erofs:erofs-utils"
@@ -94,35 +92,28 @@ elif [ ! -e "$system" ]; then
 fi
 
 # The kernel passes parameters that it does not know to its first process, as environment variables.
-set -- quiet loglevel=1 repository="$PWD" scratch="$scratch"
-if [ "$kernel" = uml ]; then
-  mkdir "$scratch/lib"
-  ln -s /usr/lib/uml/modules "$scratch/lib/modules"
-  set -- linux.uml mem="${MEMORY:-4G}" uml_dir="$scratch" ubd0r="$system" rootfstype=hostfs \
-    rootflags=/ ro init="$PWD/tests/vm/inside.sh" con=null con0=null,fd:1 "$@"
+set -- quiet loglevel=1 repository="$PWD"
+if [ "$kernel" = arm64 ]; then
+  tests/vm/unpack_kernel.sh "$scratch" "$root"
+  machine="qemu-system-aarch64 -M virt -cpu neoverse-n1 -smp 2" console=ttyAMA0
 else
-  if [ "$kernel" = arm64 ]; then
-    tests/vm/unpack_kernel.sh "$scratch" "$root"
-    machine="qemu-system-aarch64 -M virt -cpu neoverse-n1 -smp 2" console=ttyAMA0
-  else
-    [ "$kernel" = debian12 ] && suite=bookworm || suite=trixie
-    if [ ! -e "build/$kernel/initrd" ]; then
-      rm -rf "build/$kernel"
-      mkdir -p "build/$kernel"
-      tests/vm/unpack_kernel.sh "build/$kernel" "$suite"
-    fi
-    cp -a "build/$kernel/." "$scratch"
-    # The machine's clock counts instructions, so slow emulation does not make time limits expire.
-    machine="qemu-system-x86_64 -cpu max -icount shift=0" console=ttyS0
+  [ "$kernel" = debian12 ] && suite=bookworm || suite=trixie
+  if [ ! -e "build/$kernel/initrd" ]; then
+    rm -rf "build/$kernel"
+    mkdir -p "build/$kernel"
+    tests/vm/unpack_kernel.sh "build/$kernel" "$suite"
   fi
-  # shellcheck disable=SC2086
-  set -- $machine -accel tcg,tb-size=1024 -m "${MEMORY:-6G}" \
-    -kernel "$scratch/vmlinuz" -initrd "$scratch/initrd" -append "console=$console panic=-1 $*" \
-    -virtfs "local,path=$root",mount_tag=root,security_model=none,readonly=on,multidevs=remap \
-    -drive "file=$system,format=raw,if=virtio,readonly=on" \
-    -virtfs "local,path=$scratch,mount_tag=scratch,security_model=none" \
-    -nic none -display none -monitor none -serial stdio -no-reboot
+  cp -a "build/$kernel/." "$scratch"
+  # The machine's clock counts instructions, so slow emulation does not make time limits expire.
+  machine="qemu-system-x86_64 -cpu max -icount shift=0" console=ttyS0
 fi
+# shellcheck disable=SC2086
+set -- $machine -accel tcg,tb-size=1024 -m "${MEMORY:-6G}" \
+  -kernel "$scratch/vmlinuz" -initrd "$scratch/initrd" -append "console=$console panic=-1 $*" \
+  -virtfs "local,path=$root",mount_tag=root,security_model=none,readonly=on,multidevs=remap \
+  -drive "file=$system,format=raw,if=virtio,readonly=on" \
+  -virtfs "local,path=$scratch,mount_tag=scratch,security_model=none" \
+  -nic none -display none -monitor none -serial stdio -no-reboot
 timeout --kill-after=10 "${TIMEOUT_S:-3600}" "$@" </dev/null &
 running=$!
 wait "$running" || true

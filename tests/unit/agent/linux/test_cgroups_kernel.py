@@ -109,17 +109,18 @@ def test_kill_ends_forking_and_frozen_processes(group: CgroupsV2, frozen: bool) 
     assert group.names() == set()
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_this_file_under_a_kernel_that_has_only_version_2() -> None:
     if _ONLY_V2:
         return
     needs.x86_64.check()
-    needs.programs("linux.uml").check()
+    needs.programs("qemu-system-x86_64", "busybox", "apt-get", "xz").check()
     # Imports are slow there.
     plugins = ("--disable-plugin-autoload", "-p", "asyncio", "-p", "timeout", "--noconftest")
     done = subprocess.run(
         [Path(__file__).parents[3] / "vm/run.sh", *plugins, "--color=no", "-q", __file__],
-        env=os.environ | {"SYSTEM": "none", "MEMORY": "1G", "KERNEL": "uml", "TIMEOUT_S": "280"},
+        env=os.environ
+        | {"SYSTEM": "none", "MEMORY": "1G", "KERNEL": "debian12", "TIMEOUT_S": "580"},
         capture_output=True,
         text=True,
         check=False,
