@@ -173,7 +173,7 @@ vm-programs: install-dev ## Save and restore a machine with PostgreSQL, Jupyter,
 	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) PRISM_TEST_TRIPS=$(TRIPS) $(BIN)/python -m pytest -q -s \
 	  tests/integration/test_saved_programs.py
 
-cgroup2: install-dev ## Run the sandbox tests in a virtual machine with cgroup v2 (15 minutes), or a few with KERNEL=debian12 or debian13.
+cgroup2: install-dev ## Run the sandbox tests in a virtual machine with cgroup v2 (30 minutes). Optional: KERNEL=debian13 TESTS=FILE.
 	tests/vm/run.sh $(TESTS)
 
 systems: install-dev ## Use a fresh clone on an emulated Debian 13 with systemd, and imitate common nodes, as root: make systems ONLY=as_user.
