@@ -25,6 +25,7 @@ pytestmark = [
     needs.root,
 ]
 _RUNTIMES = ("vm",) if os.environ.get("PRISM_TEST_VM") else sorted(candidates(AUTO))
+_MODELS = runpy.run_path(str(harness.ROOT / "docs/examples/rollout_task/models.py"))["MODELS"]
 
 
 def python(program: str) -> str:
@@ -111,14 +112,16 @@ async def example(prism: AsyncPrism) -> dict[str, Any]:
     return await prepare(prism)
 
 
-async def test_only_the_fix_gets_a_reward(prism: AsyncPrism, example: dict[str, Any]) -> None:
-    for name, commands in example["MODELS"].items():
-        result = await example["score"](prism, commands, attempts=1)
-        assert result["reward"] == (name == "fixes the bug"), name
+@pytest.mark.parametrize("name", _MODELS)
+async def test_only_the_fix_gets_a_reward(
+    prism: AsyncPrism, example: dict[str, Any], name: str
+) -> None:
+    result = await example["score"](prism, _MODELS[name], attempts=1)
+    assert result["reward"] == (name == "fixes the bug")
 
 
 async def test_litter_elsewhere_costs_no_reward(prism: AsyncPrism, example: dict[str, Any]) -> None:
-    commands = "\n".join((example["MODELS"]["fixes the bug"], "cd /tmp", *_LITTER))
+    commands = "\n".join((_MODELS["fixes the bug"], "cd /tmp", *_LITTER))
     assert (await example["score"](prism, commands, attempts=1))["reward"] == 1
 
 
