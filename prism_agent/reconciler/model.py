@@ -62,7 +62,7 @@ BUSY: Final = frozenset(
 #: The sandbox has started and is not ending: it has processes, running or frozen.
 UP: Final = frozenset({Phase.READY, Phase.PAUSING, Phase.PAUSED, Phase.RESUMING, Phase.SAVING})
 #: From the beginning of a pause to the end of the resume.
-_PAUSE_PHASES: Final = frozenset({Phase.PAUSING, Phase.PAUSED, Phase.RESUMING})
+PAUSE_PHASES: Final = frozenset({Phase.PAUSING, Phase.PAUSED, Phase.RESUMING})
 #: The sandbox may have processes.
 LIVE: Final = UP | {Phase.STARTING, Phase.RESTORING, Phase.STOPPING}
 #: Reason of a running sandbox whose new limits are not set yet.
@@ -191,7 +191,7 @@ class RecordedState(msgspec.Struct):
     @property
     def is_frozen(self) -> bool:
         """Whether it is paused only for lack of a lease. To the leader, it is still READY."""
-        return self.is_paused_by_node and self.phase in _PAUSE_PHASES
+        return self.is_paused_by_node and self.phase in PAUSE_PHASES
 
     @property
     def sandbox_id(self) -> str:

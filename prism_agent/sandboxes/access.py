@@ -315,7 +315,7 @@ class SandboxAccess:
             SandboxRestoredError: The caller must learn what a recovery has lost.
         """
         handle = self._find(sandbox_id, _WITH_DISK)
-        async with self.histories.reading(sandbox_id), handle.disk:
+        async with self.histories.reading(sandbox_id, is_copy=not for_files), handle.disk:
             handle = self._find(sandbox_id, _WITH_DISK)  # it may have changed during the wait
             path = self._state.journal.directory(sandbox_id) / DISK
             if not path.exists():

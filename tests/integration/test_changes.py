@@ -4,13 +4,14 @@
 """
 
 import asyncio
+import contextlib
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncPrism, AsyncSandbox, PrismError, SubmissionError
+from prism_client import AsyncPrism, AsyncSandbox, PrismError, SubmissionError, WrongStateError
 from tests import needs
 from tests.integration import harness
 from tests.integration.agent.process import VM_ACCELERATOR
@@ -124,6 +125,9 @@ async def test_a_machine_has_no_gap_with_a_busy_disk_a_pause_a_new_agent_and_a_d
     await sandbox.pause()
     with pytest.raises(PrismError, match="resume"):
         await sandbox.diff()
+    with pytest.raises(PrismError, match="resume"):
+        await sandbox.files.read("/a")
+    await sandbox.snapshot()
     await sandbox.resume()
     await sh(sandbox, ": > /done")
     await nodes.agents[node := (await sandbox.info()).node].kill()
@@ -139,3 +143,22 @@ async def test_a_machine_has_no_gap_with_a_busy_disk_a_pause_a_new_agent_and_a_d
     steps = await sandbox.history()
     assert [each.gap for each in steps if each.gap] == []
     assert await steps[-1].snapshot.files.read("/a") == "1\n2\n3\n"
+
+
+@needs.time_for_vms
+@pytest.mark.parametrize("to_disk", [False, True])
+async def test_reads_during_the_pause_of_a_machine_make_no_gap(
+    nodes: Cluster, to_disk: bool
+) -> None:
+    sandbox = await nodes.prism.create(IMAGE, on_node_loss="restore", memory="256Mi")
+    await sh(sandbox, "echo 1 > /a; (while sleep 1; do echo > /busy; done) > /dev/null 2>&1 &")
+    assert await sandbox.files.read("/a") == "1\n"
+
+    async with asyncio.timeout(WAIT_S), asyncio.TaskGroup() as group:
+        pause = group.create_task(sandbox.pause(to_disk=to_disk))
+        while not pause.done():
+            with contextlib.suppress(WrongStateError):
+                assert await sandbox.files.read("/a") == "1\n"
+        await sandbox.resume()
+        assert await sh(sandbox, "cat /a") == "1\n"
+    assert [each.gap for each in await sandbox.history() if each.gap] == []

@@ -20,14 +20,14 @@ from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs.steps import Checkpoint
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SourceDisk
-from prism_agent.reconciler.model import UP, Phase, Stream
+from prism_agent.reconciler.model import PAUSE_PHASES, UP, Phase, Stream
 from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.appender import PendingStep
 from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
-from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
+from prism_contract.errors import PrismError, SandboxGoneError, SandboxSavedError, WrongStateError
 from prism_contract.image_names import split_owner
 
 #: Polling interval for a sandbox whose processes are ending.
@@ -91,6 +91,21 @@ class RecordedDisk:
             with contextlib.suppress(OSError):
                 return await asyncio.to_thread(tracker.is_unchanged, source)
         return False
+
+    async def check_readable(self) -> None:
+        """Fail for a machine that does not run, or is about to stop running: only it can read.
+
+        Raises:
+            SandboxSavedError: It is being saved, or is saved. A retry of the call wakes it.
+            WrongStateError: It is paused.
+        """
+        sandbox = self._state.reconciler.sandboxes.get(self._handle.record.sandbox_id)
+        if sandbox is None or sandbox.is_frozen:  # then `hold` waits for the thaw
+            return
+        if sandbox.phase is Phase.SAVING or self._handle.execs.is_saved:
+            raise SandboxSavedError(f"sandbox {sandbox.sandbox_id} was saved a moment ago")
+        if sandbox.phase in PAUSE_PHASES and await self._state.is_machine(self._handle):
+            raise WrongStateError("a paused virtual machine cannot tell its changes: resume it")
 
     @contextlib.asynccontextmanager
     async def hold(self, step: PendingStep) -> AsyncIterator[SourceDisk]:

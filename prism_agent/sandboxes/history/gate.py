@@ -23,7 +23,7 @@ from prism_agent.sandboxes.state import AgentState
 from prism_contract import direct
 from prism_contract.causes import ALL_RECOVERIES, KEEP_REPORT
 from prism_contract.downloads import Mode, owned_downloads
-from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
+from prism_contract.errors import PrismError, SandboxGoneError, SandboxSavedError, WrongStateError
 from prism_contract.repeats import RESULT_IN_LOG
 from prism_daemon_base import caller
 
@@ -193,16 +193,20 @@ class Gate:
     # ── before an answer ──
 
     @contextlib.asynccontextmanager
-    async def reading(self) -> AsyncIterator[None]:
-        """Admit a call that reads files in the block, and release its result or its error."""
+    async def reading(self, *, is_copy: bool = False) -> AsyncIterator[None]:
+        """Admit a call that reads files in the block, and release its result or its error.
+
+        Args:
+            is_copy: Whether it copies the whole disk, which also a paused machine allows.
+        """
         await self.admit()
         await self.wait_for_copies()  # in the block, the call may hold the disk that a step needs
         try:
             yield
         except PrismError:
-            await self.release_read()
+            await self.release_read(needs_step=False)
             raise
-        await self.release_read()
+        await self.release_read(needs_step=not is_copy)
 
     async def release_parts(self, parts: AsyncGenerator[Part, None]) -> AsyncGenerator[Part, None]:
         """Yield the parts of a download once they may leave. `parts` must use `reading`."""
@@ -224,10 +228,20 @@ class Gate:
         for part in batch:
             yield part
 
-    async def release_read(self) -> None:
-        """Wait until something that was read from the files may leave the node."""
+    async def release_read(self, *, needs_step: bool = True) -> None:
+        """Wait until something that was read from the files may leave the node.
+
+        Args:
+            needs_step: Whether to fail if the machine is paused or saved, and so can make no step.
+                Otherwise it is enough that a recovery would report the loss of its programs.
+        """
         if self._has_programs():
-            await self.recorder.save_changes()
+            try:
+                await self.recorder.save_changes()
+            except (WrongStateError, SandboxSavedError):
+                if needs_step:
+                    raise
+                await self._forbid_running(pb.OBSTACLE_OVERLAP)
         await self.release()
 
     def _has_programs(self) -> bool:

@@ -115,10 +115,12 @@ class Histories:
         """Return the gate of a sandbox; None unless the sandbox is restorable."""
         return self._gates.get(sandbox_id)
 
-    def reading(self, sandbox_id: str) -> contextlib.AbstractAsyncContextManager[None]:
+    def reading(
+        self, sandbox_id: str, *, is_copy: bool = False
+    ) -> contextlib.AbstractAsyncContextManager[None]:
         """Return `Gate.reading`, if the sandbox is restorable."""
         gate = self.gate(sandbox_id)
-        return contextlib.nullcontext() if gate is None else gate.reading()
+        return contextlib.nullcontext() if gate is None else gate.reading(is_copy=is_copy)
 
     def release_parts(
         self, sandbox_id: str, parts: AsyncGenerator[Part, None]

@@ -325,9 +325,12 @@ class Recorder:
             self._copied_calls = max(self._copied_calls, number)
 
     async def save_changes(self) -> None:
-        """Add a step if the files may have changed since the last one."""
+        """Add a step if the files may have changed. Raises like `RecordedDisk.check_readable`."""
         await self.wait_until_stored()
-        if not await self._disk.is_unchanged(self.tracker) and not self._has_ended:
+        if await self._disk.is_unchanged(self.tracker):
+            return
+        await self._disk.check_readable()  # otherwise the step would be a gap
+        if not self._has_ended:
             step = _new_step(pb.STEP_KIND_SAVE)
             step.end_time.CopyFrom(step.start_time)
             step.message = "saved what running programs or helper commands have changed"
