@@ -142,6 +142,7 @@ async def test_a_machine_has_no_gap_with_a_busy_disk_a_pause_a_new_agent_and_a_d
     await harness.until_result(sandbox.history, lambda found: found[-1].kind == "end")
     steps = await sandbox.history()
     assert [each.gap for each in steps if each.gap] == []
+    assert [each.kind for each in steps[-4:]] == ["end", "start", "command", "end"]
     assert await steps[-1].snapshot.files.read("/a") == "1\n2\n3\n"
 
 
