@@ -127,7 +127,6 @@ async def test_a_machine_has_no_gap_with_a_busy_disk_a_pause_a_new_agent_and_a_d
         await sandbox.diff()
     with pytest.raises(PrismError, match="resume"):
         await sandbox.files.read("/a")
-    await sandbox.snapshot()
     await sandbox.resume()
     await sh(sandbox, ": > /done")
     await nodes.agents[node := (await sandbox.info()).node].kill()
@@ -163,3 +162,17 @@ async def test_reads_during_the_pause_of_a_machine_make_no_gap(
         await sandbox.resume()
         assert await sh(sandbox, "cat /a") == "1\n"
     assert [each.gap for each in await sandbox.history() if each.gap] == []
+
+
+@needs.time_for_vms
+async def test_a_snapshot_of_a_paused_machine_has_changes_that_its_history_knows_to_lack(
+    nodes: Cluster,
+) -> None:
+    sandbox = await nodes.prism.create(IMAGE, on_node_loss="restore", memory="256Mi")
+    await sh(sandbox, "(while sleep 1; do echo >> /busy; done) > /dev/null 2>&1 &")
+    await sandbox.pause()
+    await sandbox.snapshot()
+    assert (await sandbox.history())[-1].gap
+    await sandbox.resume()
+    await sh(sandbox, "true")
+    assert not (await sandbox.history())[-1].gap

@@ -102,7 +102,9 @@ class RecordedDisk:
         sandbox = self._state.reconciler.sandboxes.get(self._handle.record.sandbox_id)
         if sandbox is None or sandbox.is_frozen:  # then `hold` waits for the thaw
             return
-        if sandbox.phase is Phase.SAVING or self._handle.execs.is_saved:
+        while sandbox.phase is Phase.RESUMING:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        if sandbox.phase is Phase.SAVING or sandbox.has_memory:
             raise SandboxSavedError(f"sandbox {sandbox.sandbox_id} was saved a moment ago")
         if sandbox.phase in PAUSE_PHASES and await self._state.is_machine(self._handle):
             raise WrongStateError("a paused virtual machine cannot tell its changes: resume it")

@@ -23,7 +23,7 @@ from prism_agent.sandboxes.state import AgentState
 from prism_contract import direct
 from prism_contract.causes import ALL_RECOVERIES, KEEP_REPORT
 from prism_contract.downloads import Mode, owned_downloads
-from prism_contract.errors import PrismError, SandboxGoneError, SandboxSavedError, WrongStateError
+from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.repeats import RESULT_IN_LOG
 from prism_daemon_base import caller
 
@@ -204,9 +204,9 @@ class Gate:
         try:
             yield
         except PrismError:
-            await self.release_read(needs_step=False)
+            await self.release_read(may_fail=True)
             raise
-        await self.release_read(needs_step=not is_copy)
+        await self.release_read(may_fail=not is_copy)
 
     async def release_parts(self, parts: AsyncGenerator[Part, None]) -> AsyncGenerator[Part, None]:
         """Yield the parts of a download once they may leave. `parts` must use `reading`."""
@@ -221,27 +221,22 @@ class Gate:
                 elif self._has_programs() and size_bytes < _BATCH_BYTES:
                     continue
                 else:
-                    await self.release_read()
+                    await self.release_read(may_fail=True)
                 while batch:
                     yield batch.pop(0)
                 size_bytes = 0
         for part in batch:
             yield part
 
-    async def release_read(self, *, needs_step: bool = True) -> None:
+    async def release_read(self, *, may_fail: bool = False) -> None:
         """Wait until something that was read from the files may leave the node.
 
         Args:
-            needs_step: Whether to fail if the machine is paused or saved, and so can make no step.
-                Otherwise it is enough that a recovery would report the loss of its programs.
+            may_fail: Whether to fail if the machine is paused or saved, and so cannot tell its
+                changes. Otherwise the history gets a gap, which a recovery would report.
         """
         if self._has_programs():
-            try:
-                await self.recorder.save_changes()
-            except (WrongStateError, SandboxSavedError):
-                if needs_step:
-                    raise
-                await self._forbid_running(pb.OBSTACLE_OVERLAP)
+            await self.recorder.save_changes(may_fail=may_fail)
         await self.release()
 
     def _has_programs(self) -> bool:

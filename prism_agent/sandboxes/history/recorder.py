@@ -129,7 +129,7 @@ class Recorder:
         #: In a restorable sandbox: the monotonic time when the last command with a result ended.
         self._command_ended_s = 0.0
         #: Whether the last step is an end.
-        self._has_ended = True
+        self.has_ended = True
         if handle.record.boot_id:
             self._continue_stream()
         #: The number of the last step that was processed.
@@ -161,7 +161,7 @@ class Recorder:
             return
         for entry in entries:
             self.next_number = entry.number + 1
-            self._has_ended = bool(entry.flags & segment.END)
+            self.has_ended = bool(entry.flags & segment.END)
             self.gap = None if entry.flags & segment.HAS_FILES else "its files were not recorded"
             if not self.gap:
                 self._appender.files_number = entry.number
@@ -169,7 +169,7 @@ class Recorder:
                 self.calls.finish(finished_call(entry))
             if entry.flags & segment.IS_CUT:
                 self.gap = CUT
-        has_ended = bool(entries) and self._has_ended
+        has_ended = bool(entries) and self.has_ended
         is_rebooted = self.handle.record.boot_id != boot_id()
         # Callers may know the numbers of steps that the reboot has lost. A recovery tells them.
         if is_rebooted and not (has_ended or self.is_restorable):
@@ -272,7 +272,7 @@ class Recorder:
         """If the sandbox is being deleted, wait until its history has an end."""
         sandbox = self._node.state.reconciler.sandboxes.get(self.handle.record.sandbox_id)
         while sandbox and sandbox.phase is Phase.DELETING:
-            if self._has_ended or self.is_abandoned:
+            if self.has_ended or self.is_abandoned:
                 return
             await self._progress.wait()
 
@@ -324,13 +324,18 @@ class Recorder:
             await self.wait_for_entry(stream_of_calls(self.stream.id), number)
             self._copied_calls = max(self._copied_calls, number)
 
-    async def save_changes(self) -> None:
-        """Add a step if the files may have changed. Raises like `RecordedDisk.check_readable`."""
+    async def save_changes(self, *, may_fail: bool = False) -> None:
+        """Add a step if the files may have changed since the last one.
+
+        Args:
+            may_fail: Whether to raise like `RecordedDisk.check_readable`, instead of adding a gap.
+        """
         await self.wait_until_stored()
         if await self._disk.is_unchanged(self.tracker):
             return
-        await self._disk.check_readable()  # otherwise the step would be a gap
-        if not self._has_ended:
+        if may_fail:
+            await self._disk.check_readable()
+        if not self.has_ended:
             step = _new_step(pb.STEP_KIND_SAVE)
             step.end_time.CopyFrom(step.start_time)
             step.message = "saved what running programs or helper commands have changed"
@@ -341,7 +346,7 @@ class Recorder:
         """Record that a caller is told of a loss."""
         extra = {"sandbox": self.handle.record.sandbox_id}
         logger.info("a recovery could not be hidden from a caller", extra=extra)
-        if not self._has_ended:
+        if not self.has_ended:
             step = _new_step(pb.STEP_KIND_NOTICE)
             step.end_time.CopyFrom(step.start_time)
             step.reason = SandboxRestoredError.reason
@@ -497,7 +502,7 @@ class Recorder:
 
     async def mark(self, claim: Sequence[str]) -> pb.Step:
         """Record a step that a program asks for. Return it when its files are read."""
-        if self._has_ended or self.is_abandoned or self.handle.running is None:
+        if self.has_ended or self.is_abandoned or self.handle.running is None:
             raise SandboxGoneError("the sandbox ended")
         step = _new_step(pb.STEP_KIND_MARK)
         step.argv.extend(claim)
@@ -549,7 +554,7 @@ class Recorder:
 
     async def ended(self, message: str) -> None:
         """Store the last step of a sandbox that has no processes any more."""
-        if not self._has_ended:
+        if not self.has_ended:
             step = _new_step(pb.STEP_KIND_END)
             step.message = message
             step.end_time.CopyFrom(step.start_time)
@@ -573,7 +578,7 @@ class Recorder:
     ) -> int:
         if step.kind != pb.STEP_KIND_START and self.is_abandoned:
             return 0
-        self._has_ended = step.kind == pb.STEP_KIND_END
+        self.has_ended = step.kind == pb.STEP_KIND_END
         step.number = self.next_number
         self.next_number = self.next_number + 1
         self._unread.append(PendingStep(step, self.handle.record.disk_key, exec_, layers))
