@@ -509,11 +509,13 @@ class Driver:
         self.changed.notify()
 
     def _publish_configuration(self) -> None:
-        """Notify the listeners if the configuration has changed."""
-        now = (self._core.configuration, self._core.is_configuration_final)
-        before = self._published_configuration
-        self._published_configuration = now
-        if now[0] is not before[0]:
-            self.on_configuration(now[0])
-        if now != before:
+        """Notify the listeners of each new configuration entry, and of its commit."""
+        configuration, was_final = self._published_configuration
+        is_final = self._core.is_configuration_final
+        # Not `!=`: a caller also waits for an entry whose configuration equals the one before.
+        is_new = self._core.configuration is not configuration
+        self._published_configuration = (self._core.configuration, is_final)
+        if is_new:
+            self.on_configuration(self._core.configuration)
+        if is_new or is_final != was_final:
             self.changed.notify()
