@@ -205,12 +205,13 @@ class NodeStatus:
         return self._transport.last_contact.get(member_id)
 
     def _role(self, member_id: MemberId, leader: MemberId) -> cluster_pb2.ControlNodeRole.ValueType:
+        # First, because the core of a learner has the role FOLLOWER.
+        if member_id in self._driver.configuration.learners and member_id != leader:
+            return cluster_pb2.CONTROL_NODE_ROLE_LEARNER
         if member_id == self._me.id:
             return _ROLES[self._driver.soft_state.role]
         if member_id == leader:
             return cluster_pb2.CONTROL_NODE_ROLE_LEADER
-        if member_id in self._driver.configuration.learners:
-            return cluster_pb2.CONTROL_NODE_ROLE_LEARNER
         return (
             cluster_pb2.CONTROL_NODE_ROLE_UNSPECIFIED
             if leader == NO_MEMBER

@@ -1,0 +1,24 @@
+"""What a control node says about the members of its cluster."""
+
+from unittest import mock
+
+from prism.cluster.v1 import cluster_pb2
+
+from prism_control.node.status import NodeStatus
+from prism_control.raft.types import Configuration, Member, Role, SoftState
+
+
+def test_a_learner_does_not_call_itself_a_follower() -> None:
+    leader, me = (Member(n, f"n{n}", f"h:{n}", f"a:{n}") for n in (1, 2))
+    driver = mock.Mock(
+        configuration=Configuration(voters=(1,), learners=(2,), members=(leader, me)),
+        soft_state=SoftState(Role.FOLLOWER, leader.id, 1),
+        is_ready_leader=False,
+    )
+    driver.core.replication = None
+    transport = mock.Mock(last_contact={})
+    status = NodeStatus(me, "cl", driver, transport, mock.Mock(), lambda: True, mock.Mock())
+    assert [each.role for each in status.control_nodes()] == [
+        cluster_pb2.CONTROL_NODE_ROLE_LEADER,
+        cluster_pb2.CONTROL_NODE_ROLE_LEARNER,
+    ]
