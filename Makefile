@@ -33,7 +33,7 @@ build/tools/%: deploy/%/requirements.txt | install
 	mv $@.new $@
 
 # A worker that crashes is not replaced: with a new one, pytest can hang at its end.
-PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
+PYTEST = $(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
 
 ##@ Every day
 .PHONY: up down status check test format proto sync docs bench-quick
@@ -56,7 +56,7 @@ check: install-dev ## Check style, types and imports, and run the unit tests of 
 	@output=$$($(BIN)/lint-imports) || { echo "$$output"; exit 1; }
 	$(BIN)/python -m pytest -q -n $(WORKERS) $$($(BIN)/python -m tests.affected)
 
-test: ## Run all quick tests, and a real path through each feature: about seven minutes.
+test: ## Run all quick tests, and a real path through each feature: about five minutes on two cores.
 	@deploy/install.sh test
 	$(PYTEST) --part=quick
 
@@ -80,7 +80,7 @@ bench-quick: install-dev ## Compare the headline figures with the baseline, as r
 	@$(BIN)/python -m bench.quick $(AGAINST) $(if $(RECORD),--record) $(if $(MINUTES),--minutes $(MINUTES))
 
 ##@ What CI runs besides `make test`, and all tests together
-.PHONY: lint test-unit test-full test-all coverage test-status
+.PHONY: lint test-unit test-rootless newcomer prepare test-full test-all test-short coverage durations test-status
 
 lint: ## Check style, types, imports, protos and generated code.
 	@deploy/install.sh lint
@@ -99,15 +99,32 @@ test-unit: ## Run the quick unit tests. In a new clone, PYTHON=python3.14 choose
 	@deploy/install.sh test
 	$(PYTEST) --part=quick tests/unit tests/client tests/cli
 
-test-full: install-dev ## Run the tests that `make test` leaves out. CI runs lint, test, test-full and soak.
+test-rootless: ## Run the quick tests that show something else without root. Run it as an ordinary user.
+	@deploy/install.sh test
+	files=$$($(BIN)/python -m tests.affected --without-root) && $(PYTEST) --part=quick $$files
+
+newcomer: ## Follow the README as a new ordinary user in a copy of this tree, and run test-rootless there (as root).
+	.ci/newcomer
+
+prepare: install-dev ## Download the images and packages that the slow tests use.
 	@$(BIN)/python -m tests.prepare
-	$(PYTEST) --part=full
+
+# Status 5 means that `make test` runs all tests of the named files.
+test-full: prepare ## Run the tests that `make test` leaves out. Optional: TESTS="FILE FILE".
+	$(PYTEST) --part=full $(if $(TESTS),$(TESTS) || [ $$? = 5 ])
 
 test-all: install-dev ## Run all kinds of tests that have not passed for this commit, or some: make test-all KINDS="chaos fuzz".
 	@$(BIN)/python -m tests.everything $(KINDS)
 
+test-short: install-dev ## Run the short forms that CI runs in rotation: make test-short KINDS="chaos fuzz" SEED=2.
+	@MAKEFLAGS= $(BIN)/python -m tests.everything --short --seed $(SEED) $(KINDS)
+
 coverage: install-dev ## Show which statements the tests run, in all processes: make coverage OF="test chaos". Results add up.
 	$(BIN)/python -m tests.measure_coverage make --keep-going $(or $(OF),test test-full)
+
+durations: prepare ## Run all tests of both parts, and write the time of each file to tests/durations.toml.
+	$(PYTEST) --part=quick --record-durations
+	$(PYTEST) --part=full --record-durations
 
 test-status: install ## Print the table of `make test-all`, also while it runs.
 	@$(BIN)/python -m tests.everything --status
@@ -115,16 +132,16 @@ test-status: install ## Print the table of `make test-all`, also while it runs.
 ##@ Faults and attacks
 .PHONY: sim nemesis chaos soak kills regions attack fuzz mutants
 
-sim: install-dev ## Simulate Raft, the control plane and saved data: make sim SEEDS=1000.
-	$(BIN)/python -m tests.sim.run --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.data --seeds $(SEEDS)
+sim: install-dev ## Simulate Raft, the control plane and saved data: make sim SEEDS=1000. SEED=2 takes the next 1000 seeds.
+	$(BIN)/python -m tests.sim.run --seeds $(SEEDS) --first-seed $$((($(SEED) - 1) * $(SEEDS)))
+	$(BIN)/python -m tests.sim.data --seeds $(SEEDS) --first-seed $$((($(SEED) - 1) * $(SEEDS)))
 
 nemesis: install-dev ## Inject faults into real clusters, as root: make nemesis SECONDS=60.
-	$(BIN)/python -m tests.nemesis.run --members 3 --seconds $(SECONDS)
-	$(BIN)/python -m tests.nemesis.run --members 5 --seconds $(SECONDS)
+	$(BIN)/python -m tests.nemesis.run --members 3 --seconds $(SECONDS) --seed $(SEED)
+	$(BIN)/python -m tests.nemesis.run --members 5 --seconds $(SECONDS) --seed $(SEED)
 
 chaos: install-dev ## Check the failure contract on a real cluster, as root: make chaos ONLY=leader.
-	PYTHONPATH=.:proto $(BIN)/python -m tests.chaos.run $(if $(ONLY),--only $(ONLY))
+	PYTHONPATH=.:proto $(BIN)/python -m tests.chaos.run $(addprefix --only=,$(ONLY))
 
 soak: install-dev ## Run episodes under overlapping faults, as root: make soak MINUTES=60. Optional: FULL=no STORE=no SEED=2 FAULTS=no PLANT=leak.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.soak.run --minutes $(or $(MINUTES),3) --seed $(SEED) \
@@ -161,13 +178,14 @@ vm-kernel: install ## Unpack Debian's cloud kernel for the runtime vm, and test 
 	@deploy/fetch_vm_kernel.sh
 	@$(BIN)/prism-agent --probe --runtime=vm --log-level=error
 
-vm: install-dev ## Run all tests of the runtime vm (as root): make vm ACCELERATOR=kvm. The default is emulation, which is slow.
-	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) $(BIN)/python -m pytest -q --timeout=900 --table \
-	  tests/integration/agent/suite tests/integration/agent/runtimes/test_vm*.py tests/security/test_vm.py \
-	  tests/integration/test_saved_*.py tests/integration/test_isolation.py tests/integration/test_privileged.py tests/integration/test_changes.py \
-	  tests/integration/test_mounts.py tests/integration/test_origins.py tests/integration/downloads/test_allowing.py \
-	  tests/integration/test_exact_steps.py::test_a_restore_brings_back_a_large_step \
-	  tests/integration/test_reverse.py::test_a_reverse_forward_streams_and_stays_open
+VM_TESTS = tests/integration/agent/suite tests/integration/agent/runtimes/test_vm*.py tests/security/test_vm.py \
+  tests/integration/test_saved_*.py tests/integration/test_isolation.py tests/integration/test_privileged.py tests/integration/test_changes.py \
+  tests/integration/test_mounts.py tests/integration/test_origins.py tests/integration/downloads/test_allowing.py \
+  tests/integration/test_exact_steps.py::test_a_restore_brings_back_a_large_step \
+  tests/integration/test_reverse.py::test_a_reverse_forward_streams_in_other_runtimes
+
+vm: install-dev ## Run all tests of the runtime vm (as root): make vm ACCELERATOR=kvm TESTS=FILE. The default is emulation, which is slow.
+	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) $(BIN)/python -m pytest -q --timeout=900 --table $(or $(TESTS),$(VM_TESTS))
 
 vm-programs: install-dev ## Save and restore a machine with PostgreSQL, Jupyter, Node, gunicorn and tmux: make vm-programs TRIPS=200.
 	PRISM_TEST_VM=$(or $(ACCELERATOR),emulation) PRISM_TEST_TRIPS=$(TRIPS) $(BIN)/python -m pytest -q -s \
@@ -183,7 +201,7 @@ arm64: install-dev ## Cross-compile for ARM64, and run the tests of the C code a
 	KERNEL=arm64 tests/vm/run.sh $(TESTS)
 
 ##@ Tests with other programs
-.PHONY: providers harnesses downloads clouds suite compare-api compare-builds compare-compose
+.PHONY: providers harnesses downloads clouds kubernetes suite compare-api compare-builds compare-compose
 
 providers: install-dev ## Test the providers for agent frameworks: make providers PROVIDER=inspect_ai.
 	$(BIN)/python -m tests.providers.run $(PROVIDER)
@@ -193,13 +211,16 @@ harnesses: install-dev ## Check that a killed node changes no score in any harne
 
 downloads: install-dev ## Run package managers, git and builds with each mode of --downloads, and Claude Code and Codex, as root.
 	@tests/downloads/install.sh
-	$(BIN)/python -m pytest -rPs tests/downloads/test_*.py
+	$(BIN)/python -m pytest -rPs $(or $(TESTS),tests/downloads/test_*.py)
 
 clouds: ## Test the providers of node groups with simulated clouds, and with a real Slurm and Ray.
 	@deploy/install.sh clouds
 	$(BIN)/python -m pip install -q --disable-pip-version-check --upgrade --target build/clouds \
 	  -c constraints.txt -r tests/clouds/requirements.txt
-	PYTHONPATH=build/clouds $(BIN)/python -m pytest tests/clouds
+	PYTHONPATH=build/clouds $(BIN)/python -m pytest $(or $(TESTS),tests/clouds)
+
+kubernetes: install-dev ## Install, upgrade and remove the Helm chart in a real Kubernetes, or say what is missing (as root).
+	$(BIN)/python -m pytest -q tests/kubernetes
 
 suite: install-dev ## Run Harbor's tasks on Prism and on Docker without the internet, and compare, as root: make suite TASKS=DIRECTORY.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.suite.run $(if $(TASKS),--tasks $(TASKS)) $(OPTIONS)
@@ -208,10 +229,10 @@ compare-api: install-dev ## Send the same requests to Docker and to prismctl doc
 	PYTHONPATH=.:proto $(BIN)/python -m tests.docker_parity.api
 
 compare-builds: install-dev ## Build Dockerfiles with Prism and with Docker, and compare, as root: make compare-builds ONLY=copy SEED=2.
-	PYTHONPATH=.:proto $(BIN)/python -m tests.docker_parity.run --seed $(SEED) $(ONLY)
+	PYTHONPATH=.:proto $(BIN)/python -m tests.docker_parity.run --seed $(SEED) $(OPTIONS) $(ONLY)
 
 compare-compose: install-dev ## Read compose files with Prism and with docker-compose, and compare: make compare-compose FILES=DIRECTORY.
-	$(BIN)/python -m tests.compose.compare --seed $(SEED) $(FILES)
+	$(BIN)/python -m tests.compose.compare --seed $(SEED) $(OPTIONS) $(FILES)
 
 ##@ The console, the site and the benchmarks
 .PHONY: console site site-test recording bench

@@ -25,8 +25,8 @@ import typer
 from bench.clusters import LocalTarget
 from prism_cli.bench.report import describe
 from prism_client.sync.event_loop import run
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import CLOSED
 
 Figures = dict[str, float]
 
@@ -46,7 +46,7 @@ _KEPT_INODES_MAX: Final = 1
 
 
 @dataclass(frozen=True)
-class _Cluster:
+class _Meter:
     directory: Path
     target: LocalTarget
     #: The pid of each daemon, by its name.
@@ -65,26 +65,26 @@ class _Cluster:
 
 
 @contextlib.contextmanager
-def _cluster(directory: Path, parallel: int) -> Iterator[_Cluster]:
-    """Run a cluster that has warmed up."""
+def _warm_meter(directory: Path, parallel: int) -> Iterator[_Meter]:
+    """Run a cluster, and yield its meter when it has warmed up."""
     directory.mkdir()
     with contextlib.ExitStack() as stack:
-        control = stack.enter_context(harness.cluster(directory / "control", 1, harness.CLOSED))
+        control = stack.enter_context(Cluster(directory / "control", 1, CLOSED))
         leader = control.leader()
         pids = {"control": leader.process.pid}
         (directory / "nodes").mkdir()
         for name in _NODES:
-            flags = f"--name={name}", "--runtime=namespaces", "--on-exit=delete"
-            agent = AgentProcess(directory / "nodes" / name, leader.api, *flags)
+            agent = control.create_agent(name, "--on-exit=delete")
+            agent.data_dir = directory / "nodes" / name
             run(agent.start())
             stack.callback(run, agent.clear())
             stack.callback(run, agent.end())
             pids[name] = agent.pid
-        leader.wait_for_nodes(len(_NODES))
+        leader.wait_for_ready_nodes(*_NODES)
         target = stack.enter_context(contextlib.closing(LocalTarget(control)))
-        cluster = _Cluster(directory, target, pids)
-        cluster.measure(range(_WARM_UP), parallel)
-        yield cluster
+        meter = _Meter(directory, target, pids)
+        meter.measure(range(_WARM_UP), parallel)
+        yield meter
 
 
 async def _run_episodes(target: LocalTarget, numbers: range, parallel: int) -> None:
@@ -125,11 +125,11 @@ def _usage(directory: Path, pids: Mapping[str, int]) -> Figures:
     return figures
 
 
-def _age(cluster: _Cluster, episodes: int, size: int, parallel: int) -> list[Figures]:
+def _age(meter: _Meter, episodes: int, size: int, parallel: int) -> list[Figures]:
     """Print and return the figures of each round."""
     rows: list[Figures] = []
     for done in range(0, episodes, size):
-        rows.append(row := cluster.measure(range(done, done + size), parallel))
+        rows.append(row := meter.measure(range(done, done + size), parallel))
         if not done:
             print("episodes", *row, sep="  ")
         cells = (f"{value:{len(name)}.2f}" for name, value in row.items())
@@ -137,7 +137,7 @@ def _age(cluster: _Cluster, episodes: int, size: int, parallel: int) -> list[Fig
     return rows
 
 
-def _compare(old: _Cluster, new: _Cluster, numbers: range, parallel: int) -> float:
+def _compare(old: _Meter, new: _Meter, numbers: range, parallel: int) -> float:
     """Return the CPU time of an episode in the old cluster over that in the new one."""
     ratios = []
     for turn in range(_TURNS):
@@ -167,9 +167,9 @@ def main(
     print("; ".join(f"{key}: {value}" for key, value in describe().items()), flush=True)
     with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
         os.environ["XDG_CONFIG_HOME"] = directory
-        with _cluster(Path(directory, "old"), parallel) as old:
+        with _warm_meter(Path(directory, "old"), parallel) as old:
             rows = _age(old, episodes - every, every, parallel)
-            with _cluster(Path(directory, "new"), parallel) as new:
+            with _warm_meter(Path(directory, "new"), parallel) as new:
                 ratio = _compare(old, new, range(episodes - every, episodes), parallel)
     bars = (
         ("CPU time, last round / first round", ratio, _CPU_RATIO_MAX),

@@ -25,8 +25,11 @@ from prism_cli.bench.runner import Size
 from prism_cli.bench.target import Target
 from prism_client.config import load_config
 from prism_client.sync.event_loop import run
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import CLOSED
+from tests.rigs.programs import ROOT, environment
+from tests.rigs.waiting import wait_for
 
 READY_TIMEOUT_S = 60.0
 #: Additional time for each simulated agent, since the agents join one after another.
@@ -48,7 +51,7 @@ class LocalTarget(Target):
         agents: The simulated agents, if there are any.
     """
 
-    def __init__(self, cluster: harness.Cluster, agents: SimulatedAgents | None = None) -> None:
+    def __init__(self, cluster: Cluster, agents: SimulatedAgents | None = None) -> None:
         self.cluster = cluster
         self.agents = agents
         leader = cluster.leader()
@@ -81,7 +84,7 @@ class LocalTarget(Target):
         return pages * os.sysconf("SC_PAGE_SIZE") / 1e6
 
 
-class NoCluster(Target):
+class NoTarget(Target):
     """Stands for the clusters that the workloads start themselves."""
 
     def __init__(self) -> None:
@@ -96,7 +99,7 @@ class SimulatedAgents:
 
     def __init__(
         self,
-        cluster: harness.Cluster,
+        cluster: Cluster,
         count: int,
         prefix: str = "simulated",
         *,
@@ -114,7 +117,7 @@ class SimulatedAgents:
         self.process = subprocess.Popen(
             [
                 sys.executable,
-                str(harness.ROOT / "bench" / "simulated_agents.py"),
+                str(ROOT / "bench" / "simulated_agents.py"),
                 f"--control={','.join(node.api for node in cluster.nodes)}",
                 f"--agents={count}",
                 f"--prefix={prefix}",
@@ -122,7 +125,7 @@ class SimulatedAgents:
                 *(["--thin"] if thin else []),
                 *([f"--store={store}"] if store else []),
             ],
-            env=harness.environment(),
+            env=environment(),
             stdin=subprocess.DEVNULL,
         )
 
@@ -139,7 +142,7 @@ class SimulatedAgents:
             )
 
         timeout_s = READY_TIMEOUT_S + self.count * JOIN_TIMEOUT_S
-        harness.wait_for(f"{self.count} simulated agents", connected, timeout_s)
+        wait_for(f"{self.count} simulated agents", connected, timeout_s)
 
     def nodes(self) -> list[node_pb2.Node]:
         """Return the nodes of these agents, as the leader sees them."""
@@ -166,7 +169,7 @@ def simulated(
     """Run control nodes and simulated agents until the block ends."""
     with (
         tempfile.TemporaryDirectory() as directory,
-        harness.cluster(Path(directory), members, harness.CLOSED) as cluster,
+        Cluster(Path(directory), members, CLOSED) as cluster,
         contextlib.closing(SimulatedAgents(cluster, size.limit(agents), thin=thin)) as started,
     ):
         started.wait_connected()
@@ -183,7 +186,7 @@ def real(_: Size) -> Iterator[LocalTarget]:
     """
     with (
         tempfile.TemporaryDirectory() as directory,
-        harness.cluster(Path(directory, "control"), 3, harness.CLOSED) as cluster,
+        Cluster(Path(directory, "control"), 3, CLOSED) as cluster,
         disk(Path(directory)) as data,
     ):
         api = ",".join(node.api for node in cluster.nodes)

@@ -29,7 +29,7 @@ from prism_cli.bench.target import Target
 from prism_cli.terminal.errors import CliError
 from prism_client.failures import Deadline
 from prism_client.sync.event_loop import run
-from tests.integration import harness
+from tests.rigs.ports import free_port
 
 #: Number of writers, and items per call.
 SHAPES = ((1, 1), (32, 1), (256, 1), (8, 100))
@@ -58,7 +58,7 @@ def load_stubs(directory: Path) -> tuple[Any, Any]:
 @contextlib.contextmanager
 def etcd_cluster(directory: Path) -> Iterator[list[str]]:
     """Run a three-node etcd cluster until the block ends. Yields the client addresses."""
-    ports = [(harness.free_port(), harness.free_port()) for _ in range(3)]
+    ports = [(free_port(), free_port()) for _ in range(3)]
     members = ",".join(f"e{i}=http://127.0.0.1:{peer}" for i, (_, peer) in enumerate(ports))
     processes = []
     try:

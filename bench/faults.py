@@ -17,7 +17,7 @@ from prism_cli.bench.load import Load
 from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
 from prism_client.sync.event_loop import run
-from tests.integration import harness
+from tests.rigs.waiting import wait_for
 
 RATE = 500
 FAILOVER_S = 10.0
@@ -85,7 +85,7 @@ def lose_nodes(end: signal.Signals) -> Callable[[Target, Size], Round]:
                         figures.setdefault(name, time.monotonic() - started)
                 return is_elsewhere
 
-            harness.wait_for("sandboxes of lost nodes run elsewhere", is_moved, LOSS_TIMEOUT_S)
+            wait_for("sandboxes of lost nodes run elsewhere", is_moved, LOSS_TIMEOUT_S)
             return Round(figures)
         finally:
             lost.close()

@@ -21,7 +21,8 @@ from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
 from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
-from tests.integration import harness
+from tests.rigs.cluster import Cluster
+from tests.rigs.waiting import wait_for
 
 BURST = 10_000
 NODES_MIN = 2
@@ -52,7 +53,7 @@ def growing(size: Size) -> Iterator[GrowingTarget]:
     with (
         tempfile.TemporaryDirectory() as directory,
         mock.patch.dict(os.environ, LOCAL_NODES_DIRECTORY=f"{directory}/nodes"),
-        harness.cluster(Path(directory, "control"), 3) as cluster,
+        Cluster(Path(directory, "control"), 3) as cluster,
         contextlib.closing(GrowingTarget(cluster)) as target,
     ):
         options = {"slots": str(SLOTS)}
@@ -64,16 +65,14 @@ def growing(size: Size) -> Iterator[GrowingTarget]:
         create = pb.CreateNodeGroupRequest(group=group)
         target.client.call(lambda stubs: stubs.node_groups.CreateNodeGroup, create)
         try:
-            harness.wait_for("the first nodes", target.runtimes)
+            wait_for("the first nodes", target.runtimes)
             yield target
         finally:
             target.remove_run()
             group.nodes_min = group.nodes_max = 0
             update = pb.UpdateNodeGroupRequest(group=group)
             target.client.call(lambda stubs: stubs.node_groups.UpdateNodeGroup, update)
-            harness.wait_for(
-                "the end of all nodes", lambda: not target.group().instances, TIMEOUT_S
-            )
+            wait_for("the end of all nodes", lambda: not target.group().instances, TIMEOUT_S)
             assert os.listdir(f"{directory}/nodes") == []
 
 
@@ -101,7 +100,7 @@ def grow(target: Target, size: Size) -> Round:
     started = time.monotonic()
     with ThreadPoolExecutor(1) as pool:
         using = pool.submit(run, use_all())
-        harness.wait_for("more nodes", lambda: target.nodes() > NODES_MAX / 2, TIMEOUT_S)
+        wait_for("more nodes", lambda: target.nodes() > NODES_MAX / 2, TIMEOUT_S)
         leader = target.cluster.leader()
         leader.kill()
         while not using.done():
@@ -110,7 +109,7 @@ def grow(target: Target, size: Size) -> Round:
         using.result()
     ended = time.monotonic()
     leader.start()
-    harness.wait_for("two nodes", lambda: target.nodes() == NODES_MIN, TIMEOUT_S)
+    wait_for("two nodes", lambda: target.nodes() == NODES_MIN, TIMEOUT_S)
     figures = {"all_s": ended - started, "nodes": most, "two_nodes_s": time.monotonic() - ended}
     return Round(figures, dict(failed))
 

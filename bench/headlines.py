@@ -1,7 +1,7 @@
 """One round of the headline workloads, for `bench/quick.py`.
 
 This file measures both commits of a comparison: its imports come from the checkout in PYTHONPATH.
-So it must use only names that the other commit has too.
+So it must use only names that the other commit has too: see `bench/other_commit.py`.
 
 The two sides take turns. After each turn, the program prints its figures as a line of JSON, and
 waits for a line on standard input. Most workloads have several short turns, because the speed of a
@@ -30,8 +30,9 @@ from prism_cli.bench.runner import Size
 from prism_cli.bench.target import Target
 from prism_client.config import load_config
 from prism_client.sync.event_loop import run
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.waiting import WAIT_S
 
 Figures = dict[str, float]
 #: Yields the figures of each turn by workload; none if the turn has only prepared the next one.
@@ -55,10 +56,10 @@ _EPISODE_STEP_SCALE: Final = 0.25
 _FIRST_EPISODE: Final = 6
 
 
-class _Cluster:
-    """Three control nodes that demand tokens, their agents, and a client."""
+class _Meter:
+    """Makes a cluster demand tokens, and measures its daemons while a client uses it."""
 
-    def __init__(self, control: harness.Cluster, agent_pid: int) -> None:
+    def __init__(self, control: Cluster, agent_pid: int) -> None:
         self.leader = control.leader()
         self.agent_pids = [agent_pid]
         self._control = control
@@ -116,20 +117,20 @@ def _exec(sandbox: Any, command: str = "true") -> None:
     (sandbox.exec if hasattr(sandbox, "exec") else sandbox.run)(command, check=True)
 
 
-def _addresses(control: harness.Cluster) -> str:
+def _addresses(control: Cluster) -> str:
     return ",".join(node.api for node in control.nodes)
 
 
-def _simulated(control: harness.Cluster, size: Size) -> Steps:
+def _simulated(control: Cluster, size: Size) -> Steps:
     count = size.limit(_BURST // _TURNS)
     with contextlib.closing(SimulatedAgents(control, size.limit(_SIMULATED_AGENTS))) as agents:
         agents.wait_connected()
-        cluster = _Cluster(control, agents.process.pid)
-        target = cluster.target
+        meter = _Meter(control, agents.process.pid)
+        target = meter.target
         yield {}
         for _ in range(_TURNS):
             load = Load(target, ready=True)
-            with cluster.counting_cpu(count, "leader") as figures:
+            with meter.counting_cpu(count, "leader") as figures:
                 run(load.burst(count, _IN_FLIGHT))
             assert not load.errors, f"creates have failed: {load.errors}"
             yield {"single-creates": {"took_s": _TURNS * load.successes[-1][0], **figures}}
@@ -137,14 +138,14 @@ def _simulated(control: harness.Cluster, size: Size) -> Steps:
         target.remove_run()
         yield {}
         for _ in range(_TURNS):
-            with cluster.counting_cpu(count, "leader") as figures:
+            with meter.counting_cpu(count, "leader") as figures:
                 took_s = _time_s(lambda: target.prism.create_many(count, **target.options("fake")))
             yield {"batch-creates": {"took_s": _TURNS * took_s, **figures}}
         assert len(target.list_ids()) == _TURNS * count, "sandboxes are lost or duplicated"
 
 
 @contextlib.contextmanager
-def _agent(directory: Path, control: harness.Cluster) -> Iterator[AgentProcess]:
+def _agent(directory: Path, control: Cluster) -> Iterator[AgentProcess]:
     agent = AgentProcess(
         directory,
         _addresses(control),
@@ -161,11 +162,11 @@ def _agent(directory: Path, control: harness.Cluster) -> Iterator[AgentProcess]:
         run(agent.clear())
 
 
-def _lives(cluster: _Cluster, count: int) -> Figures:
+def _lives(meter: _Meter, count: int) -> Figures:
     """Create sandboxes one after the other, run a command in each, and delete it."""
-    target = cluster.target
+    target = meter.target
     took_s = []
-    with cluster.counting_cpu(count, "machine") as figures:
+    with meter.counting_cpu(count, "machine") as figures:
         for _ in range(count):
             began_s = time.perf_counter()
             with target.prism.create(labels=target.labels) as sandbox:
@@ -176,16 +177,16 @@ def _lives(cluster: _Cluster, count: int) -> Figures:
     return figures
 
 
-def _one_node(cluster: _Cluster, size: Size) -> Steps:
-    _lives(cluster, 3)  # the first sandboxes load code
+def _one_node(meter: _Meter, size: Size) -> Steps:
+    _lives(meter, 3)  # the first sandboxes load code
     yield {}
     for _ in range(_TURNS):
-        yield {"first-command": _lives(cluster, size.limit(_LIVES))}
-    prism = cluster.target.prism
-    sandbox = prism.create(labels=cluster.target.labels)
+        yield {"first-command": _lives(meter, size.limit(_LIVES))}
+    prism = meter.target.prism
+    sandbox = prism.create(labels=meter.target.labels)
     _exec(sandbox)
     for _ in range(_TURNS):
-        yield {"exec": cluster.repeat(size.limit(_COMMANDS), lambda: _exec(sandbox))}
+        yield {"exec": meter.repeat(size.limit(_COMMANDS), lambda: _exec(sandbox))}
     _exec(sandbox, f"head -c {size.limit(_WRITTEN_MIB)}M /dev/urandom >/opt/data")
     snapshots = [sandbox.snapshot()]
 
@@ -195,18 +196,18 @@ def _one_node(cluster: _Cluster, size: Size) -> Steps:
 
     yield {}
     for _ in range(_TURNS):
-        yield {"snapshot": cluster.repeat(1, step)}
-    labels = cluster.target.labels
+        yield {"snapshot": meter.repeat(1, step)}
+    labels = meter.target.labels
     for _ in range(_TURNS):
-        yield {"fork": cluster.repeat(1, lambda: _exec(sandbox.fork(labels=labels)[0]))}
-    cluster.target.remove_run()
+        yield {"fork": meter.repeat(1, lambda: _exec(sandbox.fork(labels=labels)[0]))}
+    meter.target.remove_run()
     for each in snapshots:  # or the second node would get replicas while it is measured
         prism.snapshots.delete(each)
 
 
-def _episodes(cluster: _Cluster, size: Size) -> Steps:
-    target = cluster.target
-    prism = cluster.target.async_prism
+def _episodes(meter: _Meter, size: Size) -> Steps:
+    target = meter.target
+    prism = meter.target.async_prism
     if not hasattr(prism, "histories") or not hasattr(prism, "create_grader"):
         yield from [{}, {}]  # both sides need the same number of turns
         return
@@ -230,43 +231,43 @@ def _episodes(cluster: _Cluster, size: Size) -> Steps:
         assert not tally.wrong, tally.wrong
         target.remove_run()
         # The last steps are replicated after the delete. Frequent lists would cost CPU time.
-        deadline_s = time.monotonic() + harness.WAIT_S
+        deadline_s = time.monotonic() + WAIT_S
         while not all(each.is_replicated for each in run(prism.histories.list())):
             assert time.monotonic() < deadline_s, "the histories are not replicated"
             time.sleep(0.5)
 
     run_group(0, 1, 0)  # loads code, and brings the task to both nodes
     yield {}
-    with cluster.counting_cpu(count, "leader", "followers", "nodes", "machine") as figures:
+    with meter.counting_cpu(count, "leader", "followers", "nodes", "machine") as figures:
         run_group(1, _EPISODE_COMMANDS, _EPISODE_STEP_SCALE)
     yield {"episode": figures}
 
 
-def _real(control: harness.Cluster, directory: Path, image: str, size: Size) -> Steps:
+def _real(control: Cluster, directory: Path, image: str, size: Size) -> Steps:
     with _agent(directory / "first", control) as first:
         control.leader().wait_for_nodes(1)
-        cluster = _Cluster(control, first.pid)
-        yield from _one_node(cluster, size)
+        meter = _Meter(control, first.pid)
+        yield from _one_node(meter, size)
 
         def first_command(image: str, node: str) -> None:
             options = {"node_selector": {"name": node}, "wait_for_node": True}
-            _exec(cluster.target.prism.create(image, **options), "python3 -c 'import re'")
+            _exec(meter.target.prism.create(image, **options), "python3 -c 'import re'")
 
         with _agent(directory / "second", control) as second:
-            cluster.agent_pids.append(second.pid)
+            meter.agent_pids.append(second.pid)
             first_command(image, "first")
             first_command("host", "second")
             yield {}
-            with cluster.counting_cpu(1, "machine") as figures:
+            with meter.counting_cpu(1, "machine") as figures:
                 figures["took_ms"] = 1e3 * _time_s(lambda: first_command(image, "second"))
             yield {"image-of-another-node": figures}
-            yield from _episodes(cluster, size)
+            yield from _episodes(meter, size)
 
 
 def _all(directory: Path, image: str, size: Size) -> Steps:
-    with harness.cluster(directory / "simulated", 3) as control:
+    with Cluster(directory / "simulated", 3) as control:
         yield from _simulated(control, size)
-    with harness.cluster(directory / "real", 3) as control:
+    with Cluster(directory / "real", 3) as control:
         yield from _real(control, directory, image, size)
 
 

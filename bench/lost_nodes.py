@@ -24,7 +24,7 @@ from bench.large_steps.lab import Lab, Setup, open_lab
 from prism_agent.sandboxes.history.calls import RUNS_MAX
 from prism_client import AsyncPrism
 from prism_client.sync.event_loop import run
-from tests.integration.agent.process import AgentProcess
+from tests.rigs.agent.process import AgentProcess
 
 #: An episode without the installation and the compiler, and with fewer tests.
 _SHORT_EPISODE: Final = (

@@ -35,10 +35,11 @@ from prism_client.aio.images import delete_snapshot, import_image
 from prism_client.sync.event_loop import run
 from prism_client.sync.sandbox import Sandbox
 from prism_contract.limits import GIB, MIB
-from tests.image_builder import busybox_image
-from tests.integration import harness
-from tests.integration.agent.process import VM_ACCELERATOR, AgentProcess
-from tests.integration.agent.steps import cgroup_pids
+from tests.rigs.agent.process import VM_ACCELERATOR, AgentProcess
+from tests.rigs.agent.steps import cgroup_pids
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.waiting import wait_for
 
 _IMAGE: Final = "bench/machine:1"
 #: The memory of the machines whose starts and idle costs are measured.
@@ -69,7 +70,7 @@ _IDLE_S: Final = 20.0
 class _Machines(LocalTarget):
     """A cluster with one agent that runs machines."""
 
-    def __init__(self, cluster: harness.Cluster, agent: AgentProcess, directory: Path) -> None:
+    def __init__(self, cluster: Cluster, agent: AgentProcess, directory: Path) -> None:
         super().__init__(cluster)
         self.agent = agent
         self.directory = directory
@@ -91,7 +92,7 @@ def _cluster(_: Size) -> Iterator[Target]:
     assert find_kernel(), "run `make vm-kernel` first"
     with (
         tempfile.TemporaryDirectory() as name,
-        harness.cluster(Path(name, "control"), 1) as cluster,
+        Cluster(Path(name, "control"), 1) as cluster,
         disk(Path(name)) as data,
     ):
         agent = AgentProcess(
@@ -100,7 +101,7 @@ def _cluster(_: Size) -> Iterator[Target]:
         try:
             run(agent.start())
             with contextlib.closing(_Machines(cluster, agent, data)) as target:
-                harness.wait_for("the node", lambda: "vm" in target.runtimes())
+                wait_for("the node", lambda: "vm" in target.runtimes())
                 archive = Path(name, "image.tar")
                 with tarfile.open(archive, "w") as tar:
                     tar.add(busybox_image(Path(name, "layout")), ".")
@@ -303,7 +304,7 @@ def fork(target: Target, size: Size) -> Round:
 
 def _next_tick(times_s: list[float]) -> int:
     count = len(times_s)
-    harness.wait_for("a line of the machine", lambda: len(times_s) > count)
+    wait_for("a line of the machine", lambda: len(times_s) > count)
     return count
 
 

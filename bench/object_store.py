@@ -19,9 +19,9 @@ from urllib.parse import urlsplit
 import boto3
 from botocore.exceptions import BotoCoreError, ClientError
 
-from tests.integration import harness
-from tests.object_store import CREDENTIALS, run_object_store
-from tests.ports import free_port
+from tests.rigs.fakes.object_store import CREDENTIALS, run_object_store
+from tests.rigs.ports import free_port
+from tests.rigs.waiting import wait_for
 
 #: Added to each request. S3 needs about this time for its first byte.
 LATENCY_S: Final = 0.04
@@ -156,7 +156,7 @@ def _seaweed(directory: Path) -> Iterator[Store]:
     with log.open("wb") as output:
         process = subprocess.Popen(command, cwd=directory, stdout=output, stderr=output)
     try:
-        harness.wait_for("SeaweedFS", has_bucket)
+        wait_for("SeaweedFS", has_bucket)
         with run_proxy(f"{endpoint}/bench/prism") as proxy:
             yield Store(proxy, process.pid)
     finally:

@@ -28,9 +28,9 @@ from bench.compare import checkout
 from bench.page import ROOT, current_commit
 from prism_cli.bench.command import Count
 from prism_cli.bench.report import describe, format_figure
-from tests.image_builder import debian_image
-from tests.integration import harness
-from tests.registry import run_registry, write_settings
+from tests.rigs.image_builder import debian_image
+from tests.rigs.programs import environment
+from tests.rigs.registry import run_registry, write_settings
 
 #: The values of one side in all rounds or turns, by workload and figure.
 Values = dict[tuple[str, str], list[float]]
@@ -100,8 +100,15 @@ def run_round(
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="prism-bench-"))
             # In a session of its own, it gets no Ctrl-C. It cleans up when its input ends.
             process = subprocess.Popen(
-                [sys.executable, "-P", program, directory, *arguments],
-                env={**harness.environment(code), **variables, "XDG_CONFIG_HOME": directory},
+                [
+                    sys.executable,
+                    "-P",
+                    ROOT / "bench/other_commit.py",
+                    program,
+                    directory,
+                    *arguments,
+                ],
+                env={**environment(code), **variables, "XDG_CONFIG_HOME": directory},
                 cwd=code,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

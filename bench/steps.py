@@ -35,8 +35,11 @@ from prism_cli.bench.figures import latencies_ms
 from prism_cli.bench.report import describe, format_figure
 from prism_client import AsyncSandbox, Prism
 from prism_client.sync.event_loop import run
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import CLOSED
+from tests.rigs.programs import ROOT, environment
+from tests.rigs.waiting import wait_for
 
 Figures = dict[str, float]
 
@@ -137,7 +140,7 @@ def _measure(
     run_store = runpy.run_path(str(Path(__file__).with_name("object_store.py")))["run_store"]
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(run_store(directory / "store")) if has_store else None
-        control = stack.enter_context(harness.cluster(directory / "control", 3, harness.CLOSED))
+        control = stack.enter_context(Cluster(directory / "control", 3, CLOSED))
         api = ",".join(node.api for node in control.nodes)
         agents = []
         flags = ["--runtime=namespaces", "--on-exit=delete"]
@@ -167,7 +170,7 @@ def _measure(
             found = leader.call("GetSnapshot", name=common["snapshot"]).redundancy
             return found.in_object_store if store else found.reachable > 1
 
-        harness.wait_for("a replica of the snapshot", is_replicated)
+        wait_for("a replica of the snapshot", is_replicated)
         if reads:
             options = {**common, "node_selector": {"name": _NODES[0]}}
             return {name: _measure_reads(target.prism, options, it) for name, it in _WORK.items()}
@@ -188,8 +191,15 @@ def _measure(
 def _measure_checkout(code: Path) -> dict[str, Figures]:
     with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
         process = subprocess.Popen(
-            [sys.executable, "-P", __file__, *sys.argv[1:], f"--measure-in={directory}"],
-            env={**harness.environment(code), "XDG_CONFIG_HOME": directory},
+            [
+                sys.executable,
+                "-P",
+                ROOT / "bench/other_commit.py",
+                __file__,
+                *sys.argv[1:],
+                f"--measure-in={directory}",
+            ],
+            env={**environment(code), "XDG_CONFIG_HOME": directory},
             cwd=code,
             stdout=subprocess.PIPE,
         )
@@ -247,7 +257,7 @@ def main(
     print("; ".join(f"{key}: {value}" for key, value in machine.items()), flush=True)
     with contextlib.ExitStack() as stack:
         stack.callback(_print_table, results)  # also if a later round fails
-        sides = [("this", harness.ROOT)]
+        sides = [("this", ROOT)]
         if against:
             is_path = Path(against, "prism_agent").is_dir()
             code = Path(against).resolve() if is_path else stack.enter_context(checkout(against))

@@ -18,13 +18,15 @@ from pathlib import Path
 import hypothesis
 import pytest
 from _pytest.runner import runtestprotocol
+from hypothesis.internal.conjecture import providers
 
 from prism_agent.linux.missing_calls import add_missing_calls
-from tests import forks, needs, parts, rootless
-from tests.expired import is_expired_wait
-from tests.registry import Registry, run_registry, write_settings
+from tests import needs, rootless
+from tests.rigs import forks
+from tests.rigs.registry import Registry, run_registry, write_settings
+from tests.rigs.waiting import is_expired_wait
 
-pytest_plugins = ["tests.needs"]
+pytest_plugins = ["tests.workers", "tests.needs"]
 
 #: These need programs that `make test-full` does not install. They run if they are named.
 collect_ignore = ["providers", "kubernetes", "clouds", "downloads", "release", "site"]
@@ -51,28 +53,18 @@ hypothesis.settings.register_profile(
     "busy", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("busy")
+# Hypothesis would also try the constants of all modules that the process has imported. Then the
+# examples of a test would depend on the other tests of its worker, and parsing takes ten seconds.
+providers._get_local_constants = lambda: providers._local_constants  # noqa: SLF001
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", choices=("quick", "full"), help="one part of tests/parts.toml")
     parser.addoption("--serve-tests", type=int, help="only for tests/rootless.py")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if descriptor := config.getoption("serve_tests"):
         config.pluginmanager.register(rootless.Server(descriptor))
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    # The other files may import packages that `make test` does not install.
-    if config.getoption("part") == "quick" and collection_path.match("test_*.py"):
-        return not parts.has_quick(str(collection_path.relative_to(config.rootpath))) or None
-    return None
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if part := config.getoption("part"):
-        items[:] = [each for each in items if parts.is_quick(each.nodeid) == (part == "quick")]
 
 
 def pytest_collection_finish() -> None:
@@ -85,6 +77,7 @@ def _collect_garbage() -> Iterator[None]:
     """Let a file or socket that was left open fail the tests that made it, and no later one."""
     yield
     gc.collect()
+    gc.freeze()  # else each search would take longer than the one before
 
 
 _SLACK = pytest.StashKey[int]()
@@ -146,7 +139,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     # If a test often needs its second attempt, it may have found a race.
     for report in terminalreporter.stats.get("passed", ()):
         if failure := dict(report.user_properties).get(_REPEATED):
-            terminalreporter.write_line(f"passed only with more time: {report.nodeid}")
+            terminalreporter.write_line(
+                f"passed only with more slack: {report.nodeid}", yellow=True
+            )
             for line in failure.splitlines():
                 if line.startswith(("E ", "> ")):
                     terminalreporter.write_line(f"    {line[:200]}")

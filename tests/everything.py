@@ -1,92 +1,50 @@
-"""Runs all kinds of tests that this machine can run, and prints one table: `make test-all`.
+"""Runs the kinds of tests in `kinds.py`, and prints one table: `make test-all` and `.ci/run`.
 
-A kind that needs something which is missing is named as skipped, and so is each part for which it
-prints "skipped: …". One that fails does not stop the others.
+`make test-all` runs each kind in full. A kind that needs something which is missing is named as
+skipped, and so is each part for which it prints "skipped: …". One that fails does not stop the
+others. Together they take hours. So the results are kept in build/test-all for each commit, and the
+next run leaves out the kinds that have passed.
 
-Together they take hours. So the results are kept in build/test-all for each commit, and the next
-run leaves out the kinds that have passed.
+`.ci/run` runs what `schedule.py` chooses for its time. docs/ci.md describes that.
 """
 
+import argparse
 import contextlib
+import ctypes
+import datetime
 import fcntl
 import hashlib
 import json
 import os
-import shutil
+import re
 import signal
 import subprocess
 import sys
+import tempfile
+import textwrap
 import time
-from collections.abc import Callable, Sequence
+import zlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import IO, Final
 
-from prism_agent.runtime.vm.kernel import find_kernel
-from tests.compose import compare
+from tests import affected, schedule
+from tests.kinds import KINDS, ROOT, Kind, Short
+from tests.schedule import CUT, FAILED, PASSED, TIMED_OUT, Item, Outcome, Run, Step
 
-ROOT: Final = Path(__file__).parents[1]
-PASSED = "passed"
-SKIPPED = "skipped"
-FAILED = "FAILED"
-TIMED_OUT = "TIMED OUT"
+SKIPPED: Final = "skipped"
 #: How long a kind that was interrupted may clean up.
 _CLEANUP_S: Final = 60
-
-
-class Kind(NamedTuple):
-    """A target of the Makefile with its variables, and what it needs."""
-
-    target: str
-    #: Only against a hang, so it is far above the usual time.
-    minutes_max: float
-    variables: tuple[str, ...] = ()
-    needs_root: bool = False
-    needs_release: bool = False
-    programs: tuple[str, ...] = ()
-    #: Returns what else is missing; empty if nothing is.
-    check: Callable[[], str] = str
-
-    def missing(self) -> str:
-        """Return why this machine cannot run it; empty if it can."""
-        if self.needs_root and os.geteuid() != 0:
-            return "needs root"
-        if self.needs_release and not os.environ.get("RELEASE"):
-            return "needs RELEASE=DIRECTORY with the files of a release"
-        missing = [each for each in self.programs if not shutil.which(each)]
-        return f"needs {missing[0]}" if missing else self.check()
-
-
-def _kernel_missing() -> str:
-    return "" if find_kernel() else "needs a kernel: make vm-kernel"
-
-
-_APT: Final = ("apt-get", "dpkg-deb")
-KINDS: Final = (
-    Kind("lint", 15),
-    Kind("test", 20),
-    Kind("test-full", 60),
-    Kind("chaos", 60, needs_root=True),
-    Kind("soak", 20, needs_root=True),
-    Kind("regions", 20, needs_root=True),
-    Kind("nemesis", 20, ("SECONDS=20",), needs_root=True),
-    Kind("kills", 20, ("KILLS=50", "RUNTIME=both"), needs_root=True),
-    Kind("providers", 90),
-    Kind("harnesses", 60, needs_root=True, programs=("docker", "ssh")),
-    Kind("compare-compose", 20, check=compare.program_missing),
-    Kind("clouds", 45),
-    Kind("downloads", 45, needs_root=True, programs=_APT),
-    Kind("compare-api", 10, needs_root=True, programs=_APT),
-    Kind("compare-builds", 60, needs_root=True, programs=_APT),
-    Kind("suite", 60, needs_root=True, programs=(*_APT, "python3.12")),
-    Kind("package-test", 30, needs_root=True, programs=("dpkg-deb",)),
-    Kind("install-test", 60, needs_root=True, programs=("mmdebstrap",), needs_release=True),
-    Kind("upgrade-test", 30, needs_root=True, programs=("dpkg-deb",), needs_release=True),
-    Kind("arm64", 120, programs=("qemu-system-aarch64", "aarch64-linux-gnu-gcc", "mmdebstrap")),
-    Kind("vm", 120, needs_root=True, programs=("qemu-system-x86_64",), check=_kernel_missing),
-    Kind("site-test", 20),
-    Kind("mutants", 120),
-    Kind("fuzz", 45, ("SECONDS=30",)),
-)
+#: How long killed processes may take to end. One in a frozen cgroup never does.
+_KILL_S: Final = 10
+_POLL_S: Final = 0.05
+#: From <linux/prctl.h>.
+_PR_SET_CHILD_SUBREAPER: Final = 36
+#: How many of the last lines of a step's output CI prints after a failure.
+_SHOWN_LINES: Final = 400
+#: Matches the closing line of pytest.
+_COUNTS: Final = re.compile(r"^(?:=+ )?((?:\d+ failed, )?\d+ passed\b.* in [\d.]+s)", re.M)
 
 
 def version_of(root: Path) -> str:
@@ -144,16 +102,14 @@ class Results:
     def run(self, kind: Kind) -> None:
         """Run a kind, and record its result."""
         log = self.file(kind, "log")
-        began_s = time.monotonic()
         print(f"make {kind.target} … (output in {log.relative_to(self.root)})", flush=True)
         self.file(kind, "json").unlink(missing_ok=True)
-        with log.open("wb") as output, log.open() as lock:
+        log.touch()
+        with log.open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # tells `get` that the kind runs
-            status = _make(kind, self.root, output)
-        minutes = (time.monotonic() - began_s) / 60
-        lines = log.read_text(errors="replace").splitlines()
-        remarks = [f"{minutes:.1f} min", *(each for each in lines if each.startswith("skipped: "))]
-        result = PASSED if not status else FAILED if minutes < kind.minutes_max else TIMED_OUT
+            outcome = make(Step(kind.target, 0, kind.minutes_max, kind.variables), self.root, log)
+        result = outcome.result
+        remarks = [f"{outcome.minutes:.1f} min", *outcome.remarks]
         if result == PASSED and version_of(self.root) != self.version:
             result = "outdated"
             remarks = ["it has passed, but files were changed meanwhile"]
@@ -176,26 +132,94 @@ def _try_lock(file: IO[str], mode: int) -> bool:
     return True
 
 
-def _make(kind: Kind, root: Path, output: IO[bytes]) -> int:
-    """Run the target of a kind within its time limit, and return the exit status."""
-    # After SIGINT, tests stop their clusters. `timeout` sends each signal to its process group.
-    limit = ("timeout", "--signal=INT", f"--kill-after={_CLEANUP_S}", f"{kind.minutes_max}m")
-    process = subprocess.Popen(
-        (*limit, "make", "--no-print-directory", kind.target, *kind.variables),
-        cwd=root,
-        stdin=subprocess.DEVNULL,
-        stdout=output,
-        stderr=output,
-        process_group=0,
-    )
+def _wait(process: subprocess.Popen[bytes], seconds: float) -> bool:
+    """Return whether a process ends within a time. Meanwhile, reap the adopted processes."""
+    end_s = time.monotonic() + seconds
+    while process.poll() is None:
+        ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        if ended and ended.si_pid != process.pid:
+            os.waitpid(ended.si_pid, 0)
+        elif time.monotonic() >= end_s:
+            return False
+        else:
+            time.sleep(_POLL_S)
+    return True
+
+
+def _children() -> list[int]:
+    found = []
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            if int(file.read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
+                found.append(int(file.parent.name))
+    return found
+
+
+@contextlib.contextmanager
+def _adopting() -> Iterator[None]:
+    """Kill all processes that the block leaves, also daemons that have a session of their own."""
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     try:
-        return process.wait()
+        yield
     finally:
-        process.send_signal(signal.SIGINT)
-        with contextlib.suppress(KeyboardInterrupt):  # the second one ends the cleanup
-            process.wait()
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
+        end_s = time.monotonic() + _KILL_S
+        while (children := _children()) and time.monotonic() < end_s:
+            for pid in children:
+                with contextlib.suppress(PermissionError):  # it was started with sudo
+                    os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, os.WNOHANG)
+            time.sleep(_POLL_S)
+
+
+@contextlib.contextmanager
+def _environment(step: Step) -> Iterator[dict[str, str]]:
+    """Yield the variables of a step. A short form has temporary files that do not outlive it."""
+    if not step.is_short:
+        yield dict(os.environ)
+        return
+    directory = tempfile.mkdtemp(prefix="")  # paths of sockets must be short
+    Path(directory).chmod(0o1777)
+    try:
+        # A short form may skip tests whose programs are missing. Its output must not wait in a
+        # buffer, because silence counts as a hang.
+        yield {**os.environ, "TMPDIR": directory, "PRISM_TEST_SKIPS": "", "PYTHONUNBUFFERED": "1"}
+    finally:
+        subprocess.run(["rm", "-rf", "--one-file-system", directory], check=False)
+
+
+def make(step: Step, root: Path, log: Path, minutes_left: float | None = None) -> Outcome:
+    """Run a step until it ends, hangs or has no time left. No process of it remains."""
+    began_s = time.monotonic()
+    limit = step.minutes_max if minutes_left is None else min(step.minutes_max, minutes_left)
+    with log.open("wb") as output, _environment(step) as variables, _adopting():
+        process = subprocess.Popen(
+            ("make", "--no-print-directory", step.target, *step.variables),
+            cwd=root,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            process_group=0,
+        )
+        try:
+            has_ended = _wait(process, limit * 60)
+            # Read it now, because an interruption causes errors of its own.
+            text = log.read_text(errors="replace")
+            silent_s = time.time() - log.stat().st_mtime
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGINT)  # then tests stop their clusters
+                with contextlib.suppress(KeyboardInterrupt):  # the second one ends the cleanup
+                    _wait(process, _CLEANUP_S)
+    if has_ended:
+        result = FAILED if process.returncode else PASSED
+    elif limit == step.minutes_max or silent_s >= schedule.SILENCE * 60:
+        result = TIMED_OUT
+    else:
+        result = FAILED if re.search(step.failure, text, re.MULTILINE) else CUT
+    remarks = re.findall(r"^(?:(?:\d+ )?skipped|passed only with more slack): .*", text, re.M)
+    counts = _COUNTS.findall(text)[-1:]
+    return Outcome(result, (time.monotonic() - began_s) / 60, (*counts, *remarks))
 
 
 def _run_all(results: Results, kinds: Sequence[Kind]) -> None:
@@ -208,25 +232,170 @@ def _run_all(results: Results, kinds: Sequence[Kind]) -> None:
                 results.run(kind)
 
 
+class _Machine:
+    """Runs the steps of CI, and prints the output of those that do not pass, or are cancelled."""
+
+    def __init__(self, root: Path, spent_s: float) -> None:
+        self._root = root
+        self._began_s = time.monotonic() - spent_s
+        self._count = 0
+
+    def clock(self) -> float:
+        return (time.monotonic() - self._began_s) / 60
+
+    def execute(self, step: Step, minutes_left: float | None) -> Outcome:
+        self._count += 1
+        log = self._root / "build" / "ci" / f"{self._count}-{step.target}.log"
+        log.parent.mkdir(parents=True, exist_ok=True)
+        print(f"[{self.clock():4.1f} min] {step.command}", flush=True)
+        print(f"  output in {log.relative_to(self._root)}", flush=True)
+        outcome = None
+        try:
+            outcome = make(step, self._root, log, minutes_left)
+        finally:
+            if outcome and outcome.result == PASSED:
+                lines = list(filter(_COUNTS.match, outcome.remarks))
+            else:
+                lines = log.read_text(errors="replace").splitlines()[-_SHOWN_LINES:]
+            sys.stdout.writelines(f"{each}\n" for each in lines)
+        print(f"  {outcome.result}", flush=True)
+        return outcome
+
+
+class _Rehearsal:
+    """Runs nothing: each step takes its usual time on a machine of some slowness."""
+
+    def __init__(self, slowness: float) -> None:
+        self._slowness = slowness
+        self._minutes = schedule.INSTALLATION * slowness
+
+    def clock(self) -> float:
+        return self._minutes
+
+    def execute(self, step: Step, _minutes_left: float | None) -> Outcome:
+        print(f"[{self._minutes:4.1f} min] {step.command}")
+        self._minutes += step.minutes * self._slowness
+        return Outcome("planned", step.minutes * self._slowness)
+
+
+def _print_run(run: Run, minutes: float) -> None:
+    """Print the files that were left out, and then the table, which must be in the last lines."""
+    for reason, names in run.left_out.items():
+        if text := " ".join(each for each in names if "/" in each):
+            print(f"\nFiles that were left out ({reason}):")
+            print(textwrap.indent(textwrap.fill(text, 98, break_on_hyphens=False), "  "))
+    print(f"\n{'step':<17}{'result':<11}{'minutes':>7}{'usual':>7}  remarks")
+    for step, outcome, items in run.done:
+        counts = Counter(each.why for each in items)
+        why = [f"{count} {name}" if not step.is_short else name for name, count in counts.items()]
+        remarks = "; ".join(filter(None, (", ".join(why), *outcome.remarks)))
+        times = f"{outcome.minutes:7.1f}{step.minutes:7.1f}"
+        print(f"{step.target:<17}{outcome.result:<11}{times}  {remarks}".rstrip())
+    for reason, names in run.left_out.items():
+        files = sum("/" in each for each in names)
+        what = [each for each in names if "/" not in each] + ([f"{files} files"] if files else [])
+        print(f"{'left out':<17}{', '.join(what)}: {reason}")
+    print(
+        f"{minutes:.1f} of {schedule.BUDGET} minutes. "
+        f"The plan took this machine to be {run.slowness:.2f} times as slow as the reference."
+    )
+
+
+def _run_ci(options: argparse.Namespace, kinds: Sequence[Kind], root: Path) -> int:
+    base = affected.base_of_change(root, options.base)
+    day = options.date.toordinal()
+    repeat = f".ci/run --date {options.date} --seed {options.seed} --base {base}"
+    position = f"Day {day % schedule.CYCLE_DAYS + 1} of {schedule.CYCLE_DAYS}. To repeat: {repeat}"
+    print(position, flush=True)
+    changed = affected.changed_files(base, root)
+    machine = _Rehearsal(options.plan) if options.plan else _Machine(root, options.spent_s)
+    run = Run(machine.clock, machine.execute)
+    try:
+        run.run_always(schedule.ALWAYS)
+        if run.has_failed:
+            run.leave_out("all slow tests and short forms", "an earlier step has failed")
+        else:
+            files = affected.slow_files(root)
+            selected = affected.select(changed, files, kinds, root)
+            run.fill(schedule.queue(files, kinds, selected, day, options.seed), options.seed)
+        for kind in kinds:
+            if isinstance(kind.short, str):
+                run.leave_out(kind.target, f"no short form: {kind.short}")
+    finally:
+        _print_run(run, machine.clock())
+        print(f"{len(changed)} changed paths. {position}")
+    return int(run.has_failed)
+
+
+def _run_short(kinds: Sequence[Kind], seed: int, root: Path) -> int:
+    machine = _Machine(root, 0)
+    run = Run(machine.clock, machine.execute)
+    for kind in kinds:
+        if not isinstance(kind.short, Short):
+            run.leave_out(kind.target, f"no short form: {kind.short or 'CI always runs it'}")
+        elif reason := kind.missing():
+            run.leave_out(kind.target, reason)
+        else:
+            step = schedule.step_of([Item(kind.target, kind.short.minutes, kind)], seed)
+            run.done.append((step, machine.execute(step, None), ()))
+    _print_run(run, machine.clock())
+    return int(run.has_failed)
+
+
+def _parse(arguments: Sequence[str], kinds: Sequence[Kind]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add("kinds", nargs="*", metavar="KIND", help="default: all that have not passed")
+    add("--status", action="store_true", help="only print the table of make test-all")
+    add("--list", action="store_true", help="only print the names of all kinds, as JSON")
+    add("--short", action="store_true", help="run the short forms of the kinds")
+    add("--ci", action="store_true", help="run what fits in the time of CI")
+    add(
+        "--plan",
+        nargs="?",
+        const=1.0,
+        type=float,
+        metavar="SLOWNESS",
+        help="with --ci: only print the plan, for a machine that takes so many times as long",
+    )
+    today = datetime.datetime.now(datetime.UTC).date()
+    add("--date", type=datetime.date.fromisoformat, default=today, help="decides what is due")
+    add("--seed", type=int, help="chooses the samples; default: from the commit and the date")
+    add("--base", default=os.environ.get("CI_BASE"), help="the commit before the change")
+    add("--spent-s", type=float, default=0, help="the time that the installation has taken")
+    options = parser.parse_args(arguments)
+    names = [each.target for each in kinds]
+    if unknown := set(options.kinds) - set(names):
+        sys.exit(f"unknown: {', '.join(unknown)}; use {', '.join(names)}")
+    return options
+
+
 def main(arguments: Sequence[str], kinds: Sequence[Kind] = KINDS, root: Path = ROOT) -> int:
-    """Run the named kinds, or all that have not passed; with --status, none.
+    """Run the command line.
 
     Returns:
-        0 if each of these kinds has passed or cannot run here, and always with --status.
+        0 if each chosen kind has passed or cannot run here, and always with --status.
     """
-    results = Results(root)
-    only = set(arguments)
-    if only == {"--status"}:
-        results.print(kinds)
+    options = _parse(arguments, kinds)
+    if options.list:
+        print(json.dumps([each.target for each in kinds]))
         return 0
-    if unknown := only - {each.target for each in kinds}:
-        sys.exit(f"unknown: {', '.join(unknown)}; use {', '.join(each.target for each in kinds)}")
-    named = [each for each in kinds if each.target in only]
-    chosen = named or [each for each in kinds if results.get(each)[0] != PASSED]
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
         signal.signal(signal.SIGHUP, signal.default_int_handler)
+    named = [each for each in kinds if each.target in options.kinds]
+    if options.seed is None:
+        options.seed = zlib.crc32(f"{version_of(root)} {options.date}".encode()) % 1_000_000 + 1
+    if options.ci:
+        return _run_ci(options, kinds, root)
+    if options.short:
+        return _run_short(named or kinds, options.seed, root)
+    results = Results(root)
+    if options.status:
+        results.print(kinds)
+        return 0
+    chosen = named or [each for each in kinds if results.get(each)[0] != PASSED]
     try:
         _run_all(results, chosen)
     except KeyboardInterrupt:

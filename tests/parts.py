@@ -5,11 +5,16 @@ import tomllib
 from pathlib import Path
 from typing import Final
 
+DURATIONS: Final = Path(__file__).with_name("durations.toml")
 _TABLES: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 FULL, FEATURES = (
     [f"tests/{entry}" for entries in _TABLES[table].values() for entry in entries]
     for table in ("full", "features")
 )
+
+WITHOUT_ROOT: Final = [
+    f"tests/{entry}" for entries in _TABLES["without_root"].values() for entry in entries
+]
 
 
 def pattern_of(*entries: str) -> re.Pattern[str]:
@@ -29,3 +34,8 @@ def is_quick(test_id: str) -> bool:
 def has_quick(file: str) -> bool:
     """Return whether `make test` may run a test of a file, such as `tests/cli/test_cp.py`."""
     return is_quick(file) or any(each.startswith(f"{file}::") for each in FEATURES)
+
+
+def durations(part: str) -> dict[str, float]:
+    """Return the seconds that the tests of each file have taken in `quick` or `full`."""
+    return tomllib.loads(DURATIONS.read_text(encoding="utf-8"))[part]

@@ -1,4 +1,4 @@
-"""Do the slow work of the first test run on a machine. `make test-full` runs this first.
+"""Do the slow work of the first test run on a machine. `make test-full` and CI run this first.
 
 Nothing depends on it: the tests do the same when they need it, and report the errors.
 """
@@ -6,9 +6,9 @@ Nothing depends on it: the tests do the same when they need it, and report the e
 import contextlib
 import subprocess
 
-from tests.image_builder import debian_image
-from tests.package_mirror import package_mirror
-from tests.suite.stand_ins import stand_in
+from tests.rigs.fakes.package_mirror import package_mirror
+from tests.rigs.fakes.stand_ins import stand_in
+from tests.rigs.image_builder import debian_image
 
 
 def main() -> None:

@@ -44,9 +44,14 @@ jobs:
       # The installer takes the system's Python if the chosen one does not work.
       - run: .venv/bin/python --version | grep -F "Python ${{ matrix.python }}."
 
+  # Each step has its own machine, so all slow tests run. nightly.yml runs the other kinds.
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        step: [test, test-full, soak, newcomer]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -54,4 +59,4 @@ jobs:
           persist-credentials: false
       # Sandboxes need root, and git refuses a checkout of another user.
       - run: sudo chown -R root:root .
-      - run: sudo .ci/run test test-full soak newcomer
+      - run: sudo .ci/run ${{ matrix.step }}

@@ -21,11 +21,10 @@ from playwright.sync_api import Page, sync_playwright
 
 from bench.archive.cluster import Running, fill, running, wait_for_index
 from prism_cli.bench.report import describe
-from tests.integration import harness
-from tests.integration.gateway.client import GatewayClient
-from tests.integration.gateway.conftest import start_gateway
-from tests.integration.gateway.console.conftest import CHROMIUM
-from tests.ports import free_port
+from tests.rigs.browser import CHROMIUM
+from tests.rigs.gateway import GatewayClient, start_gateway
+from tests.rigs.ports import free_port
+from tests.rigs.waiting import wait_for
 
 Figures = Iterator[tuple[str, float]]
 
@@ -67,7 +66,7 @@ def _console(cluster: Running) -> Iterator[Page]:
     with contextlib.ExitStack() as stack:
         stack.callback((gateway := start_gateway(client, cluster.control.api)).wait)
         stack.callback(gateway.kill)
-        harness.wait_for("the gateway", client.is_ready)
+        wait_for("the gateway", client.is_ready)
         chromium = stack.enter_context(sync_playwright()).chromium
         browser = chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
         stack.callback(browser.close)
@@ -107,7 +106,7 @@ def _reads(cluster: Running, rounds: int, pictures: Path) -> Figures:
             yield "steps of an episode, s", time.monotonic() - began_s
             yield "memory of the worker, MB", control.children()[0].memory_info().rss / 1e6
         page.goto("about:blank")
-        harness.wait_for("an idle index", lambda: not control.children(), 120)
+        wait_for("an idle index", lambda: not control.children(), 120)
         yield "page of a run with a new worker, s", _show(page, _RUN_PAGE + "19", _RUN_SHOWN)
 
 

@@ -9,8 +9,9 @@ from typing import NamedTuple
 from bench.archive.generate import generate, read_state
 from prism_client import Prism
 from prism_client.sync.event_loop import run
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.control_node import ControlNode
+from tests.rigs.waiting import wait_for
 
 NODES = "first", "second"
 
@@ -18,7 +19,7 @@ NODES = "first", "second"
 class Running(NamedTuple):
     """A cluster that serves. `pids` and `start_s` are by the names of its daemons."""
 
-    control: harness.ControlNode
+    control: ControlNode
     prism: Prism
     pids: dict[str, int]
     start_s: dict[str, float]
@@ -27,7 +28,7 @@ class Running(NamedTuple):
 @contextlib.contextmanager
 def running(directory: Path, *flags: str) -> Iterator[Running]:
     """Start the cluster in a directory, and stop it after the block."""
-    control = harness.ControlNode(directory / "control", "control", ("--bootstrap", *flags))
+    control = ControlNode(directory / "control", "control", ("--bootstrap", *flags))
     if not (addresses := directory / "addresses").exists():
         addresses.write_text(f"{control.raft} {control.api}")
     control.raft, control.api = addresses.read_text().split()
@@ -45,7 +46,7 @@ def running(directory: Path, *flags: str) -> Iterator[Running]:
             stack.callback(run, agent.end())
             pids[name] = agent.pid
             start_s[name] = time.monotonic() - began_s
-            harness.wait_for(name, lambda at=agent.address: at in str(control.call("ListNodes")))
+            wait_for(name, lambda at=agent.address: at in str(control.call("ListNodes")))
         yield Running(control, stack.enter_context(Prism(control.api)), pids, start_s)
 
 

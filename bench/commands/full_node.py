@@ -23,9 +23,9 @@ from prism_cli.bench.figures import latencies_ms
 from prism_cli.bench.report import describe, format_figure
 from prism_client import AsyncSandbox
 from prism_client.sync.event_loop import run
-from tests.integration.agent.process import AgentProcess
-from tests.integration.harness import wait_for
-from tests.ports import free_port
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.ports import free_port
+from tests.rigs.waiting import wait_for
 
 _BATCH: Final = 50
 #: About the median of real episodes.

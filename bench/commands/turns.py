@@ -16,8 +16,9 @@ from bench.clusters import LocalTarget
 from bench.faults import processor_s
 from prism_client import AsyncSandbox
 from prism_client.sync.event_loop import run
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import CLOSED
 
 Figures = dict[str, float]
 
@@ -32,7 +33,7 @@ _HISTORY: Final = {"plain": 0, "recorded": "1h"}
 @contextlib.contextmanager
 def one_node(directory: Path, *flags: str) -> Iterator[tuple[LocalTarget, AgentProcess]]:
     """Run three control nodes that demand tokens, and an agent."""
-    with harness.cluster(directory / "control", 3, harness.CLOSED) as control:
+    with Cluster(directory / "control", 3, CLOSED) as control:
         api = ",".join(node.api for node in control.nodes)
         agent = AgentProcess(directory / "agent", api, "--runtime=namespaces", *flags)
         try:

@@ -18,7 +18,9 @@ from prism_control.node.restore import restore
 from prism_control.state.logs import STORE, Phase
 from prism_control.state.snapshot import SnapshotView, encode_snapshot
 from prism_control.storage.snapshots import SnapshotStore
-from tests.integration import harness
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import CLOSED
+from tests.rigs.waiting import wait_for
 
 #: Each create and each log is checked against it, but no run reaches it.
 _QUOTA: Final = {
@@ -31,20 +33,18 @@ _INDEX: Final = "history-index"
 @contextlib.contextmanager
 def control_plane(
     directory: Path, *flags: str, archive: Path | None = None, prelude: str = ""
-) -> Iterator[harness.Cluster]:
+) -> Iterator[Cluster]:
     """Run the control nodes for a block. `archive` is a directory of `bench.archive`."""
-    with harness.cluster(
-        directory, 3, harness.CLOSED, *flags, start=False, prelude=prelude
-    ) as cluster:
+    with Cluster(directory, 3, CLOSED, *flags, start=False, prelude=prelude) as cluster:
         if archive is not None:
             _copy_archive(archive / "full/control/data", cluster)
         cluster.start()
-        harness.wait_for("three voters", lambda: _count_voters(cluster) == 3)
+        wait_for("three voters", lambda: _count_voters(cluster) == 3)
         cluster.leader().call("UpdateProject", name="default", quota=_QUOTA)
         yield cluster
 
 
-def connect(cluster: harness.Cluster) -> AsyncPrism:
+def connect(cluster: Cluster) -> AsyncPrism:
     """Return a client that knows all control nodes, the leader first."""
     leader = cluster.leader()
     token = leader.call("CreateToken", name="trainer", role="ROLE_USER").secret
@@ -52,12 +52,12 @@ def connect(cluster: harness.Cluster) -> AsyncPrism:
     return AsyncPrism(addresses, token=token, request_timeout=CALL_TIMEOUT_S)
 
 
-def _count_voters(cluster: harness.Cluster) -> int:
+def _count_voters(cluster: Cluster) -> int:
     members = cluster.leader().call("ListControlNodes").control_nodes
     return sum(it.role != CONTROL_NODE_ROLE_LEARNER for it in members)
 
 
-def _copy_archive(source: Path, cluster: harness.Cluster) -> None:
+def _copy_archive(source: Path, cluster: Cluster) -> None:
     """Restore a backup that has only the archive, whose logs are now in the object store."""
     old = read_state(source)
     first = cluster.nodes[0]

@@ -18,7 +18,7 @@ from bench.faults import processor_s
 from bench.fleet.cluster import connect, control_plane
 from bench.fleet.trainer import Trainer, for_each
 from prism_client import AsyncSandbox, PrismError
-from tests.integration import harness
+from tests.rigs.cluster import Cluster
 
 #: The target for the CPU usage of the leader.
 _CORES_MAX: Final = 0.7
@@ -61,9 +61,7 @@ class Sample(NamedTuple):
 
 
 class _Fleet:
-    def __init__(
-        self, cluster: harness.Cluster, agents: list[SimulatedAgents], trainer: Trainer
-    ) -> None:
+    def __init__(self, cluster: Cluster, agents: list[SimulatedAgents], trainer: Trainer) -> None:
         self._cluster = cluster
         self._agents = agents
         self._trainer = trainer
@@ -184,11 +182,11 @@ class _Fleet:
         return [f"{count} × {text}" for text, count in (problems + trainer.errors).items()]
 
 
-def _count_histories(cluster: harness.Cluster, **query: object) -> int:
+def _count_histories(cluster: Cluster, **query: object) -> int:
     return cluster.leader().call("ListHistories", page_size=1, **query).total_size
 
 
-async def _run(cluster: harness.Cluster, agents: list[SimulatedAgents], size: Size) -> list[str]:
+async def _run(cluster: Cluster, agents: list[SimulatedAgents], size: Size) -> list[str]:
     kept = _count_histories(cluster)
     began_s = time.monotonic()
     async with connect(cluster) as prism:

@@ -13,9 +13,8 @@ from bench.fleet.cluster import connect, control_plane
 from bench.fleet.trainer import Trainer
 from bench.object_store import run_proxy
 from prism_cli.bench.episodes import GROUP_SIZE
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.object_store import run_object_store
+from tests.rigs.cluster import Cluster
+from tests.rigs.fakes.object_store import run_object_store
 
 #: The size of both the real and the simulated cluster.
 _NODES: Final = 2
@@ -43,25 +42,19 @@ Traffic = Counter[tuple[str, str]]
 
 
 async def _start_real_nodes(
-    stack: contextlib.AsyncExitStack, cluster: harness.Cluster, directory: Path
+    stack: contextlib.AsyncExitStack, cluster: Cluster, directory: Path
 ) -> None:
     moto = stack.enter_context(run_object_store())
     store = stack.enter_context(run_proxy(moto.url))
     for name in (f"real-node-{it:04d}" for it in range(_NODES)):
-        agent = AgentProcess(
-            directory / name,
-            ",".join(it.api for it in cluster.nodes),
-            f"--name={name}",
-            "--runtime=namespaces",
-            "--on-exit=delete",
-            f"--object-store={store.url}",
-        )
+        agent = cluster.create_agent(name, "--on-exit=delete", f"--object-store={store.url}")
+        agent.data_dir = directory / name
         stack.push_async_callback(agent.clear)
         await agent.start()
         stack.push_async_callback(agent.end)
 
 
-def _read(cluster: harness.Cluster) -> Traffic:
+def _read(cluster: Cluster) -> Traffic:
     traffic = Traffic()
     for node in cluster.nodes:
         for unit, kind, value in _SAMPLE.findall(node.get("/metrics")[1]):
@@ -69,7 +62,7 @@ def _read(cluster: harness.Cluster) -> Traffic:
     return traffic
 
 
-async def _run_episodes(cluster: harness.Cluster, groups: int, is_simulated: bool) -> Traffic:
+async def _run_episodes(cluster: Cluster, groups: int, is_simulated: bool) -> Traffic:
     async with connect(cluster) as prism:
         trainer = Trainer(prism, min(_SANDBOXES, groups * GROUP_SIZE), _RATE, is_simulated)
         await trainer.make_tasks(_TASKS)

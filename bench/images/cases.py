@@ -12,9 +12,10 @@ from typing import Final
 
 from bench.images import content
 from bench.images.content import COMMAND
-from bench.images.lab import TIMEOUT_S, Lab, Node, Podman, evict
+from bench.images.lab import TIMEOUT_S, Lab, Podman, evict, selector, watching_memory
 from prism_cli.bench.runner import Size
 from prism_client import AsyncPrism, AsyncSandbox
+from tests.rigs.agent.process import AgentProcess
 
 Figures = dict[str, float]
 
@@ -38,9 +39,9 @@ async def median_ms(work: Callable[[], Awaitable[object]], count: int) -> float:
     return 1000 * statistics.median([await time_s(work()) for _ in range(count)])
 
 
-async def first_command(prism: AsyncPrism, node: Node, reference: str) -> AsyncSandbox:
+async def first_command(prism: AsyncPrism, node: AgentProcess, reference: str) -> AsyncSandbox:
     """Return a new sandbox on a node, after its first command."""
-    sandbox = await prism.create(reference, node_selector=node.selector, start_timeout=TIMEOUT_S)
+    sandbox = await prism.create(reference, node_selector=selector(node), start_timeout=TIMEOUT_S)
     await sandbox.exec(COMMAND, check=True)
     return sandbox
 
@@ -54,13 +55,13 @@ async def start(lab: Lab, _: Size) -> Figures:
     figures = Figures()
     reference = lab.publish(image)
     async with lab.cluster(2) as (prism, (first, second)):
-        async with first.watching_memory(figures):
+        async with watching_memory(first, figures):
             figures["new_s"] = await time_s(first_command(prism, first, reference))
         # An image that the cluster has known for some time is on the disk.
         await asyncio.to_thread(os.sync)
-        before_bytes = second.machine.traffic()[0]
+        before_bytes = second.host.traffic()[0]
         figures["indexed_s"] = await time_s(first_command(prism, second, reference))
-        received_bytes = second.machine.traffic()[0] - before_bytes
+        received_bytes = second.host.traffic()[0] - before_bytes
     figures["indexed_received_mb"] = received_bytes / 1e6
     figures["indexed_percent_of_image"] = 100 * received_bytes / sum(image.layers.values())
     return figures
@@ -124,10 +125,10 @@ async def suite(lab: Lab, size: Size) -> Figures:
         async def use(reference: str) -> None:
             await (await first_command(prism, node, reference)).delete()
 
-        before_bytes = node.machine.traffic()[0]
+        before_bytes = node.host.traffic()[0]
         return {
             "took_s": await _run_suite(lab, size, use),
-            "received_mb": (node.machine.traffic()[0] - before_bytes) / 1e6,
+            "received_mb": (node.host.traffic()[0] - before_bytes) / 1e6,
             "images_left": len(await prism.images.list()),
         }
 
@@ -159,7 +160,7 @@ async def present(lab: Lab, size: Size) -> Figures:
             await (await prism.create(reference)).exec("true", check=True)
 
         async def first_read_s() -> float:
-            await asyncio.to_thread(evict, node.agent.data_dir / "store/chunks/blobs")
+            await asyncio.to_thread(evict, node.data_dir / "store/chunks/blobs")
             return await time_s(sandbox.exec(_READ_ALL, check=True))
 
         return {

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests import image_builder
-from tests.image_builder import DEBIAN_PATH, ImageLayout, Member
+from tests.rigs import image_builder
+from tests.rigs.image_builder import DEBIAN_PATH, ImageLayout, Member
 
 #: The first command of a sandbox.
 COMMAND: Final = ("sh", "-c", "git --version && python3 -c 'import json, ssl, unittest'")

@@ -20,9 +20,10 @@ from typing import Final
 import psutil
 
 from bench.images.cases import Figures, time_s
-from bench.images.lab import TIMEOUT_S, Lab, Node, evict
+from bench.images.lab import TIMEOUT_S, Lab, evict, selector, watching_memory
 from prism_cli.bench.runner import Size
 from prism_client import AsyncPrism, AsyncSandbox
+from tests.rigs.agent.process import AgentProcess
 
 SIZE_MB: Final = int(os.environ.get("DATA_SET_MB") or 5000)
 #: How many sandboxes mount the data set, on all nodes together.
@@ -41,40 +42,42 @@ _READ: Final = "for file in {}; do dd if=$file of=/dev/null bs=1M status=none ||
 _UNCACHE: Final = "for file in {}; do dd if=$file iflag=nocache count=0 status=none || exit; done"
 
 
-async def _create(prism: AsyncPrism, node: Node, image: str, memory_mb: int = 128) -> AsyncSandbox:
+async def _create(
+    prism: AsyncPrism, node: AgentProcess, image: str, memory_mb: int = 128
+) -> AsyncSandbox:
     return await prism.create(
         mounts=[f"{image}:/data"],
-        node_selector=node.selector,
+        node_selector=selector(node),
         memory=memory_mb * 10**6,
         start_timeout=TIMEOUT_S,
     )
 
 
 async def _import_twice(
-    prism: AsyncPrism, node: Node, directory: Path, change: Callable[[], object]
+    prism: AsyncPrism, node: AgentProcess, directory: Path, change: Callable[[], object]
 ) -> Figures:
     """Import a directory, and then a second version of it."""
-    name = f"m{node.machine.number}"
-    chunks = node.agent.data_dir / "store/chunks/pool"
+    name = node.name
+    chunks = node.data_dir / "store/chunks/pool"
 
     def stored_bytes() -> int:
         return sum(each.stat().st_size for each in chunks.glob("*/*"))
 
     figures = Figures()
-    async with node.watching_memory(figures):
+    async with watching_memory(node, figures):
         figures["import_s"] = await time_s(prism.images.import_dir(directory, _V1, node=name))
     change()
-    received_bytes = node.machine.traffic()[0]
+    received_bytes = node.host.traffic()[0]
     before_bytes = stored_bytes()
     figures["second_version_s"] = await time_s(prism.images.import_dir(directory, _V2))
-    figures["second_version_sent_mb"] = (node.machine.traffic()[0] - received_bytes) / 1e6
+    figures["second_version_sent_mb"] = (node.host.traffic()[0] - received_bytes) / 1e6
     figures["second_version_stored_mb"] = (stored_bytes() - before_bytes) / 1e6
     return figures
 
 
-def _requests(node: Node) -> int:
+def _requests(node: AgentProcess) -> int:
     """Return a count that grows with each request of the kernel to the chunk server of a node."""
-    directory = str(node.agent.data_dir / "store/chunks")
+    directory = str(node.data_dir / "store/chunks")
     count = 0
     for each in psutil.process_iter(["cmdline"]):
         with contextlib.suppress(psutil.Error):
@@ -94,10 +97,10 @@ async def large_files(lab: Lab, size: Size) -> Figures:
     async with lab.cluster(4, control_flags=["--copies=1"]) as (prism, (first, *nodes)):
         figures = await _import_twice(prism, first, directory, (directory / ".new").touch)
         await asyncio.to_thread(evict, directory)
-        before_bytes = [node.machine.traffic()[0] for node in nodes]
-        sandboxes: dict[Node, list[AsyncSandbox]] = {node: [] for node in nodes}
+        before_bytes = [node.host.traffic()[0] for node in nodes]
+        sandboxes: dict[AgentProcess, list[AsyncSandbox]] = {node: [] for node in nodes}
 
-        async def start(node: Node) -> None:
+        async def start(node: AgentProcess) -> None:
             sandboxes[node].append(sandbox := await _create(prism, node, _V2))
             await sandbox.exec(f"head -c 4096 /data/{names[0]} >/dev/null", check=True)
 
@@ -111,7 +114,7 @@ async def large_files(lab: Lab, size: Size) -> Figures:
         figures["all_other_first_commands_s"] = await time_s(asyncio.gather(*map(start, rest)))
         reads = (read_share(it, n) for each in sandboxes.values() for n, it in enumerate(each))
         figures["fetch_mb_per_s"] = 3 * size_bytes / 1e6 / await time_s(asyncio.gather(*reads))
-        fetched = (it.machine.traffic()[0] - at for it, at in zip(nodes, before_bytes, strict=True))
+        fetched = (it.host.traffic()[0] - at for it, at in zip(nodes, before_bytes, strict=True))
         figures["fetched_by_size"] = max(fetched) / size_bytes
         await prism.delete_many(each for on_node in sandboxes.values() for each in on_node)
         await asyncio.to_thread(evict, lab.directory)
@@ -119,7 +122,7 @@ async def large_files(lab: Lab, size: Size) -> Figures:
 
 
 async def _compare_reads(
-    prism: AsyncPrism, node: Node, directory: Path, size_bytes: int
+    prism: AsyncPrism, node: AgentProcess, directory: Path, size_bytes: int
 ) -> Figures:
     """Read data that a node has, and by turns the same files in a plain directory."""
     # The page cache counts for the sandbox that has read first.
@@ -144,7 +147,7 @@ async def _compare_reads(
         await measure("plain_cached", outside(_READ))
         await outside(_UNCACHE)
         await inside(one, _UNCACHE)
-        await asyncio.to_thread(evict, node.agent.data_dir / "store/chunks/blobs")
+        await asyncio.to_thread(evict, node.data_dir / "store/chunks/blobs")
         requests = await measure("cold", inside(one, _READ))
         percents.append(100 * await measure("cached", inside(other, _READ)) / requests)
         await inside(one, _UNCACHE)

@@ -8,7 +8,7 @@ from typing import Final
 import psutil
 
 from bench.images.cases import Figures, time_s
-from bench.images.lab import TIMEOUT_S, Lab
+from bench.images.lab import TIMEOUT_S, Lab, selector
 from prism_cli.bench.runner import Size
 from prism_client import AsyncSandbox
 
@@ -29,7 +29,7 @@ async def steps(lab: Lab, size: Size) -> Figures:
     """Compare a sandbox without a history with one whose steps go to a second node, by turns."""
     figures = Figures()
     async with lab.cluster(2) as (prism, nodes):
-        plain = await prism.create(node_selector=nodes[0].selector)
+        plain = await prism.create(node_selector=selector(nodes[0]))
         recorded = await prism.create(history="1h", on_node_loss="restore")
         sandboxes = {"plain": plain, "recorded": recorded}
         folders = max(1, size.limit(_FILES) // 100)
@@ -52,7 +52,7 @@ async def steps(lab: Lab, size: Size) -> Figures:
         for name, sandbox in sandboxes.items():
             figures[f"{name}_episode_s"] = await time_s(_run(sandbox, count, _THINK_S))
 
-        agents = [psutil.Process(node.agent.pid) for node in nodes]
+        agents = [psutil.Process(node.pid) for node in nodes]
         await asyncio.sleep(_THINK_S * min(count, 3))  # the last segment is sent
         figures["idle_cpu_percent"] = await _cpu_percent(agents, min(count, _IDLE_S))
         await recorded.delete()

@@ -15,41 +15,39 @@ from typing import Final
 
 from bench.images.content import Image
 from prism_client import AsyncPrism
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.nemesis import network
-from tests.registry import Registry, run_registry
+from tests.rigs import network
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.hosts import Host, Hosts
+from tests.rigs.registry import Registry, run_registry
 
 #: For one sandbox, also on a slow link.
 TIMEOUT_S: Final = 600.0
 _SAMPLE_S: Final = 0.05
 
 
-class Node:
-    """A machine with an agent."""
+def selector(node: AgentProcess) -> dict[str, str]:
+    """Return the node selector for one node."""
+    return {"n": node.name}
 
-    def __init__(self, machine: network.Machine, agent: AgentProcess) -> None:
-        self.machine = machine
-        self.agent = agent
-        self.selector = {"machine": str(machine.number)}
 
-    @contextlib.asynccontextmanager
-    async def watching_memory(self, figures: dict[str, float]) -> AsyncIterator[None]:
-        """Add the memory of the agent before and during the block, and that of its children."""
-        pid = self.agent.pid
-        figures.update(agent_before_mb=_memory_mb(pid), agent_peak_mb=0, children_peak_mb=0)
+@contextlib.asynccontextmanager
+async def watching_memory(node: AgentProcess, figures: dict[str, float]) -> AsyncIterator[None]:
+    """Add the memory of an agent before and during the block, and that of its children."""
+    pid = node.pid
+    figures.update(agent_before_mb=_memory_mb(pid), agent_peak_mb=0, children_peak_mb=0)
 
-        async def watch() -> None:
-            while True:
-                children = sum(map(_memory_mb, _descendants(pid)))
-                figures["agent_peak_mb"] = max(figures["agent_peak_mb"], _memory_mb(pid))
-                figures["children_peak_mb"] = max(figures["children_peak_mb"], children)
-                await asyncio.sleep(_SAMPLE_S)
+    async def watch() -> None:
+        while True:
+            children = sum(map(_memory_mb, _descendants(pid)))
+            figures["agent_peak_mb"] = max(figures["agent_peak_mb"], _memory_mb(pid))
+            figures["children_peak_mb"] = max(figures["children_peak_mb"], children)
+            await asyncio.sleep(_SAMPLE_S)
 
-        async with asyncio.TaskGroup() as group:
-            task = group.create_task(watch())
-            yield
-            task.cancel()
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(watch())
+        yield
+        task.cancel()
 
 
 def evict(directory: Path) -> None:
@@ -85,6 +83,7 @@ class Lab:
         mbit_per_s: The speed of each link, except that of the registry; 0: no limit.
         registry: The registry.
         registry_machine: The registry's machine.
+        hosts: Creates the other machines.
     """
 
     def __init__(
@@ -92,19 +91,18 @@ class Lab:
         directory: Path,
         mbit_per_s: int,
         registry: Registry,
-        registry_machine: network.Machine,
+        registry_machine: Host,
+        hosts: Hosts,
     ) -> None:
         self.directory = directory
         self.registry = registry
         self.registry_machine = registry_machine
         self._mbit_per_s = mbit_per_s
-        self._machines = 0
+        self._hosts = hosts
 
-    def machine(self) -> network.Machine:
+    def machine(self) -> Host:
         """Return a new machine."""
-        self._machines += 1
-        machine = network.Machine(self._machines)
-        machine.build()
+        machine = self._hosts.add()
         if self._mbit_per_s:
             machine.limit_rate(self._mbit_per_s)
         return machine
@@ -129,50 +127,31 @@ class Lab:
     @contextlib.asynccontextmanager
     async def cluster(
         self, count: int, *flags: str, control_flags: Sequence[str] = ()
-    ) -> AsyncIterator[tuple[AsyncPrism, list[Node]]]:
+    ) -> AsyncIterator[tuple[AsyncPrism, list[AgentProcess]]]:
         """Run a new control node, and agents with empty disks and some flags."""
         directory = Path(tempfile.mkdtemp(dir=self.directory))
         settings = directory / "registries.toml"
         settings.write_text(f'[registry."{self.registry.address}"]\ninsecure = true\n')
-        async with contextlib.AsyncExitStack() as stack:
-            cluster = stack.enter_context(
-                harness.cluster(directory, 1, *control_flags, start=False)
-            )
-            (control,) = cluster.nodes
-            control.api = f"{network.CLIENTS}:8008"
+        cluster = Cluster(directory, 1, *control_flags, start=False)
+        cluster.control.api = f"{network.CLIENTS}:8008"
+        async with cluster, AsyncPrism(cluster.api, request_timeout=TIMEOUT_S) as prism:
             cluster.start()
             nodes = []
-            for machine in (self.machine() for _ in range(count)):
-                agent = AgentProcess(
-                    directory / f"m{machine.number}",
-                    control.api,
-                    f"--name=m{machine.number}",
-                    f"--label=machine={machine.number}",
-                    f"--listen={machine.address}:7117",
-                    "--insecure",
-                    "--runtime=namespaces",
-                    f"--registries={settings}",
-                    "--on-exit=delete",
-                    *flags,
-                    prefix=machine.prefix,
-                )
-                await agent.spawn()
-                stack.push_async_callback(agent.clear)
-                nodes.append(Node(machine, agent))
+            for host in (self.machine() for _ in range(count)):
+                own = f"--registries={settings}", "--on-exit=delete"
+                nodes.append(cluster.create_agent(f"m{host.number}", *own, *flags, host=host))
+                await nodes[-1].spawn()
                 # Two at a time, or none of twenty would start in time.
-                await nodes[max(0, len(nodes) - 2)].agent.serving()
-            await nodes[-1].agent.serving()
-            control.wait_for_nodes(count)
-            prism = await stack.enter_async_context(
-                AsyncPrism(control.api, request_timeout=TIMEOUT_S)
-            )
+                await nodes[max(0, len(nodes) - 2)].serving()
+            await nodes[-1].serving()
+            cluster.control.wait_for_ready_nodes(*cluster.agents)
             # The first sandbox of an agent loads code.
             for node in nodes:
-                async with await prism.create(node_selector=node.selector) as sandbox:
+                async with await prism.create(node_selector=selector(node)) as sandbox:
                     await sandbox.exec("true", check=True)
             os.sync()
             yield prism, nodes
-            await asyncio.gather(*(node.agent.end() for node in nodes))
+            await asyncio.gather(*(node.end() for node in nodes))
 
     async def run_unpacked(self, image: Image, command: Sequence[str]) -> float:
         """Return the time of a command in a plain directory with the uncached files of an image."""
@@ -256,10 +235,7 @@ async def _run(*command: str) -> str:
 @contextlib.contextmanager
 def open_lab(directory: Path, mbit_per_s: int) -> Iterator[Lab]:
     """Run a registry for the block. The caller must be in new namespaces."""
-    network.create_bridge()
-    machine = network.Machine(0)
-    machine.build()
-    with run_registry(
-        directory, listen=f"{machine.address}:5000", prefix=machine.prefix
-    ) as registry:
-        yield Lab(directory, mbit_per_s, registry, machine)
+    with Hosts(directory) as hosts:
+        host = hosts.add()
+        with run_registry(directory, listen=f"{host.address}:5000", prefix=host.prefix) as registry:
+            yield Lab(directory, mbit_per_s, registry, host, hosts)

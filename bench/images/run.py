@@ -19,19 +19,19 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench.clusters import NoCluster
+from bench.clusters import NoTarget
 from bench.images import cases, content, data_sets, histories, snapshots
 from bench.images.cases import Figures
 from bench.images.lab import Lab, open_lab
 from prism_cli.bench.figures import Bar, Round
 from prism_cli.bench.runner import Part, Size, Workload
 from prism_cli.bench.target import Target
-from tests.integration import harness
-from tests.nemesis.network import enter_namespaces
+from tests.rigs.network import enter_namespaces
+from tests.rigs.programs import environment
 
 _Measure = Callable[[Lab, Size], Awaitable[Figures]]
 #: The programs without which no workload runs.
-_NEEDED: Final = ("docker-registry", "ip", "mmdebstrap", "nsenter", "skopeo", "tc", "unshare")
+_NEEDED: Final = ("cc", "docker-registry", "ip", "mmdebstrap", "nsenter", "skopeo", "tc", "unshare")
 #: The programs for the comparison with a container engine.
 _PODMAN: Final = ("podman",)
 #: The programs for the comparison with a plain download.
@@ -178,7 +178,7 @@ def _run(name: str, _: Target, size: Size) -> Round:
     with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
         done = subprocess.run(
             [sys.executable, "-m", "bench.images.run", name, directory, str(size.count_max or 0)],
-            env=harness.environment(),
+            env=environment(),
             stdout=subprocess.PIPE,
             check=False,
         )
@@ -187,7 +187,7 @@ def _run(name: str, _: Target, size: Size) -> Round:
 
 
 IMAGES: Final = Part(
-    lambda _: contextlib.nullcontext(NoCluster()),
+    lambda _: contextlib.nullcontext(NoTarget()),
     [
         Workload(name, case.summary, partial(_run, name), case.bars, _why_not)
         for name, case in _CASES.items()

@@ -9,9 +9,10 @@ from typing import Final
 
 from bench.images import content
 from bench.images.cases import Figures, first_command, median_ms, time_s
-from bench.images.lab import TIMEOUT_S, Lab, Node
+from bench.images.lab import TIMEOUT_S, Lab, selector
 from prism_cli.bench.runner import Size
 from prism_client import AsyncPrism, AsyncSandbox
+from tests.rigs.agent.process import AgentProcess
 
 #: Files of 10 MiB in a sandbox that writes nothing else.
 _LARGE_FILES: Final = 125
@@ -68,7 +69,7 @@ async def _measure(lab: Lab, size: Size, fill: str) -> Figures:
             return shutil.disk_usage(lab.directory).used / 2**20
 
         async def start_new() -> None:
-            new = await prism.create(reference, node_selector=first.selector)
+            new = await prism.create(reference, node_selector=selector(first))
             await new.exec("head -c 1M /usr/bin/git | cksum", check=True)
 
         expected = (await sandbox.exec(f"echo >/srv/step; {_CHECK}", check=True)).stdout
@@ -80,9 +81,9 @@ async def _measure(lab: Lab, size: Size, fill: str) -> Figures:
         figures |= await _many_steps(prism, first, sandbox, size.limit(_STEPS))
         copy = await _start(prism, first, "after", expected)
         figures["first_write_ms"] = 1000 * await time_s(copy.exec("echo >>/srv/2", check=True))
-        before_bytes = second.machine.traffic()[0]
+        before_bytes = second.host.traffic()[0]
         figures["other_node_s"] = await time_s(_start(prism, second, "after", expected))
-        figures["received_mb"] = (second.machine.traffic()[0] - before_bytes) / 1e6
+        figures["received_mb"] = (second.host.traffic()[0] - before_bytes) / 1e6
     return figures
 
 
@@ -94,13 +95,15 @@ async def _tar_s(sandbox: AsyncSandbox) -> float:
     return took_s
 
 
-async def _start(prism: AsyncPrism, node: Node, name: str, expected: str) -> AsyncSandbox:
-    copy = await prism.create(snapshot=name, node_selector=node.selector, start_timeout=TIMEOUT_S)
+async def _start(prism: AsyncPrism, node: AgentProcess, name: str, expected: str) -> AsyncSandbox:
+    copy = await prism.create(snapshot=name, node_selector=selector(node), start_timeout=TIMEOUT_S)
     assert (await copy.exec(_CHECK, check=True)).stdout == expected, "a file has changed"
     return copy
 
 
-async def _many_steps(prism: AsyncPrism, node: Node, sandbox: AsyncSandbox, count: int) -> Figures:
+async def _many_steps(
+    prism: AsyncPrism, node: AgentProcess, sandbox: AsyncSandbox, count: int
+) -> Figures:
     """Save a step again and again. Each one adds a file, so that none replaces the one before."""
     snapshots_ms = list[float]()
     starts_ms = list[float]()

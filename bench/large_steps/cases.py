@@ -14,7 +14,7 @@ from typing import Final
 
 from prism.node.v1 import node_pb2
 
-from bench.clusters import NoCluster
+from bench.clusters import NoTarget
 from bench.large_steps.lab import DIRECTORY, TIMEOUT_S, Lab, Setup, append_line, open_lab, time_step
 from prism_cli.bench.figures import Bar, Round
 from prism_cli.bench.runner import Part, Size, Workload
@@ -230,4 +230,4 @@ WORKLOADS: Final = {
         partial(why_not, ["zstd", "weed"]),
     ),
 }
-LARGE_STEPS: Final = Part(lambda _: contextlib.nullcontext(NoCluster()), [*WORKLOADS.values()])
+LARGE_STEPS: Final = Part(lambda _: contextlib.nullcontext(NoTarget()), [*WORKLOADS.values()])

@@ -22,8 +22,10 @@ from prism_client import AsyncPrism, AsyncSandbox, Result
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import import_image
 from prism_client.config import load_config
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import CLOSED
+from tests.rigs.programs import ROOT, environment
 
 #: Where sandboxes write their large steps.
 DIRECTORY: Final = "/v"
@@ -47,7 +49,7 @@ class Setup:
     #: A factor for the number of generated files and bytes.
     scale: float = 1.0
     #: The checkout of the daemons. The SDK is always that of this checkout.
-    code: Path = harness.ROOT
+    code: Path = ROOT
     #: A tar file of a root file system with python3-venv, and the wheels for `_PIP` in /wheels.
     image: Path | None = None
 
@@ -60,7 +62,6 @@ class Lab:
         self.figures: dict[str, float] = {}
         self.errors = Counter[str]()
         self._stack = stack
-        self._nodes = 0
         #: The image of new sandboxes.
         self.image = "host"
         temporary = tempfile.TemporaryDirectory(prefix="prism-bench-")
@@ -68,9 +69,7 @@ class Lab:
         self._store = None
         if setup.has_store:
             self._store = stack.enter_context(run_store(self._directory / "store")).proxy
-        control = stack.enter_context(
-            harness.cluster(self._directory / "control", 1, harness.CLOSED, start=False)
-        )
+        control = stack.enter_context(Cluster(self._directory / "control", 1, CLOSED, start=False))
         control.nodes[0].code = setup.code
         self.leader = control.start().leader()
         self.prism = AsyncPrism(self.leader.api, token=self.leader.token, request_timeout=TIMEOUT_S)
@@ -82,15 +81,14 @@ class Lab:
         flags = [f"--name={name}", f"--label=role={role}", "--runtime=namespaces"]
         if self._store:
             flags.append(f"--object-store={self._store.url}")
-        prefix = ("env", "-C", str(code), f"PYTHONPATH={harness.environment(code)['PYTHONPATH']}")
+        prefix = ("env", "-C", str(code), f"PYTHONPATH={environment(code)['PYTHONPATH']}")
         agent = AgentProcess(self._directory / name, self.leader.api, *flags, prefix=prefix)
         agent.program = f"{prelude}\n{agent.program}"
         await agent.start()
         self._stack.push_async_callback(agent.clear)
         # The cleanup after a killed agent warns of each leftover.
         logging.getLogger("prism_agent").setLevel(logging.ERROR)
-        self._nodes += 1
-        await asyncio.to_thread(self.leader.wait_for_nodes, self._nodes)
+        await asyncio.to_thread(self.leader.wait_for_ready_nodes, name)
         return agent
 
     async def use_image(self, node: str) -> None:

@@ -18,6 +18,7 @@ from statistics import median
 from urllib.parse import urlsplit
 
 from prism_client.sync.sandbox import Sandbox
+from tests.rigs.programs import run_program
 
 FILES = {"small": 200, "large": 64 * 1024 * 1024}
 #: Where the web server in the sandbox listens.
@@ -121,7 +122,7 @@ def load(
     if script:
         options += ["-s", script]
     command = ["wrk", "-t1", f"-c{connections}", f"-d{SECONDS}", "--timeout=20", *options, url]
-    report = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    report = run_program(*command).stdout
     requests = re.search(r"Requests/sec:\s+([\d.]+)", report)
     transfer = re.search(r"Transfer/sec:\s+([\d.]+)([KMG]?)B", report)
     if requests is None or transfer is None or "Non-2xx" in report:

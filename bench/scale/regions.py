@@ -30,8 +30,9 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from bench.scale.usage import ProcessorUsage, Results, memory_mb
 from prism_daemon_base import tokens
-from tests.integration import harness
-from tests.nemesis.network import enter_namespaces, run
+from tests.rigs.control_node import ControlNode
+from tests.rigs.network import enter_namespaces, run
+from tests.rigs.waiting import WAIT_S
 
 SIZES = "2,5,10,20,50,100"
 #: More would wait for the CPUs, and miss their deadlines.
@@ -48,12 +49,12 @@ class Region:
 
     def __init__(self, directory: Path, name: str) -> None:
         self.name = name
-        self.node = harness.ControlNode(directory / name, name, ["--bootstrap"])
+        self.node = ControlNode(directory / name, name, ["--bootstrap"])
         self.token = ""
 
     def _options(self, token: str = "") -> dict[str, object]:
         token = token or self.token
-        return {"timeout": harness.WAIT_S, "metadata": [tokens.to_metadata(token)] if token else []}
+        return {"timeout": WAIT_S, "metadata": [tokens.to_metadata(token)] if token else []}
 
     def new_token(self, name: str) -> str:
         request = access_pb2.CreateTokenRequest(name=name, role=access_pb2.ROLE_OPERATOR)

@@ -11,7 +11,7 @@ import pytest
 from bench.clusters import LocalTarget, simulated
 from bench.faults import failover
 from prism_cli.bench.runner import Size
-from tests.integration import harness
+from tests.rigs.programs import environment
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +30,7 @@ def bench(target: LocalTarget, *arguments: str) -> subprocess.CompletedProcess[s
             f"--api={target.cluster.leader().api}",
             *arguments,
         ],
-        env=harness.environment() | {"PRISM_TOKEN": target.config.token},
+        env=environment() | {"PRISM_TOKEN": target.config.token},
         capture_output=True,
         text=True,
         timeout=120,

@@ -3,7 +3,7 @@
 import time
 
 from bench.object_store import LATENCY_S, run_proxy
-from tests.object_store import run_object_store
+from tests.rigs.fakes.object_store import run_object_store
 
 
 def test_each_request_is_delayed_and_counted() -> None:

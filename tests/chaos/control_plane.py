@@ -16,15 +16,14 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client.aio.connection import Connection
 from prism_client.config import load_config
-from tests.chaos.cluster import ChaosCluster
 from tests.chaos.scenario import Scenario, scenario
-from tests.chaos.waiting import wait_until
-from tests.nemesis import faults
+from tests.chaos.testbed import Testbed
 from tests.nemesis.clients import History
-from tests.nemesis.faults import ActiveFault, Fault
-from tests.nemesis.hosts import Hosts
-from tests.nemesis.network import CLIENTS
 from tests.nemesis.rounds import run_fault
+from tests.rigs import faults
+from tests.rigs.faults import Fault
+from tests.rigs.network import CLIENTS
+from tests.rigs.waiting import time_until
 
 #: Longer than any election, so that a fault without an end would show.
 _FAULT_S: Final = 4.0
@@ -32,35 +31,13 @@ _FAULT_S: Final = 4.0
 _CLIENT_CUT_OFF_S: Final = 16.0
 
 
-def kill_follower(hosts: Hosts, rng: random.Random) -> ActiveFault:
-    """Kill a control node that does not lead."""
-    victim = rng.choice([host for host in hosts.all if not host.leads])
-    victim.kill()
-    return ActiveFault(f"kill -9 of {victim.name}, a follower", lambda: not victim.is_running)
-
-
-def cut_off_follower(hosts: Hosts, rng: random.Random) -> ActiveFault:
-    """Block all packets between a follower and the other control nodes."""
-    victim = rng.choice([host for host in hosts.all if not host.leads])
-    return faults.isolate(victim, hosts, "a follower")
-
-
-def cut_off_all(hosts: Hosts, rng: random.Random) -> ActiveFault:
-    """Block all packets between control nodes. Clients still reach all of them."""
-    for host in hosts.all:
-        host.block_packets_from([other.address for other in hosts.all if other is not host])
-    return ActiveFault(
-        "no control node reaches another one", lambda: all(h.dropped_packets for h in hosts.all)
-    )
-
-
 @asynccontextmanager
-async def _using(cluster: ChaosCluster) -> AsyncIterator[list[float]]:
+async def _using(testbed: Testbed) -> AsyncIterator[list[float]]:
     """Create sandboxes with the client library during the block. Yield how long each call took.
 
     The client is connected to the leader, which most faults hit.
     """
-    apis = [cluster.leader().api, *(host.api for host in cluster.followers())]
+    apis = [testbed.cluster.leader().api, *(node.api for node in testbed.cluster.followers())]
     connection = Connection(load_config(",".join(apis)))
     stop = asyncio.Event()
     spec = sandbox_pb2.SandboxSpec(node_selector={"no": "such"}, ttl=Duration(seconds=60))
@@ -75,18 +52,18 @@ async def _using(cluster: ChaosCluster) -> AsyncIterator[list[float]]:
 
     await create()
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(wait_until("the end of the fault", create, math.inf))
+        tasks.create_task(time_until("the end of the fault", create, math.inf))
         yield took_s
         stop.set()
     await connection.close()
 
 
 def _scenario(name: str, fault: Fault, bound_s: float) -> Scenario:
-    async def run(cluster: ChaosCluster) -> float:
+    async def run(testbed: Testbed) -> float:
         history = History()
         rng = random.Random(1)
-        async with _using(cluster) as took_s:
-            result = await run_fault(cluster.hosts, fault, history, name, rng, _FAULT_S)
+        async with _using(testbed) as took_s:
+            result = await run_fault(testbed.cluster, fault, history, name, rng, _FAULT_S)
         assert result.had_effect, f"no effect: {result.description}"
         assert not (wrong := history.wrong_names()), f"lost or repeated: {', '.join(wrong)}"
         return max(took_s)
@@ -95,20 +72,20 @@ def _scenario(name: str, fault: Fault, bound_s: float) -> Scenario:
 
 
 @scenario("client-cut-off", "longest call of a client", 10)
-async def client_cut_off(cluster: ChaosCluster) -> float:
+async def client_cut_off(testbed: Testbed) -> float:
     """Drop the packets of clients to the leader. They still reach the other control nodes."""
-    leader = cluster.leader()
-    async with _using(cluster) as took_s:
-        await asyncio.to_thread(leader.block_packets_from, [CLIENTS])
+    leader = testbed.cluster.leader()
+    async with _using(testbed) as took_s:
+        await asyncio.to_thread(leader.host.block_packets_from, [CLIENTS])
         await asyncio.sleep(_CLIENT_CUT_OFF_S)
-        assert leader.dropped_packets, "no effect"
-    await asyncio.to_thread(leader.block_packets_from, ())
+        assert leader.host.dropped_packets, "no effect"
+    await asyncio.to_thread(leader.host.block_packets_from, ())
     return max(took_s)
 
 
 SCENARIOS: Final = (
     client_cut_off,
-    _scenario("follower", kill_follower, 5),
+    _scenario("follower", faults.kill_follower, 5),
     _scenario("leader", faults.kill_leader, 5),
     _scenario("leader-frozen", faults.pause_leader, 8),
     _scenario("disk-full", faults.fill_leaders_disk, 10),
@@ -117,7 +94,7 @@ SCENARIOS: Final = (
     _scenario("leader-cut-off", faults.isolate_leader, 10),
     _scenario("leader-hears-nothing", faults.block_packets_to_leader, 10),
     _scenario("leader-not-heard", faults.block_packets_from_leader, 10),
-    _scenario("follower-cut-off", cut_off_follower, 5),
+    _scenario("follower-cut-off", faults.isolate_follower, 5),
     _scenario("two-cut-off", faults.bridge, 5),
-    _scenario("all-cut-off", cut_off_all, 15),
+    _scenario("all-cut-off", faults.isolate_all, 15),
 )

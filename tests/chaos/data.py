@@ -19,11 +19,12 @@ import psutil
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_client import AsyncSandbox, DataUnavailableError, Result
 from prism_contract.limits import MIB
-from tests.chaos.cluster import REGISTRY_HOST, ChaosCluster, Worker
 from tests.chaos.scenario import Scenario, scenario
-from tests.chaos.waiting import wait_until
-from tests.image_builder import busybox_image, file, layer
-from tests.nemesis.network import CLIENTS, run
+from tests.chaos.testbed import REGISTRY_HOST, Testbed
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.image_builder import busybox_image, file, layer
+from tests.rigs.network import CLIENTS, run
+from tests.rigs.waiting import time_until
 
 #: Large enough that a fault can hit its transfer.
 _FILE_BYTES = 24 * MIB
@@ -40,14 +41,14 @@ _IMAGES_MAX: Final = 2
 class _Image:
     """A new image with a large file, and two nodes. `second` has a slow link."""
 
-    cluster: ChaosCluster
+    testbed: Testbed
     reference: str
     digest: str
-    first: Worker
-    second: Worker
+    first: AgentProcess
+    second: AgentProcess
 
-    async def create(self, worker: Worker) -> AsyncSandbox:
-        return await self.cluster.prism.create(self.reference, node_selector={"n": worker.name})
+    async def create(self, worker: AgentProcess) -> AsyncSandbox:
+        return await self.testbed.prism.create(self.reference, node_selector={"n": worker.name})
 
     async def read_during(
         self, sandbox: AsyncSandbox, fault: Callable[[], Awaitable[object]]
@@ -73,7 +74,7 @@ class _Image:
         async def says_why() -> bool:
             return why in await sandbox.explain()
 
-        await wait_until(f"the sandbox says {why!r}", says_why)
+        await time_until(f"the sandbox says {why!r}", says_why)
         assert (await sandbox.info()).state == "READY"
 
     async def check_recovery(self, sandbox: AsyncSandbox) -> None:
@@ -83,80 +84,80 @@ class _Image:
                 return True
             return False
 
-        await wait_until("the file can be read again", works, pause_s=0.5)
+        await time_until("the file can be read again", works, pause_s=0.5)
 
 
-async def _wait_for_traffic(worker: Worker) -> None:
-    goal_bytes = worker.traffic()[0] + _FILE_BYTES // 8
+async def _wait_for_traffic(worker: AgentProcess) -> None:
+    goal_bytes = worker.host.traffic()[0] + _FILE_BYTES // 8
 
     async def has_begun() -> bool:
-        return (await asyncio.to_thread(worker.traffic))[0] > goal_bytes
+        return (await asyncio.to_thread(worker.host.traffic))[0] > goal_bytes
 
     try:
-        await wait_until(f"{worker.name} gets the file", has_begun)
+        await time_until(f"{worker.name} gets the file", has_begun)
     except AssertionError as error:
-        error.add_note(worker.agent.log.read_text()[-3000:])
+        error.add_note(worker.log.read_text()[-3000:])
         raise
 
 
 @contextlib.asynccontextmanager
-async def _new_image(cluster: ChaosCluster) -> AsyncIterator[_Image]:
-    first, second = await cluster.workers()
-    await _wait_for_nodes(cluster)
+async def _new_image(testbed: Testbed) -> AsyncIterator[_Image]:
+    first, second = await testbed.workers()
+    await _wait_for_nodes(testbed)
     content = os.urandom(_FILE_BYTES)
     digest = hashlib.sha256(content).hexdigest()
     with tempfile.TemporaryDirectory() as directory:
         layout = busybox_image(Path(directory), layers=[layer([file("large", content)])])
-        reference = await asyncio.to_thread(cluster.registry().push, layout, f"data:{digest[:12]}")
-    second.limit_rate(_MBIT_PER_S)
+        reference = await asyncio.to_thread(testbed.registry().push, layout, f"data:{digest[:12]}")
+    second.host.limit_rate(_MBIT_PER_S)
     try:
-        yield _Image(cluster, reference, digest, first, second)
+        yield _Image(testbed, reference, digest, first, second)
     finally:
-        second.limit_rate(_NO_LIMIT)
+        second.host.limit_rate(_NO_LIMIT)
 
 
-async def _wait_for_nodes(cluster: ChaosCluster) -> None:
+async def _wait_for_nodes(testbed: Testbed) -> None:
     """Wait until both nodes take sandboxes again, after an earlier fault."""
-    for worker in await cluster.workers():
-        await (await cluster.prism.create(node_selector={"n": worker.name})).delete()
+    for worker in await testbed.workers():
+        await (await testbed.prism.create(node_selector={"n": worker.name})).delete()
 
 
 @contextlib.asynccontextmanager
-async def _on_demand(cluster: ChaosCluster) -> AsyncIterator[tuple[_Image, AsyncSandbox]]:
+async def _on_demand(testbed: Testbed) -> AsyncIterator[tuple[_Image, AsyncSandbox]]:
     """Yield a sandbox on the second node, whose image only the first one has pulled."""
     for _ in range(_IMAGES_MAX):
-        async with _new_image(cluster) as image:
+        async with _new_image(testbed) as image:
             await (await image.create(image.first)).delete()
-            before_bytes = image.second.traffic()[0]
+            before_bytes = image.second.host.traffic()[0]
             async with await image.create(image.second) as sandbox:
-                if image.second.traffic()[0] - before_bytes < _FILE_BYTES // 2:
+                if image.second.host.traffic()[0] - before_bytes < _FILE_BYTES // 2:
                     yield image, sandbox
                     return
     raise AssertionError(f"{image.second.name} has fetched each image before its sandbox started")
 
 
-def _cut_off(worker: Worker, cluster: ChaosCluster, *others: Worker) -> Awaitable[None]:
-    addresses = [CLIENTS, *(each.address for each in (*cluster.hosts.all, *others))]
-    return asyncio.to_thread(worker.block_packets_from, addresses)
+def _cut_off(worker: AgentProcess, testbed: Testbed, *others: AgentProcess) -> Awaitable[None]:
+    addresses = [CLIENTS, *(each.host.address for each in (*testbed.cluster.nodes, *others))]
+    return asyncio.to_thread(worker.host.block_packets_from, addresses)
 
 
 @scenario("data-neighbour", "until the file is read", 40)
-async def neighbour(cluster: ChaosCluster) -> float:
+async def neighbour(testbed: Testbed) -> float:
     """Let the node from which the data comes fall silent."""
-    async with _on_demand(cluster) as (image, sandbox):
+    async with _on_demand(testbed) as (image, sandbox):
         result, took_s = await image.read_during(
-            sandbox, lambda: _cut_off(image.first, cluster, image.second)
+            sandbox, lambda: _cut_off(image.first, testbed, image.second)
         )
         image.check(result)
-        assert image.first.dropped_packets, "no effect"
+        assert image.first.host.dropped_packets, "no effect"
         return took_s
 
 
 @scenario("data-wrong", "until the file is read", 20)
-async def wrong(cluster: ChaosCluster) -> float:
+async def wrong(testbed: Testbed) -> float:
     """Change the chunks on the disk of the node from which the data comes."""
-    async with _on_demand(cluster) as (image, sandbox):
-        blobs = (image.first.agent.data_dir / "store/chunks/blobs").iterdir()
+    async with _on_demand(testbed) as (image, sandbox):
+        blobs = (image.first.data_dir / "store/chunks/blobs").iterdir()
         latest = max(blobs, key=lambda each: (len(os.listdir(each)) > 50, each.stat().st_mtime))
 
         def reverse() -> None:
@@ -170,30 +171,31 @@ async def wrong(cluster: ChaosCluster) -> float:
         image.check(result)
 
         async def repairs() -> bool:
-            return "a damaged chunk was repaired" in image.first.agent.log.read_text()
+            return "a damaged chunk was repaired" in image.first.log.read_text()
 
-        await wait_until("the first node repairs its chunks", repairs)
+        await time_until("the first node repairs its chunks", repairs)
         return took_s
 
 
 @scenario("data-registry", "until the command has failed", 45)
-async def registry(cluster: ChaosCluster) -> float:
+async def registry(testbed: Testbed) -> float:
     """Let the registry fall silent while it is the last source."""
-    async with _on_demand(cluster) as (image, sandbox):
+    async with _on_demand(testbed) as (image, sandbox):
         await sandbox.exec("true")
-        await image.first.agent.end(signal.SIGKILL)
+        await image.first.end(signal.SIGKILL)
         result, took_s = await image.read_during(
-            sandbox, lambda: asyncio.to_thread(image.second.block_packets_from, [REGISTRY_HOST])
+            sandbox,
+            lambda: asyncio.to_thread(image.second.host.block_packets_from, [REGISTRY_HOST]),
         )
         await image.check_failed(sandbox, result, "the registry: it does not answer")
-        image.second.block_packets_from(())
+        image.second.host.block_packets_from(())
         await image.check_recovery(sandbox)
         return took_s
 
 
-def _chunk_servers(worker: Worker) -> tuple[list[psutil.Process], list[psutil.Process]]:
+def _chunk_servers(worker: AgentProcess) -> tuple[list[psutil.Process], list[psutil.Process]]:
     """Return the processes of a node's chunk servers: those that watch, and those that serve."""
-    directory = str(worker.agent.data_dir / "store/chunks")
+    directory = str(worker.data_dir / "store/chunks")
     found = [
         each
         for each in psutil.process_iter(["cmdline", "ppid"])
@@ -205,8 +207,8 @@ def _chunk_servers(worker: Worker) -> tuple[list[psutil.Process], list[psutil.Pr
 
 
 def _server_fault(name: str, number: signal.Signals, bound_s: float) -> Scenario:
-    async def fault(cluster: ChaosCluster) -> float:
-        async with _on_demand(cluster) as (image, sandbox):
+    async def fault(testbed: Testbed) -> float:
+        async with _on_demand(testbed) as (image, sandbox):
 
             async def send() -> None:
                 for each in _chunk_servers(image.second)[1]:
@@ -220,9 +222,9 @@ def _server_fault(name: str, number: signal.Signals, bound_s: float) -> Scenario
 
 
 @scenario("data-server-lost", "until the command has failed", 5)
-async def server_lost(cluster: ChaosCluster) -> float:
+async def server_lost(testbed: Testbed) -> float:
     """Kill both processes of the chunk server."""
-    async with _on_demand(cluster) as (image, sandbox):
+    async with _on_demand(testbed) as (image, sandbox):
 
         async def kill() -> None:
             watching, serving = _chunk_servers(image.second)
@@ -239,13 +241,13 @@ async def server_lost(cluster: ChaosCluster) -> float:
 
 
 @scenario("data-agent", "until the file is read", 25)
-async def agent(cluster: ChaosCluster) -> float:
+async def agent(testbed: Testbed) -> float:
     """Kill the agent of the node that reads, and start it again."""
-    async with _on_demand(cluster) as (image, sandbox):
+    async with _on_demand(testbed) as (image, sandbox):
 
         async def restart() -> None:
-            await image.second.agent.end(signal.SIGKILL)
-            await image.second.agent.start()
+            await image.second.end(signal.SIGKILL)
+            await image.second.start()
 
         result, took_s = await image.read_during(sandbox, restart)
         image.check(result)
@@ -253,12 +255,12 @@ async def agent(cluster: ChaosCluster) -> float:
 
 
 @scenario("data-agent-away", "until the command has failed", 70)
-async def agent_away(cluster: ChaosCluster) -> float:
+async def agent_away(testbed: Testbed) -> float:
     """Kill the agent of the node that reads, and start it only after the read has failed."""
-    async with _on_demand(cluster) as (image, sandbox):
+    async with _on_demand(testbed) as (image, sandbox):
         process = await sandbox.start_exec(_READ)
         await _wait_for_traffic(image.second)
-        await image.second.agent.end(signal.SIGKILL)
+        await image.second.end(signal.SIGKILL)
 
         def is_reading() -> bool:
             commands = (each.info["cmdline"] for each in psutil.process_iter(["cmdline"]))
@@ -268,13 +270,13 @@ async def agent_away(cluster: ChaosCluster) -> float:
             return not await asyncio.to_thread(is_reading)
 
         assert is_reading(), "no effect"
-        took_s = await wait_until("the read has failed", has_ended, 140, pause_s=0.5)
-        await image.second.agent.start()
+        took_s = await time_until("the read has failed", has_ended, 140, pause_s=0.5)
+        await image.second.start()
 
         async def is_back() -> bool:
             return (await sandbox.info()).state == "READY"
 
-        await wait_until("the sandbox is back", is_back)
+        await time_until("the sandbox is back", is_back)
         result = await (await sandbox.attach(process.id)).wait()
         assert result.exit_code == 1, result
         assert result.reason == "DATA_UNAVAILABLE", result
@@ -283,15 +285,15 @@ async def agent_away(cluster: ChaosCluster) -> float:
 
 
 @scenario("data-disk-full", "until the command has failed", 10)
-async def disk_full(cluster: ChaosCluster) -> float:
+async def disk_full(testbed: Testbed) -> float:
     """Fill the disk on which the node that reads has its images."""
-    process = (await cluster.workers())[1].agent
+    process = (await testbed.workers())[1]
     images = process.data_dir / "store"
     await process.end()
     run("mount", "-t", "tmpfs", "-o", "size=128m,mode=700", "images", str(images))
     try:
         await process.start()
-        async with _on_demand(cluster) as (image, sandbox):
+        async with _on_demand(testbed) as (image, sandbox):
 
             def fill() -> None:
                 with (images / "ballast").open("wb", 0) as ballast, contextlib.suppress(OSError):
@@ -310,18 +312,18 @@ async def disk_full(cluster: ChaosCluster) -> float:
 
 
 @scenario("data-first-pull", "until the other node has run a command", 30)
-async def first_pull(cluster: ChaosCluster) -> float:
+async def first_pull(testbed: Testbed) -> float:
     """Lose the node that pulls an image from its registry, while another one waits for that."""
-    async with _new_image(cluster) as image, asyncio.TaskGroup() as group:
+    async with _new_image(testbed) as image, asyncio.TaskGroup() as group:
         pulling = group.create_task(image.create(image.second))
         await _wait_for_traffic(image.second)
-        before_bytes = image.first.traffic()[0]
+        before_bytes = image.first.host.traffic()[0]
         waiting = group.create_task(image.create(image.first))
         await _wait_for_traffic(image.second)
-        assert image.first.traffic()[0] - before_bytes < MIB, "both nodes pull it"
+        assert image.first.host.traffic()[0] - before_bytes < MIB, "both nodes pull it"
         pulling.cancel()
-        await image.second.agent.end(signal.SIGKILL)
-        await _cut_off(image.second, cluster, image.first)
+        await image.second.end(signal.SIGKILL)
+        await _cut_off(image.second, testbed, image.first)
         began_s = time.monotonic()
         async with await waiting as sandbox:
             image.check(await sandbox.exec(_READ))
@@ -329,22 +331,22 @@ async def first_pull(cluster: ChaosCluster) -> float:
 
 
 @scenario("data-first-copy", "until the other node has run a command", 30)
-async def first_copy(cluster: ChaosCluster) -> float:
+async def first_copy(testbed: Testbed) -> float:
     """Lose the node on which an image was committed. No registry has it."""
-    async with _new_image(cluster) as image:
+    async with _new_image(testbed) as image:
         async with await image.create(image.first) as sandbox:
             await sandbox.exec("echo saved >/note", check=True)
             image.reference = f"saved:{image.digest[:12]}"
             digest = await sandbox.commit(image.reference)
 
         async def is_safe() -> bool:
-            found = await cluster.prism.images.list()
+            found = await testbed.prism.images.list()
             return any(each.digest == digest and each.copies == 2 for each in found)
 
-        await wait_until("the image has a second copy", is_safe, pause_s=0.2)
-        await image.first.agent.end(signal.SIGKILL)
-        await _cut_off(image.first, cluster, image.second)
-        image.second.block_packets_from([REGISTRY_HOST])
+        await time_until("the image has a second copy", is_safe, pause_s=0.2)
+        await image.first.end(signal.SIGKILL)
+        await _cut_off(image.first, testbed, image.second)
+        image.second.host.block_packets_from([REGISTRY_HOST])
         began_s = time.monotonic()
         async with await image.create(image.second) as sandbox:
             image.check(await sandbox.exec(f"{_READ} && grep -q saved /note", check=True))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import signal
 import time
 import uuid
 from collections import Counter
@@ -22,14 +21,15 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client import PrismError
 from prism_client.aio.batches import delete_all
 from prism_client.aio.connection import Connection
-from tests.chaos.cluster import ChaosCluster
 from tests.chaos.scenario import Scenario, scenario
-from tests.chaos.waiting import wait_until
+from tests.chaos.testbed import Testbed
 from tests.chaos.workload import counting
-from tests.nemesis.faults import isolate
-from tests.nemesis.hosts import Host, Hosts
 from tests.regions import next_release
 from tests.regions.federation import Federation, Region, refusal, wait_for_answer
+from tests.rigs import faults
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
+from tests.rigs.waiting import time_until
 
 #: Longer than gRPC needs to notice that a connection is dead.
 _CUT_OFF_S: Final = 16.0
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 def _callers(make: Callable[..., T], east: Region) -> list[T]:
     """Return clients for west: one for each control node of east as its way, and a usual one."""
-    passed_on = [make(east, "west", direct=False, api=host.api) for host in east.hosts.all]
+    passed_on = [make(east, "west", direct=False, api=it.api) for it in east.cluster.nodes]
     return [*passed_on, make(east, "west")]
 
 
@@ -69,9 +69,9 @@ async def _new_project(federation: Federation, region: Region, name: str) -> Non
 
 
 @scenario("region-cut-off", "longest call for it, until it fails", 25)
-async def region_cut_off(cluster: ChaosCluster) -> float:
+async def region_cut_off(testbed: Testbed) -> float:
     """Drop all packets between west and the others, and call it through each control node."""
-    federation = await cluster.federation()
+    federation = await testbed.federation()
     callers = _callers(federation.client, federation.east)
     for _ in range(5):  # all connections are open when the fault begins
         assert not any(await asyncio.gather(*map(refusal, callers)))
@@ -91,9 +91,9 @@ async def region_cut_off(cluster: ChaosCluster) -> float:
 
 
 @scenario("region-returns", "until all agree again", 15)
-async def region_returns(cluster: ChaosCluster) -> float:
+async def region_returns(testbed: Testbed) -> float:
     """Change tokens on both sides of a cut, while a client follows a command across it."""
-    federation = await cluster.federation()
+    federation = await testbed.federation()
     east = federation.east
     west = federation.west
     revoked = federation.client(west, token=await federation.new_token(east, "revoked"))
@@ -123,14 +123,12 @@ async def region_returns(cluster: ChaosCluster) -> float:
     return took_s
 
 
-def _switch_off(host: Host, _: Hosts) -> None:
-    """Let a machine fall silent. A killed process would close its connections."""
-    host.block_packets_from(["0.0.0.0/0"])
-    host.signal(signal.SIGSTOP)
+def _switch_off(victim: ControlNode, _: Cluster) -> None:
+    faults.switch_off(victim)
 
 
 async def _use_during(
-    federation: Federation, fault: Callable[[Host, Hosts], object], victim: Host
+    federation: Federation, fault: Callable[[ControlNode, Cluster], object], victim: ControlNode
 ) -> float:
     """Create sandboxes in west during a fault there. Return how long the longest call took."""
     labels = {"run": uuid.uuid4().hex}
@@ -151,8 +149,8 @@ async def _use_during(
     async with asyncio.TaskGroup() as tasks:
         for each in callers:
             tasks.create_task(use(each, 25))
-        await asyncio.to_thread(fault, victim, federation.west.hosts)
-    assert victim.dropped_packets, "no effect"
+        await asyncio.to_thread(fault, victim, federation.west.cluster)
+    assert victim.host.dropped_packets, "no effect"
     found = await federation.client(federation.west).sandboxes(labels=labels)
     assert sorted(each.id for each in found) == sorted(made), "lost or repeated"
     # Waiting sandboxes would count against the room of west.
@@ -165,14 +163,14 @@ async def _use_during(
 
 
 def _control_node_scenario(
-    name: str, fault: Callable[[Host, Hosts], object], *, leads: bool, bound_s: float
+    name: str, fault: Callable[[ControlNode, Cluster], object], *, leads: bool, bound_s: float
 ) -> Scenario:
-    async def run(cluster: ChaosCluster) -> float:
-        federation = await cluster.federation()
+    async def run(testbed: Testbed) -> float:
+        federation = await testbed.federation()
         west = federation.west
         # A new control node of east calls the first address of west. That one must fail.
-        victim = west.hosts.all[0]
-        await federation.choose_leader(west, victim if leads else west.hosts.all[1])
+        victim = west.cluster.nodes[0]
+        await federation.choose_leader(west, victim if leads else west.cluster.nodes[1])
         await federation.restart(federation.east)
         return await _use_during(federation, fault, victim)
 
@@ -180,9 +178,9 @@ def _control_node_scenario(
 
 
 @scenario("region-lost", "until all have forgotten it", 10)
-async def region_lost(cluster: ChaosCluster) -> float:
+async def region_lost(testbed: Testbed) -> float:
     """Destroy the region in which a project was created that the others use, and replace it."""
-    federation = await cluster.federation()
+    federation = await testbed.federation()
     east, west, asia = federation.regions.values()
     await _new_project(federation, asia, "team")
     request = access_pb2.CreateTokenRequest(
@@ -217,11 +215,11 @@ async def region_lost(cluster: ChaosCluster) -> float:
 
 
 @scenario("region-any", "from the last fault until all have an answer", 15)
-async def region_any(cluster: ChaosCluster) -> float:
+async def region_any(testbed: Testbed) -> float:
     """Repeat creates for any region, while the best region and the leader that chooses change."""
-    federation = await cluster.federation()
+    federation = await testbed.federation()
     east, west, asia = federation.regions.values()
-    callers = [federation.connection(east, "any", api=host.api) for host in east.hosts.all]
+    callers = [federation.connection(east, "any", api=it.api) for it in east.cluster.nodes]
     labels = {"run": uuid.uuid4().hex}
     numbers = itertools.count()
     answers: dict[str, set[str]] = {}
@@ -269,10 +267,10 @@ async def region_any(cluster: ChaosCluster) -> float:
         # West still gets requests for a moment, but its answers are lost.
         federation.distance.cut_off(["west"], still_hears=True)
         await create_until_some_are_in(asia)
-        (await asyncio.to_thread(east.leader)).kill()
+        faults.kill(await asyncio.to_thread(east.cluster.leader))
         await create_until_some_are_in(asia)
         federation.distance.cut_off(["asia"])
-        (await asyncio.to_thread(west.leader)).kill()
+        faults.kill(await asyncio.to_thread(west.cluster.leader))
         await create_for(4)
         await cordoned.aclose()
         await create_until_some_are_in(east)
@@ -293,14 +291,14 @@ async def region_any(cluster: ChaosCluster) -> float:
 
 
 @scenario("region-upgraded", "from its start until all reach each other", 15)
-async def region_upgraded(cluster: ChaosCluster) -> float:
+async def region_upgraded(testbed: Testbed) -> float:
     """Run the next release in asia, and use all that regions exchange in both directions."""
-    federation = await cluster.federation()
+    federation = await testbed.federation()
     east = federation.east
     asia = federation.asia
-    (host,) = asia.hosts.all
-    usual = host.module
-    host.module = next_release.__name__
+    (node,) = asia.cluster.nodes
+    usual = node.program
+    node.program = ("-m", next_release.__name__)
     try:
         await federation.restart(asia)
         took_s = await federation.wait_connected()
@@ -317,13 +315,13 @@ async def region_upgraded(cluster: ChaosCluster) -> float:
                     found = (await federation.list_regions(here))[name]
                     return bool(found.sandboxes and found.room and not found.problem)
 
-                await wait_until("a summary with the new sandbox", is_counted)
+                await time_until("a summary with the new sandbox", is_counted)
             await federation.revoke_token(here, name)
             await wait_for_answer(federation.client(there, token=token), "UNAUTHENTICATED")
         for struct in ("Directory", "TokenRow", "SharedProject", "Summary", "Offer"):
-            assert f"{next_release.NOTE} {struct}" in host.log.read_text(), "no effect"
+            assert f"{next_release.NOTE} {struct}" in node.log, "no effect"
     finally:
-        host.module = usual
+        node.program = usual
         await federation.restart(asia)
     return took_s
 
@@ -333,7 +331,7 @@ SCENARIOS: Final = (
     region_returns,
     _control_node_scenario("region-follower", _switch_off, leads=False, bound_s=20),
     _control_node_scenario("region-leader", _switch_off, leads=True, bound_s=20),
-    _control_node_scenario("region-follower-cut-off", isolate, leads=False, bound_s=25),
+    _control_node_scenario("region-follower-cut-off", faults.isolate, leads=False, bound_s=25),
     region_any,
     region_lost,
     region_upgraded,

@@ -26,10 +26,10 @@ from typing import Final
 from rich.console import Console
 from rich.table import Table
 
-from tests.chaos.cluster import ChaosCluster, chaos_cluster
 from tests.chaos.scenario import Scenario
 from tests.chaos.scenarios import SCENARIOS
-from tests.nemesis.network import enter_namespaces
+from tests.chaos.testbed import Testbed, run_testbed
+from tests.rigs.network import enter_namespaces
 
 #: What the preparation of a scenario and its end may take in addition to the bound, so that a run
 #: always ends.
@@ -72,11 +72,11 @@ async def run_all(scenarios: Sequence[Scenario], directory: Path) -> list[Outcom
     If the cluster does not recover from a fault, the scenarios after it are missing in the result.
     """
     outcomes = []
-    async with chaos_cluster(directory) as cluster:
+    async with run_testbed(directory) as testbed:
         for each in scenarios:
             begin = time.monotonic()
-            measured_s, problem = await _run_one(each, cluster)
-            is_healed = await _heal(cluster)
+            measured_s, problem = await _run_one(each, testbed)
+            is_healed = await _heal(testbed)
             load = os.getloadavg()[0] / (os.cpu_count() or 1)
             if not is_healed:
                 problem = problem or "the cluster has not recovered"
@@ -92,11 +92,11 @@ async def run_all(scenarios: Sequence[Scenario], directory: Path) -> list[Outcom
     return outcomes
 
 
-async def _run_one(scenario: Scenario, cluster: ChaosCluster) -> tuple[float | None, str]:
+async def _run_one(scenario: Scenario, testbed: Testbed) -> tuple[float | None, str]:
     """Return the measured time of a scenario, and what was broken."""
     try:
         async with asyncio.timeout(scenario.bound_s + _SETUP_S):
-            measured_s = await scenario.run(cluster)
+            measured_s = await scenario.run(testbed)
     except Exception as error:  # noqa: BLE001 - the other rows still count
         # The end of a scenario can fail too, and hide the first error.
         traceback.print_exception(error)
@@ -106,10 +106,10 @@ async def _run_one(scenario: Scenario, cluster: ChaosCluster) -> tuple[float | N
     return measured_s, ""
 
 
-async def _heal(cluster: ChaosCluster) -> bool:
+async def _heal(testbed: Testbed) -> bool:
     """End all faults. Return whether the cluster works again."""
     try:
-        await cluster.heal()
+        await testbed.heal()
     except AssertionError:
         return False
     return True

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from tests.chaos.cluster import ChaosCluster
+from tests.chaos.testbed import Testbed
 
-Run: TypeAlias = Callable[[ChaosCluster], Awaitable[float]]
+Run: TypeAlias = Callable[[Testbed], Awaitable[float]]
 
 
 @dataclass(frozen=True, slots=True)

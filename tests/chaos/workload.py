@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from prism_client import AsyncExec, AsyncSandbox
-from tests.chaos.waiting import wait_until
+from tests.rigs.waiting import time_until
 
 #: Prints 0, 1, 2 and so on, ten numbers a second.
 COUNT: Final = "i=0; while :; do echo $i; i=$((i + 1)); sleep 0.1; done"
@@ -49,7 +49,7 @@ class Counter:
         async def have_come() -> bool:
             return self.count >= wanted
 
-        await wait_until("more output of a command", have_come, timeout_s)
+        await time_until("more output of a command", have_come, timeout_s)
 
 
 @asynccontextmanager

@@ -1,23 +1,23 @@
 """Fixtures that run `prismctl` against a fake control plane."""
 
+import contextlib
 import http.server
 import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Protocol
 
 import pytest
 from click.testing import CliRunner
 
 from prism_cli.app import app
-from tests import forks
-from tests.cli.fake_prism import FakePrism
-from tests.cli.terminal import TerminalSession
-
-ROOT = Path(__file__).parents[2]
+from tests.cli.runners import Piped, Run, Spawn, StartTerminal, WebServer
+from tests.rigs.fakes.prism import FakePrism
+from tests.rigs.forks import ROOT
+from tests.rigs.programs import checked
+from tests.rigs.terminal import TerminalSession
 
 
 @pytest.fixture
@@ -40,45 +40,19 @@ def environment(tmp_path: Path, fake: FakePrism) -> dict[str, str]:
     }
 
 
-class Run(Protocol):
-    def __call__(
-        self, *args: str, stdin: bytes = b"", env: dict[str, str] | None = None
-    ) -> subprocess.CompletedProcess[bytes]: ...
-
-
-class Piped(subprocess.Popen[bytes]):
-    """A process whose standard streams are pipes."""
-
-    stdin: IO[bytes]
-    stdout: IO[bytes]
-    stderr: IO[bytes]
-
-
-Spawn = Callable[..., Piped]
-
-
 @pytest.fixture
 def spawn(environment: dict[str, str]) -> Iterator[Spawn]:
     """Start `prismctl` against the fake control plane, with pipes, and kill it after the test."""
     started: list[Piped] = []
 
     def start(*args: str) -> Piped:
-        process = Piped(
-            [sys.executable, "-m", "prism_cli", *args],
-            env=environment,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-        )
-        started.append(process)
-        return process
+        started.append(Piped(args, environment))
+        return started[-1]
 
     yield start
     for process in started:
-        process.kill()
-        if not process.stderr.closed:
-            # pytest shows it if the test has failed.
-            print(process.communicate()[1].decode(errors="replace"), file=sys.stderr)
+        # pytest shows it if the test has failed.
+        print(process.close().decode(errors="replace"), file=sys.stderr)
 
 
 @pytest.fixture
@@ -86,23 +60,13 @@ def cli(environment: dict[str, str]) -> Run:
     """Run `prismctl` in a process of its own, for tests of its streams."""
 
     def run(
-        *args: str, stdin: bytes = b"", env: dict[str, str] | None = None
+        *args: str, status: int | None = 0, stdin: bytes = b"", env: dict[str, str] | None = None
     ) -> subprocess.CompletedProcess[bytes]:
-        arguments = ["-m", "prism_cli", *args]
-        variables = environment | (env or {})
-        if stdin or "PYTHONIOENCODING" in variables:  # a fork has no pipes, and its own encoding
-            result = subprocess.run(
-                [sys.executable, *arguments],
-                env=variables,
-                input=stdin,
-                capture_output=True,
-                timeout=60,
-                check=False,
-            )
-        else:
-            result = forks.run("prismctl", arguments, variables)
-        assert b"Traceback" not in result.stderr, result.stderr.decode()
-        return result
+        with contextlib.closing(Piped(args, environment | (env or {}))) as process:
+            output, errors = process.communicate(stdin)
+        result = subprocess.CompletedProcess(args, process.wait(), output, errors)
+        assert b"Traceback" not in result.stderr, result.stderr.decode(errors="replace")
+        return checked(result, status)
 
     return run
 
@@ -114,18 +78,14 @@ def inline(fake: FakePrism, environment: dict[str, str], monkeypatch: pytest.Mon
     monkeypatch.setenv("XDG_CONFIG_HOME", environment["XDG_CONFIG_HOME"])
 
     def run(
-        *args: str, stdin: bytes = b"", env: dict[str, str] | None = None
+        *args: str, status: int | None = 0, stdin: bytes = b"", env: dict[str, str] | None = None
     ) -> subprocess.CompletedProcess[bytes]:
         result = CliRunner().invoke(app, args, input=stdin, env=env, prog_name="prismctl")
         assert result.exception is None or isinstance(result.exception, SystemExit)
-        return subprocess.CompletedProcess(
-            args, result.exit_code, result.stdout_bytes, result.stderr_bytes
-        )
+        streams = result.stdout_bytes, result.stderr_bytes
+        return checked(subprocess.CompletedProcess(args, result.exit_code, *streams), status)
 
     return run
-
-
-StartTerminal = Callable[..., TerminalSession]
 
 
 @pytest.fixture
@@ -141,17 +101,6 @@ def start_terminal(fake: FakePrism, environment: dict[str, str]) -> Iterator[Sta
     yield start
     for session in sessions:
         session.close()
-
-
-class WebServer(http.server.ThreadingHTTPServer):
-    """Answers each request with the same status and body."""
-
-    status = 200
-    body = b'{"signedIn":false,"tokensRequired":true}'
-
-    @property
-    def url(self) -> str:
-        return f"http://127.0.0.1:{self.server_port}"
 
 
 class Handler(http.server.BaseHTTPRequestHandler):

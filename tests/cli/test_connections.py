@@ -4,8 +4,8 @@ import json
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from tests.cli.conftest import Run
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run
+from tests.rigs.fakes.prism import FakePrism
 
 TCP = pb.CONNECTION_PROTOCOL_TCP
 REFUSED = pb.CONNECTION_RESULT_REFUSED
@@ -59,7 +59,7 @@ def test_failed_download_names_the_options_that_it_has_missed(inline: Run, fake:
     log = fake.answers["ListConnections"] = pb.ListConnectionsResponse()
     for name, second in (("old.org", 4), ("a.org", 6), ("b.org", 7), ("a.org", 8)):
         log.connections.add(allow_option=f"--allow-dns {name}", last_time={"seconds": second})
-    done = inline("exec", "web", "exit", "1", "pip install requests")
+    done = inline("exec", "web", "exit", "1", "pip install requests", status=1)
     assert done.stderr.endswith(b"to allow them: prismctl sandbox allow web a.org b.org\n")
 
 
@@ -79,7 +79,7 @@ def test_hint_is_safe_to_paste_and_has_only_missing_rules(inline: Run, fake: Fak
 def test_allow_tells_names_from_addresses(inline: Run, fake: FakePrism) -> None:
     fake.answers["UpdateSandbox"] = pb.Sandbox(name="web")
     rules = ("1.org:443", "10.1.2.3:5432/tcp", "*", "fd00::1", "[fd00::/64]:22", "10.0.0.0/8")
-    inline("sandbox", "allow", "web", *rules)
+    inline("sandbox", "allow", "web", *rules, status=1)
     (sent,) = fake.requests("UpdateSandbox")
     assert [each.name for each in sent.add_allow_dns] == ["1.org", "*"]
     assert len(sent.add_allow) == 4

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.cli.conftest import Run, StartTerminal, WebServer
+from tests.cli.runners import Run, StartTerminal, WebServer
 
 
 def test_link_has_the_token_and_the_project(inline: Run, web_server: WebServer) -> None:
@@ -24,8 +24,7 @@ def test_only_a_gateway_gets_a_link(inline: Run, web_server: WebServer) -> None:
         (web_server.url, b"is not a gateway of Prism: start one with `prism-gateway`"),
         ("http://127.0.0.1:9", b"no gateway answers at http://127.0.0.1:9/"),
     ):
-        result = inline("console", env={"PRISM_GATEWAY": url, "PRISM_TOKEN": "prism_x"})
-        assert result.returncode == 1
+        result = inline("console", env={"PRISM_GATEWAY": url, "PRISM_TOKEN": "prism_x"}, status=1)
         assert result.stdout == b""
         assert error in result.stderr
 

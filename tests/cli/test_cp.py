@@ -18,9 +18,9 @@ from prism_contract import errors
 from prism_formats.archive import local, portable
 from prism_formats.archive.entry import END, Entry, Kind, encode
 from tests import needs
-from tests.cli.conftest import Run, Spawn
-from tests.cli.fake_prism import FakePrism
-from tests.unit.formats.archive.trees import shape
+from tests.cli.runners import Run, Spawn
+from tests.rigs.fakes.prism import FakePrism
+from tests.rigs.file_trees import shape
 
 CUT = 3_000_000
 
@@ -59,18 +59,17 @@ def test_one_location_must_be_in_a_sandbox(inline: Run) -> None:
         ("a", "web:b", "c"),
         ("a", "-", "web:"),
     ):
-        assert inline("cp", *ends).returncode == 2
+        inline("cp", *ends, status=2)
 
 
 def test_a_copy_to_this_machine_has_a_limit(inline: Run, workspace: Path, local_dir: Path) -> None:
     size = 2**30 + 1
     (workspace / "huge").touch()
     os.truncate(workspace / "huge", size)
-    result = inline("cp", "web:huge", str(local_dir))
-    assert result.returncode == 1
+    result = inline("cp", "web:huge", str(local_dir), status=1)
     assert b"raise --limit" in result.stderr
     assert not any(local_dir.iterdir())
-    assert inline("cp", "--limit", "2Gi", "web:huge", str(local_dir)).returncode == 0
+    inline("cp", "--limit", "2Gi", "web:huge", str(local_dir))
     assert (local_dir / "huge").stat().st_size == size
 
 
@@ -79,13 +78,12 @@ def test_a_directory_is_unchanged_after_a_copy_in_any_direction(
 ) -> None:
     make_tree(local_dir / "tree")
     result = inline("cp", str(local_dir / "tree"), "web:", "-o", "json")
-    assert result.returncode == 0
     assert result.stderr == b""
     assert json.loads(result.stdout) == {"files": 4, "bytes": 13, "failed": 0}
     assert shape(fake.inside("/workspace/tree")) == shape(local_dir / "tree")
-    assert inline("cp", "web:tree", str(local_dir / "back")).returncode == 0
+    inline("cp", "web:tree", str(local_dir / "back"))
     assert shape(local_dir / "back") == shape(local_dir / "tree", marked=True)
-    assert inline("cp", "web:tree", "other:copy").returncode == 0
+    inline("cp", "web:tree", "other:copy")
     assert shape(fake.inside("copy")) == shape(local_dir / "tree")
     assert fake.requests("WriteArchive")[-1].sandbox == "other"
 
@@ -95,14 +93,14 @@ def test_a_directory_is_copied_into_an_existing_one_or_gets_the_new_name(
 ) -> None:
     make_tree(local_dir / "tree")
     for target in ("web:new", "web:", "web:new", "web:new/."):
-        assert inline("cp", str(local_dir / "tree"), target).returncode == 0
-    assert inline("cp", f"{local_dir}/tree/.", "web:tree").returncode == 0
+        inline("cp", str(local_dir / "tree"), target)
+    inline("cp", f"{local_dir}/tree/.", "web:tree")
     assert sorted(os.listdir(workspace)) == ["new", "tree"]
     assert sorted(os.listdir(workspace / "new")) == ["a", "empty", "link", "tree"]
     assert sorted(os.listdir(workspace / "tree")) == ["a", "empty", "link"]
 
     for source, target in (("tree", "back"), ("tree", "back"), ("tree/.", "back/.")):
-        assert inline("cp", f"web:{source}", f"{local_dir}/{target}").returncode == 0
+        inline("cp", f"web:{source}", f"{local_dir}/{target}")
     assert sorted(os.listdir(local_dir / "back")) == ["a", "empty", "link", "tree"]
 
 
@@ -112,15 +110,14 @@ def test_several_sources_are_copied_into_a_directory(
     make_tree(local_dir / "tree")
     (local_dir / "file").write_bytes(b"1")
     sources = [str(local_dir / name) for name in ("tree", "nosuch", "file")]
-    refused = inline("cp", *sources, "web:new")
+    refused = inline("cp", *sources, "web:new", status=1)
     assert refused.stderr == b"prismctl: web:new: no such directory; several files need one\n"
-    result = inline("cp", *sources, "web:")
-    assert result.returncode == 1
+    result = inline("cp", *sources, "web:", status=1)
     assert result.stderr.count(b"\n") == 1
     assert f"{sources[1]}: No such file".encode() in result.stderr
     assert sorted(one.name for one in workspace.iterdir()) == ["file", "tree"]
     (local_dir / "back").mkdir()
-    assert inline("cp", "web:tree", "web:file", str(local_dir / "back")).returncode == 0
+    inline("cp", "web:tree", "web:file", str(local_dir / "back"))
     assert shape(local_dir / "back" / "tree") == shape(local_dir / "tree", marked=True)
 
 
@@ -133,9 +130,9 @@ def test_archives_come_from_stdin_and_go_to_stdout(
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
         assert {"tree", "tree/a/b/run", "tree/link"} < set(archive.getnames())
     (workspace / "new").mkdir()
-    assert cli("cp", "-", "web:new", stdin=data).returncode == 0
+    cli("cp", "-", "web:new", stdin=data)
     assert shape(workspace / "new" / "tree") == shape(workspace / "tree")
-    result = cli("cp", "-", "web:new", stdin=data[:3000])
+    result = cli("cp", "-", "web:new", stdin=data[:3000], status=1)
     assert b"standard input: the archive is incomplete" in result.stderr
 
 
@@ -163,8 +160,9 @@ def test_an_impossible_copy_is_one_error_and_changes_nothing(
     os.mkfifo(local_dir / "fifo")
     (workspace / "loop").symlink_to("loop")
     before = shape_names(local_dir), shape_names(workspace)
-    result = inline("cp", source.format(local_dir=local_dir), target.format(local_dir=local_dir))
-    assert result.returncode == 1
+    result = inline(
+        "cp", source.format(local_dir=local_dir), target.format(local_dir=local_dir), status=1
+    )
     assert words.format(local_dir=local_dir) in result.stderr.decode()
     assert result.stderr.count(b"\n") == 1
     assert (shape_names(local_dir), shape_names(workspace)) == before
@@ -179,12 +177,12 @@ def test_links_in_the_arguments_are_followed(inline: Run, workspace: Path, local
     (local_dir / "to-tree").symlink_to("tree")
     (workspace / "real").mkdir()
     (workspace / "to-real").symlink_to("/workspace/real")  # in the sandbox, not on this machine
-    assert inline("cp", str(local_dir / "to-tree"), "web:to-real").returncode == 0
+    inline("cp", str(local_dir / "to-tree"), "web:to-real")
     assert (workspace / "real" / "to-tree" / "a" / "one").read_bytes() == b"one"
     (workspace / "x").symlink_to("real/to-tree/a/one")
     (local_dir / "old").write_bytes(b"old")
     (local_dir / "to-old").symlink_to("old")
-    assert inline("cp", "web:x", str(local_dir / "to-old")).returncode == 0
+    inline("cp", "web:x", str(local_dir / "to-old"))
     assert (local_dir / "to-old").is_symlink()
     assert (local_dir / "old").read_bytes() == b"one"
 
@@ -210,8 +208,7 @@ def test_files_from_a_hostile_sandbox_do_not_leave_the_destination(
             END,
         ]
     )
-    result = inline("cp", "web:tree", str(local_dir))
-    assert result.returncode == 1
+    result = inline("cp", "web:tree", str(local_dir), status=1)
     assert b"\x1b" not in result.stderr
     assert len(result.stderr.splitlines()) == 4
     names = ("tree", "tree/good", "tree/link")
@@ -239,16 +236,16 @@ def test_later_copies_follow_no_link_of_a_sandbox(
     (workspace / "result").symlink_to("../private/key")
     (workspace / "file").write_text("hostile")
     (project / "latest").symlink_to("out")
-    assert inline("cp", "web:.", str(project)).returncode == 0
+    inline("cp", "web:.", str(project))
     assert os.readlink(project / "out") == "../private"
     for path in ("out", "out/.", "out/key", "result", "latest/key"):
         for ends in (("web:file", f"{project}/{path}"), (f"{project}/{path}", "web:stolen")):
-            assert b"that a sandbox has made" in inline("cp", *ends).stderr
+            assert b"that a sandbox has made" in inline("cp", *ends, status=1).stderr
     assert [each.read_text() for each in (project / "out").iterdir()] == ["KEY=secret"]
     assert not (workspace / "stolen").exists()
-    assert inline("cp", f"{project}/own/key", "web:a").returncode == 0
+    inline("cp", f"{project}/own/key", "web:a")
     os.utime(project / "out", follow_symlinks=False)
-    assert inline("cp", f"{project}/out/key", "web:b").returncode == 0
+    inline("cp", f"{project}/out/key", "web:b")
 
 
 def test_a_hard_link_does_not_move_a_link_of_the_user(
@@ -258,16 +255,22 @@ def test_a_hard_link_does_not_move_a_link_of_the_user(
     (project / "a/up").symlink_to("..")
     entries = Entry(b".", Kind.DIRECTORY), Entry(b"out", Kind.HARD_LINK, target=b"a/up")
     fake.hostile = b"".join(map(encode, entries)) + END
-    assert inline("cp", "web:.", str(project)).returncode == 0
-    assert b"that a sandbox has made" in inline("cp", f"{project}/out/private", "web:a").stderr
+    inline("cp", "web:.", str(project))
+    assert (
+        b"that a sandbox has made"
+        in inline("cp", f"{project}/out/private", "web:a", status=1).stderr
+    )
 
 
 def test_builds_follow_no_link_of_a_sandbox(inline: Run, workspace: Path, project: Path) -> None:
     (workspace / "out").symlink_to("../private")
     for name in ("Dockerfile", ".dockerignore"):
         (workspace / name).symlink_to("../private/key")
-    assert inline("cp", "web:.", str(project)).returncode == 0
-    assert b"Dockerfile' is a symbolic" in inline("image", "build", "-t", "a", str(project)).stderr
+    inline("cp", "web:.", str(project))
+    assert (
+        b"Dockerfile' is a symbolic"
+        in inline("image", "build", "-t", "a", str(project), status=2).stderr
+    )
     for root in (project, project / "out"):
         with pytest.raises(ClientError, match="that a sandbox has made"):
             Context(root, project / "other")
@@ -279,7 +282,7 @@ def test_compose_files_follow_no_link_of_a_sandbox(
 ) -> None:
     (workspace / link).symlink_to(target)
     (project / "compose.yaml").write_text("services: {a: {image: b, volumes: ['./out:/o']}}")
-    assert inline("cp", "web:.", str(project)).returncode == 0
+    inline("cp", "web:.", str(project))
     with pytest.raises(ComposeError, match="that a sandbox has made"):
         read_project(project)
     with pytest.raises(ComposeError, match="that a sandbox has made"):
@@ -303,8 +306,8 @@ def test_file_arguments_follow_no_link_of_a_sandbox(
     inline: Run, workspace: Path, project: Path, command: str
 ) -> None:
     (workspace / "out").symlink_to("../private")
-    assert inline("cp", "web:.", str(project)).returncode == 0
-    done = inline(*(word.format(project) for word in command.split()))
+    inline("cp", "web:.", str(project))
+    done = inline(*(word.format(project) for word in command.split()), status=2)
     assert (project / "out/key").read_text() == "KEY=secret"
     assert b"that a sandbox has made" in done.stderr
 
@@ -319,8 +322,7 @@ def test_each_error_is_listed_and_the_other_files_are_copied(
     os.mkfifo(local_dir / "tree" / "fifo")
     Path(os.fsdecode(bytes(local_dir) + b"/tree/odd\xff")).write_bytes(b"x")
     (workspace / "tree" / "a" / "one").mkdir(parents=True)
-    result = inline("cp", str(local_dir / "tree"), "web:")
-    assert result.returncode == 1
+    result = inline("cp", str(local_dir / "tree"), "web:", status=1)
     assert sorted(result.stderr.decode().splitlines()) == [
         f"prismctl: warning: {local_dir}/tree/fifo: skipped: it is a pipe or a device",
         "prismctl: web:./tree/a/one: a directory has this name already",
@@ -337,16 +339,17 @@ def test_a_transfer_that_fails_or_stalls_keeps_the_old_file(
         (root / "old").write_bytes(b"old")
     full = errors.DiskFullError("no space is left in the sandbox")
     fake.file_breaks.append((CUT // 2, full))
-    result = inline("cp", str(local_dir / "big"), "web:old")
-    assert result.returncode == 1
+    result = inline("cp", str(local_dir / "big"), "web:old", status=1)
     assert b"no space is left" in result.stderr
     assert (workspace / "old").read_bytes() == b"old"
     fake.file_breaks.append((CUT // 2, errors.NotServedError("reading")))
-    assert inline("cp", "web:big", str(local_dir / "old")).returncode == 1
+    inline("cp", "web:big", str(local_dir / "old"), status=1)
     assert (local_dir / "old").read_bytes() == b"old"
     assert sorted(one.name for one in local_dir.iterdir()) == ["big", "old"]
     fake.writes_stall = True
-    result = inline("cp", str(local_dir / "big"), "web:old", "--request-timeout", f"{slack}s")
+    result = inline(
+        "cp", str(local_dir / "big"), "web:old", "--request-timeout", f"{slack}s", status=1
+    )
     assert (
         f"transferred for {slack} s; wait longer with --request-timeout" in result.stderr.decode()
     )
@@ -375,6 +378,6 @@ def test_a_download_can_keep_the_owners(inline: Run, fake: FakePrism, tmp_path: 
     fake.put("web")
     fake.inside("owned").touch()
     os.chown(fake.inside("owned"), 7, 8)
-    assert inline("cp", "-a", "web:owned", str(copy := tmp_path / "copy")).returncode == 0
+    inline("cp", "-a", "web:owned", str(copy := tmp_path / "copy"))
     assert copy.stat().st_uid == 7
     assert copy.stat().st_gid == 8

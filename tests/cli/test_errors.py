@@ -13,15 +13,15 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.sandbox.create.flags import FLAGS, Flag
 from prism_cli.terminal.hints import with_flag
 from prism_contract import errors
-from tests.cli.conftest import Run, Spawn, WebServer
-from tests.cli.fake_prism import BROKEN, FakePrism
+from tests.cli.runners import Run, Spawn, WebServer
+from tests.rigs.fakes.prism import BROKEN, FakePrism
+from tests.rigs.programs import run_program
 
 STOPPED = {"sandbox": "web", "state": "STOPPED"}
 
 
-def line_of(result: subprocess.CompletedProcess[bytes], status: int = 1) -> str:
+def line_of(result: subprocess.CompletedProcess[bytes]) -> str:
     """Return the error, which must be a single line."""
-    assert result.returncode == status, result
     text = result.stderr.decode()
     assert text.endswith("\n")
     assert text.count("\n") == 1, text
@@ -58,8 +58,8 @@ def test_an_error_is_one_line_with_a_hint(
     inline: Run, fake: FakePrism, failure: errors.PrismError, end: str
 ) -> None:
     fake.fail("GetSandbox", failure, failure)
-    assert line_of(inline("sandbox", "info", "web")).endswith(end)
-    details = inline("--verbose", "sandbox", "info", "web").stderr.decode()
+    assert line_of(inline("sandbox", "info", "web", status=1)).endswith(end)
+    details = inline("--verbose", "sandbox", "info", "web", status=1).stderr.decode()
     assert f"reason: {failure.reason}" in details
     assert fake.address in details
 
@@ -73,11 +73,11 @@ def test_a_create_without_a_known_result_can_be_repeated_by_request_id(
         errors.OutcomeUnknownError("leadership was lost", retry_after_s=0.01),
         errors.NoLeaderError("no leader", retry_after_s=60),
     )
-    text = inline("sandbox", "create").stderr.decode()
+    text = inline("sandbox", "create", status=1).stderr.decode()
     assert "the sandbox may have been created" in text
     assert f"--request-id {fake.requests('CreateSandbox')[0].request_id}" in text
     fake.fail("CreateSandbox", errors.NoLeaderError("no leader", retry_after_s=60))
-    assert line_of(inline("sandbox", "create")).startswith("no leader")
+    assert line_of(inline("sandbox", "create", status=1)).startswith("no leader")
 
 
 def test_unavailable_is_retried_with_the_same_request_id(inline: Run, fake: FakePrism) -> None:
@@ -88,7 +88,6 @@ def test_unavailable_is_retried_with_the_same_request_id(inline: Run, fake: Fake
         BROKEN,
     )
     result = inline("sandbox", "create", "web")
-    assert result.returncode == 0
     assert result.stdout == b"web\n"
     assert result.stderr == b""
     assert len({one.request_id for one in fake.requests("CreateSandbox")}) == 1
@@ -103,7 +102,7 @@ def test_an_unreachable_server_is_one_line_for_every_command(
     inline: Run, command: str, status: int
 ) -> None:
     line = line_of(
-        inline("--api", "127.0.0.1:1", "--request-timeout", "50ms", *command.split()), status
+        inline("--api", "127.0.0.1:1", "--request-timeout", "50ms", *command.split(), status=status)
     )
     assert "no answer from 127.0.0.1:1" in line
     assert "--api HOST:PORT" in line
@@ -116,29 +115,31 @@ def test_settings_come_from_the_option_then_the_environment_then_the_file(
     file = Path(environment["XDG_CONFIG_HOME"]) / "prism" / "context.toml"
     file.parent.mkdir(parents=True)
     file.write_text(f'api = ["127.0.0.1:1", "{fake.address}"]')  # the second one answers
-    assert inline("ls").returncode == 0
+    inline("ls")
     unreachable = {"PRISM_API": "127.0.0.1:1"}
     assert "as set in PRISM_API" in line_of(
-        inline("ls", "--request-timeout", "50ms", env=unreachable)
+        inline("ls", "--request-timeout", "50ms", env=unreachable, status=1)
     )
-    assert inline("ls", "--api", fake.address, env=unreachable).returncode == 0
+    inline("ls", "--api", fake.address, env=unreachable)
     for wrong in ("nonsense:port", "", "a:1:2"):
-        assert line_of(inline("ls", "--api", wrong), 2).startswith("--api: ")
-    assert line_of(inline("ls", env={"PRISM_API": ","}), 2).startswith("PRISM_API: no address")
+        assert line_of(inline("ls", "--api", wrong, status=2)).startswith("--api: ")
+    assert line_of(inline("ls", env={"PRISM_API": ","}, status=2)).startswith(
+        "PRISM_API: no address"
+    )
 
     # The authorities also apply to an address from the option.
     file.write_text(f'api = "{fake.address}"\ntls-ca = "/none"')
-    assert "tls-ca: /none" in line_of(inline("ls", "--api", fake.address))
-    assert inline("ls", env={"PRISM_TLS_CA": ""}).returncode == 0
+    assert "tls-ca: /none" in line_of(inline("ls", "--api", fake.address, status=1))
+    inline("ls", env={"PRISM_TLS_CA": ""})
 
     # An invalid file matters only if no address is given.
     for text, problem in (("api = 5", str(file)), ("api = ", "not valid TOML")):
         file.write_text(text)
-        assert problem in line_of(inline("ls"))
-    assert inline("ls", "--api", fake.address).returncode == 0
+        assert problem in line_of(inline("ls", status=1))
+    inline("ls", "--api", fake.address)
     file.unlink()
     file.mkdir()  # even root cannot read a directory as a file
-    assert line_of(inline("ls")).startswith(f"{file}: Is a directory; give the address")
+    assert line_of(inline("ls", status=1)).startswith(f"{file}: Is a directory; give the address")
 
 
 def test_ctrl_c_names_the_sandbox_that_was_created(spawn: Spawn, fake: FakePrism) -> None:
@@ -166,7 +167,7 @@ def test_a_closed_pipe_ends_the_command_silently(spawn: Spawn, fake: FakePrism) 
 
 def test_a_server_with_another_protocol_is_reported(inline: Run, web_server: WebServer) -> None:
     result = inline(
-        "--api", f"127.0.0.1:{web_server.server_port}", "--request-timeout", "30", "info"
+        "--api", f"127.0.0.1:{web_server.server_port}", "--request-timeout", "30", "info", status=1
     )
     assert "is not a Prism API" in line_of(result)
 
@@ -188,8 +189,7 @@ def test_full_or_closed_streams_and_bytes_as_arguments_cause_no_traceback(
 ) -> None:
     fake.put("web")
     shell = ["/bin/sh", "-c", f"exec {sys.executable} -m prism_cli {command}"]
-    result = subprocess.run(shell, env=environment, capture_output=True, text=True, check=False)
-    assert result.returncode == status
+    result = run_program(*shell, env=environment, status=status)
     assert bool(result.stderr) == bool(error)
     assert error in result.stderr
     assert "Traceback" not in result.stderr
@@ -221,10 +221,7 @@ from prism_cli.main import main
 sys.argv = ["prismctl", "ls"]
 main()
 """
-    command = [sys.executable, "-c", script]
-    result = subprocess.run(command, env=environment, capture_output=True, check=False)
-    assert result.returncode == status
-    assert result.stderr == b""
+    assert run_program(sys.executable, "-c", script, env=environment, status=status).stderr == ""
 
 
 @pytest.mark.parametrize("flag", [each for each in FLAGS if each.field == f"spec.{each.plural}"])

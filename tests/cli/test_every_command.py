@@ -21,8 +21,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.app import app
 from prism_cli.groups import CommandGroup
 from prism_contract import __version__
-from tests.cli.conftest import Run, WebServer
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run, WebServer
+from tests.rigs.fakes.prism import FakePrism
 
 #: Commands that also work without the word `sandbox`.
 SHORT = (
@@ -143,7 +143,6 @@ def test_every_command_writes_the_format_that_is_asked_for(
     env = {"HOME": str(tmp_path), "PRISM_GATEWAY": web_server.url}
     for command, arguments in ARGUMENTS.items():
         done = inline("-o", form, *command.split(), *arguments.split(), stdin=b"text", env=env)
-        assert done.returncode == 0, (command, done.stderr)
         if load := {"json": json.loads, "yaml": yaml.safe_load}.get(form):
             assert isinstance(load(done.stdout or "0"), dict | list), command
 
@@ -152,7 +151,6 @@ def test_every_command_that_changes_an_object_needs_an_option(inline: Run, fake:
     commands = [words for words in walk(app) if words[-1] in ("set", "update")]
     assert len(commands) >= 3
     for words in commands:
-        done = inline(*words, "web", "--request-timeout", "60")
-        assert done.returncode == 2, words
+        done = inline(*words, "web", "--request-timeout", "60", status=2)
         assert fake.calls == [], words
         assert b"Nothing to change; give one of --" in done.stderr

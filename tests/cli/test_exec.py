@@ -7,9 +7,9 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract import errors
-from tests.cli.conftest import Run, Spawn
-from tests.cli.fake_execs import FakeExec, wait_signal
-from tests.cli.fake_prism import BROKEN, FakePrism
+from tests.cli.runners import Run, Spawn
+from tests.rigs.fakes.execs import FakeExec, wait_signal
+from tests.rigs.fakes.prism import BROKEN, FakePrism
 
 
 @pytest.fixture(autouse=True)
@@ -19,10 +19,9 @@ def _web(fake: FakePrism) -> None:
 
 def test_output_and_exit_status_are_those_of_the_command(cli: Run) -> None:
     result = cli("sandbox", "exec", "web", "--", "both")
-    assert result.returncode == 0
     assert result.stdout == b"out \xff\x00\n"
     assert result.stderr == b"err\n"
-    assert cli("exec", "web", "exit", "255").returncode == 255
+    cli("exec", "web", "exit", "255", status=255)
 
 
 def test_stdin_is_sent_only_with_the_option_i(cli: Run) -> None:
@@ -45,8 +44,7 @@ def test_stdin_is_sent_only_with_the_option_i(cli: Run) -> None:
     ],
 )
 def test_a_failure_is_explained(inline: Run, argv: list[str], status: int, hint: str) -> None:
-    result = inline("exec", "web", *argv)
-    assert result.returncode == status
+    result = inline("exec", "web", *argv, status=status)
     assert bool(result.stderr) == bool(hint)
     assert hint in result.stderr.decode()
 
@@ -74,8 +72,7 @@ def test_after_a_broken_connection_the_output_continues_without_gaps_or_repetiti
 ) -> None:
     fake.fail("Exec", errors.NoLeaderError("no leader", retry_after_s=0.01))
     fake.breaks.extend([(2, BROKEN), (0, BROKEN), (1, BROKEN)])
-    result = cli("sandbox", "exec", "web", "--", "count")
-    assert result.returncode == 7
+    result = cli("sandbox", "exec", "web", "--", "count", status=7)
     assert result.stdout == b"1\n2\n3\n4\n5\n"
     assert [one.after_sequence for one in fake.requests("AttachExec")] == [4, 4, 6]
     assert len({one.request_id for one in fake.requests("Exec")}) == len(fake.execs) == 1
@@ -84,15 +81,13 @@ def test_after_a_broken_connection_the_output_continues_without_gaps_or_repetiti
 def test_a_connection_that_stays_broken_is_an_error(inline: Run, fake: FakePrism) -> None:
     too_late = errors.StoppingError("the server stops", retry_after_s=99)
     fake.breaks.extend([(0, BROKEN), (0, BROKEN), (0, too_late)])
-    result = inline("--request-timeout", "60", "exec", "web", "wait")
-    assert result.returncode == 125
+    result = inline("--request-timeout", "60", "exec", "web", "wait", status=125)
     assert b"is not known; attach again: prismctl sandbox attach web ex-1" in result.stderr
 
 
 def test_a_lost_sandbox_is_an_error_without_retries(cli: Run, fake: FakePrism) -> None:
     fake.breaks.append((1, errors.SandboxGoneError("node agent-1 is lost", reason="NODE_LOST")))
-    result = cli("exec", "web", "count")
-    assert result.returncode == 125
+    result = cli("exec", "web", "count", status=125)
     assert result.stdout == b"1\n"
     assert result.stderr == b"prismctl: sandbox web: node agent-1 is lost\n"
     assert not fake.requests("AttachExec")
@@ -111,7 +106,7 @@ def test_detach_prints_the_exec_id(cli: Run, fake: FakePrism) -> None:
     assert cli("sandbox", "exec", "-d", "web", "--", "echo", "x").stdout == b"ex-1\n"
     result = cli("-o", "json", "sandbox", "exec", "--detach", "web", "--", "exit", "5")
     assert json.loads(result.stdout) == {"exec_id": "ex-2"}
-    assert cli("sandbox", "attach", "web", "ex-2").returncode == 5
+    cli("sandbox", "attach", "web", "ex-2", status=5)
     assert cli("sandbox", "attach", "web", "ex-1").stdout == b"x\n"
     assert b"ex-2  exited 5" in cli("sandbox", "execs", "web").stdout
 
@@ -130,8 +125,7 @@ def test_options_reach_the_server(inline: Run, fake: FakePrism) -> None:
     assert start.on_disconnect == pb.ON_DISCONNECT_KILL
     assert plain.on_disconnect == 0
     # A detached command cannot depend on a client.
-    refused = inline("exec", "-d", "web", "--on-disconnect", "kill", "exit", "0")
-    assert refused.returncode == 125
+    refused = inline("exec", "-d", "web", "--on-disconnect", "kill", "exit", "0", status=125)
     assert b"--on-disconnect" in refused.stderr
 
 
@@ -166,9 +160,9 @@ def test_the_command_needs_no_dashes_before_it(inline: Run, fake: FakePrism) -> 
 def test_kill_ends_one_command(inline: Run, fake: FakePrism) -> None:
     inline("exec", "-d", "web", "wait")
     for options, number in (([], signal.SIGKILL), (["-s", "HUP"], 1), (["--signal", "15"], 15)):
-        assert inline("kill", "web", "ex-1", *options).returncode == 0
+        inline("kill", "web", "ex-1", *options)
         assert fake.requests("KillExec")[-1].signal == number
-    inline("kill", "web")
+    inline("kill", "web", status=1)
     assert fake.requests("KillExec")[-1].exec_id == "main"
 
 
@@ -177,7 +171,6 @@ def test_kill_ends_one_command(inline: Run, fake: FakePrism) -> None:
 
 def test_run_removes_its_sandbox(cli: Run, fake: FakePrism) -> None:
     result = cli("sandbox", "run", "-i", "--cpu", "2", "--", "cat", stdin=b"hello")
-    assert result.returncode == 0
     assert result.stdout == b"hello"
     assert result.stderr == b""
     spec = fake.requests("CreateSandbox")[0].spec
@@ -188,15 +181,14 @@ def test_run_removes_its_sandbox(cli: Run, fake: FakePrism) -> None:
 
 def test_run_without_a_command_runs_that_of_the_image(cli: Run, inline: Run) -> None:
     assert cli("run", "--image", "web:1").stdout == b"the image's own\n"
-    result = inline("run")
-    assert result.returncode == 125
+    result = inline("run", status=125)
     assert b"choose an image that has one of its own: --image" in result.stderr
 
 
 def test_run_sends_the_command_before_the_sandbox_is_ready(inline: Run, fake: FakePrism) -> None:
     fake.at_create["state"] = pb.SANDBOX_STATE_SCHEDULED
     fake.states_after_create = []
-    assert inline("sandbox", "run", "--", "exit", "0").returncode == 0
+    inline("sandbox", "run", "--", "exit", "0")
     assert fake.requests("Exec")[0].wait_ready
     assert not fake.requests("WatchSandboxes")
 
@@ -204,10 +196,9 @@ def test_run_sends_the_command_before_the_sandbox_is_ready(inline: Run, fake: Fa
 def test_run_removes_a_sandbox_that_failed_to_start_but_not_that_of_others(
     inline: Run, fake: FakePrism
 ) -> None:
-    assert inline("run", "--name", "web", "exit", "0").returncode == 125  # it exists already
+    inline("run", "--name", "web", "exit", "0", status=125)  # it exists already
     fake.states_after_create = [pb.SANDBOX_STATE_FAILED]
-    result = inline("sandbox", "run", "--", "exit", "0")
-    assert result.returncode == 125
+    result = inline("sandbox", "run", "--", "exit", "0", status=125)
     assert b"is FAILED" in result.stderr
     assert set(fake.sandboxes) == {"sb-web"}
 
@@ -232,8 +223,7 @@ def test_run_removes_its_sandbox_when_the_answer_to_the_create_was_lost(
     inline: Run, fake: FakePrism
 ) -> None:
     fake.lost_answers.append(errors.DeadlineError("too late"))
-    result = inline("sandbox", "run", "--", "exit", "0")
-    assert result.returncode == 125
+    result = inline("sandbox", "run", "--", "exit", "0", status=125)
     assert b"too late" in result.stderr
     assert b"may exist" not in result.stderr
     assert set(fake.sandboxes) == {"sb-web"}

@@ -8,16 +8,12 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import files_pb2
 
 from prism_contract.errors import SandboxRestoredError
-from tests.cli.conftest import Run, StartTerminal
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run, StartTerminal
+from tests.cli.steps import command
+from tests.rigs.fakes.prism import FakePrism
 
 #: Clears the screen, sets the title of the window, and turns the direction of the text.
 HOSTILE = "\x1b[2J\x1b]0;title\x07\x9b\u202e\r"
-
-
-def command(number: int, script: str, **fields: object) -> pb.Step:
-    given: dict[str, object] = {"exit": {}, **fields}
-    return pb.Step(number=number, kind=pb.STEP_KIND_COMMAND, argv=["sh", "-c", script], **given)
 
 
 def test_the_list_shows_gaps_overlaps_lost_steps_and_recoveries(
@@ -37,10 +33,10 @@ def test_the_list_shows_gaps_overlaps_lost_steps_and_recoveries(
     ]
     assert b"the quota is full" in done.stderr
     assert b"lost" not in inline("history", "--search", "test", "web").stdout
-    assert b"has no step 3: it is lost" in inline("history", "web", "3").stderr
-    assert b"has no step 5: the last is 4" in inline("history", "web", "5").stderr
+    assert b"has no step 3: it is lost" in inline("history", "web", "3", status=1).stderr
+    assert b"has no step 5: the last is 4" in inline("history", "web", "5", status=1).stderr
     assert inline("history", "web", "1", "-o", "name").stdout == b"sb-web-step-1\n"
-    lines = [*map(json.loads, inline("history", "export", "web").stdout.splitlines())]
+    lines = [*map(json.loads, inline("history", "export", "web", status=1).stdout.splitlines())]
     assert [(it["sandbox_id"], it["step"]) for it in lines] == [("sb-web", n) for n in (0, 1, 4)]
 
 
@@ -50,7 +46,7 @@ def test_the_numbers_that_a_recovery_skips_are_not_lost_steps(inline: Run, fake:
     done = inline("history", "web")
     assert [line.split()[0] for line in done.stdout.splitlines()[1:]] == [b"0", b"1001"]
     assert b"a recovery skips numbers" in done.stderr
-    assert b"a recovery has skipped this number" in inline("history", "web", "1").stderr
+    assert b"a recovery has skipped this number" in inline("history", "web", "1", status=1).stderr
     recovery.number += 1
     assert b"are lost" in inline("history", "web").stdout
 
@@ -63,7 +59,6 @@ def test_no_text_of_a_step_controls_the_terminal(inline: Run, fake: FakePrism, l
     fake.answers["ReadChanges"] = [files_pb2.ReadChangesResponse(data=output)]
     done = inline("history", *line.split())
     text = (done.stdout + done.stderr).decode()
-    assert done.returncode == 0
     assert "title" in text
     # JSON and YAML are for programs, and need not escape the direction.
     assert set(text).isdisjoint("\x1b\x07\x9b\r" + ("\u202e" if line in ("web", "web 0") else ""))
@@ -96,7 +91,7 @@ def test_of_a_large_diff_only_the_beginning_is_shown(inline: Run, fake: FakePris
 def test_the_flag_counts_more_than_the_variable(
     inline: Run, fake: FakePrism, flags: str, variable: str, seconds: int | None
 ) -> None:
-    assert not inline("create", *flags.split(), env={"PRISM_HISTORY": variable}).returncode
+    inline("create", *flags.split(), env={"PRISM_HISTORY": variable})
     spec = fake.requests("CreateSandbox")[0].spec
     assert (spec.history.seconds if spec.HasField("history") else None) == seconds
 
@@ -115,8 +110,7 @@ def test_a_command_is_not_repeated_after_a_loss(cli: Run, fake: FakePrism) -> No
     fake.fail(
         "Exec", SandboxRestoredError("sandbox web was restarted", metadata={"sandbox": "web"})
     )
-    done = cli("exec", "web", "echo", "a")
-    assert done.returncode == 125
+    done = cli("exec", "web", "echo", "a", status=125)
     assert len(fake.requests("Exec")) == 1
     assert done.stderr.startswith(b"prismctl: sandbox web was restarted")
     assert done.stderr.endswith(b"prismctl history web\n")

@@ -13,9 +13,9 @@ from prism.history.v1 import history_pb2 as pb
 
 from prism_client import Prism
 from prism_contract.errors import InvalidArgumentError, NotFoundError
-from tests.cli.conftest import Run
-from tests.cli.fake_prism import FakePrism
-from tests.cli.test_history import command
+from tests.cli.runners import Run
+from tests.cli.steps import command
+from tests.rigs.fakes.prism import FakePrism
 
 
 def add_histories(fake: FakePrism, count: int) -> None:
@@ -25,8 +25,10 @@ def add_histories(fake: FakePrism, count: int) -> None:
     ]
 
 
-def export(inline: Run, directory: Path, kind: str = "parquet") -> Any:
-    return inline("history", "export", "-l", "run=7", "--format", kind, str(directory))
+def export(inline: Run, directory: Path, kind: str = "parquet", status: int = 0) -> Any:
+    return inline(
+        "history", "export", "-l", "run=7", "--format", kind, str(directory), status=status
+    )
 
 
 def select(columns: str, table: Path) -> list[tuple[Any, ...]]:
@@ -54,8 +56,7 @@ def test_an_incomplete_search_fails_after_its_results(
     add_histories(fake, 1)
     fake.steps = [command(0, "make")]
     fake.search_warning = "a node is down"
-    done = inline("history", *line.split())
-    assert done.returncode == 1
+    done = inline("history", *line.split(), status=1)
     assert b"sb-0" in done.stdout
     assert b"is incomplete: a node is down" in done.stderr
 
@@ -74,7 +75,7 @@ def test_the_sdk_keeps_and_logs_the_warning_of_any_page(
 
 
 def test_scores_are_numbers(inline: Run, fake: FakePrism) -> None:
-    assert inline("history", "annotate", "web", "--score", "a=good").returncode == 2
+    inline("history", "annotate", "web", "--score", "a=good", status=2)
     inline("history", "annotate", "web", "--score=a=-1", "--metadata=b=c/=", "--remove=scores.d")
     given: Any = {"scores": {"a": -1}, "metadata": {"b": "c/="}, "remove": ["scores.d"]}
     with Prism(fake.address) as prism:
@@ -91,7 +92,7 @@ def test_both_formats_have_typed_columns(inline: Run, fake: FakePrism, tmp_path:
     ended = {"usage": {"cpu_time": {"nanos": 18_600_000}}}
     time = datetime(2030, 1, 2, tzinfo=UTC)
     fake.steps = [pb.Step(), command(1, "make", exit=ended, output=b"\0\xff", start_time=time)]
-    assert not export(inline, tmp_path / "a'[*").returncode
+    export(inline, tmp_path / "a'[*")
     out = (tmp_path / "a'[*").rename(tmp_path / "a")
     assert select("exit_code, cpu_s, output, epoch(start_time)", out / "steps") == [
         (None, None, "", None),
@@ -99,8 +100,8 @@ def test_both_formats_have_typed_columns(inline: Run, fake: FakePrism, tmp_path:
     ]
     assert select("reward, scores['a'], parent_step", out / "episodes") == [(0.5, 2, None)]
     assert select("path", out / "changes") == []
-    assert b"is not empty" in export(inline, out).stderr
-    assert not export(inline, tmp_path / "b", "jsonl").returncode
+    assert b"is not empty" in export(inline, out, status=1).stderr
+    export(inline, tmp_path / "b", "jsonl")
     assert json.loads((tmp_path / "b/steps.jsonl").read_text().splitlines()[1])["cpu_s"] == 0.0186
 
 
@@ -116,7 +117,7 @@ def test_a_large_export_is_read_concurrently_and_written_in_order_and_in_parts(
     monkeypatch.setattr(fake, "ListSteps", list_steps)
     add_histories(fake, 25)
     fake.steps = [command(it, "make", output=b"x" * 500_000) for it in range(3)]
-    assert not export(inline, tmp_path / "a").returncode
+    export(inline, tmp_path / "a")
     expected = [(f"sb-{history}", step) for history in range(25) for step in range(3)]
     assert select("sandbox_id, step", tmp_path / "a/steps") == expected
     assert len([*(tmp_path / "a/steps").iterdir()]) == 2
@@ -125,11 +126,10 @@ def test_a_large_export_is_read_concurrently_and_written_in_order_and_in_parts(
 def test_an_export_says_what_is_missing(inline: Run, fake: FakePrism, tmp_path: Path) -> None:
     add_histories(fake, 2)
     fake.fail("ListHistories", InvalidArgumentError("filter: wrong"))
-    assert export(inline, tmp_path / "a").returncode
+    export(inline, tmp_path / "a", status=2)
     fake.steps = [command(0, "make", changed_paths=["/a"], changed_count=2)]
     fake.fail("ListSteps", NotFoundError("expired"))
-    done = export(inline, tmp_path / "a")
-    assert done.returncode == 1
+    done = export(inline, tmp_path / "a", status=1)
     assert b"2 of the episodes" in done.stderr
     warnings = sorted(select("warning", tmp_path / "a/episodes"))
     assert warnings == [("expired",), ("step 0 lists 1 of 2 changed paths",)]
@@ -141,7 +141,7 @@ def test_an_export_without_a_selection_says_how_to_get_all(
 ) -> None:
     add_histories(fake, 2)
     line = ("history", "export", "--format", "parquet", str(tmp_path / "all"))
-    assert b"for all: --order-by create_time" in inline(*line).stderr
+    assert b"for all: --order-by create_time" in inline(*line, status=2).stderr
     assert b"wrote 2 episodes" in inline(*line, "--order-by", "create_time").stderr
 
 

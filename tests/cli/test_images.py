@@ -9,8 +9,8 @@ from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import NotFoundError
-from tests.cli.conftest import Run, StartTerminal
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run, StartTerminal
+from tests.rigs.fakes.prism import FakePrism
 
 REGISTRY = "127.0.0.1:9"
 APP = f"{REGISTRY}/app:1"
@@ -24,8 +24,7 @@ def test_nodes_that_fail_are_listed_after_the_result(inline: Run, fake: FakePris
         "DeleteImage": image_pb2.DeleteImageResponse(node_names=["agent-1"], failures=[FAILURE]),
     }
     for words in (("ls",), ("rm", APP)):
-        result = inline("image", *words)
-        assert result.returncode == 1
+        result = inline("image", *words, status=1)
         assert result.stderr == b"prismctl: node agent-2: no answer\n"
         assert APP in result.stdout.decode()
 
@@ -33,7 +32,6 @@ def test_nodes_that_fail_are_listed_after_the_result(inline: Run, fake: FakePris
 def test_rm_names_an_image_that_only_the_object_store_had(inline: Run, fake: FakePrism) -> None:
     fake.answers["DeleteImage"] = image_pb2.DeleteImageResponse()
     result = inline("image", "rm", APP)
-    assert result.returncode == 0
     assert result.stdout.decode() == f"{APP}\n"
 
 
@@ -54,7 +52,7 @@ def test_pull_shows_its_progress_the_reference_and_the_nodes_that_failed(
 
 def test_import_sends_standard_input(inline: Run, fake: FakePrism) -> None:
     data = bytes(range(256)) * 10_000
-    assert inline("image", "import", "--rootfs", "-", APP, stdin=data).returncode == 0
+    inline("image", "import", "--rootfs", "-", APP, stdin=data)
     assert fake.requests("ImportImage") == [image_pb2.ImportImageRequest(image=APP, rootfs=True)]
     assert b"".join(each.data for each in fake.requests("Rest")[0]) == data
 
@@ -69,9 +67,9 @@ def test_export_and_backup_write_a_complete_file_or_nothing(
     for method, words in (("ExportImage", ("image", "export", APP)), ("Backup", ("backup",))):
         file.write_bytes(b"older")
         fake.fail(method, NotFoundError("it is gone"))
-        assert inline(*words, str(file)).returncode == 1
+        inline(*words, str(file), status=1)
         assert file.read_bytes() == b"older"
-        assert inline(*words, str(file)).returncode == 0
+        inline(*words, str(file))
         assert file.read_bytes() == b"onetwo"
         assert list(tmp_path.iterdir()) == [file]
     assert file.stat().st_mode & 0o777 == 0o600, "a backup has secrets"
@@ -79,7 +77,7 @@ def test_export_and_backup_write_a_complete_file_or_nothing(
 
 def test_export_does_not_replace_a_special_file(inline: Run, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "null")  # not /dev/null itself, which a failure would destroy
-    result = inline("image", "export", APP, str(tmp_path / "null"))
+    result = inline("image", "export", APP, str(tmp_path / "null"), status=2)
     assert (tmp_path / "null").is_fifo()
     assert b"is not a regular file" in result.stderr
 
@@ -105,9 +103,12 @@ def test_passwords_come_from_a_prompt_standard_input_or_the_file_of_docker(
     inline("image", "login", "-f", str(file))
     found = [(each.registry, each.username, each.password) for each in fake.requests("Login")]
     assert found == [(REGISTRY, "me", password) for password in ("typed", "two\nlines", "1:2")]
-    assert b"in another program" in inline("image", "login", "127.0.0.1:8", "-f", str(file)).stderr
+    assert (
+        b"in another program"
+        in inline("image", "login", "127.0.0.1:8", "-f", str(file), status=2).stderr
+    )
     file.write_text("[]")
-    assert b"is not a config.json" in inline("image", "login", "-f", str(file)).stderr
+    assert b"is not a config.json" in inline("image", "login", "-f", str(file), status=2).stderr
 
 
 def test_login_lists_the_registries_that_it_stored_before_an_error(
@@ -122,8 +123,7 @@ def test_login_lists_the_registries_that_it_stored_before_an_error(
     auths = {name: {"username": "me", "password": "1"} for name in (REGISTRY, "127.0.0.1:8")}
     file = tmp_path / "config.json"
     file.write_text(json.dumps({"auths": auths}))
-    done = inline("image", "login", "-f", str(file))
-    assert done.returncode == 1
+    done = inline("image", "login", "-f", str(file), status=1)
     assert done.stdout == f"{REGISTRY}\n".encode()
 
 

@@ -7,27 +7,26 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract import errors
-from tests.cli.conftest import Run, Spawn
-from tests.cli.fake_execs import WAIT_S
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run, Spawn
+from tests.rigs.fakes.execs import WAIT_S
+from tests.rigs.fakes.prism import FakePrism
 
 
 def test_failures_are_listed_and_the_other_requests_succeed(inline: Run, fake: FakePrism) -> None:
     fake.put("w-2")
-    result = inline("create", "--count", "3", "--name", "w", "--request-id", "r", "-o", "json")
-    assert result.returncode == 1
+    result = inline(
+        "create", "--count", "3", "--name", "w", "--request-id", "r", "-o", "json", status=1
+    )
     assert [one["name"] for one in json.loads(result.stdout)] == ["w-1", "w-3"]
     assert b"prismctl: a sandbox is named 'w-2' already" in result.stderr
     assert b"1 of 3 failed" in result.stderr
     sent = fake.requests("BatchCreateSandboxes")[0].requests
     assert [one.request_id for one in sent] == ["r-1", "r-2", "r-3"]
-    stopped = inline("stop", "w-1", "none", "w-3")
-    assert stopped.returncode == 1
+    stopped = inline("stop", "w-1", "none", "w-3", status=1)
     assert stopped.stdout == b"w-1\nw-3\n"
     assert stopped.stderr.startswith(b"prismctl: no sandbox is named 'none'")
     for words in (("sandbox", "update", "--cpu", "2"), ("rm",)):
-        result = inline(*words, "w-1", "none", "w-3")
-        assert result.returncode == 1
+        result = inline(*words, "w-1", "none", "w-3", status=1)
         assert result.stdout == b"w-1\nw-3\n"
         assert result.stderr == stopped.stderr
     assert all(one.wait and not one.force for one in fake.requests("DeleteSandbox"))
@@ -37,7 +36,6 @@ def test_a_full_queue_is_retried_with_the_same_request_ids(inline: Run, fake: Fa
     fake.fail("BatchCreateSandboxes", errors.QueueFullError("full", retry_after_s=0.05))
     fake.fail("CreateSandbox", errors.QueueFullError("full", retry_after_s=0.05))
     result = inline("create", "--count", "2", "--name", "w", "--no-wait")
-    assert result.returncode == 0
     assert result.stdout == b"w-1\nw-2\n"
     calls = fake.requests("BatchCreateSandboxes")
     ids = [[one.request_id for one in call.requests] for call in calls]
@@ -76,8 +74,7 @@ def test_a_file_can_describe_several_sandboxes(inline: Run, fake: FakePrism) -> 
 def test_an_invalid_file_creates_nothing(
     inline: Run, fake: FakePrism, text: bytes, words: bytes
 ) -> None:
-    result = inline("create", "-f", "-", stdin=text)
-    assert result.returncode == 2
+    result = inline("create", "-f", "-", stdin=text, status=2)
     assert words in result.stderr
     assert not fake.sandboxes
 
@@ -85,10 +82,10 @@ def test_an_invalid_file_creates_nothing(
 def test_rm_removes_by_label_or_all(inline: Run, fake: FakePrism) -> None:
     for name, job in (("a", "1"), ("b", "1"), ("c", "2")):
         fake.put(name, pb.SANDBOX_STATE_READY, spec=pb.SandboxSpec(labels={"job": job}))
-    assert inline("rm", "--all").returncode == 2  # there is no terminal for a confirmation
+    inline("rm", "--all", status=2)  # there is no terminal for a confirmation
     assert set(fake.sandboxes) == {"sb-a", "sb-b", "sb-c"}
     assert inline("rm", "--label", "job=1").stdout == b"a\nb\n"
-    assert inline("rm", "a", "--all").returncode == 2
+    inline("rm", "a", "--all", status=2)
     assert inline("rm", "--all", "--yes").stdout == b"c\n"
     assert not fake.sandboxes
 
@@ -101,12 +98,11 @@ def test_rm_of_what_is_gone_is_a_success_unless_it_may_be_a_wrong_name(
     for removed in (b"b\n", b""):  # of several, and of one
         fake.fail("DeleteSandbox", errors.NotFoundError("no sandbox 'sb-a'"))
         done = inline("rm", "-l", "job=1")
-        assert done.returncode == 0
         assert done.stdout == removed
         assert done.stderr == b""
-    assert inline("rm", "--force", "typo").returncode == 0
+    inline("rm", "--force", "typo")
     assert fake.requests("DeleteSandbox")[-1].force
-    assert inline("rm", "typo").returncode == 1
+    inline("rm", "typo", status=1)
 
 
 # ── Interruptions ────────────────────────────────────────────────────────────────────────────────
@@ -136,7 +132,6 @@ def test_ctrl_c_waits_for_the_results_of_calls_under_way(
 
 def test_created_names_are_written_when_the_wait_fails(inline: Run, fake: FakePrism) -> None:
     fake.fail("WatchSandboxes", errors.PrismError("it broke"))
-    result = inline("create", "--count", "2", "--name", "w")
-    assert result.returncode == 1
+    result = inline("create", "--count", "2", "--name", "w", status=1)
     assert result.stdout == b"w-1\nw-2\n"
     assert result.stderr == b"prismctl: 2 of 2 sandboxes are created\nprismctl: it broke\n"

@@ -3,8 +3,8 @@
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from tests.cli.conftest import Run
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run
+from tests.rigs.fakes.prism import FakePrism
 
 TCP = pb.TRANSPORT_PROTOCOL_TCP
 UDP = pb.TRANSPORT_PROTOCOL_UDP
@@ -38,7 +38,7 @@ NAMES = ("*.Example.org:443", "example.net")
 def test_options_become_rules_and_are_shown_in_the_same_way(inline: Run, fake: FakePrism) -> None:
     flags = [part for text in ALLOW for part in ("--allow", text)]
     flags += [part for text in NAMES for part in ("--allow-dns", text)]
-    assert inline("create", "web", *flags).returncode == 0
+    inline("create", "web", *flags)
     assert fake.requests("CreateSandbox")[0].spec.network == WANTED
     shown = inline("sandbox", "info", "web").stdout.decode().split()
     assert {"10.0.0.0/8:80,8000-8100", "[2001:db8::/32]:443", "2001:db8::7/128/udp"} < set(shown)
@@ -47,8 +47,9 @@ def test_options_become_rules_and_are_shown_in_the_same_way(inline: Run, fake: F
 def test_the_default_is_no_network_and_egress_without_rules_allows_nothing(
     inline: Run, fake: FakePrism
 ) -> None:
-    for options in ((), ("--network", "none"), ("--network", "egress")):
-        inline("create", *options)
+    inline("create", "default")
+    for mode in ("none", "egress"):
+        inline("create", mode, "--network", mode)
     found = [request.spec for request in fake.requests("CreateSandbox")]
     assert [spec.HasField("network") for spec in found] == [False, False, True]
     assert found[2].network == pb.Network(mode=pb.NETWORK_MODE_EGRESS)
@@ -71,9 +72,8 @@ def test_the_default_is_no_network_and_egress_without_rules_allows_nothing(
 def test_an_invalid_rule_names_its_option(
     inline: Run, fake: FakePrism, flags: list[str], words: bytes
 ) -> None:
-    result = inline("sandbox", "create", *flags)
+    result = inline("sandbox", "create", *flags, status=2)
     text = b" ".join(result.stderr.replace(b"\xe2\x94\x82", b"").split())
-    assert result.returncode == 2, text
     assert words in text, text
     assert flags[-2].encode() in text, text
     assert not fake.requests("CreateSandbox")

@@ -16,8 +16,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.doctor import port_checks
 from prism_cli.node import draining
 from prism_contract import errors
-from tests.cli.conftest import Run
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run
+from tests.rigs.fakes.prism import FakePrism
 
 
 @pytest.fixture
@@ -62,16 +62,17 @@ def test_drain_names_the_sandboxes_that_it_deletes_and_waits_until_the_node_is_e
     fake.put("gone", pb.SANDBOX_STATE_LOST)
     assert b"removing 1 sandbox (web), because" in inline("node", "drain", "agent-1").stderr
     fake.fail("DrainNode", errors.PermissionDeniedError("needs the role operator"))
-    assert inline("node", "drain", "agent-1").stderr == b"prismctl: needs the role operator\n"
+    assert (
+        inline("node", "drain", "agent-1", status=1).stderr
+        == b"prismctl: needs the role operator\n"
+    )
     fake.fail("ListSandboxes", errors.PermissionDeniedError("only operators can list"))
-    denied = inline("node", "drain", "agent-1")
-    assert denied.returncode != 0
+    denied = inline("node", "drain", "agent-1", status=1)
     assert denied.stderr == b"prismctl: only operators can drain a node\n"
     assert inline("node", "drain", "agent-1", "--deadline", "10m", "--wait").stderr == b""
     assert fake.requests("DrainNode")[-1].deadline.seconds == 600
     node.sandboxes = 2
-    late = inline("--request-timeout", str(slack), "node", "drain", "agent-1", "--wait")
-    assert late.returncode == 1
+    late = inline("--request-timeout", str(slack), "node", "drain", "agent-1", "--wait", status=1)
     assert b"agent-1 still has 2 sandboxes" in late.stderr
 
 
@@ -83,7 +84,6 @@ def test_drain_waits_until_a_machine_that_has_moved_runs_again(
     fake.put("stays", pb.SANDBOX_STATE_QUEUED, node_id=node.id)
     monkeypatch.setattr(draining, "time", Mock(sleep=lambda _: fake.put("box", states.pop())))
     done = inline("node", "drain", "agent-1", "--wait")
-    assert done.returncode == 0
     assert done.stderr == b""
     assert states == []
     assert all(each.all_projects for each in fake.requests("ListSandboxes"))
@@ -93,9 +93,9 @@ def test_a_crash_needs_a_confirmation_and_fails_unless_the_node_is_lost(
     inline: Run, fake: FakePrism, node: node_pb2.Node
 ) -> None:
     fake.answers["CrashNode"] = node_pb2.CrashNodeResponse()
-    assert b"add --yes" in inline("node", "crash", "agent-1").stderr
+    assert b"add --yes" in inline("node", "crash", "agent-1", status=2).stderr
     assert not fake.requests("CrashNode")
-    assert b"back before its loss" in inline("node", "crash", "agent-1", "--yes").stderr
+    assert b"back before its loss" in inline("node", "crash", "agent-1", "--yes", status=1).stderr
     node.state = node_pb2.NODE_STATE_LOST
     done = inline("node", "crash", "agent-1", "--yes", "--downtime", "1m", "-o", "json")
     assert json.loads(done.stdout)["name"] == "agent-1"
@@ -150,7 +150,7 @@ def test_doctor_tries_the_runtimes_unless_an_agent_runs_on_this_machine(
 ) -> None:
     def checks(*options: str) -> dict[str, tuple[str, str]]:
         found = json.loads(
-            inline("doctor", "-o", "json", "--request-timeout", "30", *options).stdout
+            inline("doctor", "-o", "json", "--request-timeout", "30", *options, status=None).stdout
         )
         return {each["name"]: (each["status"], each["message"]) for each in found}
 

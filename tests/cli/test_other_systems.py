@@ -15,8 +15,10 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from prism_cli.sandbox.cp import Location, parse_location
-from tests.cli.conftest import ROOT, Run
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run
+from tests.rigs.fakes.prism import FakePrism
+from tests.rigs.forks import ROOT
+from tests.rigs.programs import run_program
 
 #: Runs prismctl without what Windows lacks. The libraries are imported first: they are those for
 #: Linux.
@@ -108,7 +110,7 @@ def test_a_command_says_which_system_it_needs(
     inline(words.split()[0], "--help")  # imports its modules
     with monkeypatch.context() as patch:
         patch.setattr("prism_cli.systems.sys", type("sys", (), {"platform": system}))
-        done = inline(*words.split())
+        done = inline(*words.split(), status=None)
     assert done.returncode
     assert f"needs {needed}" in done.stderr.decode()
 
@@ -123,7 +125,7 @@ def test_a_drive_is_no_sandbox_on_windows(monkeypatch: pytest.MonkeyPatch) -> No
 def test_the_wheel_for_all_systems_has_only_prismctl(tmp_path: Path) -> None:
     build = (sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path)
     variables = os.environ | {"PRISM_WHEEL": "prismctl", "CC": "false"}
-    subprocess.run(build, cwd=ROOT, env=variables, check=True, capture_output=True)
+    run_program(*build, cwd=ROOT, env=variables)
     [path] = tmp_path.glob("*-py3-none-any.whl")
     with zipfile.ZipFile(path) as wheel:
         *packages, metadata = sorted({name.partition("/")[0] for name in wheel.namelist()})

@@ -13,8 +13,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.ports import WAKE
 from prism_contract import errors
-from tests.cli.conftest import Run, Spawn
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run, Spawn
+from tests.rigs.fakes.prism import FakePrism
 
 
 class PortPrism(FakePrism):
@@ -111,7 +111,6 @@ def test_a_port_that_does_not_work_comes_with_the_next_step(inline: Run, fake: P
             ("url idle 80", 0, "start it: prismctl start"),
             ("url waking 80", 0, ""),
         ):
-            result = inline("sandbox", *line.split(), "--request-timeout", "30")
-            assert result.returncode == status, line
+            result = inline("sandbox", *line.split(), "--request-timeout", "30", status=status)
             assert bool(result.stderr) == bool(message), line
             assert message in result.stderr.decode()

@@ -10,8 +10,8 @@ import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from tests.cli.conftest import Run, Spawn
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run, Spawn
+from tests.rigs.fakes.prism import FakePrism
 
 
 def test_create_sends_all_options(inline: Run, fake: FakePrism) -> None:
@@ -92,8 +92,7 @@ def test_create_waits_until_the_sandbox_is_ready_or_has_failed(
     assert data["revision"] == 2
     assert data["end_time"] is None
     fake.states_after_create = [pb.SANDBOX_STATE_FAILED]
-    result = inline("create", "db")
-    assert result.returncode == 1
+    result = inline("create", "db", status=1)
     assert result.stdout == b""
     assert b"sandbox db is FAILED" in result.stderr
     assert inline("create", "--no-wait").stdout == b"cosmic-dragon-3f2a\n"
@@ -104,8 +103,9 @@ def test_create_that_stays_pending_says_why(inline: Run, fake: FakePrism, slack:
     fake.at_create["placement"] = [
         pb.PlacementRefusal(node_name="agent-1", reason="needs 4096 MiB, 512 MiB free")
     ]
-    result = inline("--request-timeout", str(slack), "sandbox", "create", "web", "--memory", "4Gi")
-    assert result.returncode == 1
+    result = inline(
+        "--request-timeout", str(slack), "sandbox", "create", "web", "--memory", "4Gi", status=1
+    )
     line = result.stderr.decode()
     assert f"sandbox web is still PENDING after {slack} s" in line
     assert "agent-1: needs 4096 MiB, 512 MiB free" in line
@@ -122,15 +122,13 @@ def test_create_fails_at_once_if_no_node_can_run_the_sandbox_unless_it_may_wait(
     fake.at_create["placement"] = [
         pb.PlacementRefusal(node_name=f"agent-{k}", reason=why) for k in (1, 2)
     ]
-    result = inline("--request-timeout", "20", "sandbox", "create", *command)
-    assert result.returncode == 1
+    result = inline("--request-timeout", "20", "sandbox", "create", *command, status=1)
     text = result.stderr.decode()
     assert re.search(r"no node can run sandbox web\S*: agent-1, agent-2: lacks the label", text)
     assert "prismctl create --wait-for-node" in text
     assert not fake.sandboxes
     fake.states_after_create = [pb.SANDBOX_STATE_READY]
     result = inline("create", "--wait-for-node", *command)
-    assert result.returncode == 0, result.stderr
     assert "waits for a node: agent-1, agent-2: lacks the label" in result.stderr.decode()
 
 
@@ -162,7 +160,7 @@ def test_ls_filters_and_sorts(inline: Run, fake: FakePrism) -> None:
     assert inline("ls", "-o", "name", "--state", "ready").stdout == b"c\nb\n"
     assert inline("-o", "yaml", "ls", "-o", "name").stdout == b"c\na\nb\n"  # the last one wins
     # A node that was removed can still have sandboxes.
-    assert inline("ls", "--node", "agent-a").returncode == 0
+    inline("ls", "--node", "agent-a")
     assert fake.requests("ListSandboxes")[-1].node == "agent-a"
 
 
@@ -210,8 +208,7 @@ def test_changes_of_the_state_wait_for_their_result(inline: Run, fake: FakePrism
     assert fake.requests("StopSandbox")[0].grace_period.seconds == 10
     assert [*map(state_after, ("start", "pause", "resume"))] == ["READY", "PAUSED", "READY"]
     fake.answers["PauseSandbox"] = fake.put("web", reason="PAUSE_FAILED", message="no cgroup")
-    result = inline("sandbox", "pause", "web")
-    assert result.returncode == 1
+    result = inline("sandbox", "pause", "web", status=1)
     assert b"sandbox web is still READY: no cgroup" in result.stderr
 
 
@@ -231,7 +228,7 @@ def test_stale_reads_do_not_need_a_leader(inline: Run, fake: FakePrism) -> None:
     inline("ls")
     asked = [one.consistency for one in fake.requests("ListSandboxes")]
     assert asked == [pb.CONSISTENCY_STALE, pb.CONSISTENCY_LINEARIZABLE]
-    assert inline("ls", "--stale", "--watch").returncode == 2
+    inline("ls", "--stale", "--watch", status=2)
 
 
 def test_logs_as_json_are_records(cli: Run, fake: FakePrism) -> None:

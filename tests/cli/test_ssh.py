@@ -1,7 +1,6 @@
 """`prismctl ssh`: the configuration of ssh, and names of hosts."""
 
 import stat
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,8 @@ from prism_cli.ssh.hosts import parse_host
 from prism_cli.ssh.ports import is_sandbox
 from prism_contract.errors import InvalidArgumentError
 from tests import needs
-from tests.cli.conftest import Run
+from tests.cli.runners import Run
+from tests.rigs.programs import run_program
 
 
 @pytest.fixture
@@ -19,16 +19,18 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def settings_for(home: Path, host: str) -> dict[str, str]:
+def settings_for(home: Path, host: str, config: Path | None = None) -> dict[str, str]:
     """Return the settings that ssh uses for a host."""
-    result = subprocess.run(
-        ["ssh", "-G", "-F", str(home / ".ssh/config"), host],
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=20,
-    )
+    result = run_program("ssh", "-G", "-F", config or home / ".ssh/config", host, timeout_s=20)
     return dict(line.split(" ", 1) for line in result.stdout.splitlines() if " " in line)
+
+
+def settings_for_unchecked(home: Path, host: str) -> dict[str, str]:
+    """Like `settings_for`, for a name that newer versions of ssh refuse as an argument."""
+    # `Match final` makes ssh read the configuration again, for the name that HostName gives.
+    outer = home / "outer"
+    outer.write_text(f'HostName "{host}"\nMatch final\nInclude "{home}/.ssh/config"\n')
+    return settings_for(home, "alias", outer)
 
 
 def test_a_host_names_a_sandbox_and_its_project() -> None:
@@ -52,7 +54,6 @@ def test_only_the_sandbox_itself_can_be_reached(host: str, is_own: bool) -> None
 @needs.programs("ssh")
 def test_setup_lets_ssh_use_prismctl(inline: Run, home: Path) -> None:
     result = inline("--api", "node1:8008", "ssh", "setup")
-    assert result.returncode == 0, result.stderr
     assert f": ssh -F {home}/.ssh/config NAME.prism" in result.stdout.decode()  # another HOME
     found = settings_for(home, "web.prism")
     assert found["proxycommand"].endswith("--api=node1:8008 ssh proxy '%h'")
@@ -60,9 +61,9 @@ def test_setup_lets_ssh_use_prismctl(inline: Run, home: Path) -> None:
     assert found["stricthostkeychecking"] == "true"
     assert "proxycommand" not in settings_for(home, "web.example.org")
     # A host name cannot end the quotes of the command.
-    command = ["ssh", "-G", "-F", str(home / ".ssh/config"), "x'$(touch y)'.prism"]
-    assert b"proxycommand" not in subprocess.run(command, capture_output=True, check=False).stdout
-    assert b"run: ssh web.prism" in inline("ssh", "web").stderr
+    assert "proxycommand" in settings_for_unchecked(home, "x$(true).prism")
+    assert "proxycommand" not in settings_for_unchecked(home, "x'$(true)'.prism")
+    assert b"run: ssh web.prism" in inline("ssh", "web", status=2).stderr
 
 
 def test_setup_keeps_the_users_configuration_and_can_be_undone(inline: Run, home: Path) -> None:

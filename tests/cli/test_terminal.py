@@ -6,10 +6,10 @@ import termios
 import pytest
 
 from prism_cli.terminal.local import DetachKeys, ScreenModes
-from tests.cli.conftest import Run, StartTerminal
-from tests.cli.fake_execs import PROGRAMS
-from tests.cli.fake_prism import FakePrism
-from tests.cli.terminal import WAIT_S
+from tests.cli.runners import Run, StartTerminal
+from tests.rigs.fakes.execs import PROGRAMS
+from tests.rigs.fakes.prism import FakePrism
+from tests.rigs.terminal import WAIT_S
 
 
 def test_all_keys_and_new_sizes_go_to_the_command(
@@ -115,8 +115,7 @@ def test_a_signal_to_a_shell_restores_the_terminal(
 
 def test_the_option_t_needs_a_terminal(cli: Run, fake: FakePrism) -> None:
     for words in (("exec", "-it", "web", "--", "cat"), ("attach", "-it", "web", "ex-1")):
-        result = cli("sandbox", *words)
-        assert result.returncode == 125
+        result = cli("sandbox", *words, status=125)
         assert b"standard input is not a terminal" in result.stderr
     assert fake.calls == []
 

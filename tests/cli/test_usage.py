@@ -2,11 +2,12 @@
 
 import json
 
+import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract import errors
-from tests.cli.conftest import Run, Spawn
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run, Spawn
+from tests.rigs.fakes.prism import FakePrism
 
 MIB = 2**20
 
@@ -25,8 +26,9 @@ def usage(name: str, at_s: int, cpu_ms: int, **fields: int) -> pb.SandboxUsage:
 
 
 def test_top_shows_usage_and_what_it_cannot_measure(
-    inline: Run, spawn: Spawn, fake: FakePrism
+    inline: Run, spawn: Spawn, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("prism_cli.sandbox.usage._FIRST_INTERVAL_S", 0.01)
     for name, node in (("web", "nd-1"), ("api", "nd-2")):
         fake.put(name, node_id=node, spec=pb.SandboxSpec(limits=LIMITS))
     web = usage("web", 14, 2000, memory_bytes=3 * MIB, processes=2, disk_bytes=MIB)
@@ -54,7 +56,6 @@ def test_update_sends_only_the_changes(inline: Run, fake: FakePrism) -> None:
     flags = ("--cpu", "2", "--memory", "1Gi", "--disk", "64Mi", "--processes", "7")
     reserved = ("--reserved-cpu", "500m", "--reserved-memory", "32Mi")
     result = inline("sandbox", "update", "web", *flags, *reserved, "--label", "a=b", "-l", "c=")
-    assert result.returncode == 0
     assert result.stdout == b"web\n"
     request = fake.requests("UpdateSandbox")[0]
     assert request.limits == pb.Limits(
@@ -68,7 +69,7 @@ def test_update_sends_only_the_changes(inline: Run, fake: FakePrism) -> None:
     assert dict(request.labels) == {"a": "b", "c": ""}
     assert not request.HasField("ttl")
     assert request.request_id
-    assert inline("sandbox", "update", "web", "--ttl", "1h").returncode == 0
+    inline("sandbox", "update", "web", "--ttl", "1h")
     request = fake.requests("UpdateSandbox")[1]
     assert request.ttl.seconds == 3600
     assert not request.limits.ByteSize()

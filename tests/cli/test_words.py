@@ -12,9 +12,9 @@ from prism.project.v1.project_pb2 import ListProjectsResponse
 
 from prism_cli.app import app
 from prism_cli.terminal import quantities
-from tests import forks
-from tests.cli.conftest import Run, StartTerminal
-from tests.cli.fake_prism import FakePrism
+from tests.cli.runners import Run, StartTerminal
+from tests.rigs import forks
+from tests.rigs.fakes.prism import FakePrism
 
 
 @pytest.mark.parametrize(

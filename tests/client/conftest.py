@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from prism_client.config import ClientConfig
-from tests.cli.fake_prism import FakePrism
+from tests.rigs.fakes.prism import FakePrism
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.parts import Part
 from prism_formats.archive.reader import ArchiveReader
 from prism_formats.dockerfile.parser import DockerfileError, parse
-from tests.archives import hostile_xz
+from tests.rigs.archives import hostile_xz
 
 
 class Entries:
@@ -103,9 +103,9 @@ def test_nested_directories_have_a_limit(root: Path) -> None:
 
 
 def test_tar_files_cannot_fill_the_memory(tmp_path: Path) -> None:
-    # Its name alone has 64 MiB. Compressed, the archive is a thousand times smaller.
+    # Its name alone has 4 MiB. Compressed, the archive is a thousand times smaller.
     with tarfile.open(tmp_path / "name.tgz", "w:gz", format=tarfile.GNU_FORMAT) as archive:
-        archive.addfile(tarfile.TarInfo("x" * (64 << 20)))
+        archive.addfile(tarfile.TarInfo("x" * (4 << 20)))
     with pytest.raises(ClientError, match="headers are too large"):
         is_tarball(tmp_path / "name.tgz")
     common = {f"key{number}": "x" for number in range(200)}

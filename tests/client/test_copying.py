@@ -18,7 +18,7 @@ from prism_client.sync.event_loop import run
 from prism_contract import limits
 from prism_formats.archive import portable
 from prism_formats.archive.parts import Part
-from tests.cli.fake_prism import BROKEN, FakePrism
+from tests.rigs.fakes.prism import BROKEN, FakePrism
 
 DATA = bytes(3_000_000)
 

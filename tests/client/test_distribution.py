@@ -16,6 +16,7 @@ from packaging.requirements import Requirement
 
 from prism_contract import __version__
 from tests import needs
+from tests.rigs.programs import run_program
 
 ROOT = Path(__file__).parents[2]
 NAME = "prism-sandboxes-client"
@@ -56,9 +57,7 @@ sys.platform = "win32"
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> str:
-    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    return run_program(*command, cwd=cwd, timeout_s=60).stdout
 
 
 def copy_distribution(name: str, target: Path) -> None:

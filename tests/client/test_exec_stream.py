@@ -12,8 +12,8 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.config import ClientConfig
 from prism_client.errors import ClientError
-from tests.cli import fake_prism
-from tests.cli.fake_prism import BROKEN, FakePrism
+from tests.rigs.fakes import prism as fake_prism
+from tests.rigs.fakes.prism import BROKEN, FakePrism
 
 
 @pytest.fixture

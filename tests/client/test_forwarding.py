@@ -9,7 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
 from prism_client.config import load_config
-from tests.cli.fake_prism import FakePrism
+from tests.rigs.fakes.prism import FakePrism
 
 
 async def test_stop_resets_a_connection_that_was_just_accepted(fake: FakePrism) -> None:

@@ -15,7 +15,7 @@ import prism_client as sdk
 from prism_client import AsyncSandbox, ExecError, Result, Sandbox
 from prism_client.aio.results import describe_failure
 from prism_client.hints import HINTS, POSITIONAL, hint_for
-from tests.cli.fake_prism import FakePrism
+from tests.rigs.fakes.prism import FakePrism
 
 #: The classes of the variables in hints.
 CLASSES = {

@@ -12,7 +12,7 @@ from prism.access.v1 import login_pb2 as pb
 from prism_client.config import ClientConfig
 from prism_client.credentials import Renewal, store_token
 from prism_client.renewal import renew_token
-from tests.cli.fake_prism import FakePrism
+from tests.rigs.fakes.prism import FakePrism
 
 
 @pytest.mark.parametrize(("left_s", "expected"), [(200, "old"), (-60, "new")])

@@ -10,7 +10,7 @@ from prism_client.aio.images import import_image
 from prism_client.config import ClientConfig
 from prism_contract import errors
 from prism_contract.rpc.status import RemoteError
-from tests.cli.fake_prism import FakePrism
+from tests.rigs.fakes.prism import FakePrism
 
 
 async def test_the_servers_error_is_raised_although_requests_are_under_way(

@@ -21,7 +21,8 @@ from prism_contract import errors, limits
 from prism_contract.causes import Condition
 from prism_contract.errors import SandboxRestoredError
 from prism_contract.rpc.status import RemoteError
-from tests.cli.fake_prism import BROKEN, FakePrism
+from tests.rigs.fakes.prism import BROKEN, FakePrism
+from tests.rigs.seeds import more
 
 _LONG_RECOVERY = Condition("a", "SCHEDULED", "NODE_LOST").explain(errors.DeadlineError("late"))
 _LONG_RECOVERY.retry_after_s = 0
@@ -52,6 +53,7 @@ CALLS: dict[str, Callable[[AsyncSandbox, Path], Awaitable[Any]]] = {
     "WriteArchive": lambda it, path: it.files.upload(path, "/workspace"),
     "ListChanges": lambda it, _: it.diff(),
 }
+METHODS = [it if it in ("Exec", "ReadFile", "WriteArchive") else more(it) for it in CALLS]
 
 
 @pytest.fixture
@@ -66,7 +68,7 @@ async def sandbox(
     await connection.close()
 
 
-@pytest.mark.parametrize("method", CALLS)
+@pytest.mark.parametrize("method", METHODS)
 async def test_a_call_ends_with_the_first_answer_that_is_no_temporary_fault(
     fake: FakePrism, sandbox: AsyncSandbox, method: str, tmp_path: Path
 ) -> None:

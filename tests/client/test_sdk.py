@@ -34,8 +34,9 @@ from prism_client.aio.batches import split_into_chunks
 from prism_client.aio.connection import Connection
 from prism_client.aio.watching import READY, wait_until
 from prism_contract import errors
-from tests.cli.fake_prism import FakePrism
-from tests.integration.harness import wait_for
+from tests.rigs.fakes.prism import FakePrism
+from tests.rigs.programs import run_program
+from tests.rigs.waiting import wait_for
 
 ROOT = Path(__file__).parents[2]
 
@@ -296,8 +297,7 @@ async def test_wait_for_a_change_can_time_out_and_be_repeated(fake: FakePrism) -
 
 def run_python(code: str) -> tuple[str, str]:
     """Return the output and the errors of a program."""
-    command = [sys.executable, "-W", "always", "-c", code]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    ended = run_program(sys.executable, "-W", "always", "-c", code, timeout_s=60)
     return ended.stdout, ended.stderr
 
 
@@ -350,8 +350,7 @@ async def test_object_of_another_running_event_loop_is_refused() -> None:
 
 
 def test_generated_classes_are_up_to_date() -> None:
-    command = [sys.executable, "deploy/generate_sync_client.py", "--check"]
-    assert subprocess.run(command, cwd=ROOT, check=False).returncode == 0
+    run_program(sys.executable, "deploy/generate_sync_client.py", "--check", cwd=ROOT)
 
 
 async def test_two_event_loops_in_one_process_log_no_errors(

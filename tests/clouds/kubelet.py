@@ -10,8 +10,8 @@ from threading import Event, Thread
 from typing import Any
 
 from tests.clouds.kubernetes_api import SimulatedApi
-from tests.integration import harness
-from tests.ports import free_port
+from tests.rigs.ports import free_port
+from tests.rigs.programs import environment
 
 
 class Kubelet:
@@ -93,7 +93,7 @@ class Kubelet:
         with (directory / "log").open("ab") as log:
             return subprocess.Popen(
                 command[2:],
-                env=harness.environment() | {"PATH": path} | variables,
+                env=environment() | {"PATH": path} | variables,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,

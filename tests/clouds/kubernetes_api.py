@@ -14,9 +14,10 @@ from typing import Any
 import kubernetes_validate
 
 from prism_cli.access.authority import create_authority, issue
-from tests.clouds.service import Answer, Request, Service
 from tests.kubernetes.node import search_path
-from tests.ports import free_port
+from tests.rigs.fakes.cloud_service import Answer, Request, Service
+from tests.rigs.ports import free_port
+from tests.rigs.programs import run_program
 
 #: The token of an administrator.
 ADMINISTRATOR = "administrator"
@@ -146,7 +147,7 @@ def real_api(directory: Path) -> Iterator[str]:
     peers = f"http://127.0.0.1:{peer}"
     (directory / "tokens").write_text(f"{ADMINISTRATOR},administrator,1,system:masters\n")
     key = directory / "accounts.pem"
-    subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
+    run_program("openssl", "genrsa", "-out", key, "2048")
     commands = [
         [
             "etcd",

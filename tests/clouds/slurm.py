@@ -9,8 +9,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.integration.harness import wait_for
-from tests.ports import free_port
+from tests.rigs.ports import free_port
+from tests.rigs.programs import run_program
+from tests.rigs.waiting import wait_for
 
 PROGRAMS: Final = ("munged", "slurmctld", "slurmd", "sbatch")
 _CONFIGURATION: Final = """\
@@ -39,7 +40,7 @@ PartitionName=long Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 
 def run(*command: str) -> str:
     """Run a command of Slurm, and return its output."""
-    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
+    return run_program(*command, timeout_s=60).stdout
 
 
 @contextmanager

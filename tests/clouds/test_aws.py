@@ -9,8 +9,8 @@ import boto3
 import pytest
 from moto.server import ThreadedMotoServer
 
-from tests.clouds.provider import TLS, Provider, check_user_data
-from tests.clouds.service import Answer, Request, Service
+from tests.rigs.fakes.cloud_service import Answer, Request, Service
+from tests.rigs.node_provider import TLS, Provider, check_user_data
 
 OPTIONS = {"region": "eu-central-1", "type": "m7i.4xlarge", "image": "ami-1234abcd"}
 provider = Provider("aws", OPTIONS)

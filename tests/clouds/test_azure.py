@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
-from tests.clouds.provider import TLS, Provider, check_user_data
-from tests.clouds.service import Answer, Request, Service
+from tests.rigs.fakes.cloud_service import Answer, Request, Service
+from tests.rigs.node_provider import TLS, Provider, check_user_data
 
 OPTIONS = {
     "subscription": "0a1b2c3d-0000-0000-0000-000000000000", "resource_group": "sandboxes",

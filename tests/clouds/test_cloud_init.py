@@ -1,6 +1,5 @@
 """What cloud-init does on a new machine, in a network namespace that looks like one."""
 
-import subprocess
 import sys
 from pathlib import Path
 
@@ -8,6 +7,7 @@ import pytest
 import yaml
 
 from prism_control.scaling.clouds.cloud_init import user_data
+from tests.rigs.programs import run_program
 
 NETWORK = """
 ip link set lo up
@@ -44,8 +44,7 @@ with socket.create_server(("10.9.0.7", 7117)) as server:
 def run(script: str) -> list[str]:
     """Run a shell script in a new network namespace, and return the lines that it prints."""
     command = ["unshare", "--map-root-user", "--net", "sh", "-euc", f"{NETWORK}{script}"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0
+    done = run_program(*command)
     assert done.stderr == ""
     return done.stdout.splitlines()
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.clouds.provider import TLS, Provider, check_user_data
-from tests.clouds.service import Answer, Request, Service
+from tests.rigs.fakes.cloud_service import Answer, Request, Service
+from tests.rigs.node_provider import TLS, Provider, check_user_data
 
 OPTIONS = {
     "project": "sandboxes-1",

@@ -6,7 +6,6 @@ KUBERNETES_PROGRAMS can name a directory with etcd and kube-apiserver, for tests
 import base64
 import os
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -18,7 +17,7 @@ import yaml
 from kubernetes import client, config
 from urllib3.exceptions import HTTPError
 
-from tests import certificates, needs
+from tests import needs
 from tests.clouds.kubelet import Kubelet
 from tests.clouds.kubernetes_api import (
     ADMINISTRATOR,
@@ -26,9 +25,12 @@ from tests.clouds.kubernetes_api import (
     SimulatedApi,
     real_api,
 )
-from tests.clouds.provider import TLS, Provider
-from tests.integration import harness
 from tests.kubernetes.node import search_path
+from tests.rigs import certificates
+from tests.rigs.cluster import Cluster
+from tests.rigs.node_provider import TLS, Provider
+from tests.rigs.programs import run_prismctl, run_program
+from tests.rigs.waiting import wait_for
 
 provider = Provider("kubernetes", {"template": "prism-cpu"})
 succeed = provider.succeed
@@ -38,12 +40,8 @@ CHART = Path(__file__).parents[2] / "deploy" / "helm" / "prism"
 
 def chart() -> list[dict[str, Any]]:
     """Return the objects of the Helm chart with a node group."""
-    text = subprocess.run(
-        ["helm", "template", "prism", str(CHART), "--set=nodeGroups.cpu.flags.runtime=fake"],
-        check=True,
-        capture_output=True,
-        text=True,
-    ).stdout
+    group = "--set=nodeGroups.cpu.flags.runtime=fake"
+    text = run_program("helm", "template", "prism", CHART, group).stdout
     return [each for each in yaml.safe_load_all(text) if each]
 
 
@@ -116,7 +114,7 @@ def core(
                 return False
             return True
 
-        harness.wait_for("kube-apiserver", is_ready, timeout_s=100)
+        wait_for("kube-apiserver", is_ready, timeout_s=100)
         create_template(core)
         yield core
 
@@ -274,12 +272,10 @@ def test_a_cluster_runs_its_agents_as_pods(api: SimulatedApi, tmp_path: Path) ->
         f"--tls-ca-key={made / 'ca-key.pem'}",
         f"--providers={programs}",
     )
-    with harness.cluster(tmp_path / "control", 1, *flags) as cluster:
+    with Cluster(tmp_path / "control", 1, *flags) as cluster:
 
         def prismctl(*arguments: str) -> str:
-            done = harness.run_prismctl(*arguments, PRISM_API=cluster.nodes[0].api)
-            assert done.returncode == 0, done.stderr
-            return done.stdout
+            return run_prismctl(*arguments, PRISM_API=cluster.api).stdout
 
         create_group = (
             "node-group",
@@ -292,11 +288,11 @@ def test_a_cluster_runs_its_agents_as_pods(api: SimulatedApi, tmp_path: Path) ->
             "--idle=1s",
         )
         prismctl(*create_group)
-        (pod,) = harness.wait_for("a pod", lambda: names(api, "pods"))
+        (pod,) = wait_for("a pod", lambda: names(api, "pods"))
         api.objects["pods", pod]["status"] |= waiting("ImagePullBackOff")
-        harness.wait_for("the reason", lambda: "ImagePullBackOff" in prismctl("node-group", "ls"))
+        wait_for("the reason", lambda: "ImagePullBackOff" in prismctl("node-group", "ls"))
         prismctl("node-group", "rm", "cpu")
-        harness.wait_for("the end of the pod", lambda: not names(api, "pods"))
+        wait_for("the end of the pod", lambda: not names(api, "pods"))
 
         prismctl(*create_group)
         with Kubelet(api, tmp_path / "pods"):
@@ -305,11 +301,9 @@ def test_a_cluster_runs_its_agents_as_pods(api: SimulatedApi, tmp_path: Path) ->
             assert prismctl("node", "ls", "-o", "name").split() == [pod]
             files = tmp_path / "pods" / pod
             first, renewed = ((files / each / "tls.crt") for each in ("first-tls", "tls"))
-            harness.wait_for(
-                "a longer certificate", lambda: first.read_bytes() != renewed.read_bytes()
-            )
+            wait_for("a longer certificate", lambda: first.read_bytes() != renewed.read_bytes())
             prismctl("rm", "one")
             prismctl("node-group", "update", "cpu", "--min=0", "--max=0")
-            harness.wait_for("the end of the pod", lambda: not names(api, "pods"))
+            wait_for("the end of the pod", lambda: not names(api, "pods"))
             assert names(api, "secrets") == []
-            harness.wait_for("no nodes", lambda: not prismctl("node", "ls", "-o", "name"))
+            wait_for("no nodes", lambda: not prismctl("node", "ls", "-o", "name"))

@@ -16,9 +16,9 @@ import psutil
 import pytest
 from prism.node.v1 import node_group_pb2 as pb
 
-from tests import node_groups
-from tests.integration.harness import wait_for
-from tests.ports import free_port
+from tests.rigs import node_groups
+from tests.rigs.ports import free_port
+from tests.rigs.waiting import wait_for
 
 TOKEN = "ab" * 32
 

@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 from prism.node.v1 import node_group_pb2 as pb
 
-from tests import needs, node_groups
+from tests import needs
 from tests.clouds import slurm
+from tests.rigs import node_groups
 
 pytestmark = [needs.root, needs.programs(*slurm.PROGRAMS, remedy="make clouds")]
 

@@ -19,9 +19,9 @@ from typing import Any, Final
 from tests.docker_parity.calls import send_all
 from tests.docker_parity.client import Client
 from tests.docker_parity.docker import empty_daemon
-from tests.integration import harness
-from tests.integration.two_nodes import run_agents
-from tests.ports import free_port_base
+from tests.rigs.cluster import Cluster
+from tests.rigs.ports import free_port_base
+from tests.rigs.programs import environment
 
 _MISSING: Final = "(missing)"
 
@@ -61,11 +61,11 @@ def compare(theirs: dict[str, Any], ours: dict[str, Any]) -> int:
     return int(bool(unused or results["DIFFER"]))
 
 
-async def _ask_prism(client: Client, scratch: Path, control: harness.ControlNode) -> None:
+async def _ask_prism(client: Client, scratch: Path) -> None:
     def ask() -> None:
-        command = [sys.executable, "-m", "prism_cli", f"--api={control.api}", "docker", "serve"]
+        command = [sys.executable, "-m", "prism_cli", f"--api={cluster.api}", "docker", "serve"]
         command.append(f"--socket={scratch}/socket")
-        with subprocess.Popen(command, env=harness.environment(), stdout=subprocess.PIPE) as engine:
+        with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE) as engine:
             try:
                 assert engine.stdout is not None
                 engine.stdout.readline()
@@ -73,7 +73,9 @@ async def _ask_prism(client: Client, scratch: Path, control: harness.ControlNode
             finally:
                 engine.terminate()
 
-    async with run_agents(control, scratch, "--on-exit=delete", names=["one"]):
+    async with Cluster(
+        scratch / "cluster", agents=["one"], agent_flags=["--on-exit=delete"]
+    ) as cluster:
         await asyncio.to_thread(ask)
 
 
@@ -88,8 +90,7 @@ def main() -> int:
         ours = Client(scratch / "socket", scratch / "bound", port)
         with empty_daemon(scratch / "docker", has_network=False):
             send_all(theirs)
-        with harness.cluster(scratch / "cluster", 1) as made:
-            asyncio.run(_ask_prism(ours, scratch, made.nodes[0]))
+        asyncio.run(_ask_prism(ours, scratch))
     return compare(theirs.answers, ours.answers)
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from tests.docker_parity.client import Client
 from tests.docker_parity.images import base_images
-from tests.image_builder import file, layer
+from tests.rigs.image_builder import file, layer
 
 _SERVER = "trap 'exit 3' TERM; trap : USR1; echo out; echo err >&2; touch /up; while :; do sleep 1000 & wait; done"  # noqa: E501
 

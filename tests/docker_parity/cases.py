@@ -27,7 +27,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.images import export_image, import_image
 from prism_client.config import load_config
 from tests.docker_parity.images import FAILS, base_images, describe
-from tests.image_builder import directory, file, layer, link, member
+from tests.rigs.image_builder import directory, file, layer, link, member
 
 CASES: Final = Path(__file__).with_name("cases")
 #: The secret `key` of each build.
@@ -103,9 +103,9 @@ class Case:
 
 
 @asynccontextmanager
-async def connect(api: str) -> AsyncIterator[Connection]:
+async def connect(api: str, project: str | None = None) -> AsyncIterator[Connection]:
     """Connect to a cluster, and give it the base images."""
-    connection = Connection(load_config(api))
+    connection = Connection(load_config(api, project=project))
     try:
         for archive in base_images().values():
             assert (await import_image(connection, io.BytesIO(archive))).images

@@ -11,7 +11,7 @@ from typing import Final
 
 from tests.docker_parity.cases import SECRET, Case
 from tests.docker_parity.images import FAILS, base_images, describe
-from tests.image_builder import cached
+from tests.rigs.image_builder import cached
 
 _START_TIMEOUT_S: Final = 60
 _COMMAND_TIMEOUT_S: Final = 300

@@ -9,7 +9,7 @@ import subprocess
 import tarfile
 from typing import Any, Final
 
-from tests.image_builder import (
+from tests.rigs.image_builder import (
     ARCHITECTURE,
     BUSYBOX,
     DEBIAN_PATH,

@@ -19,8 +19,7 @@ from tests.docker_parity.cases import CASES, Case, connect, read
 from tests.docker_parity.docker import Docker, daemon
 from tests.docker_parity.generated import generate
 from tests.docker_parity.images import FAILS
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
 
 #: Docker takes most of the time, so its results are kept until one of the inputs changes.
 _KEPT: Final = Path(__file__).parents[2] / "build" / "compare-builds"
@@ -65,9 +64,7 @@ async def _compare(docker: Docker, prism: Connection, case: Case, root: Path) ->
     return "DIFFER"
 
 
-async def _run(
-    cases: list[Case], scratch: Path, docker: Docker, control: harness.ControlNode
-) -> Counter[str]:
+async def _run(cases: list[Case], scratch: Path, docker: Docker) -> Counter[str]:
     results: Counter[str] = Counter()
     waiting = iter(cases)
 
@@ -76,15 +73,13 @@ async def _run(
             result = await _compare(docker, prism, case, scratch / case.name)
             results[result] += 1
 
-    agent = AgentProcess(scratch / "agent", control.api, "--runtime=namespaces", "--on-exit=delete")
-    await agent.start()
-    try:
-        await asyncio.to_thread(control.wait_for_nodes, 1)
-        async with connect(control.api) as prism, asyncio.TaskGroup() as group:
-            for _ in range(_PARALLEL):
-                group.create_task(work(prism))
-    finally:
-        await agent.end()
+    async with (
+        Cluster(scratch / "cluster", agents=["one"], agent_flags=["--on-exit=delete"]) as cluster,
+        connect(cluster.api) as prism,
+        asyncio.TaskGroup() as group,
+    ):
+        for _ in range(_PARALLEL):
+            group.create_task(work(prism))
     return results
 
 
@@ -101,9 +96,8 @@ def main() -> int:
     _KEPT.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="prism-parity-") as name:
         scratch = Path(name)
-        (scratch / "cluster").mkdir()
-        with daemon(scratch / "docker") as docker, harness.cluster(scratch / "cluster", 1) as made:
-            results = asyncio.run(_run(cases, scratch, docker, made.nodes[0]))
+        with daemon(scratch / "docker") as docker:
+            results = asyncio.run(_run(cases, scratch, docker))
     print(f"{len(cases)} Dockerfiles:", ", ".join(f"{n} {how}" for how, n in results.most_common()))
     return int(any(how.isupper() for how in results))
 

@@ -1,5 +1,5 @@
 """The slow tests of downloads: `make downloads`."""
 
-from tests.integration.downloads.conftest import world
+from tests.rigs.downloads import world
 
 __all__ = ["world"]

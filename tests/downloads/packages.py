@@ -8,14 +8,14 @@ import io
 import json
 import os
 import shutil
-import subprocess
 import tarfile
 import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.integration.downloads.apt import write_repository
-from tests.integration.downloads.conftest import URL
+from tests.rigs.apt import write_repository
+from tests.rigs.downloads import URL
+from tests.rigs.programs import run_program
 
 _Files = Mapping[str, str | bytes]
 
@@ -44,7 +44,7 @@ def write_packages(directory: Path) -> None:
 
 def _run(directory: Path, script: str) -> None:
     directory.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["sh", "-ec", script], cwd=directory, check=True, stdout=subprocess.DEVNULL)
+    run_program("sh", "-ec", script, cwd=directory)
 
 
 def _sign(repository: Path) -> None:

@@ -3,8 +3,8 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.integration.downloads.apt import apt_script
-from tests.integration.downloads.conftest import HOST, URL
+from tests.rigs.apt import apt_script
+from tests.rigs.downloads import HOST, URL
 
 #: Filled by install.sh. It is below /usr, so that the image `host` has it.
 PROGRAMS = Path("/usr/local/lib/prism-test-programs")

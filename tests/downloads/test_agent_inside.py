@@ -3,15 +3,17 @@
 import asyncio
 import json
 import re
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests import needs
 from tests.downloads.coding_agents import models, packages
-from tests.integration import harness
-from tests.integration.test_catalogue import pytestmark, start  # noqa: F401
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import environment, run_program
+
+pytestmark = needs.sandboxes
 
 _INSTALL = """
 tar -xzf /claude.tgz -C /usr/local/bin --strip-components 1 package/claude && rm /claude.tgz &&
@@ -34,7 +36,7 @@ async def _model(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
 async def test_claude_code_reaches_a_model_here_and_marks_each_tool_call(tmp_path: Path) -> None:
     archive = packages.claude_program().read_bytes()
     async with (
-        start(tmp_path, "one", flags=("--copies=1",)) as cluster,
+        Cluster(tmp_path, 1, "--copies=1", agents=["one"]) as cluster,
         await asyncio.start_server(_model, "127.0.0.1", 0) as server,
     ):
         env = {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1"}
@@ -45,9 +47,9 @@ async def test_claude_code_reaches_a_model_here_and_marks_each_tool_call(tmp_pat
         program = packages.DOCKERFILE.with_name("inside.py").read_text()
         program = program.replace('"coding-agents"', 'snapshot="claude"')
         program = program.replace("(8000)", f"(8000, to={server.sockets[0].getsockname()[1]})")
-        env = {**harness.environment(), "PRISM_API": cluster.control.api}
+        env = {**environment(), "PRISM_API": cluster.control.api}
         output = await asyncio.to_thread(
-            lambda: subprocess.check_output([sys.executable, "-c", program], env=env, text=True)
+            lambda: run_program(sys.executable, "-c", program, env=env).stdout
         )
     read, edit, bash = re.split(r"^(?:Read|Edit|Bash) ", output, flags=re.MULTILINE)[1:]
     assert re.findall(r"^\+\w.*", read, re.MULTILINE) == []

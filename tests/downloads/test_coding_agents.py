@@ -20,13 +20,13 @@ import pytest_asyncio
 from docs import record
 from tests.downloads.coding_agents import models, packages
 from tests.downloads.coding_agents.terminal import Terminal
-from tests.integration import harness
-from tests.integration.agent.internet import API, PUBLIC
-from tests.integration.downloads.conftest import World, run_world
+from tests.rigs.downloads import World, run_world
+from tests.rigs.fakes.internet import API, PUBLIC
+from tests.rigs.programs import ROOT, environment
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(1800)]
 
-PAGE: Final = (harness.ROOT / "docs/guides/coding-agents.md").read_text()
+PAGE: Final = (ROOT / "docs/guides/coding-agents.md").read_text()
 SET_UP, KEYS, CLAUDE, CODEX, ATTACH, FETCH, REMOVE, WITHOUT_TERMINAL, SUBSCRIPTION = (
     block.replace("\\\n", "").splitlines()
     for block in re.findall(r"^```sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
@@ -57,7 +57,7 @@ def variables(world: World) -> dict[str, str]:
         "PATH": f"{home}:{os.environ['PATH']}",
         "LANG": "C.UTF-8",
         "PRISM_API": world.api,
-        "PYTHONPATH": harness.environment()["PYTHONPATH"],
+        "PYTHONPATH": environment()["PYTHONPATH"],
         "GIT_SSH_COMMAND": f"ssh -F {home}/.ssh/config",  # ssh ignores HOME
         "GIT_PAGER": "cat",
     }
@@ -74,7 +74,7 @@ async def world(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[World
         (prismctl := parent / "home" / "prismctl").parent.mkdir()
         prismctl.write_text(f'#!/bin/sh\nexec {sys.executable} -m prism_cli "$@"\n')
         prismctl.chmod(0o755)
-        shell = Terminal(harness.ROOT, variables(made))
+        shell = Terminal(ROOT, variables(made))
         await shell.run(f"tar -C {image} -c . | prismctl image import - --name stand-in")
         (base := parent / "base").mkdir()
         shutil.copy(made.directory / "ca.pem", base)

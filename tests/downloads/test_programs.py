@@ -3,7 +3,6 @@
 import asyncio
 import shlex
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -12,9 +11,10 @@ import pytest_asyncio
 from tests import needs
 from tests.downloads.packages import write_packages
 from tests.downloads.scripts import PROGRAMS, SCRIPTS, SIGNED, Script
-from tests.image_builder import cached
-from tests.integration.downloads.apt import apt_script
-from tests.integration.downloads.conftest import URL, World, run
+from tests.rigs.apt import apt_script
+from tests.rigs.downloads import URL, World, run
+from tests.rigs.image_builder import cached
+from tests.rigs.programs import run_program
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(400)]
 
@@ -76,13 +76,10 @@ async def test_the_apt_of_debian_13_works_in_each_mode(world: World) -> None:
 
     def write(directory: Path) -> None:
         command = ["mmdebstrap", "--quiet", "--variant=apt", "--include=faketime", "trixie"]
-        subprocess.run(
-            [*command, directory / "root.tar", "http://deb.debian.org/debian"], check=True
-        )
+        run_program(*command, directory / "root.tar", "http://deb.debian.org/debian")
 
     root = await asyncio.to_thread(cached, "debian-13-faketime", write) / "root.tar"
-    done = await world.prismctl("image", "import", "--rootfs", str(root), "trixie:1")
-    assert done.returncode == 0, done.stderr
+    await world.prismctl("image", "import", "--rootfs", str(root), "trixie:1")
     await check_modes(world, "trixie", SCRIPTS["apt-https"], "trixie:1")
 
 

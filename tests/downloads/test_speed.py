@@ -10,10 +10,10 @@ import psutil
 import pytest
 
 from tests.downloads.packages import write_wheel
-from tests.integration.downloads.apt import APT
-from tests.integration.downloads.conftest import HOST, OTHER, URL, World, run
-from tests.integration.downloads.mirror import content
-from tests.package_mirror import package_mirror
+from tests.rigs.apt import APT
+from tests.rigs.downloads import HOST, OTHER, URL, World, run
+from tests.rigs.fakes.download_mirror import content
+from tests.rigs.fakes.package_mirror import package_mirror
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(600)]
 

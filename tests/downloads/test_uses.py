@@ -10,11 +10,10 @@ import pytest
 
 from prism_client import BuildError, RecordingInfo
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration.agent.steps import wait_until
-from tests.integration.downloads.conftest import HOST, URL, World, curl, run
-from tests.integration.harness import until_result
-from tests.stores import records_in
+from tests.rigs.downloads import HOST, URL, World, curl, run
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.stores import records_in
+from tests.rigs.waiting import until, until_result
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
 
@@ -24,8 +23,7 @@ MADE = f"{URL}/made"
 async def test_a_build_records_and_replays(world: World, tmp_path: Path) -> None:
     with tarfile.open(tmp_path / "image.tar", "w") as archive:
         archive.add(busybox_image(tmp_path / "layout"), ".")
-    done = await world.prismctl("image", "import", str(tmp_path / "image.tar"), "busybox:1")
-    assert done.returncode == 0, done.stderr
+    await world.prismctl("image", "import", str(tmp_path / "image.tar"), "busybox:1")
     (context := tmp_path / "context").mkdir()
     step = f"wget -O /got http://{HOST}/made/built"
     (context / "Dockerfile").write_text(f"FROM busybox:1\nRUN {step}\n")
@@ -87,7 +85,7 @@ async def test_a_recording_grows_by_more_saves_than_it_has_layers(world: World) 
         assert await curl(sandbox, *urls) == "".join(f"1{number}" for number in range(20))
 
     # Of the 20 versions, the nodes keep only the last one.
-    await wait_until(lambda: len(stored_objects() - earlier) == 1)
+    await until(lambda: len(stored_objects() - earlier) == 1)
 
 
 async def test_a_drain_keeps_what_a_sandbox_has_just_recorded(world: World) -> None:
@@ -95,8 +93,7 @@ async def test_a_drain_keeps_what_a_sandbox_has_just_recorded(world: World) -> N
     sandbox = await world.create("record:drained", "three")
     assert await curl(sandbox, f"{MADE}/drained") == "1"
     await sandbox.delete()
-    done = await world.prismctl("node", "drain", "three", "--wait")
-    assert done.returncode == 0, done.stderr
+    await world.prismctl("node", "drain", "three", "--wait")
     await world.agents["three"].end()
     async with await world.create("replay:drained") as sandbox:
         assert await curl(sandbox, f"{MADE}/drained") == "1"
@@ -143,10 +140,10 @@ async def test_downloads_go_on_while_the_leader_is_away(world: World) -> None:
     assert await curl(sandbox, f"{MADE}/before") == "1"
     wait = f"until curl -sf http://{HOST}:8080/go; do sleep 0.05; done"
     await sandbox.start_exec(f"curl {MADE}/waits; {wait}; curl {MADE}/alone {MADE}/after")
-    await wait_until(lambda: bool(world.requests("/made/waits")))
+    await until(lambda: bool(world.requests("/made/waits")))
     world.control.kill()
     (world.directory / "files/go").touch()
-    await wait_until(lambda: bool(world.requests("/made/after")))
+    await until(lambda: bool(world.requests("/made/after")))
     world.control.start()
     await sandbox.stop()
     async with await world.create("replay:away", "two") as sandbox:

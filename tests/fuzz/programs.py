@@ -6,6 +6,9 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests import needs
+from tests.rigs.programs import run_program
+
 FOLDER = Path(__file__).parent
 ROOT = FOLDER.parents[1]
 _RELAY = "prism_agent/network/relay"
@@ -63,7 +66,7 @@ def compile_target(name: str, directory: Path, *, with_fuzzer: bool) -> Path:
             paths of files, and runs the target for each.
 
     Raises:
-        CalledProcessError: The compiler fails.
+        ProgramError: The compiler fails.
     """
     compiler = ["clang"] if with_fuzzer else shlex.split(os.environ.get("CC", "cc"))
     # The stored inputs take less time than an optimisation.
@@ -100,4 +103,7 @@ def has_sanitisers() -> bool:
 
 
 def _run(command: list[str | Path]) -> None:
-    subprocess.run(command, check=True, capture_output=True, text=True)
+    run_program(*command)
+
+
+sanitisers = needs.Need("a C compiler with sanitisers", has_sanitisers, "apt-get install gcc")

@@ -120,10 +120,10 @@ def minimise(name: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=int, default=60, help="time for all targets together")
-    parser.add_argument("--only", choices=target_names(), help="run only this target")
+    parser.add_argument("--only", nargs="+", choices=target_names(), help="run only these")
     parser.add_argument("--minimise", action="store_true", help="update the corpora afterwards")
     options = parser.parse_args()
-    names = [options.only] if options.only else target_names()
+    names = options.only or target_names()
     workers = os.cpu_count() or 1
     seconds = max(1, options.seconds * min(workers, len(names)) // len(names))
     WORK.mkdir(parents=True, exist_ok=True)

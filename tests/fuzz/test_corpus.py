@@ -6,11 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import needs
-from tests.fuzz.programs import PROGRAMS, compile_target, has_sanitisers
+from tests.fuzz.programs import PROGRAMS, compile_target, sanitisers
 from tests.fuzz.run import CORPUS, target_names
-
-sanitisers = needs.Need("a C compiler with sanitisers", has_sanitisers, "apt-get install gcc")
 
 
 def _inputs(name: str) -> list[Path]:

@@ -2,9 +2,7 @@
 
 import asyncio
 import contextlib
-import os
 import shutil
-import signal
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -12,10 +10,11 @@ from typing import Final
 
 from prism.node.v1 import node_pb2
 
-from tests.image_builder import debian_image
-from tests.integration import harness
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.node_loss.lab import Lab, run_lab
+from tests.rigs.gateway import run_gateway
+from tests.rigs.image_builder import debian_image
+from tests.rigs.node_loss import Lab, run_lab
+from tests.rigs.programs import environment, run_prismctl
+from tests.rigs.waiting import until, until_result
 
 #: As in `players/script.py`.
 _IMAGE: Final = "harnesses/debian:1"
@@ -24,31 +23,13 @@ _SLACK: Final = 2
 
 
 async def prismctl(lab: Lab, *arguments: str) -> None:
-    done = await asyncio.to_thread(harness.run_prismctl, f"--api={lab.control.api}", *arguments)
-    assert done.returncode == 0, done.stderr
+    await asyncio.to_thread(run_prismctl, f"--api={lab.control.api}", *arguments)
 
 
 async def set_switch(lab: Lab, *, is_on: bool) -> None:
     await prismctl(
         lab, "project", "update", "default", "--on-node-loss", "restore" if is_on else "lost"
     )
-
-
-async def kill_node(lab: Lab) -> list[str]:
-    """Kill the agent that has all sandboxes, and the sandboxes. Return their ids."""
-    name, other = lab.nodes
-    agent = lab.agents[name]
-    await agent.kill()
-    killed = []
-    for sandbox in await lab.prism.sandboxes():
-        for pid in agent.supervised(sandbox.id):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-            killed.append(sandbox.id)
-    await lab.call("UncordonNode", node=other)
-    await lab.call("CordonNode", node=name)
-    lab.nodes.reverse()
-    return killed
 
 
 async def replace_node(lab: Lab) -> None:
@@ -59,9 +40,9 @@ async def replace_node(lab: Lab) -> None:
         await asyncio.sleep(0.5)  # the interval of a poll that lasts a whole lease
         return (await lab.call("GetNode", node=name)).state == node_pb2.NODE_STATE_LOST
 
-    await harness.until(is_lost)
+    await until(is_lost)
     await lab.agents[name].start()
-    await harness.until_result(is_lost, lambda it: not it)
+    await asyncio.to_thread(lab.control.wait_for_ready_nodes, name)
 
 
 @contextlib.asynccontextmanager
@@ -70,10 +51,10 @@ async def run_cluster(directory: Path) -> AsyncIterator[tuple[Lab, dict[str, str
     archive = shutil.make_archive(str(directory / "image"), "tar", debian_image())
     async with run_lab(directory, _SLACK) as lab:
         await prismctl(lab, "image", "import", archive, _IMAGE)
-        await harness.until_result(lab.prism.images.list, lambda it: it and it[0].copies > 1)
+        await until_result(lab.prism.images.list, lambda it: it and it[0].copies > 1)
         await prismctl(lab, "project", "update", "default", "--history=1h")
         with run_gateway(lab.control.api) as gateway:
-            variables = harness.environment() | {
+            variables = environment() | {
                 "PRISM_API": lab.control.api,
                 "DOCKER_HOST": f"unix://{directory}/socket",
                 "E2B_API_URL": f"http://{gateway.address}/e2b",

@@ -9,9 +9,9 @@ from typing import Final
 
 import psutil
 
-from tests.harnesses.cluster import kill_node, replace_node, set_switch
+from tests.harnesses.cluster import replace_node, set_switch
 from tests.harnesses.episodes import RIGHT, SLEEP, WITH_SERVER, WRONG, Episode, Player
-from tests.integration.node_loss.lab import Lab
+from tests.rigs.node_loss import Lab
 
 #: The time between two kills in the rounds of the table.
 _PERIOD_S: Final = 60
@@ -81,7 +81,7 @@ async def run_round(
         if playing.done():
             break
         due_s += _PERIOD_S
-        killed += await kill_node(lab)
+        killed += await lab.kill_node()
         await replace_node(lab)
     return await playing, killed
 
@@ -115,7 +115,7 @@ async def _kill_at_second_command(
         may_run.set()
         while not (has_run.is_set() or playing.done() or _count_sleeps() >= len(players)):
             await asyncio.wait([playing], timeout=0.5)
-    killed = await kill_node(lab)
+    killed = await lab.kill_node()
     is_killed.set()
     may_run.set()
     await replace_node(lab)

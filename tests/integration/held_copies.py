@@ -14,8 +14,8 @@ from prism_agent.data.snapshots import layers, saving
 from prism_agent.data.snapshots.transfer import receive_files
 from prism_agent.data.workers.jobs import Descriptor
 from prism_agent.sandboxes.history import tracking
-from tests.integration.agent.process import AgentProcess
-from tests.integration.harness import wait_for
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.waiting import wait_for
 
 #: Run this in an agent before it starts.
 PRELUDE = f"from {__name__} import install; install()"

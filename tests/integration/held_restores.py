@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from prism_agent.sandboxes.restore import RestoreHandler
 from prism_agent.sandboxes.start import StartHandler
-from tests.integration.agent.process import AgentProcess
-from tests.integration.harness import wait_for
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.waiting import wait_for
 
 #: Run this in an agent before it starts.
 PRELUDE: Final = f"from {__name__} import install; install()"

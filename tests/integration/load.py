@@ -8,7 +8,9 @@ from typing import Self
 import grpc
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 
-from tests.integration.harness import WAIT_S, Cluster, ControlNode, wait_for
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
+from tests.rigs.waiting import WAIT_S, wait_for
 
 _PAUSE_S = 0.01
 

@@ -1,7 +1,7 @@
 """Waits for the replicas of a history, for which no call of a plain sandbox waits."""
 
 from prism_client import AsyncPrism, AsyncSandbox
-from tests.integration.harness import until
+from tests.rigs.waiting import until
 
 
 async def replicated(prism: AsyncPrism, sandbox: AsyncSandbox) -> None:

@@ -6,11 +6,13 @@ import pytest
 
 from prism_client import PrismError, SubmissionError
 from prism_contract.limits import MIB
-from tests.integration.test_catalogue import pytestmark, start
-from tests.integration.test_layers import mounted, output_in, run, stored_bytes
-from tests.integration.test_origins import LONG_PATHS, nested, python
+from tests import needs
+from tests.integration.filled_sandboxes import mounted, output_in, run, stored_bytes
+from tests.integration.odd_files import LONG_PATHS, nested, python
+from tests.rigs.cluster import Cluster
 
-__all__ = ["pytestmark"]
+pytestmark = needs.sandboxes
+
 #: These names of one long symbolic link weigh as much as a million files, and are made faster.
 _FLOOD = python(
     'os.symlink("x" * 4000, "s")\n'
@@ -20,7 +22,7 @@ _FLOOD = python(
 
 @pytest.mark.parametrize("script", [nested(2100, 1), nested(2000, 255)], ids=["deep", "long"])
 async def test_deep_directories_cost_only_themselves(tmp_path: Path, script: str) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await run(sandbox, f"echo 1 > a; cd /tmp; {script}")
         await run(sandbox, "echo 2 > b")
@@ -41,7 +43,7 @@ async def test_deep_directories_cost_only_themselves(tmp_path: Path, script: str
 
 
 async def test_too_many_files_cost_only_their_directory(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         first = await cluster.prism.create()
         await run(first, "mkdir /tmp/many; echo old > /tmp/many/old")
         task = await first.snapshot()
@@ -69,7 +71,7 @@ async def test_too_many_files_cost_only_their_directory(tmp_path: Path) -> None:
 
 
 async def test_a_flood_of_paths_hides_no_other_change(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         sandbox = await cluster.prism.create()
         task = await sandbox.snapshot()
         await run(sandbox, f"touch /usr/cheat; cd /tmp; mkdir z; touch z/a; {LONG_PATHS}")
@@ -81,7 +83,7 @@ async def test_a_flood_of_paths_hides_no_other_change(tmp_path: Path) -> None:
 
 async def test_a_submission_does_not_store_what_it_ignores(tmp_path: Path) -> None:
     with mounted(tmp_path / "one/store", "-t", "tmpfs", "-o", "size=32m", "tmpfs"):
-        async with start(tmp_path, "one") as cluster:
+        async with Cluster(tmp_path, agents=["one"]) as cluster:
             sandbox = await cluster.prism.create()
             task = await sandbox.snapshot()
             await run(sandbox, "head -c 40M /dev/urandom > /tmp/big; yes | head -c 5M > a; ln a /b")
@@ -94,7 +96,7 @@ async def test_a_submission_does_not_store_what_it_ignores(tmp_path: Path) -> No
 
 
 async def test_data_that_a_diff_has_not_stored_is_compared_and_saved_later(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         sandbox = await cluster.prism.create()
         check = "cksum /usr/d/*"
         fill = "for f in a b c; do head -c 8M /dev/urandom > $f; done"

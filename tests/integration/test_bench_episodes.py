@@ -7,12 +7,15 @@ from pathlib import Path
 import psutil
 
 from prism_cli.bench.episodes import Command, Episodes, make_script, make_task
-from tests.integration.harness import until
-from tests.integration.test_catalogue import pytestmark, start  # noqa: F401
+from tests import needs
+from tests.rigs.cluster import Cluster
+from tests.rigs.waiting import until
+
+pytestmark = needs.sandboxes
 
 
 async def test_a_run_reports_each_window_and_each_daemon_and_leaves_nothing(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         file = tmp_path / "result.json"
         prism = cluster.prism
         flags = f"--count=3 --concurrency=2 --time-scale=0.002 --window=0.3s --json={file}"
@@ -30,7 +33,7 @@ async def test_a_run_reports_each_window_and_each_daemon_and_leaves_nothing(tmp_
 
 
 async def test_a_changed_file_fails_the_run(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster, asyncio.TaskGroup() as group:
+    async with Cluster(tmp_path, agents=["one"]) as cluster, asyncio.TaskGroup() as group:
         prism = cluster.prism
         command = "bench episodes --count=1 --time-scale=0.03 --step-scale=0"
         running = group.create_task(asyncio.to_thread(cluster.run, command, status=1))
@@ -42,7 +45,7 @@ async def test_a_changed_file_fails_the_run(tmp_path: Path) -> None:
 
 
 async def test_a_wrong_reward_is_counted_apart_from_errors(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         load = Episodes(cluster.prism, await make_task(cluster.prism, {}), {})
         right = make_script(1, 0, time_scale=0, length=3)
         failing = right._replace(commands=[Command(0, "false")])
@@ -54,7 +57,7 @@ async def test_a_wrong_reward_is_counted_apart_from_errors(tmp_path: Path) -> No
 
 
 async def test_a_step_with_other_files_than_its_command_has_read_is_wrong(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         load = Episodes(cluster.prism, await make_task(cluster.prism, {}), {"history": "1h"})
         scripts = [make_script(1, it, 0, length=1, step_scale=0.01) for it in (11, 12)]
         for script in scripts:
@@ -73,7 +76,7 @@ def _is_running(*argv: str) -> bool:
 
 
 async def test_a_command_that_a_drain_interrupts_takes_effect_once(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster, asyncio.TaskGroup() as group:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster, asyncio.TaskGroup() as group:
         prism = cluster.prism
         task = await make_task(prism, {})
         load = Episodes(prism, task, {"history": "1h", "on_node_loss": "restore"})

@@ -3,9 +3,9 @@
 import asyncio
 import json
 import re
-import subprocess
 import tarfile
 import tempfile
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,14 +16,14 @@ from prism_client import AsyncPrism, BuildError
 from prism_client.aio.building import build
 from prism_formats.dockerfile.parser import DockerfileError
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.conftest import prismctl
+from tests.integration.building import run_build
+from tests.rigs import saved_images
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import run_program
+from tests.rigs.shared import Project
+from tests.rigs.waiting import until_result
 
-pytestmark = [
-    pytest.mark.asyncio(loop_scope="module"),
-    needs.sandboxes,
-]
+pytestmark = needs.sandboxes
 _DOCKERFILE = """
 ARG BASE=none
 FROM $BASE AS base
@@ -62,17 +62,6 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path
 
 
-async def run_build(
-    prism: AsyncPrism, directory: Path, dockerfile: str, **options: Any
-) -> list[str]:
-    """Build the image `built:1`, and return the lines that its commands have printed."""
-    (directory / "Dockerfile").write_text(dockerfile)
-    output: list[str] = []
-    await prism.build(directory, "built:1", on_output=output.append, **options)
-    lines = "".join(output).splitlines()
-    return [line for line in lines if not line.startswith(("FROM", "[", "Storing", "Built"))]
-
-
 async def test_stages_run_in_sandboxes_and_become_an_image(
     prism: AsyncPrism, directory: Path
 ) -> None:
@@ -90,7 +79,7 @@ async def test_stages_run_in_sandboxes_and_become_an_image(
 
 
 async def test_prismctl_shows_the_output_and_builds_one_stage(
-    cluster: harness.Cluster, prism: AsyncPrism, directory: Path
+    project: Project, prism: AsyncPrism, directory: Path
 ) -> None:
     (directory / "Dockerfile").write_text(_DOCKERFILE)
     arguments = (
@@ -110,8 +99,7 @@ async def test_prismctl_shows_the_output_and_builds_one_stage(
         "-o",
         "json",
     )
-    done = await asyncio.to_thread(prismctl, cluster.nodes[0].api, *arguments)
-    assert done.returncode == 0, done.stderr
+    done = project.prismctl(*arguments)
     assert json.loads(done.stdout)["references"][0].endswith("/tiny:1")
     assert "[3/6] COPY --chown=app:50 . files/" in done.stderr
     async with prism.create("tiny:1") as sandbox:
@@ -241,7 +229,7 @@ RUN --mount=type=secret,id=key,env=KEY <<- EOF
 
 
 async def test_caches_keep_their_files_for_later_builds(
-    prism: AsyncPrism, cluster: harness.Cluster, directory: Path
+    prism: AsyncPrism, project: Project, directory: Path
 ) -> None:
     async def run(sharing: str, command: str) -> list[str]:
         dockerfile = (
@@ -253,7 +241,7 @@ async def test_caches_keep_their_files_for_later_builds(
         return await run_build(prism, own, dockerfile, cache=False)
 
     # Without `flock` in the image, a command with `locked` would get an empty cache of its own.
-    libraries = re.findall(r"/\S+", await asyncio.to_thread(subprocess.getoutput, "ldd /bin/flock"))
+    libraries = re.findall(r"/\S+", run_program("ldd", "/bin/flock").stdout)
     with tarfile.open(directory / "flock.tar", "w", dereference=True) as tar:
         for path in ("/bin/flock", *libraries):
             tar.add(path)
@@ -265,20 +253,29 @@ async def test_caches_keep_their_files_for_later_builds(
     alone = "cd /root/.cache/x && test -e a && mkdir busy && sleep 0.3 && rmdir busy"
     await asyncio.gather(run("locked", alone), run("locked", alone))
     # The sandboxes of the builds are still being deleted.
-    await harness.until_result(
-        prism.volumes.list, lambda found: not any(each.sandboxes for each in found)
-    )
-    caches = await prism.volumes.list()  # also of earlier tests
+    await until_result(prism.volumes.list, lambda found: not any(each.sandboxes for each in found))
+    caches = await prism.volumes.list()
     assert caches
     assert all(each.used_bytes for each in caches)
-    pruned = await asyncio.to_thread(prismctl, cluster.nodes[0].api, "image", "prune")
+    pruned = project.prismctl("image", "prune")
     assert {each.name for each in caches} <= set(pruned.stdout.split()), pruned.stderr
     assert await prism.volumes.list() == []
 
 
+@pytest.fixture
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    """A cluster with busybox:1, whose agent a test may kill."""
+    directory = tmp_path_factory.mktemp("cluster")
+    async with Cluster(directory, agents=["one"]) as made:
+        made.run(f"image import {saved_images.archive(directory, 'busybox')} busybox:1")
+        yield made
+
+
 async def test_build_survives_a_restart_of_the_agent_and_a_lost_one_leaves_nothing(
-    prism: AsyncPrism, cluster: harness.Cluster, node: AgentProcess, directory: Path, slack: int
+    cluster: Cluster, directory: Path, slack: int
 ) -> None:
+    prism = cluster.prism
+    node = cluster.agents["one"]
     (directory / "Dockerfile").write_text(
         "FROM busybox:1\nRUN echo begun; until [ -e /go ]; do sleep 0.05; done; echo ended\n"
     )
@@ -311,12 +308,12 @@ async def test_build_survives_a_restart_of_the_agent_and_a_lost_one_leaves_nothi
         await building
     assert failed.value.origin == "cluster"  # otherwise a rollout would score it
     await node.start()
-    await harness.until_result(prism.sandboxes, lambda found: not found)
+    await until_result(prism.sandboxes, lambda found: not found)
 
 
 async def test_slow_instructions_are_skipped_until_something_changes(
     prism: AsyncPrism,
-    cluster: harness.Cluster,
+    project: Project,
     directory: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -334,7 +331,7 @@ async def test_slow_instructions_are_skipped_until_something_changes(
     assert await run() == ["1", "b"]
     async with prism.create("built:1") as sandbox:
         assert (await sandbox.exec("cat /one /a.txt")).stdout == "1\nb\n"
-    pruned = await asyncio.to_thread(prismctl, cluster.nodes[0].api, "image", "prune")
+    pruned = project.prismctl("image", "prune")
     assert pruned.stdout.count("localhost/prism/build-cache:") > 2, pruned.stderr
     assert await run() == ["ran-1", "ran-2", "1", "b"]
 

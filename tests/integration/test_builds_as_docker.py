@@ -9,8 +9,7 @@ import pytest_asyncio
 from prism_client.aio.connection import Connection
 from tests import needs
 from tests.docker_parity.cases import CASES, Case, connect, read
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
+from tests.rigs.shared import Project
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
@@ -20,8 +19,8 @@ _RECORDED = [case for path in sorted(CASES.glob("*.txt")) for case in read(path)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def connection(cluster: harness.Cluster, node: AgentProcess) -> AsyncIterator[Connection]:
-    async with connect(cluster.nodes[0].api) as connected:
+async def connection(file_project: Project) -> AsyncIterator[Connection]:
+    async with connect(file_project.api, file_project.name) as connected:
         yield connected
 
 

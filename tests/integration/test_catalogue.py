@@ -4,10 +4,6 @@ import asyncio
 import json
 import re
 import shutil
-import urllib.request
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -17,107 +13,23 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client import AsyncPrism, PrismError
 from tests import needs
-from tests.image_builder import busybox_image, file, layer
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.conftest import prismctl
-from tests.integration.harness import wait_for
-from tests.integration.two_nodes import run_agents
-from tests.registry import Registry
-from tests.stores import query, records_in
+from tests.rigs.agent.process import received_bytes
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import busybox_image, file, layer
+from tests.rigs.preludes import QUICK_RETRIES, short_lease
+from tests.rigs.registry import Registry
+from tests.rigs.saved_images import APP, BASE, archive, version_on
+from tests.rigs.stores import query, records_in
+from tests.rigs.waiting import until, until_result, wait_for
 
 pytestmark = needs.sandboxes
-#: No registry has this image: nothing listens on port 9.
-BASE = "127.0.0.1:9/base:1"
-#: A second image that no registry has.
-APP = "127.0.0.1:9/app:1"
-#: For agents whose transfers must fail: they make all attempts, but ten times as fast.
-QUICK_RETRIES = """
-from prism_agent.data.chunks import fetcher
-from prism_agent.data.replicas import cluster_images
-from prism_agent.data.snapshots import fetch
-from prism_agent.sandboxes import pull
-pull._OUTAGE_S /= 30
-cluster_images._RETRY_S /= 10
-fetch._RETRY_S /= 10
-fetcher._FAIL_FAST_S /= 10
-"""
-#: For control nodes: a silent node is lost after about this number of seconds.
-_SHORT_LEASE = """
-from functools import partial
-from prism_control.scheduler import liveness
-liveness.LivenessConfig = partial(
-    liveness.LivenessConfig, lease_heartbeats={seconds}, lease_ms_min=0, margin_ms=0
-)
-"""
-
-
-def archive(directory: Path, version: str) -> Path:
-    """Return an archive of an image whose programs get the variable VERSION."""
-    layout = busybox_image(directory / version, environment={"VERSION": version})
-    return Path(shutil.make_archive(str(layout), "tar", layout))
-
-
-def received_bytes(agent: AgentProcess, source: str) -> float:
-    """Return what an agent has fetched from one kind of source."""
-    address = re.findall(r"metrics\W+([\d.:]+)", agent.log.read_text())[-1]
-    with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as answer:
-        name = f'prism_agent_data_received_bytes_total{{source="{source}"}}'
-        return float(re.findall(rf"{re.escape(name)} (\S+)", answer.read().decode())[0])
-
-
-@dataclass
-class Cluster:
-    """`control` does not lead if there are several control nodes."""
-
-    control: harness.ControlNode
-    leader: harness.ControlNode
-    agents: dict[str, AgentProcess]
-    prism: AsyncPrism
-
-    def run(self, command: str, status: int = 0) -> str:
-        done = prismctl(self.control.api, *command.split())
-        assert done.returncode == status, done.stderr
-        return done.stdout + done.stderr
-
-    def having(self, image: str) -> list[str]:
-        """Return the nodes whose reports count as copies of an image or of snapshot://NAME."""
-        if image.startswith("snapshot://"):
-            found = self.control.call("GetSnapshot", name=image.removeprefix("snapshot://"))
-        else:
-            found = self.control.call("GetImage", image=image)
-        names = [copy.node_name for copy in found.copies if not copy.is_unreachable]
-        return names if len(names) == found.redundancy.reachable else []
-
-    async def version(self, image: str, node: str) -> str:
-        async with self.prism.create(image, node_selector={"n": node}) as sandbox:
-            return (await sandbox.exec("echo -n $VERSION")).stdout
-
-
-@asynccontextmanager
-async def start(
-    directory: Path,
-    *names: str,
-    flags: tuple[str, ...] = (),
-    size: int = 1,
-    prelude: str = "",
-    control_prelude: str = "",
-) -> AsyncIterator[Cluster]:
-    with harness.cluster(directory / "control", size, *flags, prelude=control_prelude) as made:
-        leader = made.leader()
-        control = (made.followers() or made.nodes)[0]
-        async with (
-            run_agents(leader, directory, names=names, is_labeled=True, prelude=prelude) as agents,
-            AsyncPrism(control.api, request_timeout=60) as prism,
-        ):
-            yield Cluster(control, leader, agents, prism)
 
 
 async def test_a_snapshot_and_a_committed_image_survive_the_node_that_made_them(
     tmp_path: Path, slack: int
 ) -> None:
-    lease = _SHORT_LEASE.format(seconds=4 * slack)
-    async with start(tmp_path, "one", "two", "three", size=2, control_prelude=lease) as cluster:
+    lease = short_lease(4 * slack)
+    async with Cluster(tmp_path, 2, prelude=lease, agents=["one", "two", "three"]) as cluster:
         prism = cluster.prism
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE} --node one")
         sandbox = await prism.create(BASE, node_selector={"n": "one"})
@@ -142,12 +54,12 @@ async def test_a_snapshot_and_a_committed_image_survive_the_node_that_made_them(
                 assert await later.files.read("/kept") == "data"
         # The first image can also have come with the snapshot.
         made = 'prism_copies_total{result="made"}'
-        wait_for("they are counted", lambda: cluster.leader.metric(made) >= 4)
-        wait_for("none is missing", lambda: cluster.leader.metric("prism_copies_missing") == 0)
+        wait_for("they are counted", lambda: cluster.leader().metric(made) >= 4)
+        wait_for("none is missing", lambda: cluster.leader().metric("prism_copies_missing") == 0)
 
 
 async def test_a_missing_local_image_is_not_blamed_on_a_registry(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} localhost/shop:v1")
         text = "there is no such image in the cluster; did you mean localhost/shop:v1?"
         with pytest.raises(PrismError, match=re.escape(text)) as caught:
@@ -160,7 +72,7 @@ async def test_a_missing_local_image_is_not_blamed_on_a_registry(tmp_path: Path)
 
 
 async def test_lists_show_what_is_on_a_node_that_is_away(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
         sandbox = await cluster.prism.create(BASE, volumes={"data": "/data"})
         await sandbox.snapshot("ready")
@@ -179,7 +91,7 @@ async def test_lists_show_what_is_on_a_node_that_is_away(tmp_path: Path) -> None
 
 
 async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         prism = cluster.prism
         away = cluster.agents["two"]
         cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one")
@@ -194,7 +106,7 @@ async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: 
         await prism.snapshots.delete("ready")
         # This sandbox is there before the node, and must not get its old image.
         async with asyncio.TaskGroup() as tasks:
-            version = tasks.create_task(cluster.version(APP, "two"))
+            version = tasks.create_task(version_on(cluster, APP, "two"))
             await away.start()
         assert version.result() == "v2"
 
@@ -204,7 +116,7 @@ async def test_a_node_that_returns_drops_what_was_removed_or_replaced(tmp_path: 
             names = [name for image in images.images for name in image.references]
             return not snapshots.snapshots and len(names) == len(images.images) == 1
 
-        await harness.until(has_dropped)
+        await until(has_dropped)
         assert await prism.snapshots.list() == []
 
 
@@ -231,7 +143,9 @@ async def test_a_copy_that_was_on_its_way_does_not_bring_a_removed_image_back(
     mark = tmp_path / "on-its-way"
     prelude = _ARRIVES_LATE.format(mark=str(mark)) + QUICK_RETRIES
     shared = "--shared" if kind == "shared" else ""
-    async with start(tmp_path, "one", "two", flags=("--copies=1",), prelude=prelude) as cluster:
+    async with Cluster(
+        tmp_path, 1, "--copies=1", agents=["one", "two"], agent_prelude=prelude
+    ) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one {shared}")
         digest = cluster.control.call("GetImage", image=APP).digest
         cluster.control.call("CreateSandbox", spec={"image": APP, "node_selector": {"n": "two"}})
@@ -247,7 +161,7 @@ async def test_a_copy_that_was_on_its_way_does_not_bring_a_removed_image_back(
         assert outcome() == "READY"
         assert not cluster.control.call("ListImages").images
         with pytest.raises(PrismError, match="app:1"):
-            await cluster.version(APP, "two")
+            await version_on(cluster, APP, "two")
 
 
 @pytest.mark.parametrize("importer", ["one", "two"])
@@ -256,28 +170,30 @@ async def test_a_sandbox_keeps_its_image_if_that_is_replaced_on_its_way(
 ) -> None:
     mark = tmp_path / "on-its-way"
     prelude = _ARRIVES_LATE.format(mark=str(mark))
-    async with start(tmp_path, "one", "two", flags=("--copies=1",), prelude=prelude) as cluster:
+    async with Cluster(
+        tmp_path, 1, "--copies=1", agents=["one", "two"], agent_prelude=prelude
+    ) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one")
         async with asyncio.TaskGroup() as tasks:
-            version = tasks.create_task(cluster.version(APP, "two"))
+            version = tasks.create_task(version_on(cluster, APP, "two"))
             await asyncio.to_thread(wait_for, "the transfer", mark.exists)
             cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node {importer}")
             mark.write_text("go on")
         assert version.result() == "v1"
-        assert [await cluster.version(APP, node) for node in ("one", "two")] == ["v2"] * 2
+        assert [await version_on(cluster, APP, node) for node in ("one", "two")] == ["v2"] * 2
 
 
 async def test_a_sandbox_that_is_older_than_its_image_pins_it_when_its_node_asks(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two"]) as cluster:
         cluster.control.call("CordonNode", node="two")
         spec = {"image": APP, "node_selector": {"n": "two"}}
         cluster.control.call("CreateSandbox", name="early", spec=spec)
         cluster.run(f"image import {archive(tmp_path, 'v1')} {APP} --node one")
         cluster.control.call("UncordonNode", node="two")
         early = await cluster.prism.connect("early")
-        await harness.until_result(early.info, lambda info: info.state == "READY")
+        await until_result(early.info, lambda info: info.state == "READY")
         await cluster.prism.images.delete(APP)
         (kept,) = cluster.control.call("ListImages", with_unnamed=True).images
         assert kept.digest == cluster.control.call("GetSandbox", sandbox="early").image_digest
@@ -286,7 +202,7 @@ async def test_a_sandbox_that_is_older_than_its_image_pins_it_when_its_node_asks
 
 
 async def test_the_same_image_again_keeps_its_replicas_or_repairs_them(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", "three", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two", "three"]) as cluster:
         path = archive(tmp_path, "v1")
         for node in ("one", "two"):
             cluster.run(f"image import {path} {APP} --node {node}")
@@ -298,7 +214,7 @@ async def test_the_same_image_again_keeps_its_replicas_or_repairs_them(tmp_path:
         assert "only reachable replica" in cluster.run(f"image rm {APP} --node two", status=1)
         await cluster.agents["two"].kill()
         cluster.run(f"image import {path} {APP} --node three")
-        assert await cluster.version(APP, "three") == "v1"
+        assert await version_on(cluster, APP, "three") == "v1"
         # The first name has no owner, and the complete form of the second one is too long.
         async with cluster.prism.create(APP, node_selector={"n": "three"}) as sandbox:
             for name in ("host", "localhost/" + "a" * 500):
@@ -312,8 +228,8 @@ async def test_a_sandbox_that_was_stopped_during_its_pull_starts_later(
     image = registry.push(busybox_image(tmp_path / "app"), "stopped:1")
     mark = tmp_path / "mark"
     prelude = _ARRIVES_LATE.format(mark=str(mark))
-    async with start(tmp_path, "one", "two", prelude=prelude) as cluster:
-        await cluster.version(image, "one")
+    async with Cluster(tmp_path, agents=["one", "two"], agent_prelude=prelude) as cluster:
+        await version_on(cluster, image, "one")
         spec = {"image": image, "node_selector": {"n": "two"}}
         cluster.control.call("CreateSandbox", name="slow", spec=spec)
         wait_for("the transfer", mark.exists)
@@ -324,7 +240,7 @@ async def test_a_sandbox_that_was_stopped_during_its_pull_starts_later(
 async def test_one_agent_cannot_give_its_image_to_the_sandboxes_of_other_nodes(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two", "evil", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two", "evil"]) as cluster:
         cluster.control.call("CordonNode", node="evil")
         cluster.run(f"image import {archive(tmp_path, 'true')} {APP} --shared --node one")
         # It is newer than the true one. One name exists, and the others do not.
@@ -344,9 +260,9 @@ async def test_one_agent_cannot_give_its_image_to_the_sandboxes_of_other_nodes(
             return list(cluster.control.call("GetNode", node="evil").only_copies)
 
         wait_for("it has reported them", lambda: len(only_copies()) == len(names))
-        assert await cluster.version(APP, "two") == "true"
+        assert await version_on(cluster, APP, "two") == "true"
         with pytest.raises(PrismError, match="base:1"):
-            await cluster.version(BASE, "two")
+            await version_on(cluster, BASE, "two")
         assert cluster.control.call("GetImage", image=APP).config.env["VERSION"] == "true"
         # Prism does not know where they come from, so it does not discard them.
         assert all(each.endswith("(not in the catalogue)") for each in only_copies())
@@ -356,12 +272,14 @@ async def test_one_agent_cannot_give_its_image_to_the_sandboxes_of_other_nodes(
 async def test_a_shared_pull_is_recorded_and_the_next_one_replaces_it_on_all_nodes(
     tmp_path: Path, registry: Registry
 ) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         for version in ("v1", "v2"):
             layout = busybox_image(tmp_path / version, environment={"VERSION": version})
             image = registry.push(layout, "catalogue/shared:1")
             cluster.run(f"image pull {image} --shared --node one")
-            assert [await cluster.version(image, node) for node in ("two", "one")] == [version] * 2
+            assert [await version_on(cluster, image, node) for node in ("two", "one")] == [
+                version
+            ] * 2
             wait_for("a second copy", lambda image=image: len(cluster.having(image)) == 2)
         assert not cluster.control.call("GetNode", node="two").only_copies
 
@@ -370,17 +288,17 @@ async def test_no_registry_replaces_an_image_whose_nodes_are_away(
     tmp_path: Path, registry: Registry
 ) -> None:
     image = registry.push(busybox_image(tmp_path / "unrelated"), "catalogue/taken:1")
-    async with start(
-        tmp_path, "one", "two", flags=("--copies=1",), prelude=QUICK_RETRIES
+    async with Cluster(
+        tmp_path, 1, "--copies=1", agents=["one", "two"], agent_prelude=QUICK_RETRIES
     ) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {image} --node one")
         await cluster.agents["one"].kill()
         with pytest.raises(PrismError, match="IMAGE_NODE_LOST"):
-            await cluster.version(image, "two")
+            await version_on(cluster, image, "two")
 
 
 async def test_a_start_waits_for_a_replica_whose_agent_restarts(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two"]) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} app --node one")
         await cluster.agents["one"].kill()
 
@@ -388,25 +306,30 @@ async def test_a_start_waits_for_a_replica_whose_agent_restarts(tmp_path: Path) 
             return "trying again" in str(cluster.control.call("ListSandboxes"))
 
         async with asyncio.TaskGroup() as tasks:
-            starting = tasks.create_task(cluster.version("app", "two"))
+            starting = tasks.create_task(version_on(cluster, "app", "two"))
             await asyncio.to_thread(wait_for, "the first attempt has failed", has_tried)
             await cluster.agents["one"].start()
         assert starting.result() == "v1"
 
 
 async def test_a_neighbour_replaces_a_registry_that_has_lost_an_image(
-    tmp_path: Path, registry: Registry
+    prism: AsyncPrism, tmp_path: Path, registry: Registry
 ) -> None:
-    layout = busybox_image(tmp_path / "layout", environment={"VERSION": "v1"})
+    text = str(tmp_path)  # no node has a layer with this text
+    layout = busybox_image(tmp_path / "layout", layers=[layer([file("own", text)])])
     image = registry.push(layout, "catalogue/lost:1")
-    async with start(tmp_path, "one", "two") as cluster:
-        assert await cluster.version(image, "one") == "v1"
-        shutil.rmtree(registry.directory / "docker/registry/v2/repositories/catalogue/lost")
-        assert await cluster.version(image, "two") == "v1"
+
+    async def read_on(node: str) -> str:
+        async with prism.create(image, node_selector={"n": node}) as sandbox:
+            return (await sandbox.exec("cat /own", check=True)).stdout
+
+    assert await read_on("one") == text
+    shutil.rmtree(registry.directory / "docker/registry/v2/repositories/catalogue/lost")
+    assert await read_on("two") == text
 
 
 async def test_a_drain_moves_snapshots_and_images(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two"]) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE} --node one")
         async with cluster.prism.create(BASE) as sandbox:
             await sandbox.files.write("/kept", "data")
@@ -419,13 +342,13 @@ async def test_a_drain_moves_snapshots_and_images(tmp_path: Path) -> None:
             assert await later.files.read("/kept") == "data"
 
 
+@pytest.mark.usefixtures("local_nodes")
 async def test_a_group_returns_to_zero_though_its_node_has_made_a_snapshot_and_an_image(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
-    monkeypatch.setenv("LOCAL_NODES_DIRECTORY", str(tmp_path / "nodes"))
     group = {"name": "cpu", "provider": "local", "nodes_max": 1, "idle": {"nanos": 1_000_000}}
     group["options"] = {"runtime": "namespaces"}
-    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one"]) as cluster:
         control = cluster.control
         prism = cluster.prism
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
@@ -451,7 +374,7 @@ async def test_a_group_returns_to_zero_though_its_node_has_made_a_snapshot_and_a
 
 
 async def test_a_second_snapshot_sends_only_what_has_changed(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         sandbox = await cluster.prism.create(node_selector={"n": "one"})
         await sandbox.exec("head -c 30000000 /dev/urandom > /opt/data", check=True)
         await sandbox.snapshot("first")
@@ -470,8 +393,8 @@ async def test_no_other_node_can_replace_the_files_of_a_snapshot(tmp_path: Path)
         "from prism_agent.data.chunks import blob\n"
         "blob.read_chunk = lambda path: blob.Path(path).read_bytes()\n"
     )
-    async with start(
-        tmp_path, "one", "two", "three", flags=("--copies=1",), prelude=unchecked
+    async with Cluster(
+        tmp_path, 1, "--copies=1", agents=["one", "two", "three"], agent_prelude=unchecked
     ) as cluster:
         sandbox = await cluster.prism.create(node_selector={"n": "one"})
         await sandbox.exec("echo right-content > /opt/file", check=True)
@@ -485,9 +408,7 @@ async def test_no_other_node_can_replace_the_files_of_a_snapshot(tmp_path: Path)
         async with cluster.prism.create(snapshot="ready", node_selector={"n": "three"}) as copy:
             with pytest.raises(PrismError, match=r"Input/output error \(DATA_UNAVAILABLE"):
                 await copy.exec("cat /opt/file")
-            await harness.until_result(
-                copy.info, lambda it: "node two: it sends wrong" in it.message
-            )
+            await until_result(copy.info, lambda it: "node two: it sends wrong" in it.message)
 
 
 async def test_no_other_node_can_replace_the_image_of_a_snapshot(
@@ -497,7 +418,7 @@ async def test_no_other_node_can_replace_the_image_of_a_snapshot(
     for text in ("true", "false"):
         layout = busybox_image(tmp_path / text, layers=[layer([file("base", text)])])
         images[text] = registry.push(layout, f"catalogue/{text}-base:1")
-    async with start(tmp_path, "one", "evil", "three", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "evil", "three"]) as cluster:
         prism = cluster.prism
         evil = cluster.agents["evil"]
 

@@ -13,19 +13,12 @@ from prism_client import (
     SandboxGoneError,
 )
 from prism_contract.limits import MIB
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.recovery.test_memory_pressure import (
-    PROGRAM,
-    memory_bytes,
-    small_machine,
-)
-from tests.integration.conftest import prismctl
+from tests.integration.agent.recovery.small_machine import PROGRAM, memory_bytes, small_machine
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.cluster import Cluster
+from tests.rigs.shared import Project
 
 __all__ = ["memory_bytes", "small_machine"]  # fixtures
-
-pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 async def test_end_of_the_time_to_live_is_named_during_a_command_and_after_it(
@@ -80,26 +73,24 @@ async def test_user_id_above_the_limit_is_named(prism: AsyncPrism) -> None:
                 await sandbox.exec("id", user=user)
 
 
-async def test_refused_fork_leaves_no_snapshot(prism: AsyncPrism, cluster: harness.Cluster) -> None:
-    api = cluster.nodes[0].api
-    prismctl(api, "project", "create", "small", "--sandboxes=2")
-    async with AsyncPrism(api, project="small") as small, small.create() as sandbox:
-        with pytest.raises(QuotaExceededError):
-            await sandbox.fork(2)
-        prismctl(api, "project", "update", "small", "--sandboxes=4")
-        taken = await small.create(name="taken-2")
-        for _ in range(5):  # it depends on how far the start of the first copy has got
-            with pytest.raises(AlreadyExistsError):  # this refusal comes after the copy
-                await sandbox.fork(2, name="taken")
-            assert await small.snapshots.list() == []
-        await taken.delete()
+async def test_refused_fork_leaves_no_snapshot(prism: AsyncPrism, project: Project) -> None:
+    project.run(f"project update {project.name} --sandboxes=2")
+    sandbox = await prism.create()
+    with pytest.raises(QuotaExceededError):
+        await sandbox.fork(2)
+    project.run(f"project update {project.name} --sandboxes=4")
+    await prism.create(name="taken-2")
+    for _ in range(5):  # it depends on how far the start of the first copy has got
+        with pytest.raises(AlreadyExistsError):  # this refusal comes after the copy
+            await sandbox.fork(2, name="taken")
+        assert await prism.snapshots.list() == []
 
 
 async def test_memory_pressure_of_the_node_is_a_reason_for_a_new_sandbox(
     small_machine: tuple[str, ...], tmp_path: Path
 ) -> None:
-    with harness.cluster(tmp_path / "control", 1) as cluster:
-        api = cluster.nodes[0].api
+    with Cluster(tmp_path / "control", 1) as cluster:
+        api = cluster.control.api
         flags = ("--runtime=namespaces", "--on-exit=delete", "--zram=false")
         agent = AgentProcess(tmp_path / "data", api, *flags, prefix=small_machine)
         async with running(agent), AsyncPrism(api) as prism:
@@ -110,11 +101,7 @@ async def test_memory_pressure_of_the_node_is_a_reason_for_a_new_sandbox(
             assert failed.value.retry == "recreate"
 
 
-async def test_user_of_an_image_above_the_limit_is_named(
-    prism: AsyncPrism, cluster: harness.Cluster, tmp_path: Path
-) -> None:
+def test_user_of_an_image_above_the_limit_is_named(project: Project, tmp_path: Path) -> None:
     (tmp_path / "Dockerfile").write_text("FROM busybox:1\nUSER 100001\n")
-    api = cluster.nodes[0].api
-    built = prismctl(api, "image", "build", "--tag=big:1", str(tmp_path))
-    assert built.returncode == 0, built.stderr
-    assert "the id 100001 is too large" in prismctl(api, "run", "--image=big:1", "id").stderr
+    project.run(f"image build --tag=big:1 {tmp_path}")
+    assert "the id 100001 is too large" in project.run("run --image=big:1 id", status=125)

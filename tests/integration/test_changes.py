@@ -11,14 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncPrism, AsyncSandbox, PrismError, SubmissionError, WrongStateError
+from prism_client import AsyncSandbox, PrismError, SubmissionError, WrongStateError
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.process import VM_ACCELERATOR
-from tests.integration.agent.runtimes.test_vm import WITHOUT_TEST
-from tests.integration.test_catalogue import Cluster, pytestmark  # noqa: F401
-from tests.integration.test_saved_machines import IMAGE, WAIT_S, import_image
-from tests.integration.two_nodes import run_agents
+from tests.integration.saved_machines import IMAGE, WAIT_S, import_image
+from tests.rigs.agent.process import VM_ACCELERATOR
+from tests.rigs.agent.vm import WITHOUT_TEST
+from tests.rigs.cluster import Cluster
+from tests.rigs.waiting import until_result
+
+pytestmark = needs.sandboxes
 
 _RUNTIME = "vm" if os.environ.get("PRISM_TEST_VM") else "namespaces"
 _ODD_FILES = """mkdir -p /w/d; cd /w; echo 1 > a; ln a d/b; ln -s a l; chown 7:8 a; chmod 4750 a
@@ -31,14 +32,10 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Cluster]:
     flags = [f"--runtime={needs.runtime(_RUNTIME)}", "--on-exit=delete"]
     if _RUNTIME == "vm":
         flags.append(f"--vm-accelerator={VM_ACCELERATOR}")
-    with harness.cluster(tmp_path / "control", 1) as made:
-        control = made.leader()
-        async with (
-            run_agents(control, tmp_path, *flags, is_labeled=True, prelude=WITHOUT_TEST) as agents,
-            AsyncPrism(control.api, request_timeout=WAIT_S) as prism,
-        ):
-            import_image(cluster := Cluster(control, control, agents, prism), tmp_path, "one")
-            yield cluster
+    async with Cluster(tmp_path, request_timeout_s=WAIT_S) as cluster:
+        await cluster.add_agents(*flags, names=["one", "two"], prelude=WITHOUT_TEST)
+        import_image(cluster, tmp_path, "one")
+        yield cluster
 
 
 async def sh(sandbox: AsyncSandbox, script: str) -> str:
@@ -138,7 +135,7 @@ async def test_a_machine_has_no_gap_with_a_busy_disk_a_pause_a_new_agent_and_a_d
     assert (await sandbox.diff()).added == ["/a", "/busy", "/done"]
     await sandbox.pause(to_disk=True)
     await sandbox.delete()
-    await harness.until_result(sandbox.history, lambda found: found[-1].kind == "end")
+    await until_result(sandbox.history, lambda found: found[-1].kind == "end")
     steps = await sandbox.history()
     assert [each.gap for each in steps if each.gap] == []
     assert [each.kind for each in steps[-4:]] == ["end", "start", "command", "end"]

@@ -1,19 +1,14 @@
 """Services of a compose file on a real cluster."""
 
-import asyncio
 from pathlib import Path
 
 import pytest
 
 from prism_client import AsyncPrism, ClientError
 from tests import needs
-from tests.integration import harness
-from tests.integration.conftest import prismctl
+from tests.rigs.shared import Project
 
-pytestmark = [
-    pytest.mark.asyncio(loop_scope="module"),
-    needs.networks,
-]
+pytestmark = needs.networks
 _COMPOSE = """
 name: shop
 x-small: &small {mem_limit: 128m}
@@ -143,14 +138,12 @@ async def test_nothing_remains_if_a_service_fails(prism: AsyncPrism, directory: 
 
 
 async def test_prismctl_creates_the_services_and_says_how_to_reach_them(
-    cluster: harness.Cluster, prism: AsyncPrism, directory: Path
+    project: Project, directory: Path
 ) -> None:
-    api = cluster.nodes[0].api
     create = ("sandbox", "create", "--compose", str(directory), "stall")
-    done = await asyncio.to_thread(prismctl, api, *create)
+    done = project.prismctl(*create)
     assert done.stdout.split() == ["stall-db", "stall-setup", "stall-web"], done.stderr
     assert "prismctl sandbox forward stall-web 8080:80" in done.stderr
-    done = await asyncio.to_thread(prismctl, api, "sandbox", "rm", "-l", "compose=stall")
-    assert done.returncode == 0
-    refused = await asyncio.to_thread(prismctl, api, *create, "--memory", "1Gi")
+    project.prismctl("sandbox", "rm", "-l", "compose=stall")
+    refused = project.prismctl(*create, "--memory", "1Gi", status=2)
     assert "cannot be combined with --compose" in refused.stderr

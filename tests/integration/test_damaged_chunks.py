@@ -10,16 +10,15 @@ import pytest
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES, FIRST_READS, blake3_digest
 from prism_client import PrismError
-from tests.image_builder import busybox_image, file, layer
-from tests.integration.harness import wait_for
-from tests.integration.test_catalogue import (  # noqa: F401
-    APP,
-    QUICK_RETRIES,
-    Cluster,
-    pytestmark,
-    start,
-)
-from tests.unit.agent.data.chunks.test_store import damage
+from tests import needs
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import busybox_image, file, layer
+from tests.rigs.preludes import QUICK_RETRIES
+from tests.rigs.saved_images import APP
+from tests.rigs.stores import damage
+from tests.rigs.waiting import wait_for
+
+pytestmark = needs.sandboxes
 
 SNAPSHOT = "snapshot://ready"
 #: Each is one chunk. The first two are in the image, and the others in the snapshot.
@@ -67,7 +66,7 @@ async def check_files(cluster: Cluster, node: str, names: str) -> None:
 
 
 async def test_reads_repair_damaged_and_deleted_chunks(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", prelude=NO_SCRUB) as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"], agent_prelude=NO_SCRUB) as cluster:
         await save(cluster, tmp_path)
         await cluster.agents["one"].kill()  # its next mounts have nothing in the page cache
         await cluster.agents["one"].start()
@@ -82,7 +81,7 @@ async def test_reads_repair_damaged_and_deleted_chunks(tmp_path: Path) -> None:
 
 
 async def test_a_repair_waits_for_the_leader_after_a_restart_of_either_side(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         await save(cluster, tmp_path)
         agent = cluster.agents["one"]
         await agent.kill()
@@ -96,16 +95,16 @@ async def test_a_repair_waits_for_the_leader_after_a_restart_of_either_side(tmp_
             damage(links(cluster, "one", "e")[0])
             process = await sandbox.start_exec("read _; sha256sum /e", stdin=True)
             losses = agent.log.read_text().count("no session")
-            cluster.leader.kill()
+            cluster.control.kill()
             wait_for("the loss", lambda: agent.log.read_text().count("no session") > losses)
             result, _ = await asyncio.gather(
-                process.communicate("\n"), asyncio.to_thread(cluster.leader.start().wait_ready)
+                process.communicate("\n"), asyncio.to_thread(cluster.control.start().wait_ready)
             )
             assert hashlib.sha256(FILES["e"]).hexdigest() in result.stdout
 
 
 async def test_the_scrub_repairs_replicas_and_damaged_ones_do_not_count(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", prelude=QUICK_SCRUB) as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"], agent_prelude=QUICK_SCRUB) as cluster:
         await save(cluster, tmp_path)
         # Both nodes lose `a` and `c`, so they cannot be repaired at first.
         for agent in cluster.agents.values():

@@ -11,20 +11,14 @@ from prism_agent.data.logs.segment import FIRST_PACK, footer_bytes
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_client import AsyncSandbox, PrismError
 from prism_contract.limits import MIB
-from tests.chaos.waiting import wait_until
-from tests.integration.harness import wait_for
+from tests import needs
+from tests.integration.recoveries import HistoryLab, held, recovered
 from tests.integration.replication import replicated
-from tests.integration.test_overlapping_faults import (  # noqa: F401
-    Lab,
-    held,
-    pytestmark,
-    recovered,
-    start,
-    store,
-)
-from tests.object_store import ObjectStore
+from tests.rigs.fakes.object_store import ObjectStore
+from tests.rigs.waiting import time_until, wait_for
 
-# ruff: noqa: F811 - the fixture `store`
+pytestmark = needs.sandboxes
+
 
 LARGE = "head -c 1M /dev/urandom > large"
 
@@ -46,7 +40,7 @@ class Episode:
             self.store.bucket().remove(f"{self.own.directory.name}/{number}")
 
 
-async def record(lab: Lab, store: ObjectStore | None) -> Episode:
+async def record(lab: HistoryLab, store: ObjectStore | None) -> Episode:
     sandbox, owner = await lab.episode(0)
     for number in range(1, 7):
         await sandbox.exec(f"echo {number} >> a; test -e large || {LARGE}", check=True)
@@ -66,7 +60,7 @@ def flip_a_bit(replica: LocalReplica | StoredReplica, number: int) -> bytes:
 async def test_a_missing_segment_never_takes_an_answered_step_back(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
-    async with start(tmp_path, store, 4 * slack) as lab:
+    async with HistoryLab(tmp_path, store, 4 * slack) as lab:
         it = await record(lab, store)
 
         def has_empty_end() -> bool:
@@ -88,7 +82,7 @@ async def test_a_missing_segment_never_takes_an_answered_step_back(
 async def test_each_replica_is_repaired_from_the_other_one(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
-    async with start(tmp_path, store, 20 * slack) as lab:
+    async with HistoryLab(tmp_path, store, 20 * slack) as lab:
         it = await record(lab, store)
         it.remove_from_other(1)
         it.remove_from_other(FIRST_PACK)
@@ -102,14 +96,14 @@ async def test_each_replica_is_repaired_from_the_other_one(
         async def is_repaired() -> bool:
             return await can_write() and {1, FIRST_PACK} <= it.other.sizes().keys()
 
-        await wait_until("an answer leads to the repair", is_repaired, 10 * slack)
+        await time_until("an answer leads to the repair", is_repaired, 10 * slack)
 
         # The writer cannot even open its log.
         await lab.agents[it.owner].kill()
         for number in (2, count_segments(it.other.sizes()) - 1):
             (it.own.directory / str(number)).unlink()
         await lab.agents[it.owner].start()
-        await wait_until("the log is restored", can_write, 20 * slack)
+        await time_until("the log is restored", can_write, 20 * slack)
         numbers = [step.number for step in await it.sandbox.history()]
         assert numbers == [*range(len(numbers))]
 
@@ -123,7 +117,7 @@ async def test_each_replica_is_repaired_from_the_other_one(
 async def test_small_steps_pass_a_large_one_and_the_loss_of_its_only_copy_blocks_nothing(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
-    async with start(tmp_path, store, 5 * slack) as lab:
+    async with HistoryLab(tmp_path, store, 5 * slack) as lab:
         sandbox, owner = await lab.episode(1)
         (neighbour,) = await sandbox.fork(1)
         assert (await neighbour.info()).node == owner
@@ -152,7 +146,7 @@ async def test_a_sandbox_that_keeps_rewriting_a_file_gets_steps_again(
     mount_tmpfs(disk, 24 * MIB, 0)
     (disk / "other").write_bytes(bytes(12 * MIB))
     try:
-        async with start(tmp_path, store, 20 * slack) as lab:
+        async with HistoryLab(tmp_path, store, 20 * slack) as lab:
             lab.control.call("CordonNode", node="two")
             sandbox = await lab.prism.create(history="1h")
             lab.run("node uncordon two")
@@ -169,7 +163,7 @@ async def test_a_sandbox_that_keeps_rewriting_a_file_gets_steps_again(
                     assert not await has_files()
                     (disk / "other").unlink()
                 if number == 2 or store:
-                    await wait_until("steps have files", has_files, 20 * slack)
+                    await time_until("steps have files", has_files, 20 * slack)
                     await replicated(lab.prism, sandbox)
             assert any(disk.glob("*/*.freed")) == bool(store)
             await sandbox.restore(1)

@@ -18,15 +18,15 @@ from prism_client.aio.images import import_image
 from prism_client.config import load_config
 from prism_contract.image_names import SNAPSHOT
 from tests import needs
-from tests.image_builder import busybox_image, file, layer
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.two_nodes import run_agents
-from tests.registry import Registry
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import busybox_image, file, layer
+from tests.rigs.registry import Registry
+from tests.rigs.stores import data_in
+from tests.rigs.waiting import wait_for
 from tests.sim.data.clients import PULLED_FILE, Clients, now_s
 from tests.sim.data.model import Files
 from tests.sim.data.steps import NODES, PULLED, Step, draw_steps
-from tests.stores import data_in
 
 pytestmark = needs.root
 
@@ -43,8 +43,8 @@ def _image(directory: Path, name: str) -> Path:
     return busybox_image(directory / name, layers=[layer([file(f"mark.{name}", f"{name}\n")])])
 
 
-class RealCluster:
-    """Implements `clients.Cluster` with the client library."""
+class SdkCalls:
+    """Makes the calls of the model's clients with the client library."""
 
     late_s = 5.0
 
@@ -102,7 +102,7 @@ class RealCluster:
 
 
 async def _kill(
-    random: Random, clients: Clients, control: harness.Cluster, agents: dict[str, AgentProcess]
+    random: Random, clients: Clients, control: Cluster, agents: dict[str, AgentProcess]
 ) -> None:
     """Kill two agents and the leader, one after the other, and start them again."""
     for victim in random.sample(["leader", *random.sample(NODES, 2)], 3):
@@ -122,7 +122,7 @@ async def _kill(
     await asyncio.sleep(_CALM_S)  # the time between two faults
 
 
-def _wait_for_sessions(control: harness.Cluster, agents: dict[str, AgentProcess]) -> None:
+def _wait_for_sessions(control: Cluster, agents: dict[str, AgentProcess]) -> None:
     since_ns = time.time_ns()
     addresses = {each.address for each in agents.values()}
 
@@ -130,7 +130,7 @@ def _wait_for_sessions(control: harness.Cluster, agents: dict[str, AgentProcess]
         nodes = control.leader().call("ListNodes").nodes
         return {it.address for it in nodes if it.last_seen_time.ToNanoseconds() > since_ns}
 
-    harness.wait_for("all agents have sessions", lambda: heard() == addresses)
+    wait_for("all agents have sessions", lambda: heard() == addresses)
 
 
 def _steps(random: Random, clients: Clients, killer: asyncio.Task[None]) -> Iterator[Step]:
@@ -153,11 +153,9 @@ async def test_saved_data_follows_the_model_while_agents_and_the_leader_are_kill
     print(f"DATA_SEED={seed}")
     pulled = registry.push(_image(tmp_path, PULLED_FILE), "model/base:1")
     async with contextlib.AsyncExitStack() as stack:
-        control = stack.enter_context(harness.cluster(tmp_path / "control", 3))
-        agents = await stack.enter_async_context(
-            run_agents(control.leader(), tmp_path, names=NODES, is_labeled=True)
-        )
-        cluster = RealCluster(",".join(each.api for each in control.nodes), tmp_path, pulled)
+        control = await stack.enter_async_context(Cluster(tmp_path, 3, agents=NODES))
+        agents = control.agents
+        cluster = SdkCalls(control.api, tmp_path, pulled)
         stack.push_async_callback(cluster.prism.close)
         stack.push_async_callback(cluster.connection.close)
         clients = Clients(cluster, lambda text: print(f"{now_s():.3f} {text}"))
@@ -173,6 +171,6 @@ async def test_saved_data_follows_the_model_while_agents_and_the_leader_are_kill
         with contextlib.suppress(NotFoundError):
             await cluster.remove(pulled)
         with contextlib.suppress(AssertionError):  # the next line says what is left
-            harness.wait_for("free space", lambda: not any(map(_data, agents.values())))
+            wait_for("free space", lambda: not any(map(_data, agents.values())))
         assert [path for each in agents.values() for path in _data(each)] == []
         assert not control.leader().call("ListImages", with_unnamed=True).images

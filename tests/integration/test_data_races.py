@@ -11,17 +11,19 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncPrism, AsyncSandbox, NotFoundError
+from prism_client import AsyncSandbox, NotFoundError
 from prism_client.aio.building import build
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import import_image
 from prism_client.config import load_config
-from tests.image_builder import busybox_image, file, layer
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import AgentProcess
-from tests.integration.test_catalogue import APP, BASE, Cluster, pytestmark, start  # noqa: F401
-from tests.stores import data_in
+from tests import needs
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import busybox_image, file, layer
+from tests.rigs.saved_images import APP, BASE
+from tests.rigs.stores import data_in
+from tests.rigs.waiting import until, until_result, wait_for
+
+pytestmark = needs.sandboxes
 
 ROUNDS = int(os.environ.get("PRISM_RACE_ROUNDS", "1"))
 NODES = ("one", "two", "three")
@@ -68,8 +70,11 @@ class Round:
         await call()
 
     async def replicas(self, name: str) -> list[str]:
-        await harness.until(lambda: asyncio.to_thread(lambda: len(self.cluster.having(name)) >= 2))
-        return self.cluster.having(name)
+        def look() -> list[str] | None:
+            found = self.cluster.having(name)
+            return found if len(found) >= 2 else None
+
+        return await until(lambda: asyncio.to_thread(look))
 
 
 async def read(sandbox: AsyncSandbox) -> str:
@@ -92,7 +97,7 @@ async def rm_after_a_create(it: Round) -> None:
     await it.soon(lambda: it.prism.images.delete(APP))
     sandbox = await it.prism.connect(name)
     it.stack.push_async_callback(sandbox.delete)
-    await harness.until_result(sandbox.info, lambda info: info.state in ("READY", "FAILED"))
+    await until_result(sandbox.info, lambda info: info.state in ("READY", "FAILED"))
     assert await read(sandbox) == "v1"
     await sandbox.snapshot("ready")
     for each in await it.replicas("snapshot://ready"):
@@ -168,7 +173,7 @@ async def test_no_data_is_lost_and_all_space_is_free_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: Callable[[Round], Awaitable[None]]
 ) -> None:
     monkeypatch.setattr(build, "SLOW_S", 0.0)
-    async with start(tmp_path, *NODES) as cluster, contextlib.AsyncExitStack() as stack:
+    async with Cluster(tmp_path, agents=NODES) as cluster, contextlib.AsyncExitStack() as stack:
         connection = Connection(load_config(cluster.control.api, 60))
         stack.push_async_callback(connection.close)
         for number in range(ROUNDS):
@@ -181,7 +186,7 @@ async def test_no_data_is_lost_and_all_space_is_free_afterwards(
                 await cluster.prism.snapshots.delete("ready")
             for image in cluster.control.call("ListImages").images:
                 await cluster.prism.images.delete(image.digest)
-            harness.wait_for("all space is free", lambda: not left_on_nodes(cluster))
+            wait_for("all space is free", lambda: not left_on_nodes(cluster))
             shutil.rmtree(it.directory)
 
 
@@ -200,17 +205,14 @@ async def test_an_import_survives_a_change_of_the_leader(tmp_path: Path) -> None
     layout = busybox_image(tmp_path / "image", layers=[files])
     shutil.make_archive(str(tmp_path / "archive"), "tar", layout)
     content = (tmp_path / "archive.tar").read_bytes()
-    with harness.cluster(tmp_path / "control", 3) as made:
+    async with Cluster(tmp_path, 3, agents=["one"]) as made:
         api = made.leader().api
         sent = list[int]()
-        agent = AgentProcess(tmp_path / "one", api, "--runtime=namespaces")
-        async with running(agent), AsyncPrism(api) as prism:
-            made.leader().wait_for_nodes(1)
-            connection = Connection(load_config(api=api))
-            try:
-                await import_image(connection, Archive(content), APP, on_progress=sent.append)
-            finally:
-                await connection.close()
-            assert sum(sent) == len(content)
-            async with prism.create(APP) as sandbox:
-                assert await read(sandbox) == "v1"
+        connection = Connection(load_config(api=api))
+        try:
+            await import_image(connection, Archive(content), APP, on_progress=sent.append)
+        finally:
+            await connection.close()
+        assert sum(sent) == len(content)
+        async with made.prism.create(APP) as sandbox:
+            assert await read(sandbox) == "v1"

@@ -17,8 +17,9 @@ from types import ModuleType
 import pytest
 
 from tests import needs
-from tests.integration.agent import unprivileged
-from tests.ports import free_port_base
+from tests.rigs.agent import unprivileged
+from tests.rigs.ports import free_port_base
+from tests.rigs.programs import checked, run_program
 
 ROOT = Path(__file__).parent.parent.parent
 TIMEOUT_S = 60
@@ -53,15 +54,9 @@ class Checkout:
             "PRISM_ZRAM": "false",
         }
 
-    def call(self, *command: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            command,
-            cwd=self.root,
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT_S,
-            check=False,
+    def call(self, *command: str, status: int = 0) -> subprocess.CompletedProcess[str]:
+        return run_program(
+            *command, status=status, cwd=self.root, env=self.environment, timeout_s=TIMEOUT_S
         )
 
     def cluster(self) -> ModuleType:
@@ -103,8 +98,7 @@ def test_directory_with_other_files_is_rejected(checkout: Checkout, command: str
     checkout.run.mkdir()
     (checkout.run / "notes").write_text("mine")
     prismctl = str(Path(sys.executable).with_name("prismctl"))
-    result = checkout.call("env", f"PRISM_RUN_DIR={checkout.run}", prismctl, command)
-    assert result.returncode != 0
+    result = checkout.call("env", f"PRISM_RUN_DIR={checkout.run}", prismctl, command, status=1)
     assert "set PRISM_RUN_DIR to a new directory" in " ".join(result.stderr.split())
     assert [path.name for path in checkout.run.iterdir()] == ["notes"]
 
@@ -116,7 +110,7 @@ def test_a_directory_in_which_others_can_put_links_is_rejected(checkout: Checkou
     (checkout.run / "settings.new").symlink_to(target)
     prismctl = str(Path(sys.executable).with_name("prismctl"))
     variables = (f"PRISM_RUN_DIR={checkout.run}", f"PRISM_PORT_BASE={free_port_base()}")
-    result = checkout.call("env", *variables, prismctl, "up")
+    result = checkout.call("env", *variables, prismctl, "up", status=1)
     assert "other users can write" in " ".join(result.stderr.split())
     assert not target.exists()
 
@@ -171,8 +165,7 @@ def test_cluster_of_another_user_is_rejected() -> None:
             check=False,
         )
         expected = f"cluster: {checkout.run} belongs to root: run this as root, or with sudo\n"
-        assert done.returncode == 1
-        assert done.stderr == expected
+        assert checked(done, 1).stderr == expected
 
 
 def test_without_a_checkout_the_programs_are_beside_prismctl_and_the_data_is_the_users(
@@ -193,8 +186,7 @@ def test_without_a_checkout_the_programs_are_beside_prismctl_and_the_data_is_the
 
 def test_make_down_works_without_the_virtual_environment(checkout: Checkout) -> None:
     with checkout.daemon("control1") as process:
-        done = checkout.call("make", "down")
-        assert done.returncode == 0, done.stderr
+        checkout.call("make", "down")
         assert process.wait() == -signal.SIGTERM
     assert not checkout.run.exists()
     assert "No cluster is running." in checkout.call("make", "down").stdout
@@ -204,8 +196,7 @@ def test_make_clean_keeps_the_files_of_an_agent_that_it_could_not_clean_up(
     checkout: Checkout,
 ) -> None:
     with checkout.daemon("agent1"):
-        done = checkout.call("make", "clean")
-    assert done.returncode != 0
+        done = checkout.call("make", "clean", status=2)
     assert "run `make install` first" in done.stderr
     assert (checkout.run / "agent1.json").exists()
 
@@ -228,7 +219,6 @@ def installed(checkout: Checkout) -> Checkout:
         "esac",
     )
     first = checkout.call("deploy/install.sh")
-    assert first.returncode == 0
     assert first.stderr == ""
     assert "creating a virtual environment in .venv" in first.stdout
     return checkout
@@ -242,8 +232,7 @@ def test_install_with_sudo_leaves_all_files_to_the_owner(installed: Checkout) ->
         shutil.copytree(installed.programs, checkout.programs, dirs_exist_ok=True)
         checkout.program("package/module.py")
         checkout.call("chown", "-R", str(uid), ".")
-        done = checkout.call("env", f"SUDO_UID={uid}", f"SUDO_GID={uid}", "deploy/install.sh")
-        assert done.returncode == 0, done.stderr
+        checkout.call("env", f"SUDO_UID={uid}", f"SUDO_GID={uid}", "deploy/install.sh")
         assert (home / "package/__pycache__").is_dir()
         assert {each.stat().st_uid for each in home.rglob("*")} == {uid}
 
@@ -252,19 +241,17 @@ def test_install_replaces_only_an_environment_without_pip_or_of_a_copied_reposit
     installed: Checkout,
 ) -> None:
     again = installed.call("deploy/install.sh")
-    assert again.returncode == 0
     assert again.stdout == ""
     assert again.stderr == ""
 
     (installed.root / ".venv" / ".installed-run").unlink()
     (installed.root / ".venv" / "bin" / "pip").unlink()
-    assert installed.call("deploy/install.sh").returncode == 0
+    installed.call("deploy/install.sh")
     assert (installed.root / ".venv" / "bin" / "pip").exists()
 
     copy = installed.root / "copy"
     copy.mkdir()
     for name in ("deploy", ".venv"):
         shutil.copytree(installed.root / name, copy / name)
-    again = installed.call("copy/deploy/install.sh")
-    assert again.returncode == 0, again.stderr
+    installed.call("copy/deploy/install.sh")
     assert f"#!{copy}/" in (copy / ".venv" / "bin" / "pip").read_text()

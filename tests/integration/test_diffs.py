@@ -4,12 +4,10 @@ PRISM_COPY_ROUNDS and PRISM_COPY_SEED: see `test_exact_copies.py`.
 """
 
 import ast
-import asyncio
 import json
 import os
 import pickle
 import random
-import subprocess
 import tarfile
 from pathlib import Path
 
@@ -17,15 +15,20 @@ import pytest
 
 from prism_client import (
     AsyncDiff,
+    AsyncPrism,
     AsyncSandbox,
     NotFoundError,
-    Prism,
     WrongStateError,
 )
 from tests import needs
-from tests.integration.test_catalogue import BASE, pytestmark, start  # noqa: F401
-from tests.integration.test_commit_of_copies import data_image, run
-from tests.integration.test_exact_copies import PROGRAM, ROUNDS, SEED, python
+from tests.integration.data_images import data_image, run
+from tests.integration.random_changes import PROGRAM, ROUNDS, SEED, python
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import run_program
+from tests.rigs.saved_images import BASE
+from tests.rigs.shared import Project
+
+pytestmark = needs.sandboxes
 
 #: Prints all facts that count for a diff, by the path.
 _FACTS = PROGRAM.partition("\nif __name__")[0] + (
@@ -91,7 +94,7 @@ async def test_a_snapshot_and_a_diff_give_the_files_of_the_sandbox_under_random_
 ) -> None:
     choice = random.Random(SEED)
     archive = tmp_path / "changes"
-    async with start(tmp_path, "one", "two", size=2) as cluster:
+    async with Cluster(tmp_path, 2, agents=["one", "two"]) as cluster:
         sandbox = await cluster.prism.create(node_selector={"n": "one"})
         first = of_image = await facts(sandbox)
         steps = [(await sandbox.snapshot(), first)]
@@ -136,60 +139,59 @@ async def test_a_snapshot_and_a_diff_give_the_files_of_the_sandbox_under_random_
 
 
 async def test_only_real_changes_count_and_no_program_of_the_sandbox_is_asked(
-    tmp_path: Path,
+    prism: AsyncPrism, project: Project, tmp_path: Path
 ) -> None:
-    async with start(tmp_path, "one") as cluster:
-        cluster.run(f"image import {data_image(tmp_path / 'image')} {BASE}")
-        volume = ""
-        if needs.root.is_met:
-            cluster.run("volume create shared")
-            volume = "--volume shared:/mnt/shared"
-        cluster.run(
-            f"create box --image {BASE} {volume} --mount /data/moved"
-            " --mount /own/new --mount /data/removed:nocopy"
-        )
-        sandbox = await cluster.prism.connect("box")
-        await run(
-            sandbox,
-            "cd /data; busybox touch first; echo second > second;"
-            f"{'echo a > /mnt/shared/a;' if volume else ''}"
-            "echo a > /tmp/a; rm /tmp/a; echo b >> /etc/hosts; busybox chown -h 0 link",
-        )
-        assert paths(await sandbox.diff()) == ([], [], [])
+    project.run(f"image import {data_image(tmp_path / 'image')} {BASE}")
+    volume = ""
+    if needs.root.is_met:
+        project.run("volume create shared")
+        volume = "--volume shared:/mnt/shared"
+    project.run(
+        f"create box --image {BASE} {volume} --mount /data/moved"
+        " --mount /own/new --mount /data/removed:nocopy"
+    )
+    sandbox = await prism.connect("box")
+    await run(
+        sandbox,
+        "cd /data; busybox touch first; echo second > second;"
+        f"{'echo a > /mnt/shared/a;' if volume else ''}"
+        "echo a > /tmp/a; rm /tmp/a; echo b >> /etc/hosts; busybox chown -h 0 link",
+    )
+    assert paths(await sandbox.diff()) == ([], [], [])
 
-        await run(
-            sandbox,
-            "cd /data; echo Kept > kept; busybox touch -r second kept; busybox chmod 700 first;"
-            "echo b > moved/a; echo c > /own/new/c; busybox mv replaced renamed; rm /bin/busybox",
-        )
-        found = (
-            ["/data/renamed", "/data/renamed/old", "/own", "/own/new", "/own/new/c"],
-            ["/data/first", "/data/kept", "/data/moved/a"],
-            ["/bin/busybox", "/data/replaced", "/data/replaced/old"],
-        )
-        assert paths(await sandbox.diff()) == found
-        patch = await (await sandbox.diff(path="/data/moved")).patch()
-        assert patch.endswith(" 100644\n--- a/a\n+++ b/a\n@@ -1 +1 @@\n-moved/a\n+b\n")
-        await sandbox.stop()
-        assert paths(await sandbox.diff()) == found
-        assert cluster.run("sandbox diff box /own") == "A /own/\nA /own/new/\nA /own/new/c\n"
-        assert "\n-kept\n+Kept\n" in cluster.run("sandbox diff box /data/kept --patch")
-        with pytest.raises(NotFoundError, match="'/nothing': no such file"):
-            await sandbox.diff(path="/nothing")
-        with pytest.raises(NotFoundError, match="no snapshot 'nothing'"):
-            await sandbox.diff("nothing")
+    await run(
+        sandbox,
+        "cd /data; echo Kept > kept; busybox touch -r second kept; busybox chmod 700 first;"
+        "echo b > moved/a; echo c > /own/new/c; busybox mv replaced renamed; rm /bin/busybox",
+    )
+    found = (
+        ["/data/renamed", "/data/renamed/old", "/own", "/own/new", "/own/new/c"],
+        ["/data/first", "/data/kept", "/data/moved/a"],
+        ["/bin/busybox", "/data/replaced", "/data/replaced/old"],
+    )
+    assert paths(await sandbox.diff()) == found
+    patch = await (await sandbox.diff(path="/data/moved")).patch()
+    assert patch.endswith(" 100644\n--- a/a\n+++ b/a\n@@ -1 +1 @@\n-moved/a\n+b\n")
+    await sandbox.stop()
+    assert paths(await sandbox.diff()) == found
+    assert project.run("sandbox diff box /own") == "A /own/\nA /own/new/\nA /own/new/c\n"
+    assert "\n-kept\n+Kept\n" in project.run("sandbox diff box /data/kept --patch")
+    with pytest.raises(NotFoundError, match="'/nothing': no such file"):
+        await sandbox.diff(path="/nothing")
+    with pytest.raises(NotFoundError, match="no snapshot 'nothing'"):
+        await sandbox.diff("nothing")
 
-        step = await sandbox.snapshot("step")
-        assert paths(await step.diff()) == found
-        assert await step.files.read("/own/new/c") == "c\n"
-        assert not await (await cluster.prism.create(snapshot=step)).diff()
-        await sandbox.restore(step)
-        await sandbox.files.write("/data/later", "text")
-        assert paths(await sandbox.diff()) == (["/data/later"], [], [])
+    step = await sandbox.snapshot("step")
+    assert paths(await step.diff()) == found
+    assert await step.files.read("/own/new/c") == "c\n"
+    assert not await (await prism.create(snapshot=step)).diff()
+    await sandbox.restore(step)
+    await sandbox.files.write("/data/later", "text")
+    assert paths(await sandbox.diff()) == (["/data/later"], [], [])
 
 
 async def test_snapshots_of_two_nodes_give_a_patch_for_git(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", size=2, flags=("--copies", "1")) as cluster:
+    async with Cluster(tmp_path, 2, "--copies", "1", agents=["one", "two"]) as cluster:
         cluster.run(f"image import {data_image(tmp_path / 'image')} {BASE} --node one")
         steps = []
         for node in ("one", "two"):
@@ -203,69 +205,66 @@ async def test_snapshots_of_two_nodes_give_a_patch_for_git(tmp_path: Path) -> No
         for step in steps:
             await step.files.download("/data", tmp_path / f"files-{step}")
             (tmp_path / f"files-{step}/.git").unlink()
-        patch = (await diff.patch("/data")).encode()
+        patch = await diff.patch("/data")
         script = "git apply && diff -r . ../files-two"
         old = tmp_path / "files-one"
-        await asyncio.to_thread(
-            subprocess.run, ["sh", "-c", script], input=patch, cwd=old, check=True
-        )
+        run_program("sh", "-c", script, text=patch, cwd=old)
 
 
-async def test_the_files_of_a_snapshot_are_read_without_a_sandbox(tmp_path: Path) -> None:
+async def test_the_files_of_a_snapshot_are_read_without_a_sandbox(
+    prism: AsyncPrism, project: Project, tmp_path: Path
+) -> None:
     (tmp_path / "secret").write_text("of the node")
-    async with start(tmp_path, "one") as cluster:
-        async with cluster.prism.create() as sandbox:
-            await sandbox.exec(
-                f"echo text > main.py; ln -s {tmp_path}/secret out; ln -s ../usr/share in;"
-                "mkfifo pipe; truncate -s 3M holes; echo end >> holes; echo new > /usr/share/new",
-                user="root",
-                check=True,
-            )
-            shell = await sandbox.files.read_bytes("/bin/sh")
-            listed = await sandbox.files.list("/workspace")
-            step = await sandbox.snapshot("step")
-        assert await step.files.list("/workspace") == listed
-        assert await step.files.read("main.py") == "text\n"
-        assert await step.files.read("in/new") == "new\n"
-        assert await step.files.read_bytes("holes") == bytes(3 << 20) + b"end\n"
-        assert await step.files.read_bytes("/bin/sh") == shell
-        assert (await step.files.stat("out")).type == "symlink"
-        assert not await step.files.exists(f"../../{tmp_path}/secret")
-        with pytest.raises(NotFoundError, match="'out': no such file"):
-            await step.files.read("out")
-        with pytest.raises(WrongStateError, match="not a regular file"):
-            await step.files.read("pipe")
-        assert cluster.run("snapshot cat step main.py") == "text\n"
-        assert cluster.run("snapshot diff step /usr") == "A /usr/share/new\n"
-        with pytest.raises(AssertionError, match="write --since before its name"):
-            cluster.run("snapshot diff step step")
-
-        with Prism(cluster.control.api) as prism:
-            again = prism.snapshots.open("step")
-            assert again.files.read("main.py") == "text\n"
-            assert pickle.loads(pickle.dumps(again)) == "step"
-            assert not again.diff(step)
-            again.diff().save(tmp_path / "changes", "/workspace")
-        with tarfile.open(tmp_path / "changes") as archive:
-            assert archive.getnames() == ["holes", "in", "main.py", "out"]
-
-
-async def test_changes_leave_a_sandbox_without_privileges_and_ignored_files(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
-        sandbox = await cluster.prism.create(name="box")
-        script = (
-            "git init -q; echo '*.o' > .gitignore; git add .; touch a.o; chmod 6755 a.o; ln a.o b"
+    async with prism.create() as sandbox:
+        await sandbox.exec(
+            f"echo text > main.py; ln -s {tmp_path}/secret out; ln -s ../usr/share in;"
+            "mkfifo pipe; truncate -s 3M holes; echo end >> holes; echo new > /usr/share/new",
+            user="root",
+            check=True,
         )
-        await sandbox.exec(script, check=True)
-        diff = await sandbox.diff(path="/workspace")
-        assert "a.o" not in await diff.patch()
-        assert "a.o" in await diff.patch(with_ignored=True)
-        assert "a.o" in cluster.run("sandbox diff box --patch --with-ignored")
-        await diff.save(tmp_path / "changes")
-        with tarfile.open(tmp_path / "changes") as archive:
-            assert [archive.getmember(name).mode for name in ("a.o", "b")] == [0o755] * 2
-        assert "0000755\0" in cluster.run("cp box:/workspace/b -")
-        assert "0006755\0" in cluster.run("cp -a box:/workspace/b -")
+        shell = await sandbox.files.read_bytes("/bin/sh")
+        listed = await sandbox.files.list("/workspace")
+        step = await sandbox.snapshot("step")
+    assert await step.files.list("/workspace") == listed
+    assert await step.files.read("main.py") == "text\n"
+    assert await step.files.read("in/new") == "new\n"
+    assert await step.files.read_bytes("holes") == bytes(3 << 20) + b"end\n"
+    assert await step.files.read_bytes("/bin/sh") == shell
+    assert (await step.files.stat("out")).type == "symlink"
+    assert not await step.files.exists(f"../../{tmp_path}/secret")
+    with pytest.raises(NotFoundError, match="'out': no such file"):
+        await step.files.read("out")
+    with pytest.raises(WrongStateError, match="not a regular file"):
+        await step.files.read("pipe")
+    assert project.run("snapshot cat step main.py") == "text\n"
+    assert project.run("snapshot diff step /usr") == "A /usr/share/new\n"
+    assert "write --since before its name" in project.run("snapshot diff step step", status=1)
+
+    with project.blocking_client() as blocking:
+        again = blocking.snapshots.open("step")
+        assert again.files.read("main.py") == "text\n"
+        assert pickle.loads(pickle.dumps(again)) == "step"
+        assert not again.diff(step)
+        again.diff().save(tmp_path / "changes", "/workspace")
+    with tarfile.open(tmp_path / "changes") as archive:
+        assert archive.getnames() == ["holes", "in", "main.py", "out"]
+
+
+async def test_changes_leave_a_sandbox_without_privileges_and_ignored_files(
+    prism: AsyncPrism, project: Project, tmp_path: Path
+) -> None:
+    sandbox = await prism.create(name="box")
+    script = "git init -q; echo '*.o' > .gitignore; git add .; touch a.o; chmod 6755 a.o; ln a.o b"
+    await sandbox.exec(script, check=True)
+    diff = await sandbox.diff(path="/workspace")
+    assert "a.o" not in await diff.patch()
+    assert "a.o" in await diff.patch(with_ignored=True)
+    assert "a.o" in project.run("sandbox diff box --patch --with-ignored")
+    await diff.save(tmp_path / "changes")
+    with tarfile.open(tmp_path / "changes") as archive:
+        assert [archive.getmember(name).mode for name in ("a.o", "b")] == [0o755] * 2
+    assert "0000755\0" in project.run("cp box:/workspace/b -")
+    assert "0006755\0" in project.run("cp -a box:/workspace/b -")
 
 
 #: The agent saves the disk of each sandbox, as it does for a virtual machine.
@@ -278,7 +277,7 @@ SandboxAccess._mark_disk = mark
 
 
 async def test_a_node_without_machines_refuses_the_files_in_a_disk(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", prelude=_AS_MACHINES) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=_AS_MACHINES) as cluster:
         sandbox = await cluster.prism.create()
         step = await sandbox.snapshot("step")
         for call in (step.diff, lambda: step.files.read("/etc/passwd")):

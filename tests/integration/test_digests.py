@@ -8,10 +8,14 @@ from pathlib import Path
 import grpc
 
 from prism_client import PrismError
-from tests.image_builder import busybox_image
-from tests.integration.test_catalogue import APP, BASE, Cluster, pytestmark, start  # noqa: F401
-from tests.integration.test_mounts import import_layout, output
-from tests.registry import Registry
+from tests import needs
+from tests.integration.mounted_images import import_layout, output
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.registry import Registry
+from tests.rigs.saved_images import APP, BASE
+
+pytestmark = needs.sandboxes
 
 
 def uses_of(
@@ -48,7 +52,7 @@ def uses_of(
 async def test_no_digest_opens_a_shared_image_that_was_removed(
     tmp_path: Path, registry: Registry
 ) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         import_layout(cluster, busybox_image(tmp_path / "shared"), f"{BASE} --shared")
         (image,) = await cluster.prism.images.list()
         (context := tmp_path / "context").mkdir()
@@ -70,7 +74,7 @@ async def test_no_digest_opens_a_shared_image_that_was_removed(
 
 
 async def test_a_digest_starts_an_image_on_a_node_without_a_replica(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two"]) as cluster:
         import_layout(cluster, busybox_image(tmp_path / "own"), APP)
         (image,) = await cluster.prism.images.list()
         async with cluster.prism.create(image.digest, node="two") as sandbox:

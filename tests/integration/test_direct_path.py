@@ -20,11 +20,10 @@ from prism_client import AsyncPrism, AsyncSandbox
 from prism_client.aio import channels
 from prism_contract.errors import PrismError, UnauthenticatedError
 from prism_daemon_base.caller import Role
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.control.tokens import create
-from tests.integration.harness import ControlNode
-from tests.integration.two_nodes import run_agents
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import CLOSED, OWN_TLS, ControlNode
+from tests.rigs.tokens import create
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 _CALLS = re.compile(
@@ -36,7 +35,7 @@ _CALLS = re.compile(
 
 @dataclass
 class Lab:
-    cluster: harness.Cluster
+    cluster: Cluster
     agent: AgentProcess
 
     @contextlib.asynccontextmanager
@@ -70,18 +69,18 @@ async def wait_until_direct(sandbox: AsyncSandbox, *nodes: ControlNode) -> None:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def lab(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Lab]:
     directory = tmp_path_factory.mktemp("direct")
-    with harness.cluster(directory / "control", 3, harness.OWN_TLS) as cluster:
-        leader = cluster.leader()
-        async with run_agents(leader, directory, *leader.agent_flags, names=["one"]) as agents:
-            yield Lab(cluster, agents["one"])
+    async with Cluster(directory, 3, OWN_TLS, agents=["one"]) as cluster:
+        yield Lab(cluster, cluster.agents["one"])
 
 
-async def test_commands_files_and_diffs_need_no_control_node(lab: Lab, tmp_path: Path) -> None:
-    async with lab.client() as prism, prism.create() as first:
-        await wait_until_direct(first, *lab.cluster.nodes)
+async def test_commands_files_and_diffs_need_no_control_node(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1, OWN_TLS, agents=["one"]) as cluster:
+        control = cluster.control
+        first = await cluster.prism.create()
+        await wait_until_direct(first, control)
         task = await first.snapshot()
-        async with prism.create(snapshot=task) as sandbox:
-            before = lab.calls()
+        async with cluster.prism.create(snapshot=task) as sandbox:
+            before = calls_of(control)
             data = bytes(range(256)) * 10_000
             assert (await sandbox.exec("mkdir /w; cat", input="input")).stdout == "input"
             await sandbox.files.write("/w/file", data)
@@ -90,15 +89,13 @@ async def test_commands_files_and_diffs_need_no_control_node(lab: Lab, tmp_path:
             await sandbox.files.download("/w/file", tmp_path)
             await sandbox.files.upload(tmp_path / "file", "/w/copy")
             assert (await sandbox.diff()).added == ["/w", "/w/copy", "/w/file"]
-            assert set(lab.calls() - before) <= {"WatchSandboxes"}
+            assert set(calls_of(control) - before) <= {"WatchSandboxes"}
 
-            for node in lab.cluster.nodes:
-                node.signal(signal.SIGSTOP)
+            control.signal(signal.SIGSTOP)
             try:
                 assert (await sandbox.exec("echo alone")).stdout == "alone\n"
             finally:
-                for node in lab.cluster.nodes:
-                    node.signal(signal.SIGCONT)
+                control.signal(signal.SIGCONT)
 
 
 async def test_a_call_avoids_a_node_that_fell_silent_while_its_link_was_idle(
@@ -222,11 +219,11 @@ async def test_each_command_is_in_the_audit_log_of_a_control_node_or_of_its_node
         started = (it for it in lines if it["result"] == "STARTED" and "/Exec" in it["method"])
         return [(it["caller"], it["target"]["sandbox"]) for it in started]
 
-    flags = harness.CLOSED, f"--audit-log={tmp_path / 'of-control'}"
-    with harness.cluster(tmp_path / "control", 1, *flags) as cluster:
-        leader = cluster.leader()
+    flags = CLOSED, f"--audit-log={tmp_path / 'of-control'}"
+    with Cluster(tmp_path, 1, *flags) as cluster:
+        leader = cluster.control
         token = create(leader, "trainer", Role.USER, leader.token)
-        async with run_agents(leader, tmp_path, names=["one"]) as agents:
+        async with cluster.run_agents(names=["one"]) as agents:
             async with AsyncPrism(leader.api, token=token) as prism:
                 sandbox = await prism.create()
                 for _ in range(20):

@@ -32,15 +32,15 @@ from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.config import load_config
 from prism_client.errors import ClientError
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration import harness
-from tests.integration.harness import wait_for
-from tests.integration.two_nodes import agents  # noqa: F401
-from tests.registry import Registry
+from tests.integration.docker_engine import start_engine
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.programs import checked, environment
+from tests.rigs.registry import Registry
+from tests.rigs.shared import Project
+from tests.rigs.waiting import WAIT_S, wait_for
 
 pytestmark = [
     needs.sandboxes,
-    pytest.mark.usefixtures("agents"),
     # docker-py leaves the sockets of raw streams to the garbage collector.
     pytest.mark.filterwarnings(
         "ignore::pytest.PytestUnraisableExceptionWarning", "ignore::ResourceWarning"
@@ -50,23 +50,21 @@ IMAGE = "box:1"
 FOREVER = ["sleep", "1000"]
 
 
-def start_engine(cluster: harness.Cluster, *arguments: str) -> "subprocess.Popen[str]":
-    command = [sys.executable, "-m", "prism_cli", f"--api={cluster.nodes[0].api}", "docker"]
-    return subprocess.Popen(
-        [*command, *arguments], env=harness.environment(), stdout=subprocess.PIPE, text=True
-    )
-
-
-def sandboxes(cluster: harness.Cluster, **labels: str) -> list[pb.Sandbox]:
-    found = cluster.nodes[0].call("ListSandboxes", label_selector=labels).sandboxes
+def sandboxes(project: Project, **labels: str) -> list[pb.Sandbox]:
+    found = project.call("ListSandboxes", label_selector=labels).sandboxes
     return [each for each in found if each.state != pb.SANDBOX_STATE_DELETING]
 
 
 @pytest.fixture(scope="module")
+def project(file_project: Project) -> Project:
+    """The tests share an engine and an image."""
+    return file_project
+
+
+@pytest.fixture(scope="module")
 def client(
-    cluster: harness.Cluster,
+    project: Project,
     registry: Registry,
-    agents: object,  # noqa: F811
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[docker.DockerClient]:
     """A client of an engine that stays. The cluster has `IMAGE`, which it has pulled and tagged."""
@@ -75,7 +73,9 @@ def client(
     path = directory / "socket"
     with socket.socket(socket.AF_UNIX) as of_killed_engine:
         of_killed_engine.bind(str(path))
-    with start_engine(cluster, "serve", f"--socket={path}", "--memory=256Mi") as engine:
+    with start_engine(
+        project.cluster, "serve", f"--socket={path}", "--memory=256Mi", **project.variables
+    ) as engine:
         try:
             assert f"DOCKER_HOST=unix://{path} " in engine.stdout.readline()
             assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -86,7 +86,7 @@ def client(
             engine.terminate()
     assert engine.returncode == 0
     assert not path.exists()
-    assert sandboxes(cluster) == []
+    assert sandboxes(project) == []
 
 
 def run(client: docker.DockerClient, script: str, **options: Any) -> str:
@@ -117,7 +117,7 @@ def status_of(call: Any, *arguments: Any, **options: Any) -> tuple[int, str]:
 
 
 def test_a_container_from_its_creation_to_its_removal(
-    client: docker.DockerClient, cluster: harness.Cluster
+    client: docker.DockerClient, project: Project
 ) -> None:
     events = client.events(decode=True, filters={"label": "test=life", "type": "container"})
     script = "cat /given; echo $A >&2; id -u; pwd; sleep 1000 & exit 3"
@@ -141,8 +141,8 @@ def test_a_container_from_its_creation_to_its_removal(
     assert box.logs(stdout=False, tail=100) == b"b\nb\n"
     assert box.logs(tail=3).count(b"\n") == 3
     # What the command has left behind ends with it, and the memory is free.
-    wait_for("the stop", lambda: sandboxes(cluster)[0].state == pb.SANDBOX_STATE_STOPPED)
-    assert sandboxes(cluster)[0].spec.limits.memory_bytes == 64 << 20
+    wait_for("the stop", lambda: sandboxes(project)[0].state == pb.SANDBOX_STATE_STOPPED)
+    assert sandboxes(project)[0].spec.limits.memory_bytes == 64 << 20
     parts, described = box.get_archive("/given")
     with tarfile.open(fileobj=io.BytesIO(b"".join(parts))) as tar:
         assert tar.getmember("given").uid == 1000
@@ -160,7 +160,7 @@ def test_a_container_from_its_creation_to_its_removal(
         box.reload()
     actions = [next(events)["Action"] for _ in range(8)]
     assert actions == ["create", "extract-to-dir", *["start", "die"] * 2, "archive-path", "destroy"]
-    assert not sandboxes(cluster)
+    assert not sandboxes(project)
 
 
 def test_execs_signals_ports_and_health_of_a_server(client: docker.DockerClient) -> None:
@@ -184,6 +184,7 @@ def test_execs_signals_ports_and_health_of_a_server(client: docker.DockerClient)
     wait_for("a passed check", lambda: has_health("healthy"))
     (place,) = box.ports["80/tcp"]
     assert place["HostIp"] == "127.0.0.1"
+    shell(box, "until busybox wget -qO- http://127.0.0.1/group; do sleep 0.05; done")
     with urllib.request.urlopen(f"http://127.0.0.1:{place['HostPort']}/group") as answer:
         assert answer.read().startswith(b"root:")
     taken = {"80/tcp": int(place["HostPort"])}
@@ -398,30 +399,31 @@ def test_a_container_reads_nothing_outside_of_its_mounts(
 
 
 async def test_no_mount_leads_through_a_link_of_a_container(
-    client: docker.DockerClient, cluster: harness.Cluster, tmp_path: Path
+    client: docker.DockerClient, project: Project, tmp_path: Path
 ) -> None:
-    (project := tmp_path / "project").mkdir()
-    (project / "out").mkdir()
+    (work := tmp_path / "work").mkdir()
+    (work / "out").mkdir()
     (private := tmp_path / "private").mkdir()
     (private / "key").write_text("secret")
-    (project / "own").symlink_to(private)
+    (work / "own").symlink_to(private)
 
     def use() -> None:
-        box = client.containers.run(IMAGE, FOREVER, detach=True, volumes=[f"{project}:/w"])
+        box = client.containers.run(IMAGE, FOREVER, detach=True, volumes=[f"{work}:/w"])
         shell(box, "cd /w; rm -r out; ln -s ../private out; ln -s own via; chown -h 7 own")
         shell(box, f"mkdir /d; ln -s {private} /d/link")
         copied = b"".join(box.get_archive("/d")[0])
         box.remove(force=True)
-        subprocess.run(["tar", "-xC", project], input=copied, check=True)  # as `docker cp` does
+        # As `docker cp` does.
+        checked(subprocess.run(["tar", "-xC", work], input=copied, capture_output=True))
         for path in ("out", "out/key", "out/new/deep", "none/../out", "via", "d/link"):
-            volumes = [f"{project}/{path}:/m"]
+            volumes = [f"{work}/{path}:/m"]
             status, why = status_of(later.containers.create, IMAGE, volumes=volumes)
             assert status == 400
             assert "that a sandbox has made" in why
         assert os.listdir(private) == ["key"]
-        assert run(later, "cat /m/key", volumes=[f"{project}/own:/m"]) == "secret"
+        assert run(later, "cat /m/key", volumes=[f"{work}/own:/m"]) == "secret"
 
-    async with own_engine(cluster, tmp_path, []) as (_, later):
+    async with own_engine(project, tmp_path, []) as (_, later):
         await asyncio.to_thread(use)
 
 
@@ -493,21 +495,15 @@ def test_a_chown_does_not_undo_an_edit_of_the_user(
 
 
 def test_a_container_that_waits_for_room_can_be_removed(
-    client: docker.DockerClient, cluster: harness.Cluster
+    client: docker.DockerClient, project: Project
 ) -> None:
     box = client.containers.create(IMAGE, FOREVER)
-    for name in ("one", "two"):
-        cluster.nodes[0].call("CordonNode", node=name)
-    try:
-        with ThreadPoolExecutor() as pool:
-            start = pool.submit(status_of, box.start)
-            wait_for("the sandbox", lambda: sandboxes(cluster))
-            box.remove(force=True)
-            assert start.result()[0] == 409
-            assert sandboxes(cluster) == []
-    finally:
-        for name in ("one", "two"):
-            cluster.nodes[0].call("UncordonNode", node=name)
+    with project.cordoned("one", "two"), ThreadPoolExecutor() as pool:
+        start = pool.submit(status_of, box.start)
+        wait_for("the sandbox", lambda: sandboxes(project))
+        box.remove(force=True)
+        assert start.result()[0] == 409
+        assert sandboxes(project) == []
 
 
 def test_networks_connect_only_their_own_containers(client: docker.DockerClient) -> None:
@@ -531,9 +527,9 @@ def test_networks_connect_only_their_own_containers(client: docker.DockerClient)
 
 
 def test_volumes_keep_files_and_a_prune_spares_those_of_others(
-    client: docker.DockerClient, cluster: harness.Cluster
+    client: docker.DockerClient, project: Project
 ) -> None:
-    cluster.nodes[0].call("CreateVolume", name="theirs")
+    project.call("CreateVolume", name="theirs")
     run(client, "echo kept > /v/file", volumes=["My_data:/v"])
     user = client.containers.create(IMAGE, mounts=[Mount("/v", "My_data")])
     assert status_of(client.volumes.get("My_data").remove)[0] == 409
@@ -596,7 +592,7 @@ def test_an_anonymous_volume_does_not_write_into_new_mounts_below_it(
 
 async def test_a_container_stays_if_its_successor_cannot_get_its_volume(
     client: docker.DockerClient,
-    cluster: harness.Cluster,
+    project: Project,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -610,7 +606,7 @@ async def test_a_container_stays_if_its_successor_cannot_get_its_volume(
         new.start()
         assert shell(new, "cat /data/db") == "rows\n"
 
-    async with own_engine(cluster, tmp_path, []) as (_, own):
+    async with own_engine(project, tmp_path, []) as (_, own):
         await asyncio.to_thread(use)
 
 
@@ -646,12 +642,12 @@ def test_images_are_built_committed_and_removed(
 
 
 def test_an_image_has_the_names_of_all_nodes(
-    client: docker.DockerClient, cluster: harness.Cluster, registry: Registry, tmp_path: Path
+    client: docker.DockerClient, project: Project, registry: Registry, tmp_path: Path
 ) -> None:
     layout = busybox_image(tmp_path / "image", environment={"A": "names"})
     names = [registry.push(layout, f"docker/{node}:1") for node in ("one", "two")]
     for node, name in zip(("one", "two"), names, strict=True):
-        list(cluster.nodes[0].call("PullImage", image=name, node=node))
+        list(project.call("PullImage", image=name, node=node))
     assert sorted(client.images.get(names[0]).tags) == names
     assert client.api.remove_image(names[0]) == [{"Untagged": names[0]}]
 
@@ -677,16 +673,16 @@ def test_what_a_sandbox_cannot_do_is_refused(
 
 
 def test_the_daemon_has_the_architecture_of_the_nodes(
-    client: docker.DockerClient, cluster: harness.Cluster
+    client: docker.DockerClient, project: Project
 ) -> None:
     wanted = client.images.get(IMAGE).attrs["Architecture"]
-    assert {each.architecture for each in cluster.nodes[0].call("ListNodes").nodes} == {wanted}
+    assert {each.architecture for each in project.call("ListNodes").nodes} == {wanted}
     assert client.version()["Arch"] == wanted
     assert client.info()["Architecture"] == platform.machine()
 
 
 async def test_parameters_that_would_change_the_result_are_not_dropped(
-    client: docker.DockerClient, cluster: harness.Cluster, tmp_path: Path
+    client: docker.DockerClient, project: Project, tmp_path: Path
 ) -> None:
     said: list[str] = []
 
@@ -699,7 +695,7 @@ async def test_parameters_that_would_change_the_result_are_not_dropped(
         with pytest.raises(APIError):
             own.images.build(fileobj=io.BytesIO(b"WRONG"), pull=True, platform="linux/s390x")
 
-    async with own_engine(cluster, tmp_path, said) as (_, own):
+    async with own_engine(project, tmp_path, said) as (_, own):
         await asyncio.to_thread(use)
     assert said == [
         "Prism ignores the parameter pull of a build",
@@ -720,7 +716,7 @@ def test_a_privileged_container_does_not_start_without_virtual_machines(
 
 
 def test_an_invalid_health_check_starts_no_command(
-    client: docker.DockerClient, cluster: harness.Cluster
+    client: docker.DockerClient, project: Project
 ) -> None:
     config = {
         "Image": IMAGE,
@@ -730,7 +726,7 @@ def test_an_invalid_health_check_starts_no_command(
     made = client.api.create_container_from_config(config)
     try:
         assert status_of(client.api.start, made)[0] == 400
-        assert not sandboxes(cluster)
+        assert not sandboxes(project)
     finally:
         client.api.remove_container(made, force=True)
 
@@ -764,10 +760,10 @@ def test_a_harmless_setting_is_a_warning(client: docker.DockerClient) -> None:
 
 
 def test_a_container_that_the_cluster_ends_says_so(
-    client: docker.DockerClient, cluster: harness.Cluster
+    client: docker.DockerClient, project: Project
 ) -> None:
     box = client.containers.run(IMAGE, FOREVER, detach=True)
-    cluster.nodes[0].call("DeleteSandbox", sandbox=box.id[:12], force=True)
+    project.call("DeleteSandbox", sandbox=box.id[:12], force=True)
     assert box.wait()["StatusCode"] == 255
     box.reload()
     assert box.attrs["State"]["Error"].startswith("Prism has ended the container")
@@ -776,33 +772,33 @@ def test_a_container_that_the_cluster_ends_says_so(
 
 @pytest.mark.parametrize(("killed", "status"), [("program", 137), ("engine", 130)])
 def test_no_sandbox_stays_after_the_program(
-    client: docker.DockerClient, cluster: harness.Cluster, killed: str, status: int
+    client: docker.DockerClient, project: Project, killed: str, status: int
 ) -> None:
     program = (
         "import docker, os, signal; signal.signal(signal.SIGINT, signal.SIG_DFL);"
         f"docker.from_env().containers.run({IMAGE!r}, {FOREVER}, detach=True);"
         "print(os.getpid(), flush=True); signal.pause()"
     )
-    command = [sys.executable, "-m", "prism_cli", f"--api={cluster.nodes[0].api}", "docker"]
+    command = [sys.executable, "-m", "prism_cli", f"--api={project.api}", "docker"]
     with subprocess.Popen(
         [*command, "--label=test=ends", "--", sys.executable, "-c", program],
-        env=harness.environment(),
+        env=environment() | project.variables,
         stdout=subprocess.PIPE,
         start_new_session=True,
     ) as engine:
         pid = int(engine.stdout.readline())
-        assert len(sandboxes(cluster, test="ends")) == 1
+        assert len(sandboxes(project, test="ends")) == 1
         os.kill(*((pid, signal.SIGKILL) if killed == "program" else (engine.pid, signal.SIGINT)))
     assert engine.returncode == status
-    assert sandboxes(cluster, test="ends") == []
+    assert sandboxes(project, test="ends") == []
 
 
 @contextlib.asynccontextmanager
 async def own_engine(
-    cluster: harness.Cluster, directory: Path, said: list[str], **options: Any
+    project: Project, directory: Path, said: list[str], **options: Any
 ) -> AsyncIterator[tuple[Engine, docker.DockerClient]]:
     """Run an engine in this process. Use its client in another thread."""
-    connection = Connection(load_config(cluster.nodes[0].api))
+    connection = Connection(load_config(project.api, project=project.name))
     engine = Engine(connection, pb.CreateSandboxRequest(), {}, said.append, **options)
     async with await asyncio.start_unix_server(
         lambda *streams: engine.spawn(serve_connection(engine.handle, *streams)), directory / "s"
@@ -821,7 +817,7 @@ async def fail(*_: object) -> None:
 
 async def test_a_failed_automatic_removal_lets_no_client_wait(
     client: docker.DockerClient,
-    cluster: harness.Cluster,
+    project: Project,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -831,21 +827,21 @@ async def test_a_failed_automatic_removal_lets_no_client_wait(
     def use() -> None:
         box = own.containers.create(IMAGE, ["sh", "-c", "exit 3"], auto_remove=True)
         url = f"{own.api.base_url}/containers/{box.id}/wait?condition=removed"
-        with own.api.post(url, stream=True, timeout=harness.WAIT_S) as waiting:
+        with own.api.post(url, stream=True, timeout=WAIT_S) as waiting:
             box.start()
             assert waiting.json()["StatusCode"] == 3
         assert own.containers.list(all=True) == []
-        assert len(sandboxes(cluster)) == 1
+        assert len(sandboxes(project)) == 1
 
-    async with own_engine(cluster, tmp_path, said) as (_, own):
+    async with own_engine(project, tmp_path, said) as (_, own):
         await asyncio.to_thread(use)
     assert "stays until its ttl has passed: the cluster has no leader" in said[0]
-    assert not sandboxes(cluster)  # the engine removes it at its end
+    assert not sandboxes(project)  # the engine removes it at its end
 
 
 async def test_no_command_runs_if_a_read_only_mount_cannot_be_sealed(
     client: docker.DockerClient,
-    cluster: harness.Cluster,
+    project: Project,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -858,25 +854,25 @@ async def test_no_command_runs_if_a_read_only_mount_cannot_be_sealed(
         with monkeypatch.context() as patch:
             patch.setattr(AsyncSandbox, "restart", fail)
             assert "no leader" in status_of(box.start)[1]
-        assert not sandboxes(cluster)
+        assert not sandboxes(project)
         box.start()
         assert box.wait()["StatusCode"] == 1
         assert box.logs(stderr=False) == b"1"
 
-    async with own_engine(cluster, tmp_path, []) as (_, own):
+    async with own_engine(project, tmp_path, []) as (_, own):
         await asyncio.to_thread(use)
     assert (fixed / "file").read_text() == "1"
 
 
 async def test_sandboxes_expire_only_when_their_engine_is_gone(
-    client: docker.DockerClient, cluster: harness.Cluster, tmp_path: Path, slack: int
+    client: docker.DockerClient, project: Project, tmp_path: Path, slack: int
 ) -> None:
     def use() -> None:
         own.containers.run(IMAGE, FOREVER, detach=True)
-        (first,) = sandboxes(cluster, **{ENGINE_LABEL: engine.id})
+        (first,) = sandboxes(project, **{ENGINE_LABEL: engine.id})
         assert first.spec.ttl.seconds == 3 * slack
         later_s = first.expire_time.seconds + 3 * slack
-        wait_for("renewals", lambda: sandboxes(cluster)[0].expire_time.seconds > later_s)
+        wait_for("renewals", lambda: sandboxes(project)[0].expire_time.seconds > later_s)
 
-    async with own_engine(cluster, tmp_path, [], lease_s=3.0 * slack) as (engine, own):
+    async with own_engine(project, tmp_path, [], lease_s=3.0 * slack) as (engine, own):
         await asyncio.to_thread(use)

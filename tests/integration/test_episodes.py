@@ -1,27 +1,21 @@
 """Parents, scores and exports of real episodes (docs/guides/episodes.md)."""
 
-import asyncio
 from pathlib import Path
 
 import duckdb
-import pytest
 
 from prism_client import AsyncPrism, AsyncSandbox, StepReference
 from tests import needs
-from tests.integration import harness
-from tests.integration.conftest import prismctl
+from tests.rigs.shared import Project
 
-pytestmark = [
-    pytest.mark.asyncio(loop_scope="module"),
-    needs.sandboxes,
-]
+pytestmark = needs.sandboxes
 
 
 async def test_each_copy_names_the_step_from_which_it_comes(
-    cluster: harness.Cluster, prism: AsyncPrism
+    project: Project, prism: AsyncPrism
 ) -> None:
     def parent(sandbox: AsyncSandbox) -> tuple[str, int]:
-        found = cluster.nodes[0].call("GetSandbox", sandbox=sandbox.id).spec.parent
+        found = project.call("GetSandbox", sandbox=sandbox.id).spec.parent
         return found.sandbox_id, found.step
 
     root = await prism.create(history="1h", cpu=0.1)
@@ -58,7 +52,7 @@ async def test_each_copy_names_the_step_from_which_it_comes(
 
 
 async def test_a_deleted_episode_is_scored_found_and_exported(
-    cluster: harness.Cluster, prism: AsyncPrism, tmp_path: Path
+    project: Project, prism: AsyncPrism, tmp_path: Path
 ) -> None:
     async with prism.create(history="1h", labels={"run": "7"}) as sandbox:
         await sandbox.exec("cd /tmp; touch $(seq 150) test_a")
@@ -72,9 +66,7 @@ async def test_a_deleted_episode_is_scored_found_and_exported(
     assert copy.parent == StepReference(sandbox.id, 1)
     assert copy.scores == {}
 
-    words = f"history export -l run=7 --format parquet {tmp_path}".split()
-    done = await asyncio.to_thread(prismctl, cluster.nodes[0].api, *words)
-    assert done.returncode == 0, done.stderr
+    project.run(f"history export -l run=7 --format parquet {tmp_path}")
     with duckdb.connect() as database:
         for table in ("episodes", "steps", "changes"):
             database.read_parquet(f"{tmp_path}/{table}/*.parquet").create_view(table)

@@ -12,18 +12,11 @@ from pathlib import Path
 import pytest
 
 from prism_client import AsyncSandbox
-from tests import needs, random_files
-from tests.integration.test_catalogue import Cluster, pytestmark, start  # noqa: F401
+from tests import needs
+from tests.integration.random_changes import PROGRAM, ROUNDS, SEED, python
+from tests.rigs.cluster import Cluster
 
-ROUNDS = int(os.environ.get("PRISM_COPY_ROUNDS", "8"))
-SEED = int(os.environ.get("PRISM_COPY_SEED", "1"))
-PROGRAM = Path(random_files.__file__).read_text(encoding="utf-8")
-
-
-async def python(sandbox: AsyncSandbox, program: str, *arguments: object) -> list[str]:
-    done = await sandbox.exec(["python3", "-c", program, *map(str, arguments)], user="root")
-    assert done.exit_code == 0, done.stderr
-    return done.stdout.splitlines()
+pytestmark = needs.sandboxes
 
 
 async def copy_of(cluster: Cluster, sandbox: AsyncSandbox, name: str, node: str) -> AsyncSandbox:
@@ -38,7 +31,7 @@ async def test_copies_of_copies_on_other_nodes_stay_equal_under_random_changes(
     tmp_path: Path,
 ) -> None:
     choice = random.Random(SEED)
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         began_ns = time.time_ns()
         # This one never becomes a copy, so its kernel says what is right.
         model, sandbox = [await cluster.prism.create(node_selector={"n": "one"}) for _ in "12"]
@@ -67,7 +60,7 @@ async def test_branches_and_restores_of_steps_stay_equal_under_random_changes(
     tmp_path: Path,
 ) -> None:
     choice = random.Random(SEED)
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         began_ns = time.time_ns()
         prism = cluster.prism
         async with prism.create() as first:
@@ -110,7 +103,7 @@ for line in sys.stdin.buffer:
 
 
 async def test_a_step_has_each_write_to_a_page_that_stays_mapped(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         async with sandbox.start_exec(["python3", "-c", _WRITE_TO_A_MAPPING], stdin=True) as writer:
             lines = writer.lines()
@@ -131,7 +124,7 @@ async def test_a_sandbox_and_its_volume_stay_equal_when_they_move_to_new_file_sy
     choice = random.Random(SEED)
     nodes = ["one", "two"]
     links = "cd /var/cache; mkdir -p p/q r; echo 1 > p/q/a; ln p/q/a r/a; ln r/a z"
-    async with start(tmp_path, *nodes, flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=nodes) as cluster:
         began_ns = time.time_ns()
         cluster.run("node cordon two")
         async with cluster.prism.create() as first:
@@ -222,7 +215,7 @@ for db in map(sqlite3.connect, ("wal", "delete")):
 async def test_a_snapshot_is_of_one_moment_while_databases_and_a_mapping_are_written(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one") as cluster, cluster.prism.create() as sandbox:
+    async with Cluster(tmp_path, agents=["one"]) as cluster, cluster.prism.create() as sandbox:
         await sandbox.exec("truncate -s 4096 first second", check=True)
         for name, program in (("mapped.py", _MAPPED), ("sqlite.py", _SQLITE)):
             await sandbox.files.write(name, program)
@@ -254,7 +247,7 @@ while True:
 
 
 async def test_a_second_write_to_a_mapped_page_is_in_the_next_snapshot(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster, cluster.prism.create() as sandbox:
+    async with Cluster(tmp_path, agents=["one"]) as cluster, cluster.prism.create() as sandbox:
         await sandbox.files.write("write.py", _WRITE_TWICE)
         await sandbox.exec("truncate -s 4096 mapped; mkfifo orders answers", check=True)
         await sandbox.exec("python3 write.py >/dev/null 2>&1 &", check=True)
@@ -275,7 +268,7 @@ page[:3] = page[:3] and sys.argv[1].encode()
 
 async def test_steps_without_programs_need_no_flush_and_see_new_mappings(tmp_path: Path) -> None:
     prelude = "from prism_agent.data.snapshots import scan; scan.libc = None"
-    async with start(tmp_path, "one", prelude=prelude) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=prelude) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await sandbox.exec("head -c 4096 /dev/zero > mapped", check=True)
         words = ["one", "two", "six"]
@@ -299,7 +292,7 @@ os.pwrite(os.open("database", os.O_WRONLY | os.O_DIRECT), pages, 0)
 async def test_a_direct_write_that_began_before_a_snapshot_is_in_the_next_one(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one") as cluster, cluster.prism.create() as sandbox:
+    async with Cluster(tmp_path, agents=["one"]) as cluster, cluster.prism.create() as sandbox:
         fill = "head -c 64M /dev/zero > database; yes | head -c 64M > source; touch -d @0 database"
         await sandbox.exec(f"{fill}; sync", check=True)
         await sandbox.snapshot("before")
@@ -330,7 +323,7 @@ async def test_postgresql_under_load_recovers_in_each_copy(tmp_path: Path) -> No
 
     options = "-k /tmp -c max_wal_size=32MB -c min_wal_size=32MB -c shared_buffers=4MB"
     serve = f"rm -f db/postmaster.pid /tmp/.s.*; pg_ctl -s -w -l log -o '{options}' start"
-    async with start(tmp_path, "one") as cluster, cluster.prism.create() as sandbox:
+    async with Cluster(tmp_path, agents=["one"]) as cluster, cluster.prism.create() as sandbox:
         await sh(sandbox, f"initdb --no-sync --data-checksums; {serve}; pgbench -iq")
         await sh(sandbox, "pgbench -c 4 -R 100 -T 9999 >/dev/null 2>&1 &")
         count = 0

@@ -16,8 +16,9 @@ from prism_client import AsyncPrism, AsyncSandbox, PrismError
 from prism_contract.image_names import step_name
 from tests import needs
 from tests.integration.replication import replicated
-from tests.integration.test_catalogue import pytestmark, start  # noqa: F401
-from tests.integration.two_nodes import run_agents
+from tests.rigs.cluster import Cluster
+
+pytestmark = needs.sandboxes
 
 _FILES = int(os.getenv("PRISM_STEP_FILES", "300"))
 _MEGABYTES = int(os.getenv("PRISM_STEP_MB", "3"))
@@ -61,11 +62,8 @@ async def contents(sandbox: AsyncSandbox) -> list[str | None]:
 )
 async def test_a_restore_brings_back_a_large_step(tmp_path: Path, runtime: str) -> None:
     flag = f"--runtime={needs.runtime(runtime)}"
-    async with (
-        start(tmp_path, flags=("--copies=1",)) as cluster,
-        run_agents(cluster.leader, tmp_path, flag, names=["one"]),
-        AsyncPrism(cluster.control.api) as prism,
-    ):
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one"], agent_flags=[flag]) as cluster:
+        prism = cluster.prism
         sandbox = await prism.create(history="1h", runtime=runtime, disk="4Gi")
         good = await sandbox.exec(_MAKE + _DIGEST, check=True)
         await sandbox.exec("rm -r /v", check=True)
@@ -81,7 +79,7 @@ async def test_calls_wait_for_a_slow_step_beyond_their_timeouts(
         monkeypatch.setattr("prism_client.aio.connection.direct_sandbox", lambda _: "")
     (tmp_path / "upload").write_text("new")
     async with (
-        start(tmp_path, "one", "two", prelude=_FAULTS.format(tmp_path)) as cluster,
+        Cluster(tmp_path, agents=["one", "two"], agent_prelude=_FAULTS.format(tmp_path)) as cluster,
         AsyncPrism(cluster.control.api, request_timeout=3 * slack) as prism,
     ):
         created = [await cluster.prism.create(history="1h") for _ in range(2)]
@@ -111,18 +109,19 @@ async def test_calls_wait_for_a_slow_step_beyond_their_timeouts(
 async def test_a_handler_of_sigterm_changes_no_earlier_step(tmp_path: Path, slack: int) -> None:
     prelude = _FAULTS.format(tmp_path) + f"stop._FILES_WAIT_S = {3 * slack}"
     handler = "(trap 'printf late > /a; exit' TERM; printf good > /a; sleep 99 & wait) >&- 2>&- &"
-    async with start(tmp_path, "one", prelude=prelude) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=prelude) as cluster:
         for read_s, expected in ((1, "good"), (5, None)):
             sandbox = await cluster.prism.create(history="1h")
             await sandbox.history()
-            hold_reads(tmp_path, read_s * slack)
+            (tmp_path / "hold").touch()
             await sandbox.exec(f"{handler} until test -s /a; do :; done")
+            hold_reads(tmp_path, read_s * slack)  # from now on: the command may have been slow
             await sandbox.stop()
             assert await contents(sandbox) == [expected, "late"]
 
 
 async def test_a_restarted_agent_gives_no_step_later_files(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", prelude=_FAULTS.format(tmp_path)) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=_FAULTS.format(tmp_path)) as cluster:
         agent = cluster.agents["one"]
 
         async def restart(fault: str) -> None:
@@ -148,7 +147,7 @@ async def test_a_restarted_agent_gives_no_step_later_files(tmp_path: Path) -> No
 
 
 async def test_a_history_that_cannot_be_read_is_not_empty(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", prelude=_FAULTS.format(tmp_path)) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=_FAULTS.format(tmp_path)) as cluster:
         (tmp_path / "full").touch()
         sandbox = await cluster.prism.create(history="1h")
         await sandbox.exec("true")
@@ -163,7 +162,7 @@ from prism_agent.sandboxes.history import changed_paths
 hours = itertools.count(step=3600)
 changed_paths.time = types.SimpleNamespace(monotonic=hours.__next__, thread_time=time.thread_time)
 """
-    async with start(tmp_path, "one", prelude=prelude) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=prelude) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await sandbox.exec("echo 1 > /a; echo 1 > /b")
         await sandbox.exec("echo 1 > /a; echo 2 > /b")
@@ -177,7 +176,7 @@ def queue_length(disk: Path) -> int:
 
 async def test_a_sandbox_that_writes_much_gets_a_short_queue(tmp_path: Path) -> None:
     prelude = "from prism_agent.sandboxes import disk_guard; disk_guard._NODE_DIRTY_BYTES_MAX = 0"
-    async with start(tmp_path, "one", prelude=prelude) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=prelude) as cluster:
         sandbox = await cluster.prism.create()
         await sandbox.exec("true")
         disk = tmp_path / "one/sandboxes" / sandbox.id / DISK

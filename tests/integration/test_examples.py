@@ -1,36 +1,36 @@
 """The examples of the SDK print what their docstrings say, and the commands of guides work."""
 
-import ast
 import asyncio
 import re
 import runpy
-import subprocess
 import sys
-import textwrap
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+import pytest_asyncio
 
 from prism_client import Prism
 from tests import needs
-from tests.image_builder import debian_image
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.conftest import prismctl
-from tests.runbooks import commands, run
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import debian_image
+from tests.rigs.programs import ROOT, environment, prismctl, run_program
+from tests.rigs.runbooks import commands, promised_output, run
 
 #: Without model.py, which downloads 80 MB: `make providers PROVIDER=huggingface` tests it.
 #: `make regions` tests regions.py, and `.ci/newcomer` tests crash.py.
 EXAMPLES = sorted(
     path
-    for path in (harness.ROOT / "docs/examples").glob("*.py")
+    for path in (ROOT / "docs/examples").glob("*.py")
     if path.stem not in ("model", "regions", "crash")
 )
 
 
-def promised_output(example: Path) -> str:
-    docstring = ast.get_docstring(ast.parse(example.read_text())) or ""
-    return textwrap.dedent(docstring.partition("Prints:\n")[2])
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    """A cluster of its own, because examples and guides may do what an operator does."""
+    async with Cluster(tmp_path_factory.mktemp("cluster"), agents=["one"]) as made:
+        yield made
 
 
 def needs_image(example: Path) -> bool:
@@ -40,33 +40,28 @@ def needs_image(example: Path) -> bool:
 def import_python(api: str, directory: Path) -> None:
     """Give the node an image with Python, under the name that the examples use."""
     archive = directory / "python.tar"
-    subprocess.run(["tar", "-C", str(debian_image()), "-cf", str(archive), "."], check=True)
-    done = prismctl(api, "image", "import", str(archive), "--name=python:3.12-slim")
-    assert done.returncode == 0, done.stderr
+    run_program("tar", "-C", debian_image(), "-cf", archive, ".")
+    prismctl(api, "image", "import", str(archive), "--name=python:3.12-slim")
 
 
 async def provide_python(api: str, directory: Path) -> None:
     needs.root.check()
-    if (await asyncio.to_thread(prismctl, api, "image", "info", "python:3.12-slim")).returncode:
+    if "python:3.12-slim" not in prismctl(api, "image", "ls", "-o", "name").stdout:
         await asyncio.to_thread(import_python, api, directory)
 
 
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
-async def test_example_prints_what_it_says(
-    cluster: harness.Cluster, node: AgentProcess, path: Path, tmp_path: Path
-) -> None:
+async def test_example_prints_what_it_says(cluster: Cluster, path: Path, tmp_path: Path) -> None:
     if needs_image(path):
         await provide_python(cluster.nodes[0].api, tmp_path)
     expected = promised_output(path)
     result = await asyncio.to_thread(
-        subprocess.run,
-        [sys.executable, str(path)],
-        env=harness.environment() | {"PRISM_API": cluster.nodes[0].api},
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
+        run_program,
+        sys.executable,
+        path,
+        env=environment() | {"PRISM_API": cluster.nodes[0].api},
+        timeout_s=100,
     )
     # "…" stands for a figure that differs from run to run.
     is_same = re.fullmatch(re.escape(expected).replace("…", "[0-9.]+"), result.stdout.strip())
@@ -84,7 +79,7 @@ async def test_example_prints_what_it_says(
     ],
 )
 async def test_commands_of_a_guide_work(
-    cluster: harness.Cluster, node: AgentProcess, heading: str, output: str, tmp_path: Path
+    cluster: Cluster, heading: str, output: str, tmp_path: Path
 ) -> None:
     api = cluster.nodes[0].api
     lines = commands(heading)
@@ -95,10 +90,8 @@ async def test_commands_of_a_guide_work(
 
 @needs.root
 @pytest.mark.asyncio(loop_scope="module")
-async def test_training_rewards_only_the_right_completion(
-    cluster: harness.Cluster, node: AgentProcess
-) -> None:
-    folder = harness.ROOT / "docs/examples/training"
+async def test_training_rewards_only_the_right_completion(cluster: Cluster) -> None:
+    folder = ROOT / "docs/examples/training"
     score = runpy.run_path(str(folder / "rewards.py"))["score"]
     problem = runpy.run_path(str(folder / "problems.py"))["PROBLEMS"][0]
 
@@ -116,9 +109,9 @@ async def test_training_rewards_only_the_right_completion(
 @needs.root
 @pytest.mark.asyncio(loop_scope="module")
 async def test_an_episode_resumes_before_its_first_turn_and_with_a_broken_server(
-    cluster: harness.Cluster, node: AgentProcess
+    cluster: Cluster,
 ) -> None:
-    episode = runpy.run_path(str(harness.ROOT / "docs/examples/episode.py"))
+    episode = runpy.run_path(str(ROOT / "docs/examples/episode.py"))
     turns = list[dict]()
     check = "test ! -e broken"
 

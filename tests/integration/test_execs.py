@@ -11,36 +11,31 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client import AsyncPrism
 from prism_client.aio.streams.requests import SingleRequest
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import MAIN, AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
+from tests.rigs.programs import environment
+from tests.rigs.waiting import wait_for
 
 #: An agent that kills commands soon after their client has left, and reports late.
-_PROGRAM = f"""
+_PRELUDE = """
 from functools import partialmethod
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.reports import ReportQueue
 ExecManager.__init__ = partialmethod(ExecManager.__init__, disconnect_grace_s=0.5)
 put = ReportQueue.put
 ReportQueue.put = lambda self, report, _=0, project="": put(self, report, 600, project)
-{MAIN}
 """
 
 
 @pytest.fixture
-async def control(tmp_path: Path) -> AsyncIterator[harness.ControlNode]:
-    with harness.cluster(tmp_path, 1) as cluster:
-        (node,) = cluster.nodes
-        agent = AgentProcess(
-            tmp_path / "agent", node.api, "--runtime=namespaces", "--on-exit=delete"
-        )
-        agent.program = _PROGRAM
-        async with running(agent):
-            yield node
+async def control(tmp_path: Path) -> AsyncIterator[ControlNode]:
+    async with Cluster(tmp_path) as cluster:
+        await cluster.add_agents("--on-exit=delete", names=["one"], prelude=_PRELUDE)
+        yield cluster.control
 
 
 async def test_commands_and_files_work_before_the_control_plane_knows_that_the_sandbox_is_ready(
-    control: harness.ControlNode,
+    control: ControlNode,
 ) -> None:
     async with AsyncPrism(control.api, request_timeout=60) as prism:
         sandbox = await prism.create()
@@ -51,7 +46,7 @@ async def test_commands_and_files_work_before_the_control_plane_knows_that_the_s
         assert "READY" not in {each.state for each in await prism.sandboxes()}
 
 
-async def test_a_command_ends_after_its_client_was_killed(control: harness.ControlNode) -> None:
+async def test_a_command_ends_after_its_client_was_killed(control: ControlNode) -> None:
     async with AsyncPrism(control.api, request_timeout=60) as prism:
         await (await prism.create(name="web")).exec("true")
 
@@ -68,7 +63,7 @@ async def test_a_command_ends_after_its_client_was_killed(control: harness.Contr
             "-c",
             "echo up; sleep 1000",
         )
-        with subprocess.Popen(command, env=harness.environment(), stdout=subprocess.PIPE) as client:
+        with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE) as client:
             assert client.stdout.readline() == b"up\n"
             client.kill()
 
@@ -77,7 +72,7 @@ async def test_a_command_ends_after_its_client_was_killed(control: harness.Contr
 
     for each in ("keep", "kill"):
         await asyncio.to_thread(kill_client, each)
-    harness.wait_for("the end", lambda: not execs()[-1].running)
+    wait_for("the end", lambda: not execs()[-1].running)
     _, kept, killed = execs()
     killed.exit.ClearField("usage")
     assert killed.exit == pb.ExecExit(exit_code=137, signal=9, reason="DISCONNECTED")
@@ -85,7 +80,7 @@ async def test_a_command_ends_after_its_client_was_killed(control: harness.Contr
 
 
 async def test_a_cancelled_command_is_killed_before_its_client_knows_its_id(
-    control: harness.ControlNode, monkeypatch: pytest.MonkeyPatch
+    control: ControlNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read = SingleRequest.read
 

@@ -8,14 +8,14 @@ from pathlib import Path
 
 from prism.sandbox.v1.sandbox_pb2 import ForkSandboxRequest
 
-from tests.integration import harness
-from tests.integration.harness import wait_for
+from tests import needs
 from tests.integration.held_copies import PRELUDE, holding, wait_until_held
-from tests.integration.test_catalogue import pytestmark, start
-from tests.integration.two_nodes import run_agents
-from tests.stores import records_in
+from tests.rigs import programs
+from tests.rigs.cluster import Cluster
+from tests.rigs.stores import records_in
+from tests.rigs.waiting import until_result, wait_for
 
-__all__ = ["pytestmark"]
+pytestmark = needs.sandboxes
 
 
 def snapshots(directory: Path) -> list[str]:
@@ -24,7 +24,7 @@ def snapshots(directory: Path) -> list[str]:
 
 
 async def test_a_client_that_is_killed_leaves_no_snapshot(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", prelude=PRELUDE) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=PRELUDE) as cluster:
         web = await cluster.prism.create(name="web")
         agent = cluster.agents["one"]
         await web.files.write("/opt/file", "original")
@@ -34,7 +34,7 @@ async def test_a_client_that_is_killed_leaves_no_snapshot(tmp_path: Path) -> Non
             "web = Sandbox.connect('web'); "
             "web.fork(name='late', node_selector={'n': 'two'}, wait_for_node=True)"
         )
-        environment = {**harness.environment(), "PRISM_API": cluster.control.api}
+        environment = {**programs.environment(), "PRISM_API": cluster.control.api}
         with subprocess.Popen([sys.executable, "-c", program], env=environment) as client:  # noqa: ASYNC220
             try:
                 wait_for("it is committed", lambda: len(cluster.control.list_all()) == 2)
@@ -48,9 +48,9 @@ async def test_a_client_that_is_killed_leaves_no_snapshot(tmp_path: Path) -> Non
             call.cancel()
         wait_for("only the needed one stays", lambda: snapshots(tmp_path) == [needed])
 
-        async with run_agents(cluster.control, tmp_path, names=["two"], is_labeled=True):
+        async with cluster.run_agents(names=["two"]):
             late = await cluster.prism.connect("late")
-            await harness.until_result(late.info, lambda info: info.state == "READY")
+            await until_result(late.info, lambda info: info.state == "READY")
             assert await late.files.read("/opt/file") == "original"
             wait_for("both nodes remove it", lambda: not snapshots(tmp_path))
 
@@ -58,7 +58,7 @@ async def test_a_client_that_is_killed_leaves_no_snapshot(tmp_path: Path) -> Non
 async def test_a_new_leader_finishes_forks_and_removes_the_snapshots_of_the_old_one(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", size=3, prelude=PRELUDE) as cluster:
+    async with Cluster(tmp_path, 3, agents=["one"], agent_prelude=PRELUDE) as cluster:
         web = await cluster.prism.create(name="web")
         control = cluster.control
         sums = await web.exec("head -c 10M /dev/urandom > /opt/f; md5sum /opt/f", check=True)
@@ -68,7 +68,7 @@ async def test_a_new_leader_finishes_forks_and_removes_the_snapshots_of_the_old_
 
         def kill_leader() -> None:
             wait_until_held(cluster.agents["one"])
-            cluster.leader.kill()
+            cluster.leader().kill()
 
         with holding(cluster.agents["one"]):
             forking = asyncio.gather(web.fork(2))

@@ -3,13 +3,11 @@
 import asyncio
 import re
 import runpy
-from collections.abc import AsyncIterator
 from fnmatch import fnmatchcase
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
-import pytest_asyncio
 
 from prism_client import (
     AsyncPrism,
@@ -25,12 +23,10 @@ from prism_client.aio.images import get_snapshot
 from prism_client.aio.lifecycle import start_sandbox
 from prism_client.spec_texts import parse_network
 from tests import needs
-from tests.integration import harness
+from tests.rigs.programs import ROOT
+from tests.rigs.shared import Project
 
-pytestmark = [
-    pytest.mark.asyncio(loop_scope="module"),
-    needs.sandboxes,
-]
+pytestmark = needs.sandboxes
 TASK = """
 mkdir -p /repo/src/old/deep /repo/src/kept /repo/src/dir /repo/tests /outside; cd /repo/src
 for f in a b file old/deep/c kept/conftest.py kept/d dir/e ../tests/t ../setup /outside/secret
@@ -40,13 +36,19 @@ ln -s /outside out; ln -s /outside/secret to-file; ln -s /outside to-remove
 UNTOUCHED = "find /outside /repo/tests /repo/setup -printf '%p %y %m %U\\n' | sort; cat /outside/*"
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def untouched(prism: AsyncPrism) -> AsyncIterator[str]:
+@pytest.fixture(scope="module")
+def project(file_project: Project) -> Project:
+    """The tests share the snapshot "task"."""
+    return file_project
+
+
+@pytest.fixture(scope="module")
+def untouched(project: Project) -> str:
     """Save the snapshot "task", and return how its files outside /repo/src look."""
-    async with prism.create() as sandbox:
-        await sandbox.exec(TASK, check=True)
-        await sandbox.snapshot("task")
-        yield (await sandbox.exec(UNTOUCHED, check=True)).stdout
+    with project.blocking_client() as prism, prism.create() as sandbox:
+        sandbox.exec(TASK, check=True)
+        sandbox.snapshot("task")
+        return sandbox.exec(UNTOUCHED, check=True).stdout
 
 
 async def submit(
@@ -282,8 +284,8 @@ async def test_hidden_tests_hide_the_changes_below_them(prism: AsyncPrism, untou
 async def test_each_cheat_gets_the_rewards_that_the_guide_lists(
     prism: AsyncPrism, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.syspath_prepend(harness.ROOT / "docs/examples")
-    example = runpy.run_path(str(harness.ROOT / "docs/examples/rollouts.py"))
+    monkeypatch.syspath_prepend(ROOT / "docs/examples")
+    example = runpy.run_path(str(ROOT / "docs/examples/rollouts.py"))
     task = example["task"]
     models = example["MODELS"]
     async with prism.create() as sandbox:
@@ -316,6 +318,6 @@ async def test_each_cheat_gets_the_rewards_that_the_guide_lists(
         return tuple(str(int(each)) for each in (status == 0, passes, is_right))
 
     found = dict(zip(models, await asyncio.gather(*map(rewards, models.values())), strict=True))
-    guide = (harness.ROOT / "docs/guides/grading.md").read_text().replace("**", "").replace("`", "")
+    guide = (ROOT / "docs/guides/grading.md").read_text().replace("**", "").replace("`", "")
     rows = re.findall(r"^\| ([^|]*) \| ([01]) \| ([01]) \| ([01]) \|", guide, re.M)
     assert found == {name: tuple(row) for name, *row in rows}

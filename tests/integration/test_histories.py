@@ -3,7 +3,6 @@
 import asyncio
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
@@ -21,13 +20,18 @@ from prism_client import (
     PrismError,
     SandboxRestoredError,
 )
-from tests import episodes, needs
-from tests.integration import harness
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.harness import until, until_result, wait_for
+from tests import needs
+from tests.integration import episodes
 from tests.integration.replication import replicated
-from tests.integration.test_catalogue import _SHORT_LEASE, BASE, archive, pytestmark, start  # noqa: F401
-from tests.integration.two_nodes import run_agents
+from tests.rigs import programs
+from tests.rigs.cluster import Cluster
+from tests.rigs.gateway import run_gateway
+from tests.rigs.preludes import short_lease
+from tests.rigs.saved_images import BASE, archive
+from tests.rigs.shared import Project
+from tests.rigs.waiting import until, until_result, wait_for
+
+pytestmark = needs.sandboxes
 
 #: For a control node: appends the name and the size of each command in its Raft log to a file.
 _LIST_COMMANDS = """
@@ -42,66 +46,64 @@ machine.Machine.apply = apply
 """
 
 
-async def test_steps_outlive_their_sandbox_and_each_can_be_read_and_started(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
-        prism = cluster.prism
-        options = {"history": "7d", "labels": {"run": "7"}, "name": "rollout"}
-        async with prism.create(**options, node_selector={"n": "one"}) as sandbox:
-            first = await sandbox.exec("echo one > a; echo out; echo err >&2")
-            await sandbox.files.write("b", "two\n")
-            failed = await sandbox.exec("echo three > a; rm b; exit 3")
-            await sandbox.exec("cat a")
-            assert first.step == 1
-            assert failed.step == 3
-            assert len(await sandbox.history()) == 5
-        wait_for("it is deleted", lambda: not cluster.control.call("ListSandboxes").sandboxes)
+async def test_steps_outlive_their_sandbox_and_each_can_be_read_and_started(
+    prism: AsyncPrism, project: Project
+) -> None:
+    options = {"history": "7d", "labels": {"run": "7"}, "name": "rollout"}
+    async with prism.create(**options, node_selector={"n": "one"}) as sandbox:
+        first = await sandbox.exec("echo one > a; echo out; echo err >&2")
+        await sandbox.files.write("b", "two\n")
+        failed = await sandbox.exec("echo three > a; rm b; exit 3")
+        await sandbox.exec("cat a")
+        assert first.step == 1
+        assert failed.step == 3
+        assert len(await sandbox.history()) == 5
+    wait_for("it is deleted", lambda: not project.call("ListSandboxes").sandboxes)
 
-        steps = await prism.history("rollout")
-        kinds = ["start", "command", "file_call", "command", "command", "end"]
-        assert [(it.number, it.kind, it.gap) for it in steps] == [
-            (number, kind, "") for number, kind in enumerate(kinds)
-        ]
-        assert [it.exit_code for it in steps] == [None, 0, None, 3, 0, None]
-        assert steps[2].command == "write b"
-        assert steps[4].command == "cat a"
-        assert sorted(steps[1].output.split()) == ["err", "out"]
-        assert [it.changed_paths for it in steps[1:]] == [
-            ["/workspace/a"],
-            ["/workspace/b"],
-            ["/workspace/a", "/workspace/b"],
-            [],
-            [],
-        ]
-        if needs.cgroups.is_met:
-            assert steps[1].usage is not None
-            assert steps[1].usage.cpu_s > 0
-        diff = await steps[3].diff()
-        assert diff.changed == ["/workspace/a"]
-        assert diff.removed == ["/workspace/b"]
-        assert "-one\n+three" in await diff.patch("/workspace")
-        assert not await steps[4].diff()
-        assert await steps[2].snapshot.files.read("b") == "two\n"
-        assert [it.number for it in await prism.history(sandbox.id, search="space/b")] == [2, 3]
+    steps = await prism.history("rollout")
+    kinds = ["start", "command", "file_call", "command", "command", "end"]
+    assert [(it.number, it.kind, it.gap) for it in steps] == [
+        (number, kind, "") for number, kind in enumerate(kinds)
+    ]
+    assert [it.exit_code for it in steps] == [None, 0, None, 3, 0, None]
+    assert steps[2].command == "write b"
+    assert steps[4].command == "cat a"
+    assert sorted(steps[1].output.split()) == ["err", "out"]
+    assert [it.changed_paths for it in steps[1:]] == [
+        ["/workspace/a"],
+        ["/workspace/b"],
+        ["/workspace/a", "/workspace/b"],
+        [],
+        [],
+    ]
+    if needs.cgroups.is_met:
+        assert steps[1].usage is not None
+        assert steps[1].usage.cpu_s > 0
+    diff = await steps[3].diff()
+    assert diff.changed == ["/workspace/a"]
+    assert diff.removed == ["/workspace/b"]
+    assert "-one\n+three" in await diff.patch("/workspace")
+    assert not await steps[4].diff()
+    assert await steps[2].snapshot.files.read("b") == "two\n"
+    assert [it.number for it in await prism.history(sandbox.id, search="space/b")] == [2, 3]
 
-        again = await prism.create(
-            snapshot=steps[2].snapshot, node_selector={"n": "two"}, history=0
-        )
-        assert (await again.exec("cat a b")).stdout == "one\ntwo\n"
-        await again.restore(steps[0].snapshot)
-        assert (await again.exec("ls")).stdout == ""
-        assert not await prism.snapshots.list()
+    again = await prism.create(snapshot=steps[2].snapshot, node_selector={"n": "two"}, history=0)
+    assert (await again.exec("cat a b")).stdout == "one\ntwo\n"
+    await again.restore(steps[0].snapshot)
+    assert (await again.exec("ls")).stdout == ""
+    assert not await prism.snapshots.list()
 
-        (listed,) = await prism.histories.list(labels={"run": "7"})
-        assert listed.commands == 3
-        assert listed.failed_commands == 1
-        assert listed.gaps == 0
-        await prism.histories.delete("rollout")
-        with pytest.raises(NotFoundError):
-            await prism.history(sandbox.id)
+    (listed,) = await prism.histories.list(labels={"run": "7"})
+    assert listed.commands == 3
+    assert listed.failed_commands == 1
+    assert listed.gaps == 0
+    await prism.histories.delete("rollout")
+    with pytest.raises(NotFoundError):
+        await prism.history(sandbox.id)
 
 
 async def test_a_log_that_vanishes_under_a_reader_is_no_missing_file(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         sandbox = await cluster.prism.create(history="1h", node_selector={"n": "one"})
         await sandbox.exec("echo one > a")
         files = (await sandbox.history())[1].snapshot.files
@@ -117,7 +119,7 @@ async def test_a_log_that_vanishes_under_a_reader_is_no_missing_file(tmp_path: P
 
 
 async def test_each_of_many_quick_steps_has_exactly_its_own_files(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one"]) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         for number in range(1, 141):
             await sandbox.exec(f"echo {number} > a; head -c 300K /dev/urandom > b", check=True)
@@ -129,7 +131,7 @@ async def test_the_raft_log_is_the_same_for_ten_steps_and_for_a_thousand(tmp_pat
     path = tmp_path / "commands"
     logs = list[list[str]]()
     prelude = _LIST_COMMANDS.format(path=str(path))
-    async with start(tmp_path, "one", "two", control_prelude=prelude) as cluster:
+    async with Cluster(tmp_path, prelude=prelude, agents=["one", "two"]) as cluster:
         options = {"history": "1h", "node_selector": {"n": "one"}}
         other = await cluster.prism.create(**options)  # it keeps the log open, as in a real run
         await replicated(cluster.prism, other)
@@ -151,39 +153,39 @@ async def test_the_raft_log_is_the_same_for_ten_steps_and_for_a_thousand(tmp_pat
 
 async def test_the_programs_on_the_page_work(tmp_path: Path) -> None:
     page = (Path(__file__).parents[2] / "docs/histories.md").read_text(encoding="utf-8")
-    async with start(tmp_path, "one") as cluster:
-        environment = {**harness.environment(), "PRISM_API": cluster.control.api}
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
+        environment = {**programs.environment(), "PRISM_API": cluster.control.api}
         outputs = []
         for program in re.findall(r"^```python\n(.*?)^```$", page, re.M | re.S):
             command = [sys.executable, "-c", program]
-            done = await asyncio.to_thread(subprocess.check_output, command, env=environment)
-            outputs.append(done.decode())
+            done = await asyncio.to_thread(programs.run_program, *command, env=environment)
+            outputs.append(done.stdout)
     assert "2 sed -i 's/7/9/' main.py 0 ['/workspace/main.py']\n" in outputs[0]
     assert outputs[0].split()[-1] == "42"
     assert outputs[1].split() == ["1", "2"]
 
 
 async def test_steps_in_gvisor_have_their_files(tmp_path: Path) -> None:
-    with harness.cluster(tmp_path / "control", 1) as made:
-        (control,) = made.nodes
-        flag = f"--runtime={needs.runtime('gvisor')}"
-        async with run_agents(control, tmp_path, flag), AsyncPrism(control.api) as prism:
-            sandbox = await prism.create(runtime="gvisor", on_node_loss="restore")
-            await sandbox.exec("echo 1 > a; mkdir d; echo 2 > d/b")
-            await sandbox.exec("rm -r d; echo 3 >> a")
-            _, first, second = await sandbox.history()
-            assert (await second.diff()).removed == ["/workspace/d", "/workspace/d/b"]
-            copy = await prism.create(snapshot=first.snapshot)
-            assert (await copy.exec("cat a d/b")).stdout == "1\n2\n"
-            await copy.delete()
-            await asyncio.to_thread(control.call, "DrainNode", node=(await sandbox.info()).node)
-            await until_result(sandbox.info, lambda it: it.restored_step)
-            assert (await sandbox.exec("cat *")).stdout == "1\n3\n"
+    flags = [f"--runtime={needs.runtime('gvisor')}"]
+    async with Cluster(tmp_path, agents=["one", "two"], agent_flags=flags) as cluster:
+        control = cluster.control
+        prism = cluster.prism
+        sandbox = await prism.create(runtime="gvisor", on_node_loss="restore")
+        await sandbox.exec("echo 1 > a; mkdir d; echo 2 > d/b")
+        await sandbox.exec("rm -r d; echo 3 >> a")
+        _, first, second = await sandbox.history()
+        assert (await second.diff()).removed == ["/workspace/d", "/workspace/d/b"]
+        copy = await prism.create(snapshot=first.snapshot)
+        assert (await copy.exec("cat a d/b")).stdout == "1\n2\n"
+        await copy.delete()
+        await asyncio.to_thread(control.call, "DrainNode", node=(await sandbox.info()).node)
+        await until_result(sandbox.info, lambda it: it.restored_step)
+        assert (await sandbox.exec("cat *")).stdout == "1\n3\n"
 
 
 async def test_no_record_has_a_secret_and_overlaps_are_marked(tmp_path: Path) -> None:
     value = "first-line-of-the-key\nsecond-line-of-the-key"
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         prism = cluster.prism
         await prism.secrets.create("KEY", value)
         sandbox = await prism.create(history="1h", history_output="8Ki", secrets=["KEY"])
@@ -207,7 +209,7 @@ async def test_no_record_has_a_secret_and_overlaps_are_marked(tmp_path: Path) ->
 
 
 async def test_a_full_quota_leaves_a_gap_and_fails_no_command(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         cluster.run("project update default --snapshot-size 4Mi")
         sandbox = await cluster.prism.create(history="1h")
         for command in ("echo 1 > a", "head -c 8M /dev/urandom > big", "rm big; echo 2 > b"):
@@ -227,7 +229,7 @@ async def test_a_history_goes_on_through_restarts_and_restores_and_then_expires(
     tmp_path: Path,
 ) -> None:
     quick = "from prism_control.data import collector; collector._NAMES_S = 0.2"
-    async with start(tmp_path, "one", control_prelude=quick) as cluster:
+    async with Cluster(tmp_path, prelude=quick, agents=["one"]) as cluster:
         prism = cluster.prism
         agent = cluster.agents["one"]
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
@@ -259,11 +261,12 @@ async def test_a_history_goes_on_through_restarts_and_restores_and_then_expires(
 
 
 async def test_a_drain_and_a_preemption_lose_no_files(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         sandbox = await cluster.prism.create(on_node_loss="restore", on_preemption="requeue")
         await sandbox.exec("echo 1 > a")
         # No step has this file before the last one.
-        await sandbox.exec("(trap 'echo 2 > b; exit' TERM; sleep 600 & wait) > /dev/null 2>&1 &")
+        program = "trap 'echo 2 > b; exit' TERM; echo trapped; exec > /dev/null; sleep 600 & wait"
+        await sandbox.exec(f"{{ ({program}) 2> /dev/null & }} | read line", check=True)
         first = (await sandbox.info()).node
         cluster.run(f"node drain {first} --wait")
         await cluster.agents[first].kill()
@@ -304,7 +307,7 @@ async def test_each_call_reports_a_recovery_of_which_another_client_has_got_the_
         "connect again": connect_again,
     }
     # With two control nodes, the calls go to a follower, which forwards some of them.
-    async with start(tmp_path, "one", "two", size=2) as cluster, AsyncExitStack() as stack:
+    async with Cluster(tmp_path, 2, agents=["one", "two"]) as cluster, AsyncExitStack() as stack:
         created = await cluster.prism.create(on_node_loss="restore")
         await created.exec("echo 1 > a; sleep 600 >/dev/null 2>&1 &")
         clients = {}
@@ -340,7 +343,7 @@ async def test_each_call_reports_a_recovery_of_which_another_client_has_got_the_
 async def test_a_write_into_a_new_directory_is_two_steps_that_cannot_be_removed(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         sandbox = await cluster.prism.create(on_node_loss="restore")
         await sandbox.files.write("new/log", "1\n")
         assert [it.command for it in await sandbox.history()] == ["", "mkdir new", "write new/log"]
@@ -352,8 +355,8 @@ async def test_what_was_answered_survives_the_node_and_the_old_copy_ends(
     tmp_path: Path, slack: int
 ) -> None:
     # With the usual margin, in which a sandbox without an agent ends itself.
-    lease = _SHORT_LEASE.format(seconds=4 * slack).replace(", margin_ms=0", "")
-    async with start(tmp_path, "one", "two", size=2, control_prelude=lease) as cluster:
+    lease = short_lease(4 * slack).replace(", margin_ms=0", "")
+    async with Cluster(tmp_path, 2, prelude=lease, agents=["one", "two"]) as cluster:
         sandbox = await cluster.prism.create(on_node_loss="restore")
         await sandbox.exec("echo 1 > a")
         mark = f"600.{os.getpid()}"
@@ -384,8 +387,8 @@ async def test_episodes_end_with_the_same_files_after_the_loss_of_a_node_and_the
 ) -> None:
     """PRISM_EPISODES=60x30 sets their number and their steps."""
     count, length = map(int, os.environ.get("PRISM_EPISODES", "6x12").split("x"))
-    lease = _SHORT_LEASE.format(seconds=max(5, count // 4) * slack)
-    async with start(tmp_path, "one", "two", "three", size=3, control_prelude=lease) as cluster:
+    lease = short_lease(max(5, count // 4) * slack)
+    async with Cluster(tmp_path, 3, prelude=lease, agents=["one", "two", "three"]) as cluster:
         prism = cluster.prism
         async with prism.create() as sandbox:
             await sandbox.exec(episodes.SET_UP, check=True)
@@ -411,7 +414,7 @@ async def test_episodes_end_with_the_same_files_after_the_loss_of_a_node_and_the
             while not await is_lost():  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
             await has_reached(0.85)
-            cluster.leader.kill()
+            cluster.leader().kill()
         assert [each.result() for each in results] == [expected] * count
         print(f"slowest commands in seconds: {sorted(round(it.longest_s, 1) for it in runs)}")
 
@@ -433,7 +436,9 @@ manager.launch = refuse
 async def test_steps_are_exact_on_a_large_disk_and_after_a_command_that_never_ran(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", prelude=_LARGE_DISKS_AND_A_REFUSAL) as cluster:
+    async with Cluster(
+        tmp_path, agents=["one"], agent_prelude=_LARGE_DISKS_AND_A_REFUSAL
+    ) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         with pytest.raises(PrismError, match="refused"):
             await sandbox.exec(["refused"])

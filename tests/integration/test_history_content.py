@@ -10,7 +10,11 @@ from prism.history.v1 import history_pb2 as pb
 from prism.history.v1 import history_pb2_grpc
 
 from prism_client import AsyncSandbox, InvalidArgumentError
-from tests.integration.test_catalogue import APP, BASE, Cluster, archive, pytestmark, start  # noqa: F401
+from tests import needs
+from tests.rigs.cluster import Cluster
+from tests.rigs.saved_images import APP, BASE, archive
+
+pytestmark = needs.sandboxes
 
 #: Does what pip does: it copies packages, and compiles them. Each rollout has its own time, its own
 #: order, and a file of its own among the others.
@@ -35,7 +39,7 @@ def list_steps(cluster: Cluster, sandbox: AsyncSandbox, **fields: Any) -> pb.Lis
 
 
 async def test_a_history_can_be_read_as_soon_as_its_delete_has_returned(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         for number in range(12):
             async with cluster.prism.create(history="1h") as sandbox:
                 if has_started := number % 2:
@@ -56,7 +60,7 @@ async def test_a_step_has_all_paths_of_its_diff_and_a_search_sees_them(tmp_path:
         "rm -r /other": True,
         f"mkdir -p /x/{'d' * 200}/{'e' * 200}; mv /x/t* /x/d*/e*": True,
     }
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
         async with cluster.prism.create(BASE) as builder:
             for top in ("repo", "apt", "other"):
@@ -80,7 +84,7 @@ async def test_a_step_has_all_paths_of_its_diff_and_a_search_sees_them(tmp_path:
 
 
 async def test_the_kept_output_is_an_option_and_a_search_says_what_was_cut(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await sandbox.exec("for i in $(seq 30000); do printf 😀; done")
         assert (await sandbox.history())[1].output == "😀" * 30_000
@@ -97,7 +101,7 @@ async def test_the_kept_output_is_an_option_and_a_search_says_what_was_cut(tmp_p
 
 
 async def test_sixteen_rollouts_store_the_same_packages_about_once(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
 
         async def install(seed: int) -> AsyncSandbox:
             sandbox = await cluster.prism.create(history="1h", reserved_cpu=0.01)

@@ -1,6 +1,5 @@
 """Histories and recoveries together with faults and with other features (docs/histories.md)."""
 
-import asyncio
 import shutil
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -11,11 +10,16 @@ from grpc.aio import AioRpcError
 
 from prism_agent.storage.journal import Journal
 from prism_client import AsyncSandbox
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import kill_all
-from tests.integration.harness import until, wait_for
+from tests import needs
+from tests.integration.recoveries import drain
 from tests.integration.replication import replicated
-from tests.integration.test_catalogue import _SHORT_LEASE, Cluster, pytestmark, start  # noqa: F401
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.steps import kill_all
+from tests.rigs.cluster import Cluster
+from tests.rigs.preludes import short_lease
+from tests.rigs.waiting import until, wait_for
+
+pytestmark = needs.sandboxes
 
 #: For agents: while their directory has the file `slow`, they store no step.
 _SLOW = """
@@ -29,26 +33,8 @@ Recorder._store = store
 """
 
 
-async def has_recovered(cluster: Cluster, sandbox: AsyncSandbox, count: int) -> None:
-    """Wait until a sandbox runs again, without a call that would get the error."""
-
-    async def runs() -> bool:
-        found = await asyncio.to_thread(cluster.control.call, "GetSandbox", sandbox=sandbox.id)
-        return bool(found.recoveries == count and found.HasField("ready_time"))
-
-    await until(runs)
-
-
-async def drain(cluster: Cluster, sandbox: AsyncSandbox, count: int) -> None:
-    """Let a sandbox recover for the `count`th time."""
-    node = (await sandbox.info()).node
-    await asyncio.to_thread(cluster.control.call, "DrainNode", node=node)
-    await has_recovered(cluster, sandbox, count)
-    await asyncio.to_thread(cluster.control.call, "UncordonNode", node=node)
-
-
 async def test_a_diff_has_the_changes_from_before_a_recovery(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", size=2) as cluster:
+    async with Cluster(tmp_path, 2, agents=["one", "two"]) as cluster:
         sandbox = await cluster.prism.create(on_node_loss="restore")
         await sandbox.exec("echo 1 > a")
         await drain(cluster, sandbox, 1)
@@ -78,7 +64,7 @@ async def reboot(agent: AgentProcess, sandbox: AsyncSandbox) -> None:
 
 
 async def test_no_step_gets_the_number_of_one_that_a_reboot_may_have_lost(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await sandbox.exec("echo 1 > a")
         await sandbox.history()
@@ -90,7 +76,7 @@ async def test_no_step_gets_the_number_of_one_that_a_reboot_may_have_lost(tmp_pa
 
 
 async def test_a_reboot_of_the_node_is_a_recovery(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         agent = cluster.agents["one"]
         sandbox = await cluster.prism.create(on_node_loss="restore")
         await sandbox.exec("echo 1 > a")
@@ -105,7 +91,7 @@ async def test_a_command_that_ends_too_late_to_become_a_step_has_no_result(tmp_p
         "from prism_agent.sandboxes.history.recorder import Recorder\n"
         "Recorder.is_abandoned = property(lambda self: (self._directory / 'left').exists())\n"
     )
-    async with start(tmp_path, "one", prelude=prelude) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=prelude) as cluster:
         sandbox = await cluster.prism.create(on_node_loss="restore")
         assert (await sandbox.exec("true")).step == 1
         (cluster.agents["one"].data_dir / "sandboxes" / sandbox.id / "left").touch()
@@ -116,7 +102,7 @@ async def test_a_command_that_ends_too_late_to_become_a_step_has_no_result(tmp_p
 async def test_a_step_has_a_file_that_was_written_just_before_a_restart_of_the_agent(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two", prelude=_SLOW) as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"], agent_prelude=_SLOW) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await replicated(cluster.prism, sandbox)
         agent = cluster.agents[(await sandbox.info()).node]
@@ -133,8 +119,8 @@ async def test_a_step_has_a_file_that_was_written_just_before_a_restart_of_the_a
 async def test_a_history_can_be_read_without_the_steps_that_only_a_lost_node_has(
     tmp_path: Path, slack: int
 ) -> None:
-    lease = _SHORT_LEASE.format(seconds=4 * slack)
-    async with start(tmp_path, "one", "two", control_prelude=lease) as cluster:
+    lease = short_lease(4 * slack)
+    async with Cluster(tmp_path, prelude=lease, agents=["one", "two"]) as cluster:
         cluster.control.call("CordonNode", node="two")
         sandbox = await cluster.prism.create(history="1h", on_node_loss="reschedule")
         await sandbox.exec("echo 1 > a")
@@ -155,8 +141,8 @@ async def test_a_history_can_be_read_without_the_steps_that_only_a_lost_node_has
 async def test_the_history_of_a_lost_sandbox_is_kept_from_its_deletion_on(
     tmp_path: Path, slack: int
 ) -> None:
-    lease = _SHORT_LEASE.format(seconds=4 * slack)
-    async with start(tmp_path, "one", control_prelude=lease) as cluster:
+    lease = short_lease(4 * slack)
+    async with Cluster(tmp_path, prelude=lease, agents=["one"]) as cluster:
         histories = cluster.prism.histories
         sandbox = await cluster.prism.create(history="1h")
         await sandbox.history()
@@ -174,7 +160,7 @@ async def test_the_history_of_a_lost_sandbox_is_kept_from_its_deletion_on(
 
 
 async def test_files_that_exceed_the_quota_do_not_get_into_the_next_step(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         cluster.run("project update default --snapshot-size 4Mi")
         sandbox = await cluster.prism.create(on_node_loss="restore")
         for command in ("head -c 8M /dev/urandom > big", "true", "echo 1 > a", "rm big"):
@@ -183,7 +169,7 @@ async def test_files_that_exceed_the_quota_do_not_get_into_the_next_step(tmp_pat
 
 
 async def test_with_a_full_quota_steps_are_gaps_but_a_drain_loses_no_files(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         cluster.run("project update default --snapshot-size 4Mi")
         sandbox = await cluster.prism.create(on_node_loss="restore")
         expected = (await sandbox.exec("head -c 8M /dev/urandom > big; sha1sum big")).stdout
@@ -198,7 +184,7 @@ async def test_with_a_full_quota_steps_are_gaps_but_a_drain_loses_no_files(tmp_p
 
 
 async def test_replicas_have_the_steps_that_a_restored_backup_lacks(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         control = cluster.control
         sandbox = await cluster.prism.create(history="1h")
         await replicated(cluster.prism, sandbox)

@@ -5,9 +5,12 @@ from pathlib import Path
 import pytest
 
 from prism_client import QuotaExceededError
-from tests.integration.harness import wait_for
-from tests.integration.test_catalogue import Cluster, pytestmark, start  # noqa: F401
-from tests.integration.test_history_faults import drain
+from tests import needs
+from tests.integration.recoveries import drain
+from tests.rigs.cluster import Cluster
+from tests.rigs.waiting import wait_for
+
+pytestmark = needs.sandboxes
 
 _SMALL = "from prism_control.state import {0}; {0}.{1} = 20_000"
 
@@ -32,7 +35,7 @@ async def test_a_full_table_refuses_new_histories_and_stops_no_recovery(
     tmp_path: Path, table: str, limit: str, why: str
 ) -> None:
     prelude = _SMALL.format(table, limit)
-    async with start(tmp_path, "one", "two", control_prelude=prelude) as cluster:
+    async with Cluster(tmp_path, prelude=prelude, agents=["one", "two"]) as cluster:
         sandbox = await cluster.prism.create(on_node_loss="restore", env={"A": "a" * 9000})
         await sandbox.exec("echo work > a", check=True)
         other = await cluster.prism.create()
@@ -49,7 +52,7 @@ async def test_a_full_table_refuses_new_histories_and_stops_no_recovery(
 
 
 async def test_an_open_log_that_fills_the_quota_refuses_new_histories(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", size=2) as cluster:
+    async with Cluster(tmp_path, 2, agents=["one"]) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await sandbox.exec("head -c 2M /dev/urandom > a", check=True)
         await sandbox.history()  # waits until the step is stored

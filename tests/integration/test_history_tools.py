@@ -3,7 +3,6 @@
 import asyncio
 import json
 import shlex
-import subprocess
 import sys
 from pathlib import Path
 
@@ -14,11 +13,14 @@ from prism_client.aio.connection import Connection
 from prism_client.config import load_config
 from prism_client.integrations.mcp.tools import Tools, expose_at_gateway
 from tests import needs
-from tests.integration import harness
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.harness import wait_for
-from tests.integration.test_catalogue import BASE, archive, pytestmark, start  # noqa: F401
-from tests.integration.test_ssh import Ssh
+from tests.integration.ssh_clients import Ssh
+from tests.rigs.cluster import Cluster
+from tests.rigs.gateway import run_gateway
+from tests.rigs.programs import environment, run_program
+from tests.rigs.saved_images import BASE, archive
+from tests.rigs.waiting import wait_for
+
+pytestmark = needs.sandboxes
 
 _WITH_DOCKER = f"""
 import docker
@@ -33,7 +35,7 @@ async def commands(prism: AsyncPrism, sandbox: str) -> list[str]:
 
 
 async def test_prismctl_shows_exports_and_removes_the_steps_of_a_project(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         run = cluster.run
         run("project update default --history 7d")
         assert "kept for 7d" in run("project info default")
@@ -69,7 +71,7 @@ async def test_prismctl_shows_exports_and_removes_the_steps_of_a_project(tmp_pat
 
 @needs.programs("scp")
 async def test_each_tool_tells_what_a_recovery_has_lost(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         run = cluster.run
         ssh = Ssh(tmp_path, cluster.control.api)
         (file := tmp_path / "file").write_text("data")
@@ -116,7 +118,7 @@ async def test_each_tool_tells_what_a_recovery_has_lost(tmp_path: Path) -> None:
 async def test_tools_record_the_commands_of_their_users_and_not_their_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         prism = cluster.prism
         api = cluster.control.api
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
@@ -135,7 +137,7 @@ async def test_tools_record_the_commands_of_their_users_and_not_their_own(
 
         line = f"-m prism_cli --api={api} docker --history 1h --label tool=docker --"
         argv = [sys.executable, *shlex.split(line), sys.executable, "-c", _WITH_DOCKER]
-        await asyncio.to_thread(subprocess.run, argv, env=harness.environment(), check=True)
+        await asyncio.to_thread(run_program, *argv, env=environment())
         wait_for("its history", lambda: cluster.run("history ls -l tool=docker -o name"))
         (container,) = await prism.histories.list(labels={"tool": "docker"})
         assert (await commands(prism, container.sandbox_id))[0] == "echo a > /a"

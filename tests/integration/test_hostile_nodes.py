@@ -16,14 +16,14 @@ from prism.image.v1 import image_pb2, image_pb2_grpc
 from prism_client import AsyncPrism, AsyncSandbox, PrismError
 from prism_contract.rpc import tls
 from tests import needs
-from tests.image_builder import busybox_image, file, layer
-from tests.integration import harness
-from tests.integration.agent.conftest import runtime
-from tests.integration.agent.steps import wait_until
-from tests.integration.test_lazy_images import ON_DEMAND, Cluster, lazy
-from tests.registry import Registry
+from tests.integration.lazy_images import ON_DEMAND, LazyLab
+from tests.rigs.agent.fixtures import runtime
+from tests.rigs.control_node import reason_of_stream
+from tests.rigs.image_builder import busybox_image, file, layer
+from tests.rigs.registry import Registry
+from tests.rigs.waiting import until, until_result
 
-__all__ = ["lazy", "runtime"]  # fixtures
+__all__ = ["runtime"]  # a fixture
 
 pytestmark = needs.mounted_layers
 
@@ -64,7 +64,7 @@ snapshots.new_snapshot = lambda *it: msgspec.structs.replace(new(*it), **{fields
 
 
 @pytest.fixture
-def tool(lazy: Cluster, registry: Registry, tmp_path: Path) -> str:
+def tool(lazy: LazyLab, registry: Registry, tmp_path: Path) -> str:
     """The reference of an image that a `FORGER` changes."""
     layout = busybox_image(tmp_path / "tool", layers=[layer([file("tool", b"is honest")])])
     registry.push(layout, "hostile/tool:1")
@@ -75,7 +75,7 @@ async def tool_of(sandbox: AsyncSandbox) -> str:
     return (await sandbox.exec("cat /tool", check=True)).stdout
 
 
-def channel_as(lazy: Cluster, node: str, address: str, role: tls.PeerRole) -> grpc.Channel:
+def channel_as(lazy: LazyLab, node: str, address: str, role: tls.PeerRole) -> grpc.Channel:
     """Return a channel with the certificate of a node."""
     assert lazy.control.authorities is not None
     own = (lazy.agents[node].data_dir / "tls/agent.pem").read_bytes()
@@ -84,10 +84,10 @@ def channel_as(lazy: Cluster, node: str, address: str, role: tls.PeerRole) -> gr
 
 
 async def test_a_forged_image_is_noticed_removed_everywhere_and_reported(
-    lazy: Cluster, tool: str, runtime: str
+    lazy: LazyLab, tool: str, runtime: str
 ) -> None:
     await lazy.add("hostile", prelude=FORGER)
-    await lazy.add("busy", "idle", prelude=ON_SIGNAL)
+    await lazy.add("busy", "idle", prelude=ON_SIGNAL, runtime=runtime)
     await lazy.create("hostile", tool)
     await (await lazy.create("idle", tool)).delete()
     running, paused = [await lazy.create("busy", tool, runtime=runtime) for _ in range(2)]
@@ -95,16 +95,16 @@ async def test_a_forged_image_is_noticed_removed_everywhere_and_reported(
     await paused.pause()
     assert await tool_of(running) == "is forged"
 
-    await wait_until(lambda: not lazy.agents["idle"].records())
+    await until(lambda: not lazy.agents["idle"].records())
     for name in ("busy", "idle"):
         lazy.agents[name].data_dir.with_suffix(".load").touch()
     for each in (running, paused):
-        await harness.until_result(each.info, lambda info: info.reason == "IMAGE_FORGED")
+        await until_result(each.info, lambda info: info.reason == "IMAGE_FORGED")
     with pytest.raises(PrismError) as failed:
         await tool_of(running)
     assert failed.value.cause == "IMAGE_FORGED"
     assert failed.value.retry == "recreate"
-    await wait_until(lambda: "reported_by=idle" in lazy.control.log)
+    await until(lambda: "reported_by=idle" in lazy.control.log)
     assert re.search("hostile/tool.*indexed_by=hostile reported_by=busy", lazy.control.log)
     await bystander.exec("true", check=True)
     for name in ("busy", "idle"):
@@ -112,41 +112,40 @@ async def test_a_forged_image_is_noticed_removed_everywhere_and_reported(
 
 
 async def test_a_shared_import_needs_two_nodes_that_agree(
-    lazy: Cluster, tool: str, tmp_path: Path
+    lazy: LazyLab, tool: str, tmp_path: Path
 ) -> None:
-    async def share(layout: Path) -> str:
+    async def share(layout: Path, status: int) -> str:
         archive = shutil.make_archive(str(layout), "tar", layout)
-        done = await lazy.prismctl("image", "import", "--shared", archive, "localhost/app:1")
-        return " ".join(done.stderr.split()) if done.returncode else ""
+        arguments = "image", "import", "--shared", archive, "localhost/app:1"
+        return " ".join((await lazy.prismctl(*arguments, status=status)).stderr.split())
 
     await lazy.add("hostile", prelude=FORGER)
     await lazy.add("honest", prelude="import sys; sys.argv.append('--disk=100Gi')")
-    assert "nodes hostile and honest have got different files" in await share(tmp_path / "tool")
+    assert "nodes hostile and honest have got different files" in await share(tmp_path / "tool", 1)
     assert not await lazy.prism.images.list()
     large = busybox_image(tmp_path / "large", layers=[layer([file("data", os.urandom(20 << 20))])])
-    assert not await share(large)
+    await share(large, 0)
     await lazy.agents["honest"].kill()
-    assert "no second node has confirmed it" in await share(large)
+    assert "no second node has confirmed it" in await share(large, 1)
 
 
-async def test_a_shared_image_needs_two_nodes_that_agree(lazy: Cluster, tool: str) -> None:
+async def test_a_shared_image_needs_two_nodes_that_agree(lazy: LazyLab, tool: str) -> None:
     await lazy.add("hostile", prelude=FORGER)
     await lazy.add("honest", prelude="import sys; sys.argv.append('--disk=100Gi')")
-    done = await lazy.prismctl("image", "pull", "--shared", tool)
-    assert done.returncode
+    done = await lazy.prismctl("image", "pull", "--shared", tool, status=1)
     assert "nodes hostile and honest have got different files" in " ".join(done.stderr.split())
     assert not await lazy.prism.images.list()
     assert await tool_of(await lazy.create("honest", tool)) == "is honest"
     # It has no file that the forger changes.
-    assert (await lazy.prismctl("image", "pull", "--shared", lazy.image)).returncode == 0
+    await lazy.prismctl("image", "pull", "--shared", lazy.image)
 
     await lazy.agents["honest"].kill()
-    done = await lazy.prismctl("image", "pull", "--shared", tool)
+    done = await lazy.prismctl("image", "pull", "--shared", tool, status=1)
     assert "no second node has confirmed it" in " ".join(done.stderr.split())
 
 
 async def test_a_snapshot_gives_no_right_to_the_image_that_it_names(
-    lazy: Cluster, tool: str
+    lazy: LazyLab, tool: str
 ) -> None:
     await lazy.add("honest")
     lazy.control.call("CreateProject", name="blue")
@@ -164,7 +163,7 @@ async def test_a_snapshot_gives_no_right_to_the_image_that_it_names(
             await tool_of(await lazy.prism.create(snapshot=snapshot, node_selector={"n": node}))
 
 
-async def test_neighbours_send_nothing_to_a_removed_node(lazy: Cluster) -> None:
+async def test_neighbours_send_nothing_to_a_removed_node(lazy: LazyLab) -> None:
     await lazy.add(
         "one",
         "hostile",
@@ -185,17 +184,17 @@ async def test_neighbours_send_nothing_to_a_removed_node(lazy: Cluster) -> None:
                 downloads_pb2.ReadAnswerRequest(ticket="any"),
             ),
         ]
-        assert not harness.reason_of_stream(calls[0](timeout=30))
+        assert not reason_of_stream(calls[0](timeout=30))
         await asyncio.to_thread(lazy.control.call, "DeleteNode", node="hostile", force=True)
-        assert {harness.reason_of_stream(each(timeout=30)) for each in calls} == {"NODE_LOCKED_OUT"}
+        assert {reason_of_stream(each(timeout=30)) for each in calls} == {"NODE_LOCKED_OUT"}
 
 
-async def test_a_node_passes_on_a_shared_image_that_it_has_got_for_a_project(lazy: Cluster) -> None:
+async def test_a_node_passes_on_a_shared_image_that_it_has_got_for_a_project(lazy: LazyLab) -> None:
     await lazy.add("first", "replica")
-    assert not (await lazy.prismctl("image", "pull", "--shared", lazy.image)).returncode
-    await wait_until(lambda: lazy.control.call("ListImages").images[0].redundancy.reachable == 2)
+    await lazy.prismctl("image", "pull", "--shared", lazy.image)
+    await until(lambda: lazy.control.call("ListImages").images[0].redundancy.reachable == 2)
     await lazy.add("cache", "last")
-    assert not (await lazy.prismctl("image", "pull", "--node=cache", lazy.image)).returncode
+    await lazy.prismctl("image", "pull", "--node=cache", lazy.image)
     lazy.proxy.is_down = True
     for name in ("first", "replica"):
         await lazy.agents[name].kill()

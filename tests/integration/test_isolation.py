@@ -11,15 +11,13 @@ import pytest_asyncio
 from docker.errors import APIError
 
 from prism_agent.runtime.vm.kernel import find_kernel
-from prism_client import AsyncPrism
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.process import MAIN, AgentProcess
-from tests.integration.agent.runtimes.test_vm import WITHOUT_TEST
-from tests.integration.conftest import prismctl
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.test_builds import run_build
-from tests.integration.test_docker import start_engine
+from tests.integration.building import run_build
+from tests.integration.docker_engine import start_engine
+from tests.rigs.agent.vm import WITHOUT_TEST
+from tests.rigs.cluster import Cluster
+from tests.rigs.gateway import run_gateway
+from tests.rigs.saved_images import archive
 
 pytestmark = [
     needs.time_for_vms,
@@ -49,35 +47,30 @@ def kernel() -> str:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def node(
-    kernel: str, cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[AgentProcess]:
-    """An agent whose default is `namespaces`."""
+async def cluster(kernel: str, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    """A cluster with busybox:1, whose node prefers the runtime `namespaces`."""
     del kernel
-    data = tmp_path_factory.mktemp("agent") / "data"
-    api = cluster.nodes[0].api
-    agent = AgentProcess(data, api, f"--vm-kernel={find_kernel()}", "--on-exit=delete")
-    agent.program = f"{WITHOUT_TEST}\n{MAIN}"
-    await agent.start()
-    await asyncio.to_thread(cluster.nodes[0].wait_for_nodes, 1)
-    done = await asyncio.to_thread(prismctl, api, "project", "update", "default", "--isolation=vm")
-    assert done.returncode == 0, done.stderr
-    yield agent
-    await agent.end()
+    directory = tmp_path_factory.mktemp("cluster")
+    flags = ("--runtime=auto", f"--vm-kernel={find_kernel()}", "--on-exit=delete")
+    async with Cluster(
+        directory, agents=["one"], agent_flags=flags, agent_prelude=WITHOUT_TEST
+    ) as made:
+        made.run("project update default --isolation=vm")
+        made.run(f"image import {archive(directory, 'busybox')} busybox:1")
+        yield made
 
 
 async def test_all_steps_of_a_build_run_in_machines(
-    kernel: str, prism: AsyncPrism, tmp_path: Path
+    kernel: str, cluster: Cluster, tmp_path: Path
 ) -> None:
-    await run_build(prism, tmp_path, _DOCKERFILE)
-    async with prism.create("built:1") as sandbox:
+    await run_build(cluster.prism, tmp_path, _DOCKERFILE)
+    async with cluster.prism.create("built:1") as sandbox:
         script = "uname -r; cat /out/first /out/second; stat -c %u /out/second; ls /bin/sleep"
         assert (await sandbox.exec(script)).stdout == kernel * 3 + "1000\n"
 
 
-@pytest.mark.usefixtures("prism")
 async def test_containers_of_docker_are_machines(
-    kernel: str, cluster: harness.Cluster, tmp_path: Path
+    kernel: str, cluster: Cluster, tmp_path: Path
 ) -> None:
     def run() -> None:
         with start_engine(cluster, "serve", f"--socket={tmp_path}/socket") as engine:
@@ -95,9 +88,8 @@ async def test_containers_of_docker_are_machines(
     await asyncio.to_thread(run)
 
 
-@pytest.mark.usefixtures("node")
 async def test_sandboxes_of_e2b_and_those_of_their_snapshots_are_machines(
-    kernel: str, cluster: harness.Cluster
+    kernel: str, cluster: Cluster
 ) -> None:
     def run() -> None:
         with run_gateway(cluster.nodes[0].api) as gateway:

@@ -10,12 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration import harness
+from tests import needs
+from tests.integration.filled_sandboxes import CHECK, FILL, run, workers
 from tests.integration.replication import replicated
-from tests.integration.test_catalogue import Cluster, pytestmark, start
-from tests.integration.test_layers import CHECK, FILL, run, workers
+from tests.rigs import programs
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import ROOT
 
-__all__ = ["pytestmark"]
+pytestmark = needs.sandboxes
 
 #: Commands, and the files that each one changes.
 _STEPS = {
@@ -27,8 +29,8 @@ _STEPS = {
 
 
 async def check_the_readme(cluster: Cluster) -> None:
-    command = [sys.executable, str(harness.ROOT / "docs/examples/steps.py")]
-    environment = {**harness.environment(), "PRISM_API": cluster.control.api}
+    command = [sys.executable, str(ROOT / "docs/examples/steps.py")]
+    environment = {**programs.environment(), "PRISM_API": cluster.control.api}
     output = await asyncio.to_thread(subprocess.check_output, command, env=environment)
     assert output == b"42\n42\n"
 
@@ -61,7 +63,7 @@ async def check_the_workers(cluster: Cluster) -> None:
 
 @pytest.mark.timeout(1800)
 async def test_the_readme_the_log_of_steps_and_workers_work_on_this_kernel(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         for check in (check_the_readme, check_the_log, check_the_workers):
             await check(cluster)
             print(check.__name__, "has passed")

@@ -2,10 +2,7 @@
 
 import asyncio
 import contextlib
-import os
 import shutil
-import subprocess
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -15,70 +12,38 @@ import pytest
 from prism_client import AsyncSandbox, PrismError
 from prism_contract.limits import MIB
 from tests import needs
-from tests.integration.agent.process import AgentProcess
-from tests.integration.harness import wait_for
+from tests.integration.filled_sandboxes import (
+    CHECK,
+    FILL,
+    filled,
+    mounted,
+    output_in,
+    run,
+    stored_bytes,
+    workers,
+)
 from tests.integration.held_copies import PRELUDE, holding, wait_until_held
-from tests.integration.test_catalogue import Cluster, pytestmark, received_bytes, start
-from tests.stores import query, records_in
+from tests.integration.quota_refusals import REFUSALS, refusing_at_once
+from tests.rigs.agent.process import AgentProcess, received_bytes
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import run_program
+from tests.rigs.stores import query, records_in
+from tests.rigs.waiting import wait_for
 
-__all__ = ["pytestmark"]
+pytestmark = needs.sandboxes
 
-FILL = "head -c 24M /dev/urandom > large; mkdir small; cd small; seq 300 | split -l 1"
-CHECK = "cat large small/* | md5sum"
+
 #: For agents that get only what a sandbox reads.
 _ONLY_ON_DEMAND = "from prism_agent.data.content import loader; loader._COMPLETION_DELAY_S = 3600"
-
-
-def stored_bytes(agent: AgentProcess) -> int:
-    """Return the size of the files that an agent has for snapshots. Hard links count once."""
-    sizes = {}
-    for folder, _, names in os.walk(agent.data_dir / "store/chunks"):
-        with contextlib.suppress(FileNotFoundError):  # the agent removes some now
-            sizes |= {it.st_ino: it.st_size for it in (Path(folder, it).stat() for it in names)}
-    return sum(sizes.values())
 
 
 def read_bytes(agent: AgentProcess) -> int:
     return sum(it.io_counters().read_chars for it in (psutil.Process(agent.pid), *workers(agent)))
 
 
-def workers(agent: AgentProcess) -> list[psutil.Process]:
-    found = []
-    for child in psutil.Process(agent.pid).children():
-        with contextlib.suppress(psutil.Error):
-            found += child.children() if "workers.serving" in " ".join(child.cmdline()) else []
-    return found
-
-
-@contextlib.contextmanager
-def mounted(path: Path, *arguments: str | Path) -> Iterator[None]:
-    path.mkdir(parents=True)
-    subprocess.run(["mount", *arguments, path], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "--lazy", path], check=False)  # a purge can do it too
-
-
-async def run(sandbox: AsyncSandbox, command: str) -> str:
-    return (await sandbox.exec(command, check=True, user="root")).stdout
-
-
-async def filled(cluster: Cluster, node: str = "one") -> tuple[AsyncSandbox, str]:
-    """Return a sandbox with files, and the output of CHECK."""
-    sandbox = await cluster.prism.create(node_selector={"n": node})
-    await run(sandbox, FILL)
-    return sandbox, await run(sandbox, CHECK)
-
-
-async def output_in(cluster: Cluster, snapshot: str, command: str, node: str = "one") -> str:
-    async with cluster.prism.create(snapshot=snapshot, node_selector={"n": node}) as copy:
-        return await run(copy, command)
-
-
 @needs.root  # otherwise a copy has its own files, and shares no layers
 async def test_a_snapshot_reads_stores_and_counts_only_what_has_changed(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"], prelude=REFUSALS) as cluster:
         agent = cluster.agents["one"]
         (sandbox, _) = await filled(cluster)
         cluster.control.call("UpdateProject", name="default", quota={"snapshot_bytes": 30 * MIB})
@@ -103,7 +68,10 @@ async def test_a_snapshot_reads_stores_and_counts_only_what_has_changed(tmp_path
         for name in ("first", "same"):
             await cluster.prism.snapshots.delete(name)
         assert cluster.control.call("GetProject", name="default").usage.snapshot_bytes > 24 * MIB
-        with pytest.raises(PrismError, match="the quota of the project for snapshots"):
+        with (
+            refusing_at_once(cluster.control),
+            pytest.raises(PrismError, match="the quota of the project for snapshots"),
+        ):
             await cost(copy, "head -c 7M /dev/urandom > more", "too-large")
 
         for name in ("step", "moved", "patched", "of-copy"):
@@ -113,7 +81,7 @@ async def test_a_snapshot_reads_stores_and_counts_only_what_has_changed(tmp_path
 
 
 async def test_many_steps_leave_few_layers_and_no_removed_data(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         sandbox, _ = await filled(cluster)
         await sandbox.snapshot("step-0")
         for number in range(1, 41):
@@ -131,7 +99,7 @@ async def test_many_steps_leave_few_layers_and_no_removed_data(tmp_path: Path) -
 async def test_a_copy_has_the_mounts_the_holes_and_the_root_directory_of_its_original(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         spec = {"node_selector": {"n": "one"}, "mounts": [{"path": "/own"}]}
         sandbox = await cluster.prism.connect(cluster.control.call("CreateSandbox", spec=spec).name)
         await run(sandbox, "echo a > /own/a; ln /own/a /own/b; chmod 751 /; truncate -s 50G sparse")
@@ -144,7 +112,7 @@ async def test_a_copy_has_the_mounts_the_holes_and_the_root_directory_of_its_ori
 
 async def test_an_older_kernel_gets_large_sparse_files_before_the_start(tmp_path: Path) -> None:
     prelude = "from prism_agent.data.snapshots import filling; filling._COPIES_HOLES_SINCE = (99,)"
-    async with start(tmp_path, "one", prelude=prelude) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=prelude) as cluster:
         sandbox = await cluster.prism.create(disk="1Gi")
         await run(sandbox, "mv /etc/apt /opt; cd /opt/apt; echo a > plain; truncate -s 5G sparse")
         await run(sandbox, "cd /opt/apt; ln sparse /linked")
@@ -158,7 +126,9 @@ async def test_an_older_kernel_gets_large_sparse_files_before_the_start(tmp_path
 async def test_a_copy_starts_before_its_data_and_survives_the_loss_of_any_one_source(
     tmp_path: Path, lost: str
 ) -> None:
-    async with start(tmp_path, "one", "two", "three", prelude=_ONLY_ON_DEMAND) as cluster:
+    async with Cluster(
+        tmp_path, agents=["one", "two", "three"], agent_prelude=_ONLY_ON_DEMAND
+    ) as cluster:
         cluster.run("node cordon three")
         sandbox, sums = await filled(cluster)
         await sandbox.snapshot("ready")
@@ -175,13 +145,13 @@ async def test_a_copy_starts_before_its_data_and_survives_the_loss_of_any_one_so
         await run(copy, f"(while [ ! -e /run/go ]; do sleep 0.05; done; {CHECK}) >sums 2>&1 &")
         pid = cluster.agents["three"].traces(copy.id).pid
         await cluster.agents["three"].kill()
-        subprocess.run(["nsenter", "-t", str(pid), "-a", "touch", "/run/go"], check=True)  # noqa: ASYNC221
+        run_program("nsenter", "-t", str(pid), "-a", "touch", "/run/go")
         await cluster.agents["three"].start()
         assert await run(copy, "until grep -e - sums; do sleep 0.05; done") == sums
 
 
 async def test_a_stopped_copy_moves_with_the_layers_of_its_removed_snapshot(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two"]) as cluster:
         cluster.run("node cordon two")
         async with cluster.prism.create() as sandbox:
             await run(sandbox, f"{FILL}; ln xaa linked")
@@ -198,7 +168,7 @@ async def test_a_stopped_copy_moves_with_the_layers_of_its_removed_snapshot(tmp_
 
 
 async def test_the_quota_counts_data_once_after_restores_forks_and_removals(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", "three") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two", "three"]) as cluster:
         sandbox = await cluster.prism.create()
         await run(sandbox, "head -c 10M /dev/urandom > large")
         for name in "abcde":
@@ -224,12 +194,15 @@ async def test_the_quota_counts_data_once_after_restores_forks_and_removals(tmp_
 
 
 async def test_the_layers_that_only_forks_keep_count_for_the_quota(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"], prelude=REFUSALS) as cluster:
         cluster.control.call("UpdateProject", name="default", quota={"snapshot_bytes": 30 * MIB})
         (fork,) = await (await filled(cluster))[0].fork(1)
         await run(fork, "true")
         wait_for("its snapshot is gone", lambda: not records_in(tmp_path / "one/store", "snapshot"))
-        with pytest.raises(PrismError, match="the quota of the project for snapshots"):
+        with (
+            refusing_at_once(cluster.control),
+            pytest.raises(PrismError, match="the quota of the project for snapshots"),
+        ):
             await (await filled(cluster))[0].fork(1)
 
 
@@ -243,7 +216,7 @@ async def test_the_layers_that_only_forks_keep_count_for_the_quota(tmp_path: Pat
     ids=["links", "attributes"],
 )
 async def test_a_sandbox_cannot_take_much_memory_of_the_agent(tmp_path: Path, program: str) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         sandbox = await cluster.prism.create()
         program = f"import os; file = os.open('file', os.O_CREAT | os.O_WRONLY)\n{program}"
         await sandbox.exec(["python3", "-c", program], check=True)
@@ -255,7 +228,7 @@ async def test_a_sandbox_cannot_take_much_memory_of_the_agent(tmp_path: Path, pr
 async def test_a_fork_that_still_loads_its_files_survives_a_reboot_of_both_nodes(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two", prelude=_ONLY_ON_DEMAND) as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"], agent_prelude=_ONLY_ON_DEMAND) as cluster:
         sandbox, sums = await filled(cluster)
         (fork,) = await sandbox.fork(1, node_selector={"n": "two"})
         await run(fork, "true")
@@ -294,7 +267,7 @@ async def check_recovery(cluster: Cluster, sandbox: AsyncSandbox, sums: str) -> 
 
 @pytest.mark.parametrize("place", ["frozen", "layer"])
 async def test_the_agent_is_killed_during_a_snapshot_or_a_merge(tmp_path: Path, place: str) -> None:
-    async with start(tmp_path, "one", prelude=PRELUDE) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=PRELUDE) as cluster:
         agent = cluster.agents["one"]
         (sandbox, sums) = await filled(cluster)
         await sandbox.snapshot("first")
@@ -316,7 +289,7 @@ async def test_the_agent_is_killed_during_a_snapshot_or_a_merge(tmp_path: Path, 
 
 
 async def test_a_node_is_lost_during_a_merge(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", prelude=PRELUDE) as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"], agent_prelude=PRELUDE) as cluster:
         agent = cluster.agents["two"]
         (sandbox, sums) = await filled(cluster, "two")
         await sandbox.snapshot("first")
@@ -333,21 +306,21 @@ async def test_a_node_is_lost_during_a_merge(tmp_path: Path) -> None:
 
 
 async def test_the_leader_is_killed_during_a_snapshot(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", size=3, prelude=PRELUDE) as cluster:
+    async with Cluster(tmp_path, 3, agents=["one"], agent_prelude=PRELUDE) as cluster:
         agent = cluster.agents["one"]
         (sandbox, sums) = await filled(cluster)
         async with asyncio.TaskGroup() as tasks:
             with holding(agent, "layer"):
                 tasks.create_task(sandbox.snapshot("repeated"))
                 await asyncio.to_thread(wait_until_held, agent)
-                cluster.leader.kill()
+                cluster.leader().kill()
         await check_recovery(cluster, sandbox, sums)
 
 
 async def test_a_full_disk_fails_the_snapshot_and_leaves_nothing(tmp_path: Path) -> None:
     no_limit = "import os; os.environ['PRISM_STORE_DISK'] = '1Gi'"
     with mounted(layers := tmp_path / "one/store", "-t", "tmpfs", "-o", "size=32m", "tmpfs"):
-        async with start(tmp_path, "one", prelude=no_limit) as cluster:
+        async with Cluster(tmp_path, agents=["one"], agent_prelude=no_limit) as cluster:
             sandbox, sums = await filled(cluster)
             await sandbox.snapshot("first")
             used_bytes = shutil.disk_usage(layers).used

@@ -1,41 +1,40 @@
 """Real nodes with TLS get images from each other on demand, and say why if they cannot."""
 
 import asyncio
-import contextlib
 import hashlib
 import json
 import random
 import signal
-from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import grpc
 import pytest
 from prism.access.v1 import access_pb2
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
-from prism_client import AsyncPrism, AsyncSandbox, DataUnavailableError, PrismError, WarmedImage
+from prism_client import AsyncSandbox, DataUnavailableError, PrismError, WarmedImage
 from prism_contract.limits import MIB
 from prism_contract.rpc import tls
-from tests import certificates, needs
-from tests.image_builder import busybox_image, busybox_layer, file, layer
-from tests.integration import harness
-from tests.integration.agent.conftest import running, runtime
-from tests.integration.agent.process import MAIN, AgentProcess
-from tests.integration.gateway.conftest import run_gateway
-from tests.registry import Registry, write_settings
-from tests.unit.agent.data.images.servers import Proxy, run_proxy
+from tests import needs
+from tests.integration.lazy_images import (
+    FILES,
+    IMAGE_BYTES,
+    LazyLab,
+)
+from tests.rigs import certificates
+from tests.rigs.agent.fixtures import runtime
+from tests.rigs.agent.process import MAIN
+from tests.rigs.control_node import reason_of_stream
+from tests.rigs.gateway import run_gateway
+from tests.rigs.image_builder import busybox_image, busybox_layer, file, layer
+from tests.rigs.registry import Registry
+from tests.rigs.waiting import until_result
 
-__all__ = ["runtime"]  # fixtures
+__all__ = ["runtime"]  # a fixture
 
 pytestmark = needs.mounted_layers
 
-FILES: Final = {name: random.Random(name).randbytes(2 * MIB) for name in "abcdef"}
-IMAGE_BYTES: Final = sum(map(len, FILES.values()))
-#: An agent that does not load the rest of an image by itself.
-ON_DEMAND: Final = "import prism_agent.data.content.loader as w; w._COMPLETION_DELAY_S += 3600"
 #: An agent that answers for each image with the layers of the image `evil`.
 HOSTILE: Final = """
 from prism_agent.api.copies import ImageTransferService as Service
@@ -61,72 +60,15 @@ Service.FindImage, Service.ReadChunks = lie, send
 """
 
 
-@dataclass
-class Cluster:
-    """A control node with its own authority, and a registry behind a proxy, which has `image`."""
-
-    directory: Path
-    control: harness.ControlNode
-    prism: AsyncPrism
-    proxy: Proxy
-    image: str
-    stack: contextlib.AsyncExitStack
-    agents: dict[str, AgentProcess] = field(default_factory=dict)
-
-    async def add(self, *names: str, prelude: str = ON_DEMAND) -> None:
-        """Start agents."""
-        settings = write_settings(self.directory / "registries.toml", self.proxy.address)
-        for name in names:
-            agent = self.agents[name] = AgentProcess(
-                self.directory / name,
-                self.control.api,
-                f"--name={name}",
-                f"--label=n={name}",
-                f"--registries={settings}",
-                *self.control.agent_flags,
-            )
-            agent.program = f"{prelude}\n{MAIN}"
-            await self.stack.enter_async_context(running(agent))
-        await asyncio.to_thread(self.control.wait_for_nodes, len(self.agents))
-
-    async def create(self, node: str, image: str = "", **options: Any) -> AsyncSandbox:
-        return await self.prism.create(image or self.image, node_selector={"n": node}, **options)
-
-    def chunk_bytes(self, node: str) -> int:
-        pool = self.agents[node].data_dir / "store/chunks/pool"
-        return sum(each.stat().st_size for each in pool.glob("*/*"))
-
-    async def prismctl(self, *arguments: str, text: str = "") -> Any:
-        return await asyncio.to_thread(
-            harness.run_prismctl,
-            f"--api={self.control.api}",
-            *arguments,
-            text=text,
-            PRISM_TOKEN=self.control.token,
-        )
-
-
-@pytest.fixture
-async def lazy(registry: Registry, tmp_path: Path) -> AsyncIterator[Cluster]:
-    needs.sandboxes.check()
-    layout = busybox_image(tmp_path / "layout", layers=[layer(file(*it) for it in FILES.items())])
-    registry.push(layout, "lazy/files:1")
-    async with contextlib.AsyncExitStack() as stack:
-        (control,) = stack.enter_context(harness.cluster(tmp_path, 1, harness.OWN_TLS)).nodes
-        proxy = await stack.enter_async_context(run_proxy(registry.address))
-        prism = await stack.enter_async_context(AsyncPrism(control.api, token=control.token))
-        yield Cluster(tmp_path, control, prism, proxy, f"{proxy.address}/lazy/files:1", stack)
-
-
 async def has_right_file(sandbox: AsyncSandbox, name: str) -> bool:
     result = await sandbox.exec(f"busybox sha256sum </{name}", check=True)
     return result.stdout.startswith(hashlib.sha256(FILES[name]).hexdigest())
 
 
 async def test_registry_sends_an_image_once_and_other_nodes_get_what_they_read(
-    lazy: Cluster, runtime: str
+    lazy: LazyLab, runtime: str
 ) -> None:
-    await lazy.add("one", "two", "three")
+    await lazy.add("one", "two", "three", runtime=runtime)
     sandboxes = await asyncio.gather(*(lazy.create(each, runtime=runtime) for each in lazy.agents))
     for sandbox in sandboxes:
         assert await has_right_file(sandbox, "c")
@@ -142,7 +84,7 @@ async def test_registry_sends_an_image_once_and_other_nodes_get_what_they_read(
         assert data.wait_time.ToNanoseconds() > 0
 
 
-async def test_only_nodes_of_the_cluster_can_read_chunks(lazy: Cluster, tmp_path: Path) -> None:
+async def test_only_nodes_of_the_cluster_can_read_chunks(lazy: LazyLab, tmp_path: Path) -> None:
     await lazy.add("one")
     await lazy.create("one")
     agent = lazy.agents["one"]
@@ -159,7 +101,7 @@ async def test_only_nodes_of_the_cluster_can_read_chunks(lazy: Cluster, tmp_path
         options = [tls.target_name_option(tls.PeerRole.AGENT)]
         with grpc.secure_channel(agent.address, credentials, options) as channel:
             call = image_pb2_grpc.ChunkServiceStub(channel).ReadChunks(request, timeout=30)
-            return not harness.reason_of_stream(call)
+            return not reason_of_stream(call)
 
     certificates.make(tmp_path / "other-ca")
     foreign = certificates.files(tmp_path / "other-ca", "agent")
@@ -169,7 +111,7 @@ async def test_only_nodes_of_the_cluster_can_read_chunks(lazy: Cluster, tmp_path
 
 
 async def test_node_that_claims_an_image_with_other_layers_is_not_used(
-    lazy: Cluster, registry: Registry, tmp_path: Path
+    lazy: LazyLab, registry: Registry, tmp_path: Path
 ) -> None:
     await lazy.add("first", "victim")
     await lazy.add("hostile", prelude=HOSTILE)
@@ -182,9 +124,9 @@ async def test_node_that_claims_an_image_with_other_layers_is_not_used(
 
 
 async def test_sandbox_and_commands_say_why_if_no_source_has_the_data(
-    lazy: Cluster, runtime: str
+    lazy: LazyLab, runtime: str
 ) -> None:
-    await lazy.add("first", "second")
+    await lazy.add("first", "second", runtime=runtime)
     await lazy.create("first")
     reader, other = [await lazy.create("second", runtime=runtime) for _ in range(2)]
     without_image = await lazy.create("second", "host", runtime=runtime)
@@ -206,12 +148,11 @@ async def test_sandbox_and_commands_say_why_if_no_source_has_the_data(
     assert unread.value.cause == "DATA_UNAVAILABLE"
     assert unread.value.retry == "recreate"
 
-    await harness.until_result(reader.info, lambda info: info.reason == "DATA_UNAVAILABLE")
+    await until_result(reader.info, lambda info: info.reason == "DATA_UNAVAILABLE")
     assert "node first: it does not answer" in await reader.explain()
     shown = await lazy.prismctl("sandbox", "info", reader.name)
     assert "READY: DATA_UNAVAILABLE, files of the image could not be read" in shown.stdout
-    done = await lazy.prismctl("exec", reader.name, "cat", "/c")
-    assert done.returncode == 1
+    done = await lazy.prismctl("exec", reader.name, "cat", "/c", status=1)
     assert "DATA_UNAVAILABLE: the cluster has caused this" in done.stderr
     with run_gateway(lazy.control.api, token=lazy.control.token) as gateway:
         answer = await asyncio.to_thread(
@@ -237,10 +178,10 @@ async def test_sandbox_and_commands_say_why_if_no_source_has_the_data(
     assert (await reader.info()).reason == "DATA_UNAVAILABLE"
     lazy.proxy.is_down = False
     assert await has_right_file(reader, "c")
-    await harness.until_result(reader.info, lambda info: not info.reason)
+    await until_result(reader.info, lambda info: not info.reason)
 
 
-async def test_start_that_lacks_data_is_a_fault_of_the_cluster(lazy: Cluster) -> None:
+async def test_start_that_lacks_data_is_a_fault_of_the_cluster(lazy: LazyLab) -> None:
     await lazy.add("first", "second")
     await lazy.create("first")
     await lazy.create("second")
@@ -252,7 +193,7 @@ async def test_start_that_lacks_data_is_a_fault_of_the_cluster(lazy: Cluster) ->
     assert failed.value.retry == "recreate"
 
 
-def push_suite(lazy: Cluster, registry: Registry, *sizes_mib: int) -> list[str]:
+def push_suite(lazy: LazyLab, registry: Registry, *sizes_mib: int) -> list[str]:
     """Push images that share busybox and `FILES`, each with a file of its own."""
     shared = layer(file(*it) for it in FILES.items())
     for number, size_mib in enumerate(sizes_mib):
@@ -263,7 +204,7 @@ def push_suite(lazy: Cluster, registry: Registry, *sizes_mib: int) -> list[str]:
 
 
 async def test_warm_spreads_a_suite_over_the_nodes_and_downloads_nothing_twice(
-    lazy: Cluster, registry: Registry
+    lazy: LazyLab, registry: Registry
 ) -> None:
     await lazy.add("one", "two")
     images = push_suite(lazy, registry, 2, 2, 2, 2)
@@ -288,7 +229,7 @@ async def test_warm_spreads_a_suite_over_the_nodes_and_downloads_nothing_twice(
 
 
 async def test_warm_keeps_its_budget_and_says_what_did_not_fit_or_failed(
-    lazy: Cluster, registry: Registry, tmp_path: Path
+    lazy: LazyLab, registry: Registry, tmp_path: Path
 ) -> None:
     await lazy.add("one", "other")
     # The first one is larger than the budget. The shared layers and two of the others fit.
@@ -297,8 +238,7 @@ async def test_warm_keeps_its_budget_and_says_what_did_not_fit_or_failed(
     listed = tmp_path / "images.txt"
     listed.write_text("\n".join(["# a suite", "", *images]))
     warm = ("image", "warm", str(listed), f"--disk={budget_bytes}", "-j1", "--node-selector=n=one")
-    done = await lazy.prismctl(*warm, "-o", "json")
-    assert done.returncode == 3, done.stderr
+    done = await lazy.prismctl(*warm, "-o", "json", status=3)
     reasons = [each["reason"] for each in json.loads(done.stdout)]
     assert reasons == ["NO_ROOM", "", "", "NO_ROOM", "NO_ROOM"]
     assert "2 of 5 images are ready on 1 node; 3 did not fit" in done.stderr
@@ -306,18 +246,16 @@ async def test_warm_keeps_its_budget_and_says_what_did_not_fit_or_failed(
     assert lazy.chunk_bytes("other") == 0
 
     missing = f"{lazy.proxy.address}/lazy/task:missing"
-    done = await lazy.prismctl("image", "warm", "-", text=f"{missing}\n{images[1]}\n")
-    assert done.returncode == 1
+    done = await lazy.prismctl("image", "warm", "-", text=f"{missing}\n{images[1]}\n", status=1)
     assert f"{missing}: the registry does not have it" in done.stderr
     assert "1 of 2 images are ready on 1 node; 1 failed" in done.stderr
-    assert (await lazy.prismctl("image", "warm", "-", text=images[1])).returncode == 0
-    done = await lazy.prismctl("image", "warm", "-", text="busybox\nNo Image\n")
-    assert done.returncode == 2
+    await lazy.prismctl("image", "warm", "-", text=images[1])
+    done = await lazy.prismctl("image", "warm", "-", text="busybox\nNo Image\n", status=2)
     assert "line 2" in done.stderr
 
 
 async def test_warm_notices_images_that_a_node_has_removed_again(
-    lazy: Cluster, registry: Registry
+    lazy: LazyLab, registry: Registry
 ) -> None:
     # The flag --store-disk does not take so little.
     limit = f"c.Accounts.limit_bytes = property(lambda _: {IMAGE_BYTES + 13 * MIB}, lambda *_: 0)"
@@ -329,7 +267,7 @@ async def test_warm_notices_images_that_a_node_has_removed_again(
     assert "has removed it again" in results[0].message
 
 
-async def test_only_operators_see_what_a_node_stores_and_receives(lazy: Cluster) -> None:
+async def test_only_operators_see_what_a_node_stores_and_receives(lazy: LazyLab) -> None:
     await lazy.add("one")
     await lazy.create("one")
     token = lazy.control.call("CreateToken", name="admin", role=access_pb2.ROLE_ADMIN).secret

@@ -7,16 +7,19 @@ from typing import Any
 import pytest
 
 from prism_client import AsyncSandbox
-from tests.integration.harness import wait_for
-from tests.integration.test_overlapping_faults import Lab, held, pytestmark, start, store  # noqa: F401
-from tests.object_store import ObjectStore, run_object_store
+from tests import needs
+from tests.integration.recoveries import HistoryLab, held
+from tests.rigs.fakes.object_store import ObjectStore, run_object_store
+from tests.rigs.waiting import wait_for
+
+pytestmark = needs.sandboxes
 
 _MIB = 1024 * 1024
 _FILL = "head -c 12M /dev/urandom | split -b 20K; head -c 12M /dev/urandom > big"
 _DIGEST = "cat * | sha1sum"
 
 
-async def large_step(lab: Lab) -> tuple[AsyncSandbox, str, str, str]:
+async def large_step(lab: HistoryLab) -> tuple[AsyncSandbox, str, str, str]:
     """Return a sandbox, its node, a step, and that step's digest. No node loads ahead."""
     sandbox, node = await lab.episode(0)
     digest = (await sandbox.exec(f"{_FILL}; {_DIGEST}")).stdout
@@ -25,16 +28,16 @@ async def large_step(lab: Lab) -> tuple[AsyncSandbox, str, str, str]:
     return sandbox, node, f"{sandbox.id}-step-1", digest
 
 
-def chunk_bytes(lab: Lab, node: str) -> int:
+def chunk_bytes(lab: HistoryLab, node: str) -> int:
     return sum(it.stat().st_size for it in lab.switch(node, "store").glob("chunks/pool/*/*"))
 
 
-def log_bytes(lab: Lab, node: str) -> int:
+def log_bytes(lab: HistoryLab, node: str) -> int:
     return sum(it.stat().st_size for it in lab.switch(node, "steps").glob("log-*/*"))
 
 
 async def test_going_back_copies_no_data(tmp_path: Path) -> None:
-    async with start(tmp_path, None, 60) as lab:
+    async with HistoryLab(tmp_path, None, 60) as lab:
         sandbox, node, _, digest = await large_step(lab)
         await sandbox.exec("rm *")
         await sandbox.restore(1)
@@ -46,10 +49,10 @@ async def test_going_back_copies_no_data(tmp_path: Path) -> None:
 
 async def test_branches_outlive_the_node_of_their_parent(
     tmp_path: Path,
-    store: ObjectStore | None,  # noqa: F811
+    store: ObjectStore | None,
     slack: int,
 ) -> None:
-    async with start(tmp_path, store, 5 * slack, nodes=3) as lab:
+    async with HistoryLab(tmp_path, store, 5 * slack, nodes=3) as lab:
         _, owner, step, digest = await large_step(lab)
         lab.switch(owner, "mute").touch()
         branches = {}
@@ -66,9 +69,9 @@ async def test_branches_outlive_the_node_of_their_parent(
 
 async def test_a_branch_reads_its_step_after_a_restart_and_without_that_history(
     tmp_path: Path,
-    store: ObjectStore | None,  # noqa: F811
+    store: ObjectStore | None,
 ) -> None:
-    async with start(tmp_path, store, 60, nodes=3) as lab:
+    async with HistoryLab(tmp_path, store, 60, nodes=3) as lab:
         parent, _, step, digest = await large_step(lab)
         with lab.only(node := lab.other(*lab.holders())):
             branch = await lab.prism.create(snapshot=step, on_node_loss="lost", history=0)
@@ -85,9 +88,9 @@ async def test_a_branch_reads_its_step_after_a_restart_and_without_that_history(
 @pytest.mark.parametrize("store", ["store"], indirect=True)
 async def test_a_read_waits_for_a_replica_that_returns(
     tmp_path: Path,
-    store: ObjectStore,  # noqa: F811
+    store: ObjectStore,
 ) -> None:
-    async with start(tmp_path, store, 60) as lab:
+    async with HistoryLab(tmp_path, store, 60) as lab:
         _, owner, step, digest = await large_step(lab)
         with lab.only(node := lab.other(owner)):
             branch = await lab.prism.create(snapshot=step, on_node_loss="lost")
@@ -101,7 +104,7 @@ async def test_a_read_waits_for_a_replica_that_returns(
 
 async def test_a_longer_outage_is_a_recovery_and_no_other_result(tmp_path: Path) -> None:
     impatient = "from prism_agent.data.logs import source; source._OUTAGE_S = 0"
-    async with start(tmp_path, None, 60, nodes=3, prelude=impatient) as lab:
+    async with HistoryLab(tmp_path, None, 60, nodes=3, prelude=impatient) as lab:
         _, _, step, digest = await large_step(lab)
         holders = lab.holders()
         with lab.only(node := lab.other(*holders)):
@@ -122,7 +125,7 @@ async def test_a_longer_outage_is_a_recovery_and_no_other_result(tmp_path: Path)
 
 
 async def test_a_create_waits_for_the_copy_of_a_step_that_it_needs(tmp_path: Path) -> None:
-    async with start(tmp_path, None, 60) as lab:
+    async with HistoryLab(tmp_path, None, 60) as lab:
         parent = await lab.prism.create(history="1h")
         (mute := lab.switch((await parent.info()).node, "mute")).touch()
         await parent.exec("echo 1 > a")
@@ -139,7 +142,7 @@ async def test_a_create_waits_for_the_copy_of_a_step_that_it_needs(tmp_path: Pat
 
 async def test_a_recovery_does_not_copy_what_the_store_has(tmp_path: Path, slack: int) -> None:
     with run_object_store() as bucket:
-        async with start(tmp_path, bucket, 5 * slack, nodes=3) as lab:
+        async with HistoryLab(tmp_path, bucket, 5 * slack, nodes=3) as lab:
             sandbox, first, _, _ = await large_step(lab)
             written_bytes = bucket.written_bytes
             await lab.lose(first)

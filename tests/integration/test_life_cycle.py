@@ -9,8 +9,11 @@ import pytest
 
 from prism_client import AsyncPrism, AsyncSandbox
 from tests import needs
-from tests.integration.harness import until, until_result, wait_for
-from tests.integration.test_catalogue import _SHORT_LEASE, Cluster, pytestmark, start  # noqa: F401
+from tests.rigs.cluster import Cluster
+from tests.rigs.preludes import short_lease
+from tests.rigs.waiting import until, until_result, wait_for
+
+pytestmark = needs.sandboxes
 
 #: For agents: a command without a client is killed after this number of seconds.
 _SHORT_GRACE = "from prism_contract import limits; limits.DISCONNECT_GRACE_S = {seconds}\n"
@@ -41,10 +44,10 @@ def epoch_of(cluster: Cluster, sandbox: AsyncSandbox) -> int:
 
 @needs.cgroups
 async def test_an_outage_of_the_control_plane_ends_nothing(tmp_path: Path, slack: int) -> None:
-    lease = _SHORT_LEASE.format(seconds=5 * slack)
+    lease = short_lease(5 * slack)
     grace = _SHORT_GRACE.format(seconds=8 * slack)
     async with (
-        start(tmp_path, "one", "two", size=2, control_prelude=lease, prelude=grace) as cluster,
+        Cluster(tmp_path, 2, prelude=lease, agents=["one", "two"], agent_prelude=grace) as cluster,
         AsyncPrism(cluster.control.api) as prism,
         asyncio.TaskGroup() as tasks,
     ):
@@ -60,7 +63,7 @@ async def test_an_outage_of_the_control_plane_ends_nothing(tmp_path: Path, slack
         await has_begun(plain)
         await has_begun(restorable)
 
-        for node in (cluster.leader, cluster.control):
+        for node in cluster.nodes:
             node.signal(signal.SIGSTOP)
         try:
             await asyncio.to_thread(
@@ -70,7 +73,7 @@ async def test_an_outage_of_the_control_plane_ends_nothing(tmp_path: Path, slack
             # The outage outlasts the timeout of one command.
             await asyncio.sleep(10 * slack)  # the length of the fault
         finally:
-            for node in (cluster.leader, cluster.control):
+            for node in cluster.nodes:
                 node.signal(signal.SIGCONT)
 
         await plain.files.write("go", "")
@@ -92,9 +95,11 @@ async def test_an_outage_of_the_control_plane_ends_nothing(tmp_path: Path, slack
 async def test_each_failure_of_a_start_leads_to_another_node(
     tmp_path: Path, slack: int, method: str, error: str
 ) -> None:
-    lease = _SHORT_LEASE.format(seconds=4 * slack)
+    lease = short_lease(4 * slack)
     fault = _FAILS_ON_ONE_NODE.format(method=method, error=error, directory=tmp_path / "fault")
-    async with start(tmp_path, "a", "b", "c", control_prelude=lease, prelude=fault) as cluster:
+    async with Cluster(
+        tmp_path, prelude=lease, agents=["a", "b", "c"], agent_prelude=fault
+    ) as cluster:
         sandbox = await cluster.prism.create(on_node_loss="restore")
         await sandbox.exec("echo 1 > a")
         (tmp_path / "fault").mkdir()
@@ -105,7 +110,7 @@ async def test_each_failure_of_a_start_leads_to_another_node(
 
 
 async def test_a_drain_lets_a_running_command_finish_within_its_deadline(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster, asyncio.TaskGroup() as tasks:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster, asyncio.TaskGroup() as tasks:
         sandbox = await cluster.prism.create(on_node_loss="restore")
 
         async def drain(seconds: int) -> str:

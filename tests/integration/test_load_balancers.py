@@ -13,11 +13,14 @@ import pytest
 from prism_cli.access.authority import create_authority, issue
 from prism_client import AsyncPrism
 from tests import needs
-from tests.cli.terminal import TerminalSession
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.ports import free_port
-from tests.proxies import start_proxy
+from tests.rigs import programs
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
+from tests.rigs.ports import free_port
+from tests.rigs.proxies import start_proxy
+from tests.rigs.terminal import TerminalSession
+from tests.rigs.waiting import wait_for
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
 ECHO = (Path(__file__).parent / "gateway" / "echo_server.py").read_text()
@@ -33,7 +36,7 @@ class LoadBalancer:
         self.api, self.web = (f"127.0.0.1:{free_port()}" for _ in range(2))
         self.process: subprocess.Popen[bytes] | None = None
 
-    def start(self, nodes: list[harness.ControlNode], gateway: str) -> None:
+    def start(self, nodes: list[ControlNode], gateway: str) -> None:
         file = DEPLOY / ("haproxy.cfg" if self.name == "haproxy" else "nginx.conf")
         text = file.read_text()
         changes = {"gateway1:8080": gateway, "gateway2:8080": f"127.0.0.1:{free_port()}"}
@@ -71,7 +74,7 @@ class LoadBalancer:
             self.process.terminate()
             self.process.wait(20)
 
-    def used(self, nodes: list[harness.ControlNode]) -> list[harness.ControlNode]:
+    def used(self, nodes: list[ControlNode]) -> list[ControlNode]:
         """Return the control nodes to which the load balancer has connections."""
         assert self.process is not None
         own = psutil.Process(self.process.pid)
@@ -89,9 +92,9 @@ async def test_terminal_survives_the_loss_of_its_control_node(program: str, tmp_
     needs.sandboxes.check()
     balancer = LoadBalancer(program, tmp_path)
     gateway = f"127.0.0.1:{free_port()}"
-    environment = harness.environment() | {"PRISM_API": balancer.api, "TERM": "vt220"}
+    environment = programs.environment() | {"PRISM_API": balancer.api, "TERM": "vt220"}
     agent = AgentProcess(tmp_path / "data", balancer.api, "--on-exit=delete")
-    with harness.cluster(tmp_path / "cluster", 3) as cluster:
+    with Cluster(tmp_path / "cluster", 3) as cluster:
         balancer.start(cluster.nodes, gateway)
         flags = (f"--listen={gateway}", f"--api={balancer.api}", f"--domain={DOMAIN}")
         command = [sys.executable, "-m", "prism_gateway.main", *flags]
@@ -99,6 +102,7 @@ async def test_terminal_survives_the_loss_of_its_control_node(program: str, tmp_
         session: TerminalSession | None = None
         try:
             await agent.start()
+            await asyncio.to_thread(cluster.control.wait_for_ready_nodes, agent.name)
             async with AsyncPrism(balancer.api) as prism:
                 web = await prism.create(name="web")
                 await web.files.write("/tmp/server.py", ECHO)
@@ -152,4 +156,4 @@ def use_socket(balancer: LoadBalancer, host: str) -> None:
             answer = receive()
             return answer.data if isinstance(answer, events.TextMessage) else None
 
-    assert harness.wait_for("an echo", echo) == '["/chat", 42]'
+    assert wait_for("an echo", echo) == '["/chat", 42]'

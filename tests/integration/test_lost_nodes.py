@@ -1,37 +1,27 @@
 """What users see when a node is lost, and network volumes."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncPrism, PrismError
+from prism_client import PrismError
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.two_nodes import run_agents
+from tests.rigs.cluster import Cluster
+from tests.rigs.preludes import short_lease
+from tests.rigs.waiting import wait_for
 
 pytestmark = needs.root
-
-
-@asynccontextmanager
-async def two_nodes(
-    directory: Path, *flags: str
-) -> AsyncIterator[tuple[harness.ControlNode, dict[str, AgentProcess]]]:
-    """Run a control node and two agents, which it yields by their names. Nothing is copied."""
-    with harness.cluster(directory / "control", 1, "--copies=1") as cluster:
-        async with run_agents(cluster.nodes[0], directory, *flags) as agents:
-            yield cluster.nodes[0], agents
 
 
 async def test_network_volumes_follow_their_sandboxes(tmp_path: Path) -> None:
     storage = tmp_path / "storage"
     storage.mkdir()
-    async with (
-        two_nodes(tmp_path, "--on-exit=delete", f"--network-volumes={storage}") as (control, _),
-        AsyncPrism(control.api, request_timeout=60) as prism,
-    ):
+    flags = "--on-exit=delete", f"--network-volumes={storage}"
+    async with Cluster(
+        tmp_path, 1, "--copies=1", agents=["one", "two"], agent_flags=flags
+    ) as cluster:
+        control = cluster.control
+        prism = cluster.prism
         assert control.call(
             "CreateVolume", name="data", size_bytes=64 << 20, network_storage=True
         ).network_storage
@@ -47,20 +37,19 @@ async def test_network_volumes_follow_their_sandboxes(tmp_path: Path) -> None:
             control.call("CordonNode", node=nodes[-1])
         assert sorted(nodes) == ["one", "two"]
         control.call("DeleteVolume", name="data")
-        harness.wait_for("its files are removed", lambda: not list(storage.glob("vol-*")))
+        wait_for("its files are removed", lambda: not list(storage.glob("vol-*")))
 
 
 async def test_commands_on_a_lost_node_say_so_and_what_helps(tmp_path: Path) -> None:
-    async with (
-        two_nodes(tmp_path) as (control, agents),
-        AsyncPrism(control.api) as prism,
-    ):
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two"]) as cluster:
+        control = cluster.control
+        prism = cluster.prism
         control.call("CordonNode", node="two")
         lost = await prism.create()
         moved = await prism.create(on_node_loss="reschedule")
         control.call("UncordonNode", node="two")
         processes = [await each.start_exec("sleep 600") for each in (lost, moved)]
-        await agents["one"].kill()
+        await cluster.agents["one"].kill()
         control.call("DeleteNode", node="one", force=True)  # instead of the end of its lease
         for process, retry in zip(processes, ("recreate", "repeat"), strict=True):
             with pytest.raises(PrismError) as failed:
@@ -68,3 +57,16 @@ async def test_commands_on_a_lost_node_say_so_and_what_helps(tmp_path: Path) -> 
             assert failed.value.cause == "NODE_LOST"
             assert failed.value.retry == retry
         assert (await moved.exec("echo back")).stdout == "back\n"
+
+
+async def test_a_restorable_sandbox_goes_on_when_the_lease_of_its_node_ends(
+    tmp_path: Path, slack: int
+) -> None:
+    lease = short_lease(4 * slack)
+    async with Cluster(tmp_path, prelude=lease, agents=["one", "two"]) as cluster:
+        sandbox = await cluster.prism.create(on_node_loss="restore")
+        await sandbox.exec("echo answered > log", check=True)
+        first = (await sandbox.info()).node
+        await cluster.agents[first].kill()
+        assert (await sandbox.exec("cat log")).stdout == "answered\n"
+        assert (await sandbox.info()).node != first

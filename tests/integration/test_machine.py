@@ -4,7 +4,6 @@ The whole cluster runs in a network namespace of its own, whose only way out lea
 """
 
 import asyncio
-import os
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -14,16 +13,15 @@ from typing import Final
 import pytest
 
 from tests import needs
-from tests.image_builder import debian_image
-from tests.integration.agent.conftest import internet
-from tests.integration.agent.internet import PUBLIC, FakeInternet
-from tests.package_mirror import package_mirror
-from tests.registry import Registry, write_settings
+from tests.rigs.agent.fixtures import internet
+from tests.rigs.fakes.internet import PUBLIC, FakeInternet
+from tests.rigs.fakes.package_mirror import package_mirror
+from tests.rigs.image_builder import debian_image
+from tests.rigs.prismctl_up import LocalDaemons
+from tests.rigs.registry import Registry, write_settings
 
 __all__ = ["internet"]
 
-ROOT: Final = Path(__file__).parents[2]
-_PORT_BASE: Final = 15_000
 _MIRROR_PORT: Final = 8080
 #: Shell commands of an administrator, run in this order, and their output.
 _COMMANDS: Final = {
@@ -41,61 +39,30 @@ _COMMANDS: Final = {
 }
 
 
-class LocalCluster:
-    """The cluster of `prismctl up` on the fake host, with one agent."""
+async def _sandbox(cluster: LocalDaemons, *arguments: str) -> str:
+    """Run `prismctl sandbox`, and return its output."""
+    return await asyncio.to_thread(cluster.prismctl, "sandbox", *arguments)
 
-    def __init__(self, internet: FakeInternet, directory: Path, registries: Path) -> None:
-        self._prefix = ("nsenter", f"--net=/run/netns/{internet.host_netns}", "--")
-        kept = {key: value for key, value in os.environ.items() if not key.startswith("PRISM_")}
-        self._environment = kept | {
-            "PRISM_PORT_BASE": str(_PORT_BASE),
-            "PRISM_RUN_DIR": str(directory),
-            "PRISM_AGENTS": "1",
-            "PRISM_EGRESS": "1",
-            "PRISM_REGISTRIES": str(registries),
-            "PRISM_API": f"127.0.0.1:{_PORT_BASE + 10}",
-        }
 
-    async def start(self, *command: str) -> asyncio.subprocess.Process:
-        """Start a program of this checkout in the network of the fake host."""
-        return await asyncio.create_subprocess_exec(
-            *self._prefix,
-            *command,
-            env=self._environment,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT,
-        )
-
-    async def run(self, *command: str) -> str:
-        """Run a program until it ends, and return its output."""
-        process = await self.start(*command)
-        output = (await process.communicate())[0].decode()
-        assert process.returncode == 0, f"{command}: {output[-4000:]}"
-        return output
-
-    async def sandbox(self, *arguments: str) -> str:
-        """Run `prismctl sandbox`, and return its output."""
-        return await self.run(str(ROOT / ".venv/bin/prismctl"), "sandbox", *arguments)
-
-    async def manage(self, command: str) -> None:
-        """Run `prismctl up` or `down`."""
-        await self.run(str(ROOT / ".venv/bin/prismctl"), command)
-
-    @asynccontextmanager
-    async def forwarded(self, name: str, port: int) -> AsyncIterator[str]:
-        """Run `prismctl sandbox forward` for the block; the value is its local address."""
-        process = await self.start(
-            str(ROOT / ".venv/bin/prismctl"), "sandbox", "forward", name, f"0:{port}"
-        )
-        assert process.stdout is not None
-        try:
-            line = (await process.stdout.readline()).decode()
-            assert f" -> {name}:{port}" in line, line
-            yield line.split()[0]
-        finally:
-            process.terminate()
-            await process.communicate()
+@asynccontextmanager
+async def _forwarded(cluster: LocalDaemons, name: str, port: int) -> AsyncIterator[str]:
+    """Run `prismctl sandbox forward` for the block; the value is its local address."""
+    process = await asyncio.create_subprocess_exec(
+        *cluster.argv,
+        *(f"--api={cluster.api}", "sandbox", "forward", name, f"0:{port}"),
+        env=cluster.environment,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    assert process.stdout is not None
+    try:
+        line = (await process.stdout.readline()).decode()
+        assert f" -> {name}:{port}" in line, line
+        yield line.split()[0]
+    finally:
+        process.terminate()
+        await process.communicate()
 
 
 @pytest.fixture
@@ -108,16 +75,19 @@ async def image(internet: FakeInternet, registry: Registry) -> str:
 @pytest.fixture
 async def cluster(
     internet: FakeInternet, image: str, tmp_path: Path
-) -> AsyncIterator[LocalCluster]:
+) -> AsyncIterator[LocalDaemons]:
     needs.cgroups.check()
     needs.programs("mmdebstrap", "dpkg-scanpackages").check()
     registries = write_settings(tmp_path / "registries.toml", image.partition("/")[0])
-    made = LocalCluster(internet, tmp_path / "run", registries)
+    prefix = ("nsenter", f"--net=/run/netns/{internet.host_netns}", "--")
+    made = LocalDaemons(
+        tmp_path / "run", prefix=prefix, PRISM_EGRESS="1", PRISM_REGISTRIES=str(registries)
+    )
     try:
-        await made.manage("up")
+        await asyncio.to_thread(made.up)
         yield made
     finally:
-        await made.manage("down")
+        await asyncio.to_thread(made.down)
 
 
 @pytest.fixture
@@ -157,12 +127,14 @@ async def _redis(internet: FakeInternet, address: str, command: str) -> bytes:
 
 @pytest.mark.timeout(600)  # The first run on a machine downloads Debian and the packages.
 async def test_debian_has_users_and_an_installed_database_keeps_its_data_over_a_restart(
-    cluster: LocalCluster, internet: FakeInternet, mirror: str, image: str
+    cluster: LocalDaemons, internet: FakeInternet, mirror: str, image: str
 ) -> None:
-    await cluster.sandbox(
-        "create", "db", f"--image={image}", f"--allow={mirror}", "--request-timeout=5m"
+    await _sandbox(
+        cluster, "create", "db", f"--image={image}", f"--allow={mirror}", "--request-timeout=5m"
     )
-    shown = await cluster.sandbox("exec", "db", "--", "bash", "-c", "\n".join(_COMMANDS))
+    shown = await _sandbox(
+        cluster, "exec", "db", "--", "bash", "-c", "exec 2>&1\n" + "\n".join(_COMMANDS)
+    )
     assert shown.strip() == "\n".join(_COMMANDS.values())
 
     install = f"""
@@ -171,16 +143,16 @@ async def test_debian_has_users_and_an_installed_database_keeps_its_data_over_a_
         apt-get update && apt-get install -y --no-install-recommends redis-server
         stat -c 'owner %U' /var/lib/redis
     """
-    assert "owner redis\n" in await cluster.sandbox("exec", "db", "--", "sh", "-ec", install)
+    assert "owner redis\n" in await _sandbox(cluster, "exec", "db", "--", "sh", "-ec", install)
 
     script = "service redis-server start && until redis-cli ping | grep PONG; do sleep 0.1; done"
     start = ("exec", "db", "--", "sh", "-c", script)
-    await cluster.sandbox(*start)
-    async with cluster.forwarded("db", 6379) as address:
+    await _sandbox(cluster, *start)
+    async with _forwarded(cluster, "db", 6379) as address:
         assert await _redis(internet, address, "SET color blue") == b"+OK\r\n"
 
-    await cluster.sandbox("stop", "db")  # Redis gets SIGTERM, and writes its data to the disk.
-    await cluster.sandbox("start", "db")
-    await cluster.sandbox(*start)
-    async with cluster.forwarded("db", 6379) as address:
+    await _sandbox(cluster, "stop", "db")  # Redis gets SIGTERM, and writes its data to the disk.
+    await _sandbox(cluster, "start", "db")
+    await _sandbox(cluster, *start)
+    async with _forwarded(cluster, "db", 6379) as address:
         assert await _redis(internet, address, "GET color") == b"$4\r\nblue\r\n"

@@ -5,13 +5,12 @@ import re
 import sys
 import urllib.request
 
-import pytest
 from mcp import Client
 from mcp.client.stdio import StdioServerParameters, stdio_client
 from mcp_types import ImageContent, TextContent
 
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
+from tests.rigs import programs
+from tests.rigs.shared import Project
 
 PNG = b"\x89PNG\r\n\x1a\n"
 
@@ -34,9 +33,8 @@ class Model:
         return f"ERROR {content.text}" if result.is_error else content.text
 
 
-@pytest.mark.asyncio(loop_scope="module")
-async def test_model_works_in_a_sandbox(cluster: harness.Cluster, node: AgentProcess) -> None:
-    environment = harness.environment() | {"PRISM_API": cluster.nodes[0].api}
+async def test_model_works_in_a_sandbox(project: Project) -> None:
+    environment = programs.environment() | project.variables
     server = StdioServerParameters(
         command=sys.executable, args=["-m", "prism_cli", "mcp"], env=environment
     )

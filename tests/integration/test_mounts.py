@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import shutil
 import tarfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,24 +10,28 @@ import pytest
 
 from prism_client import AsyncPrism, AsyncSandbox, PrismError
 from tests import needs
-from tests.image_builder import ImageLayout, busybox_image, directory, file, layer, link, member
-from tests.integration import harness, test_saved_machines
-from tests.integration.agent import unprivileged
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import AgentProcess
-from tests.integration.harness import until, wait_for
-from tests.integration.test_catalogue import (  # noqa: F401
-    _SHORT_LEASE,
-    BASE,
-    Cluster,
-    archive,
-    pytestmark,
-    received_bytes,
-    start,
+from tests.integration.mounted_images import DATA, import_layout, output
+from tests.integration.saved_machines import IMAGE, run_machines
+from tests.rigs.agent import unprivileged
+from tests.rigs.agent.process import received_bytes, running
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import (
+    ImageLayout,
+    busybox_image,
+    directory,
+    file,
+    layer,
+    link,
+    member,
 )
-from tests.registry import Registry
+from tests.rigs.preludes import short_lease
+from tests.rigs.registry import Registry
+from tests.rigs.saved_images import BASE, archive
+from tests.rigs.shared import Project
+from tests.rigs.waiting import until, wait_for
 
-DATA = "127.0.0.1:9/data:1"
+pytestmark = needs.sandboxes
+
 MIB = 1024 * 1024
 LOWER = layer(
     [
@@ -47,15 +50,6 @@ def data_image(path: Path, version: str, *more: bytes) -> Path:
     return path / f"data-{version}"
 
 
-def import_layout(cluster: Cluster, layout: Path, name: str = DATA, node: str = "one") -> None:
-    packed = shutil.make_archive(str(layout), "tar", layout)
-    cluster.run(f"image import {packed} {name} --node {node}")
-
-
-async def output(sandbox: AsyncSandbox, command: str) -> str:
-    return (await sandbox.exec(command, check=True)).stdout.strip()
-
-
 async def wait_until_empty(cluster: Cluster, nodes: Sequence[str]) -> None:
     async def is_empty() -> bool:
         blobs = (cluster.agents[name].data_dir.glob("*/chunks/blobs/*") for name in nodes)
@@ -65,10 +59,10 @@ async def wait_until_empty(cluster: Cluster, nodes: Sequence[str]) -> None:
     await until(is_empty)
 
 
-async def check_files(cluster: Cluster, image: str) -> AsyncSandbox:
+async def check_files(prism: AsyncPrism, image: str) -> AsyncSandbox:
     """Check what each runtime must do with DATA in version v1."""
     mounts = [f"{DATA}:/data", f"{DATA}:/a/b:subpath=up", f"{DATA}:/etc/a:subpath=/inside/a"]
-    sandbox = await cluster.prism.create(image, mounts=mounts)
+    sandbox = await prism.create(image, mounts=mounts)
     shown = await output(sandbox, "ls /a/b; cat /data/set/a /a/b/a /etc/a; /data/tool")
     assert shown == "a\nv1v1v1tool"
     assert await output(sandbox, "stat -c %u:%a /data/own") == "70:600"
@@ -107,44 +101,47 @@ async def check_directories_above(prism: AsyncPrism) -> None:
                 assert await output(each, "cat /a/b/c/a /x/file /a/b/own") == "v1v11"
 
 
-@pytest.mark.parametrize("runtime", ["namespaces", "gvisor"])
-async def test_root_reads_a_mounted_image_and_no_link_leads_to_the_node(
-    tmp_path: Path, runtime: str
-) -> None:
-    needs.runtime(runtime)
-    with harness.cluster(tmp_path / "control", 1) as made:
-        control = made.leader()
-        agent = AgentProcess(tmp_path / "one", control.api, "--name=one", f"--runtime={runtime}")
-        async with running(agent), AsyncPrism(control.api, request_timeout=60) as prism:
-            await asyncio.to_thread(control.wait_for_nodes, 1)
-            cluster = Cluster(control, control, {"one": agent}, prism)
-            import_layout(cluster, data_image(tmp_path, "v1"))
-            outside = tmp_path / "outside"
-            outside.mkdir()
-            links = [link("out", str(outside)), link("top", "/"), link("kernel", "/proc/sys")]
-            import_layout(cluster, busybox_image(tmp_path / "base", layers=[layer(links)]), BASE)
-            sandbox = await check_files(cluster, BASE)
-            await sandbox.stop()
-            assert await sandbox.files.read("/a/b/a") == "v1"
-            await check_directories_above(prism)
+async def check_links(cluster: Cluster | Project, prism: AsyncPrism, tmp_path: Path) -> None:
+    """Check that root reads a mounted image, and that no link leads to the node."""
+    import_layout(cluster, data_image(tmp_path, "v1"))
+    outside = tmp_path / "outside"
+    outside.mkdir()
+    links = [link("out", str(outside)), link("top", "/"), link("kernel", "/proc/sys")]
+    import_layout(cluster, busybox_image(tmp_path / "base", layers=[layer(links)]), BASE)
+    sandbox = await check_files(prism, BASE)
+    await sandbox.stop()
+    assert await sandbox.files.read("/a/b/a") == "v1"
+    await check_directories_above(prism)
 
-            for subpath in ("node", "magic", "pipe", "missing"):
-                with pytest.raises(PrismError, match=f"open /{subpath} in the image to mount"):
-                    await prism.create(BASE, mounts=[f"{DATA}:/data:subpath={subpath}"])
-            for path in ("/out/data", "/top", "/kernel"):
-                with pytest.raises(PrismError, match=f"mount an image at {path}"):
-                    await prism.create(BASE, mounts=[f"{DATA}:{path}"])
-            assert not any(outside.iterdir())
-            with pytest.raises(PrismError, match=f"did you mean {DATA}"):
-                await prism.create(BASE, mounts=[f"{DATA}9:/data"])
-            with pytest.raises(PrismError, match="image import --dir"):
-                await prism.create(BASE, mounts=["./set:/data"])
+    for subpath in ("node", "magic", "pipe", "missing"):
+        with pytest.raises(PrismError, match=f"open /{subpath} in the image to mount"):
+            await prism.create(BASE, mounts=[f"{DATA}:/data:subpath={subpath}"])
+    for path in ("/out/data", "/top", "/kernel"):
+        with pytest.raises(PrismError, match=f"mount an image at {path}"):
+            await prism.create(BASE, mounts=[f"{DATA}:{path}"])
+    assert not any(outside.iterdir())
+    with pytest.raises(PrismError, match=f"did you mean {DATA}"):
+        await prism.create(BASE, mounts=[f"{DATA}9:/data"])
+    with pytest.raises(PrismError, match="image import --dir"):
+        await prism.create(BASE, mounts=["./set:/data"])
+
+
+async def test_root_reads_a_mounted_image_and_no_link_leads_to_the_node(
+    project: Project, prism: AsyncPrism, tmp_path: Path
+) -> None:
+    await check_links(project, prism, tmp_path)
+
+
+async def test_no_link_in_a_mounted_image_leads_to_the_node_in_gvisor(tmp_path: Path) -> None:
+    flags = [f"--runtime={needs.runtime('gvisor')}"]
+    async with Cluster(tmp_path, agents=["one"], agent_flags=flags) as cluster:
+        await check_links(cluster, cluster.prism, tmp_path)
 
 
 async def test_copies_of_a_sandbox_get_its_data_whatever_happens_to_the_name(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         prism = cluster.prism
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE}")
         import_layout(cluster, data_image(tmp_path, "v1"))
@@ -189,7 +186,7 @@ from prism_control.data.histories import steps
 from prism_control.data import collector
 collector._NAMES_S, steps._STEP_SNAPSHOT_TTL_MS = 0.2, 3000
 """
-    async with start(tmp_path, "one", "two", control_prelude=quick) as cluster:
+    async with Cluster(tmp_path, prelude=quick, agents=["one", "two"]) as cluster:
         prism = cluster.prism
         import_layout(cluster, busybox_image(tmp_path / "base", layers=[LOWER]), BASE)
         async with prism.create(BASE, node="one", history="1h") as author:
@@ -227,8 +224,8 @@ collector._NAMES_S, steps._STEP_SNAPSHOT_TTL_MS = 0.2, 3000
 async def test_a_tag_of_a_registry_keeps_its_data_after_the_loss_of_the_node(
     tmp_path: Path, registry: Registry, slack: int
 ) -> None:
-    lease = _SHORT_LEASE.format(seconds=4 * slack)
-    async with start(tmp_path, "one", "two", control_prelude=lease) as cluster:
+    lease = short_lease(4 * slack)
+    async with Cluster(tmp_path, prelude=lease, agents=["one", "two"]) as cluster:
         prism = cluster.prism
         tag = registry.push(data_image(tmp_path, "v1"), "mounted/data:1")
         sandbox = await prism.create(mounts=[f"{tag}:/data"], on_node_loss="restore")
@@ -241,7 +238,7 @@ async def test_a_tag_of_a_registry_keeps_its_data_after_the_loss_of_the_node(
         wait_for(
             "a replica begins", lambda: any(cluster.agents[other].data_dir.glob("store/*/blobs/*"))
         )
-        wait_for("it is complete", lambda: cluster.leader.metric("prism_copies_missing") == 0)
+        wait_for("it is complete", lambda: cluster.leader().metric("prism_copies_missing") == 0)
         await cluster.agents[node].kill()
         assert await output(sandbox, "cat a /data/set/a") == "1\nv1"
         async with prism.create(mounts=[f"{tag}:/data"], node=other) as newer:
@@ -253,7 +250,7 @@ async def test_a_tag_of_a_registry_keeps_its_data_after_the_loss_of_the_node(
 async def test_a_drain_moves_a_stopped_sandbox_which_then_fetches_its_mounts(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two", "three", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two", "three"]) as cluster:
         import_layout(cluster, data_image(tmp_path, "v1"), node="three")
         for name in ("two", "three"):
             cluster.run(f"node cordon {name}")
@@ -271,22 +268,25 @@ async def test_a_drain_moves_a_stopped_sandbox_which_then_fetches_its_mounts(
 
 async def test_an_agent_without_root_mounts_images_but_no_snapshots(tmp_path: Path) -> None:
     unprivileged.second_user.check()
-    with harness.cluster(tmp_path / "control", 1) as made, unprivileged.home() as home:
-        control = made.leader()
-        agent = unprivileged.rootless_agent(home, control.api, "--name=one", "--on-exit=delete")
-        async with running(agent), AsyncPrism(control.api, request_timeout=60) as prism:
-            await asyncio.to_thread(control.wait_for_nodes, 1)
-            cluster = Cluster(control, control, {"one": agent}, prism)
+    with unprivileged.home() as home:
+        async with (
+            Cluster(tmp_path) as cluster,
+            running(
+                unprivileged.rootless_agent(home, cluster.api, "--name=one", "--on-exit=delete")
+            ),
+        ):
+            prism = cluster.prism
+            cluster.control.wait_for_ready_nodes("one")
             import_layout(cluster, data_image(tmp_path, "v1"))
             import_layout(cluster, busybox_image(tmp_path / "base"), BASE)
             await check_directories_above(prism)
-            snapshot = await (await check_files(cluster, BASE)).snapshot()
+            snapshot = await (await check_files(prism, BASE)).snapshot()
             with pytest.raises(PrismError, match="cannot mount snapshots"):
                 await prism.create(mounts=[f"snapshot://{snapshot}:/data"])
 
 
 async def test_a_node_fetches_what_is_read_once_and_has_one_page_cache(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two"]) as cluster:
         large = layer(file(name, os.urandom(16 * MIB)) for name in ("x", "y", "z"))
         import_layout(cluster, data_image(tmp_path, "v1", large))
         sandboxes = await cluster.prism.create_many(3, mounts=[f"{DATA}:/data"], node="two")
@@ -303,9 +303,9 @@ async def test_a_node_fetches_what_is_read_once_and_has_one_page_cache(tmp_path:
 @needs.time_for_vms
 @pytest.mark.timeout(900)
 async def test_a_virtual_machine_keeps_its_mounts_when_it_is_paused_to_disk(tmp_path: Path) -> None:
-    async with test_saved_machines.start(tmp_path, "one") as cluster:
+    async with run_machines(tmp_path, "one") as cluster:
         import_layout(cluster, data_image(tmp_path, "v1"))
-        sandbox = await check_files(cluster, test_saved_machines.IMAGE)
+        sandbox = await check_files(cluster.prism, IMAGE)
         await sandbox.pause(to_disk=True)
         import_layout(cluster, data_image(tmp_path, "v2"))
         assert await output(sandbox, "echo 3 > /proc/sys/vm/drop_caches; cat /data/set/a") == "v1"

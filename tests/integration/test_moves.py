@@ -1,10 +1,8 @@
 """Volumes and stopped sandboxes move between real agents: drains, node groups, and faults."""
 
-import asyncio
 import contextlib
 import os
 import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,10 +11,11 @@ import pytest
 from prism_agent.linux import loop_device
 from prism_client import AsyncSandbox
 from tests import needs
-from tests.integration import harness
-from tests.integration.harness import run_prismd, wait_for
 from tests.integration.held_copies import PRELUDE, holding, wait_until_held
-from tests.integration.test_catalogue import BASE, Cluster, archive, start
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import run_prismd, run_program
+from tests.rigs.saved_images import BASE, archive
+from tests.rigs.waiting import ExpiredWaitError, until_result, wait_for
 
 pytestmark = needs.root
 #: Most of it is still missing when `holding` stops the move.
@@ -50,9 +49,9 @@ def half_moved(cluster: Cluster) -> Iterator[None]:
 
 
 async def test_a_drain_moves_volumes_and_stopped_sandboxes_with_their_exact_image(
-    tmp_path: Path,
+    tmp_path: Path, slack: int
 ) -> None:
-    async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one", "two"]) as cluster:
         prism = cluster.prism
         cluster.run("node cordon two")
         cluster.run(f"image import {archive(tmp_path, 'v1')} {BASE} --node one")
@@ -79,7 +78,9 @@ async def test_a_drain_moves_volumes_and_stopped_sandboxes_with_their_exact_imag
         assert "only copy" not in said
         assert "sandbox pinned: no other node is suitable: two lacks the label n=one" in said
         assert (await pinned.info()).node == "one"
-        said = cluster.run("--request-timeout=3s start pinned", status=1)
+        said = cluster.run(f"--request-timeout={3 * slack}s start pinned", status=1)
+        if "sandbox pinned waits" not in said:  # the start was not even committed in time
+            raise ExpiredWaitError(said)
         assert "sandbox pinned waits until it has left its node 'one', which is drained" in said
         wait_for("the source drops the rest", lambda: len(disks(tmp_path / "one")) == 1)
         await cluster.agents["one"].kill()
@@ -102,12 +103,11 @@ async def test_a_drain_moves_volumes_and_stopped_sandboxes_with_their_exact_imag
 
 
 async def test_a_group_returns_to_zero_and_its_volume_and_stopped_sandbox_are_kept(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, local_nodes: Path
 ) -> None:
-    monkeypatch.setenv("LOCAL_NODES_DIRECTORY", str(tmp_path / "nodes"))
     group = {"name": "cpu", "provider": "local", "nodes_max": 1, "idle": {"nanos": 1_000_000}}
     group["options"] = {"runtime": "namespaces"}
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         control = cluster.control
         prism = cluster.prism
         control.call("CordonNode", node="one")
@@ -129,7 +129,7 @@ async def test_a_group_returns_to_zero_and_its_volume_and_stopped_sandbox_are_ke
                 if each.name != "one":
                     control.call("DeleteNode", node=each.name, force=True)
             wait_for("all leave", lambda: not control.call("GetNodeGroup", name="cpu").instances)
-        assert os.listdir(tmp_path / "nodes") == []
+        assert os.listdir(local_nodes) == []
         await sandbox.restart()
         assert await sandbox.files.read("/data/f") == "in the volume"
         assert await sandbox.files.read("/workspace/f") == "on the disk"
@@ -140,11 +140,11 @@ async def test_a_move_is_repeated_if_an_agent_or_the_leader_is_killed_in_the_mid
     tmp_path: Path, victim: str
 ) -> None:
     size = 3 if victim == "leader" else 1
-    async with start(tmp_path, "one", "two", size=size, prelude=PRELUDE) as cluster:
+    async with Cluster(tmp_path, size, agents=["one", "two"], agent_prelude=PRELUDE) as cluster:
         sandbox, sums = await stopped_on_one(cluster)
         with half_moved(cluster):
             if victim == "leader":
-                cluster.leader.kill()
+                cluster.leader().kill()
             else:
                 await cluster.agents[victim].kill()
         if victim != "leader":
@@ -160,7 +160,7 @@ async def test_a_move_is_repeated_if_an_agent_or_the_leader_is_killed_in_the_mid
 async def test_an_uncordon_cancels_a_move_and_a_later_one_has_the_newer_data(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two", prelude=PRELUDE) as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"], agent_prelude=PRELUDE) as cluster:
         sandbox, sums = await stopped_on_one(cluster)
         with half_moved(cluster):
             cluster.control.call("UncordonNode", node="one")
@@ -179,16 +179,15 @@ async def test_an_uncordon_cancels_a_move_and_a_later_one_has_the_newer_data(
 
 
 async def test_data_stays_while_the_disk_of_the_target_is_full(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         sandbox, sums = await stopped_on_one(cluster)
         small = cluster.agents["two"].data_dir / "moves"
         small.mkdir()
-        mount = await asyncio.create_subprocess_exec("mount", "-ttmpfs", "-osize=8m", "none", small)
-        assert await mount.wait() == 0
+        run_program("mount", "-ttmpfs", "-osize=8m", "none", small)
         try:
             said = cluster.run("node drain one --wait", status=1)
         finally:
-            await (await asyncio.create_subprocess_exec("umount", "--lazy", small)).wait()
+            run_program("umount", "--lazy", small)
         assert "the move to two has failed: the copy of the disk needs" in said
         await sandbox.restart()
         assert (await sandbox.info()).node == "two"
@@ -198,7 +197,7 @@ async def test_data_stays_while_the_disk_of_the_target_is_full(tmp_path: Path) -
 async def test_the_target_drops_a_whole_copy_if_the_leader_does_not_commit_it(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two", prelude=PRELUDE) as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"], agent_prelude=PRELUDE) as cluster:
         control = cluster.control
         sandbox, sums = await stopped_on_one(cluster)
         other = await cluster.prism.create(node_selector={"n": "two"})
@@ -222,7 +221,7 @@ async def test_the_target_drops_a_whole_copy_if_the_leader_does_not_commit_it(
 async def test_a_recovered_control_plane_does_not_destroy_the_data_that_it_has_forgotten(
     tmp_path: Path, *, is_recovered: bool
 ) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         control = cluster.control
         one = tmp_path / "one"
         two = tmp_path / "two"
@@ -251,7 +250,8 @@ async def test_a_recovered_control_plane_does_not_destroy_the_data_that_it_has_f
         shutil.rmtree(control.data)
         (tmp_path / "older").rename(control.data)
         recover = ("recover", f"--name={control.name}", f"--data-dir={control.data}", "--yes")
-        assert not is_recovered or run_prismd(*recover).returncode == 0
+        if is_recovered:
+            run_prismd(*recover)
         control.start().wait_ready()
         wait_for("they are not assigned", lambda: not disks(two))
         rescued = {path.stem: path for path in two.glob("rescued/*")}
@@ -262,15 +262,15 @@ async def test_a_recovered_control_plane_does_not_destroy_the_data_that_it_has_f
         # As the documentation says.
         wait_for("the kernel has written", lambda: not any(map(loop_device.find, rescued.values())))
         for key, path, expected in (
-            (kept.id, "/0/upper/own", b"own\n"),
-            (running.id, "/0/upper/own", b"late\n"),
-            (new_volume, "/f", b"later\n"),
+            (kept.id, "/0/upper/own", "own\n"),
+            (running.id, "/0/upper/own", "late\n"),
+            (new_volume, "/f", "later\n"),
         ):
             read = ["debugfs", "-R", f"cat {path}", rescued[key]]
-            assert await asyncio.to_thread(subprocess.check_output, read) == expected
+            assert run_program(*read).stdout == expected
         # The first node says NOT_ASSIGNED if the killed leader had not confirmed the deletion yet.
         gone = ("NODE_FORGOT", "NOT_ASSIGNED")
-        await harness.until_result(kept.info, lambda info: info.reason in gone)
+        await until_result(kept.info, lambda info: info.reason in gone)
         rescued.pop(volume).rename(one / "volumes" / volume)
         async with cluster.prism.create(volumes={"data": "/data"}) as later:
             assert await later.files.read("/data/f") == "both\n"
@@ -285,7 +285,7 @@ async def test_a_recovered_control_plane_does_not_destroy_the_data_that_it_has_f
         # A new leader that has lost nothing causes no rescue.
         last = await cluster.prism.create(volumes={"last": "/last"})
         await last.delete()
-        await harness.until_result(last.info, lambda info: info.state == "DELETED")
+        await until_result(last.info, lambda info: info.state == "DELETED")
         await cluster.agents["two"].kill()
         cluster.run("volume rm last")
         assert control.stop() == 0

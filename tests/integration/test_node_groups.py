@@ -7,59 +7,44 @@ import signal
 from pathlib import Path
 
 import psutil
-import pytest
 from prism.node.v1 import node_group_pb2 as pb
 
 from prism_client import AsyncPrism
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration.conftest import prismctl
-from tests.integration.harness import cluster, wait_for
-
-
-@pytest.fixture
-def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where the agents have their data."""
-    monkeypatch.setenv("LOCAL_NODES_DIRECTORY", str(tmp_path / "nodes"))
-    return tmp_path / "nodes"
-
-
-def count_agents(directory: Path) -> int:
-    """Return how many agents run. For a moment, a new child of an agent has the same arguments."""
-    found = (each.info["cmdline"] or () for each in psutil.process_iter(["cmdline"]))
-    return len({part for each in found for part in each if f"--data-dir={directory}" in part})
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.node_groups import count_agents
+from tests.rigs.waiting import wait_for
 
 
 async def test_nodes_come_for_a_burst_and_leave_after_it_though_the_leader_dies(
-    tmp_path: Path, directory: Path
+    tmp_path: Path, local_nodes: Path
 ) -> None:
     options = {"runtime": "fake", "slots": "5", "boot_s": "0.5"}
     group = {"name": "cpu", "provider": "local", "nodes_max": 5, "idle": {"seconds": 1}}
-    with cluster(tmp_path / "control", 3) as made:
+    with Cluster(tmp_path, 3) as made:
         made.leader().call("CreateNodeGroup", group={**group, "options": options})
-        async with AsyncPrism(
-            ",".join(node.api for node in made.nodes), request_timeout=90
-        ) as prism:
+        async with AsyncPrism(made.api, request_timeout=90) as prism:
             async with asyncio.TaskGroup() as tasks:
                 creating = tasks.create_task(prism.create_many(20))
-                await asyncio.to_thread(wait_for, "an agent", lambda: count_agents(directory))
+                await asyncio.to_thread(wait_for, "an agent", lambda: count_agents(local_nodes))
                 made.leader().kill()
             assert len({(await each.info()).node for each in creating.result()}) >= 4
-            assert 4 <= count_agents(directory) <= 5
+            assert 4 <= count_agents(local_nodes) <= 5
             await prism.delete_many(creating.result())
         node = made.leader()
         wait_for("all leave", lambda: not node.call("GetNodeGroup", name="cpu").instances)
-        assert count_agents(directory) == 0
-        assert os.listdir(directory) == []
+        assert count_agents(local_nodes) == 0
+        assert os.listdir(local_nodes) == []
 
 
 async def test_nodes_come_though_a_provider_fails_and_a_killed_agent_leaves_nothing(
-    tmp_path: Path, directory: Path
+    tmp_path: Path, local_nodes: Path
 ) -> None:
     # A client must not choose files of the control node.
     bad = {"name": "bad", "provider": "local", "options": {"network_volumes": "/etc"}}
     good = {"name": "good", "provider": "local", "price": 10}
-    with cluster(tmp_path / "control", 1) as made:
+    with Cluster(tmp_path) as made:
         (node,) = made.nodes
         for group in (bad, good):
             node.call("CreateNodeGroup", group={**group, "nodes_max": 2})
@@ -67,30 +52,27 @@ async def test_nodes_come_though_a_provider_fails_and_a_killed_agent_leaves_noth
             sandbox = await prism.create()
             await sandbox.start_exec("sleep 98765")
             assert "no option `network_volumes`" in node.call("GetNodeGroup", name="bad").problem
-            killed = directory / (await sandbox.info()).node
+            killed = local_nodes / (await sandbox.info()).node
             os.kill(int((killed / "pid").read_text()), signal.SIGKILL)
             wait_for("its data is removed", lambda: not killed.exists())
             commands = [each.info["cmdline"] for each in psutil.process_iter(["cmdline"])]
             assert ["sleep", "98765"] not in commands
         node.call("UpdateNodeGroup", group={**good, "nodes_max": 0})
         wait_for("all leave", lambda: not node.call("GetNodeGroup", name="good").instances)
-        assert count_agents(directory) == 0
+        assert count_agents(local_nodes) == 0
 
 
 @needs.root
 async def test_a_node_comes_for_a_new_volume_and_stays_as_long_as_it_has_the_only_copy_of_anything(
-    tmp_path: Path, directory: Path
+    tmp_path: Path, local_nodes: Path
 ) -> None:
     needs.sandboxes.check()
     group = {"name": "cpu", "provider": "local", "nodes_max": 1, "idle": {"nanos": 1_000_000}}
     group["options"] = {"runtime": "namespaces"}
     archive = shutil.make_archive(str(tmp_path / "app"), "tar", busybox_image(tmp_path / "app"))
-    with cluster(tmp_path / "control", 1) as made:
+    with Cluster(tmp_path) as made:
         (node,) = made.nodes
-
-        def run(command: str) -> str:
-            done = prismctl(node.api, *command.split())
-            return done.stdout + done.stderr
+        run = made.run
 
         def state() -> pb.NodeGroup:
             return node.call("GetNodeGroup", name="cpu")
@@ -108,8 +90,10 @@ async def test_a_node_comes_for_a_new_volume_and_stays_as_long_as_it_has_the_onl
                 wait_for("it is empty", lambda: not node.call("GetNode", node=name).sandboxes)
                 wait_for("it should leave", lambda: node.call("GetNode", node=name).cordoned)
                 data = "the only copy of volume data, image app:latest, snapshot ready"
-                for command in ("node-group info cpu", "node-group rm cpu", f"node rm {name}"):
-                    assert data in run(command)
+                wait_for("it has reported all", lambda: len(state().instances[0].only_copies) == 3)
+                assert data in run("node-group info cpu")
+                for command in ("node-group rm cpu", f"node rm {name}"):
+                    assert data in run(command, status=1)
                 node.call("UpdateNodeGroup", group=group)
                 async with prism.create(snapshot="ready") as later:
                     assert await later.files.read("/data/f") == "kept"
@@ -125,4 +109,4 @@ async def test_a_node_comes_for_a_new_volume_and_stays_as_long_as_it_has_the_onl
             for each in node.call("ListNodes").nodes:
                 node.call("DeleteNode", node=each.name, force=True)
             wait_for("all leave", lambda: not state().instances)
-        assert count_agents(directory) == 0
+        assert count_agents(local_nodes) == 0

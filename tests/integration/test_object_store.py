@@ -9,18 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncPrism, AsyncSandbox, PrismError
+from prism_client import AsyncSandbox, PrismError
 from prism_contract.limits import MIB
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import AgentProcess
-from tests.integration.conftest import prismctl
-from tests.integration.harness import wait_for
+from tests.integration.recoveries import remove_node, store_flags
 from tests.integration.replication import replicated
-from tests.integration.test_catalogue import APP, BASE, QUICK_RETRIES, Cluster, archive
-from tests.integration.two_nodes import run_agents
-from tests.object_store import SECRET, ObjectStore, run_object_store
+from tests.rigs.cluster import Cluster
+from tests.rigs.fakes.object_store import SECRET, ObjectStore, run_object_store
+from tests.rigs.preludes import QUICK_RETRIES
+from tests.rigs.programs import run_prismd
+from tests.rigs.saved_images import APP, BASE, archive
+from tests.rigs.waiting import until_result, wait_for
 
 pytestmark = needs.root
 #: It is in the middle of the random data, which zstd leaves as it is.
@@ -43,28 +42,18 @@ async def start(
     directory: Path, store: ObjectStore, *names: str, prelude: str = ""
 ) -> AsyncIterator[Cluster]:
     """Run nodes that get no copies from each other. The node `plain` has no object store."""
-    with harness.cluster(directory / "control", 1, "--copies=1", prelude=_QUICK_SWEEPS) as made:
-        async with contextlib.AsyncExitStack() as stack:
-            control = made.nodes[0]
-            agents = {}
-            for name in names:
-                flags = [f"--name={name}", f"--label=n={name}", "--runtime=namespaces"]
-                if name != "plain":
-                    flags.append(f"--object-store={store.url}")
-                agent = AgentProcess(directory / name, control.api, *flags)
-                agent.program = f"{prelude}\n{agent.program}"
-                agents[name] = await stack.enter_async_context(running(agent))
-            control.wait_for_nodes(len(names))
-            prism = await stack.enter_async_context(AsyncPrism(control.api, request_timeout=90))
-            cluster = Cluster(control, control, agents, prism)
-            cluster.run(f"image import {archive(directory, 'v1')} {BASE} --node one")
-            yield cluster
+    async with Cluster(directory, 1, "--copies=1", prelude=_QUICK_SWEEPS) as cluster:
+        for name in names:
+            flags = store_flags(None if name == "plain" else store)
+            await cluster.add_agents(*flags, names=[name], prelude=prelude)
+        cluster.run(f"image import {archive(directory, 'v1')} {BASE} --node one")
+        yield cluster
 
 
-async def filled(cluster: Cluster) -> tuple[AsyncSandbox, str]:
+async def filled(cluster: Cluster, fill: str = FILL) -> tuple[AsyncSandbox, str]:
     """Return a sandbox on node `one` with random data, and the digest of that."""
     sandbox = await cluster.prism.create(BASE, node_selector={"n": "one"}, env={"A": "1"})
-    return sandbox, (await sandbox.exec(f"{FILL}; {SUM}", check=True)).stdout
+    return sandbox, (await sandbox.exec(f"{fill}; {SUM}", check=True)).stdout
 
 
 def wait_until_stored(cluster: Cluster, *names: str) -> None:
@@ -74,11 +63,6 @@ def wait_until_stored(cluster: Cluster, *names: str) -> None:
         return bool(found.redundancy.in_object_store)
 
     wait_for(f"the store has {names}", lambda: all(map(is_stored, names)))
-
-
-async def lose(cluster: Cluster, node: str) -> None:
-    await cluster.agents[node].kill()
-    cluster.control.call("DeleteNode", node=node, force=True)
 
 
 async def wait_for_a_removal(cluster: Cluster, store: ObjectStore) -> None:
@@ -95,7 +79,7 @@ async def test_what_was_saved_survives_the_loss_of_all_its_nodes(
     tmp_path: Path, store: ObjectStore
 ) -> None:
     async with start(tmp_path, store, "one", "two") as cluster:
-        sandbox, expected = await filled(cluster)
+        sandbox, expected = await filled(cluster, "busybox head -c 1000000 /dev/urandom > /data")
         await sandbox.commit(APP)
         await sandbox.snapshot("ready")
         wait_until_stored(cluster, BASE, APP, "ready")
@@ -103,7 +87,7 @@ async def test_what_was_saved_survives_the_loss_of_all_its_nodes(
         assert "object store has 3 of" in cluster.run(f"backup {tmp_path / 'backup'}")
         # Only the snapshot has its image now.
         cluster.run(f"image import {archive(tmp_path, 'v2')} {BASE} --node one")
-        await lose(cluster, "one")
+        await remove_node(cluster, "one")
 
         async with cluster.prism.create(APP, node_selector={"n": "two"}) as lazy:
             assert (await lazy.exec(SUM)).stdout == expected
@@ -121,7 +105,7 @@ async def test_a_node_without_the_store_reads_it_through_another_one(
         await sandbox.commit(APP)
         await sandbox.snapshot("ready")
         wait_until_stored(cluster, APP, "ready")
-        await lose(cluster, "one")
+        await remove_node(cluster, "one")
         for image in (APP, "snapshot://ready"):
             async with cluster.prism.create(image, node_selector={"n": "plain"}) as copy:
                 assert (await copy.exec(SUM)).stdout == expected
@@ -136,7 +120,7 @@ async def test_the_store_keeps_only_what_is_needed(tmp_path: Path, store: Object
         store.fault = "refuses"
         await sandbox.snapshot("first")
         failed = 'prism_object_store_uploads_total{result="failed"}'
-        wait_for("it has failed", lambda: cluster.leader.metric(failed))
+        wait_for("it has failed", lambda: cluster.leader().metric(failed))
         assert "object store" not in cluster.run("snapshot ls")
         store.fault = ""
         wait_until_stored(cluster, "first")
@@ -152,7 +136,7 @@ async def test_the_store_keeps_only_what_is_needed(tmp_path: Path, store: Object
         await prism.snapshots.delete("first")
         cluster.run(f"image rm {APP}")
         wait_for("only the image is removed", lambda: store.folders() == of_both)
-        await lose(cluster, "one")
+        await remove_node(cluster, "one")
         async with prism.create(snapshot="second", node_selector={"n": "two"}) as copy:
             assert (await copy.exec(f"cat /more; {SUM}")).stdout == f"second\n{expected}"
         await prism.snapshots.delete("second")
@@ -191,7 +175,7 @@ async def test_sandboxes_load_a_replaced_image_when_only_the_store_has_it(
         (fork,) = await original.fork(1, node_selector={"n": "plain"})
         await fork.exec("true", check=True)
         await original.delete()
-        await lose(cluster, "one")
+        await remove_node(cluster, "one")
         cluster.run(f"image import {archive(tmp_path, 'v2')} {APP} --node two")
         wait_until_stored(cluster, APP)
         await wait_for_a_removal(cluster, store)
@@ -215,7 +199,7 @@ async def test_a_fork_keeps_the_image_that_was_removed_before_it_was_made(
             async with prism.create(APP, node_selector={"n": "one"}) as first:
                 await first.snapshot("ready")
             wait_until_stored(cluster, "ready")
-        await lose(cluster, "one")
+        await remove_node(cluster, "one")
         store.fault = "breaks"  # so the image stays incomplete
         store.fault_at = MARK.encode()
         image = APP if source == "image" else "snapshot://ready"
@@ -230,7 +214,7 @@ async def test_a_fork_keeps_the_image_that_was_removed_before_it_was_made(
         await wait_for_a_removal(cluster, store)
         store.fault = ""
         again = partial(fork.exec, f"{SUM} || true")  # the node remembers a failure for a moment
-        await harness.until_result(again, lambda it: it.stdout == expected)
+        await until_result(again, lambda it: it.stdout == expected)
         await fork.delete()
         wait_for("the old image is removed", lambda: old.isdisjoint(store.folders()))
 
@@ -244,7 +228,7 @@ async def test_a_snapshot_keeps_a_removed_image_of_which_its_node_has_only_a_par
         await sandbox.commit(APP)
         wait_until_stored(cluster, APP)
         await sandbox.delete()
-        await lose(cluster, "one")
+        await remove_node(cluster, "one")
         store.fault = "breaks"  # so the image stays incomplete
         store.fault_at = MARK.encode()
         async with prism.create(APP, node_selector={"n": "two"}) as lazy:
@@ -266,7 +250,7 @@ async def test_no_registry_is_asked_for_a_saved_image_if_the_store_fails(
         sandbox, _ = await filled(cluster)
         await sandbox.commit(APP)
         wait_until_stored(cluster, APP)
-        await lose(cluster, "one")
+        await remove_node(cluster, "one")
         store.fault = "breaks"
         with pytest.raises(PrismError, match=f"image {APP}: the object store: it cannot be used"):
             await cluster.prism.create(APP, node_selector={"n": "plain"})
@@ -281,7 +265,7 @@ async def test_programs_never_see_wrong_data_from_the_store(
         await sandbox.commit(APP)
         await sandbox.snapshot("ready")
         wait_until_stored(cluster, APP, "ready")
-        await lose(cluster, "one")
+        await remove_node(cluster, "one")
         store.fault = fault
         store.fault_at = MARK.encode()
         # It starts, because it loads its image on demand.
@@ -292,10 +276,10 @@ async def test_programs_never_see_wrong_data_from_the_store(
             with pytest.raises(PrismError, match=r"Input/output error \(DATA_UNAVAILABLE"):
                 await copy.exec(SUM)
             cause = f"the object store: [^;]*{problem}"
-            await harness.until_result(copy.info, lambda it: re.search(cause, it.message))
+            await until_result(copy.info, lambda it: re.search(cause, it.message))
             store.fault = ""
             again = partial(lazy.exec, f"{SUM} || true")
-            await harness.until_result(again, lambda it: it.stdout == expected)
+            await until_result(again, lambda it: it.stdout == expected)
 
 
 async def test_a_restored_cluster_with_new_nodes_has_what_the_store_has(
@@ -312,50 +296,40 @@ async def test_a_restored_cluster_with_new_nodes_has_what_the_store_has(
         await (await cluster.prism.create()).snapshot("later")
         wait_until_stored(cluster, "later")
         forgotten = store.folders() - known
-    control = harness.ControlNode(tmp_path / "restored", "fresh")
-    restored = harness.run_prismd("restore", f"--from={backup}", *control.address_flags[:4])
-    assert restored.returncode == 0, restored.stderr
-    with contextlib.closing(control), harness.logs_on_failure(control):
-        control.start().wait_ready()
+    async with Cluster(tmp_path / "restored", start=False) as cluster:
+        control = cluster.control
+        prism = cluster.prism
+        run_prismd("restore", f"--from={backup}", *control.address_flags[:4])
+        cluster.start()
         control.call("DeleteNode", node="one", force=True)
-        async with (
-            run_agents(
-                control, tmp_path, f"--object-store={store.url}", names=["new"], is_labeled=True
-            ) as agents,
-            AsyncPrism(control.api, request_timeout=90) as prism,
-        ):
-            cluster = Cluster(control, control, agents, prism)
-            file = tmp_path / "image.tar"
-            refused = prismctl(control.api, "image", "export", BASE, str(file))
-            assert "only the object store has it" in refused.stderr
-            cluster.run(f"image pull {BASE}")
-            cluster.run(f"image export {BASE} {file}")
-            async with prism.create(snapshot="ready", node_selector={"n": "new"}) as copy:
-                assert (await copy.exec(SUM)).stdout == expected
-            await prism.snapshots.delete("ready")
-            cluster.run(f"image rm {BASE}")
-            wait_for("what the state has forgotten stays", lambda: store.folders() == forgotten)
+        await cluster.add_agents(*store_flags(store), names=["new"])
+        file = tmp_path / "image.tar"
+        assert "only the object store has it" in cluster.run(
+            f"image export {BASE} {file}", status=1
+        )
+        cluster.run(f"image pull {BASE}")
+        cluster.run(f"image export {BASE} {file}")
+        async with prism.create(snapshot="ready", node_selector={"n": "new"}) as copy:
+            assert (await copy.exec(SUM)).stdout == expected
+        await prism.snapshots.delete("ready")
+        cluster.run(f"image rm {BASE}")
+        wait_for("what the state has forgotten stays", lambda: store.folders() == forgotten)
 
 
 async def test_the_next_leader_repeats_an_upload_and_removes_the_first_one(
     tmp_path: Path, store: ObjectStore
 ) -> None:
-    with harness.cluster(tmp_path / "control", 3) as made:
-        leader = made.leader()
-        control = made.followers()[0]
-        async with (
-            run_agents(control, tmp_path, f"--object-store={store.url}", names=["one"]) as agents,
-            AsyncPrism(control.api, request_timeout=90) as prism,
-        ):
-            store.fault = "holds"
-            await (await prism.create()).snapshot("ready")
-            first = wait_for("the upload has begun", store.folders)
-            leader.kill()
-            wait_for("the next one has begun", lambda: store.folders() - first)
-            store.go.set()
-            wait_until_stored(Cluster(control, control, agents, prism), "ready")
-            wait_for("the first one is removed", lambda: first.isdisjoint(store.folders()))
-            assert len(store.folders()) == 1
+    async with Cluster(tmp_path, 3, agents=["one"], agent_flags=store_flags(store)) as cluster:
+        prism = cluster.prism
+        store.fault = "holds"
+        await (await prism.create()).snapshot("ready")
+        first = wait_for("the upload has begun", store.folders)
+        cluster.leader().kill()
+        wait_for("the next one has begun", lambda: store.folders() - first)
+        store.go.set()
+        wait_until_stored(cluster, "ready")
+        wait_for("the first one is removed", lambda: first.isdisjoint(store.folders()))
+        assert len(store.folders()) == 1
 
 
 async def test_a_sandbox_goes_on_from_the_steps_in_the_store(
@@ -365,7 +339,7 @@ async def test_a_sandbox_goes_on_from_the_steps_in_the_store(
         cluster.run("node cordon two")  # so only the store gets the steps
         sandbox = await cluster.prism.create(BASE, on_node_loss="restore")
         expected = (await sandbox.exec(f"{FILL}; {SUM}", check=True)).stdout
-        await lose(cluster, "one")
+        await remove_node(cluster, "one")
         cluster.run("node uncordon two")
         assert (await sandbox.exec(SUM)).stdout == expected
         assert (await sandbox.history())[1].output == expected

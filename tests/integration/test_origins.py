@@ -5,7 +5,6 @@ import contextlib
 import os
 import random
 import runpy
-import subprocess
 from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
 from typing import Any
@@ -16,30 +15,19 @@ import pytest_asyncio
 from prism_agent.runtime.registry import AUTO, candidates
 from prism_client import AsyncPrism, PrismError
 from tests import needs
-from tests.integration import harness
-from tests.integration.test_layers import mounted
-from tests.integration.two_nodes import run_agents
+from tests.integration.filled_sandboxes import mounted
+from tests.integration.odd_files import nested, python
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import ROOT, run_program
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
     needs.root,
 ]
 _RUNTIMES = ("vm",) if os.environ.get("PRISM_TEST_VM") else sorted(candidates(AUTO))
-_MODELS = runpy.run_path(str(harness.ROOT / "docs/examples/rollout_task/models.py"))["MODELS"]
+_MODELS = runpy.run_path(str(ROOT / "docs/examples/rollout_task/models.py"))["MODELS"]
 
 
-def python(program: str) -> str:
-    return f"python3 -c 'import os, socket\n{program}'"
-
-
-def nested(depth: int, length: int) -> str:
-    return python(f'for _ in range({depth}): os.mkdir("d" * {length}); os.chdir("d" * {length})')
-
-
-LONG_PATHS = python(
-    'name = b"a" + b"\\xff" * 249\nfor _ in range(15): os.mkdir(name); os.chdir(name)\n'
-    'for n in range(18000): open(name + b"%d" % n, "w")'
-)
 #: Each of these leaves odd files in the working directory.
 _LITTER = (
     nested(2100, 1),
@@ -82,19 +70,15 @@ def hostile_commands() -> list[str]:
 @contextlib.asynccontextmanager
 async def connect(directory: Path, runtime: str) -> AsyncIterator[AsyncPrism]:
     flags = f"--runtime={needs.runtime(runtime)}", "--on-exit=delete"
-    with harness.cluster(directory / "control", 1) as made:
-        async with (
-            run_agents(made.nodes[0], directory, *flags, names=["one"]),
-            AsyncPrism(made.nodes[0].api, request_timeout=60) as prism,
-        ):
-            yield prism
+    async with Cluster(directory, agents=["one"], agent_flags=flags) as cluster:
+        yield cluster.prism
 
 
 async def prepare(prism: AsyncPrism) -> dict[str, Any]:
     """Return the variables of the guide's example, whose task is then ready."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(harness.ROOT / "docs/examples")
-        example = runpy.run_path(str(harness.ROOT / "docs/examples/rollouts.py"))
+        patch.syspath_prepend(ROOT / "docs/examples")
+        example = runpy.run_path(str(ROOT / "docs/examples/rollouts.py"))
     await example["task"].prepare(prism)
     return example
 
@@ -257,7 +241,7 @@ async def test_a_model_that_fills_the_disk_of_its_node_gets_no_second_attempt(
 ) -> None:
     with (image := tmp_path / "image").open("wb") as file:
         file.truncate(2**30)
-    await asyncio.to_thread(subprocess.run, ["mkfs.ext4", "-q", image], check=True)
+    await asyncio.to_thread(run_program, "mkfs.ext4", "-q", image)
     with mounted(tmp_path / "one", "-o", "loop", image):
         image.unlink()
         (tmp_path / "one/lost+found").rmdir()

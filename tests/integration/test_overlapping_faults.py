@@ -8,147 +8,36 @@ import contextlib
 import os
 import shutil
 import signal
-from collections.abc import AsyncIterator, Coroutine, Iterator
-from dataclasses import dataclass
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any, TypeVar
 
 import pytest
-from prism.node.v1 import node_pb2
 
 from prism_agent.data.logs.replica import LocalReplica
-from prism_client import AsyncPrism, AsyncSandbox, PrismError
-from tests.image_builder import busybox_image
-from tests.integration import harness
-from tests.integration.agent import unprivileged
-from tests.integration.agent.conftest import running
-from tests.integration.agent.steps import kill_all
-from tests.integration.harness import until_result, wait_for
-from tests.integration.replication import replicated
-from tests.integration.test_catalogue import (  # noqa: F401
-    _SHORT_LEASE,
-    QUICK_RETRIES,
-    Cluster,
-    pytestmark,
+from prism_client import PrismError
+from tests import needs
+from tests.integration.recoveries import (
+    HistoryLab,
+    held,
+    recovered,
 )
-from tests.integration.two_nodes import run_agents
-from tests.object_store import ObjectStore, run_object_store
-from tests.registry import Registry
-from tests.stores import records_in
+from tests.integration.replication import replicated
+from tests.rigs.agent import unprivileged
+from tests.rigs.agent.process import running
+from tests.rigs.agent.steps import kill_all
+from tests.rigs.fakes.object_store import ObjectStore, run_object_store
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.registry import Registry
+from tests.rigs.stores import records_in
+from tests.rigs.waiting import until_result, wait_for
 
-_Result = TypeVar("_Result")
-#: For agents: while their directory has the file `mute`, they send no segment. While it has `deaf`,
-#: they load only the metadata of snapshots. While it has `no-packs`, they send only segments.
-_SWITCHES = """
-import asyncio, os, sys
-from prism_agent.data.logs.sending import Sender
-from prism_agent.data.content.loader import Loader
-def held(function, name):
-    async def call(*arguments, **options):
-        while os.path.exists(sys.argv[1].removeprefix("--data-dir=") + "/" + name):
-            await asyncio.sleep(0.02)
-        return await function(*arguments, **options)
-    return call
-from prism_agent.data.logs.segment import is_pack
-send = held(Sender._send, "mute")
-Sender._send = lambda self, it: (held(send, "no-packs") if is_pack(it) else send)(self, it)
-Loader.fetch_all = held(Loader.fetch_all, "deaf")
-from prism_agent.sandboxes.history import recorder
-recorder._LEAVE_WAIT_S = 1.0
-"""
-
-
-@pytest.fixture(params=["nodes", "store"])
-def store(request: pytest.FixtureRequest) -> Iterator[ObjectStore | None]:
-    with run_object_store() if request.param == "store" else contextlib.nullcontext() as found:
-        yield found
-
-
-@dataclass
-class Lab(Cluster):
-    async def episode(self, steps: int, **options: Any) -> tuple[AsyncSandbox, str]:
-        """Return a sandbox whose file `a` has a line for each step, and its node."""
-        sandbox = await self.prism.create(on_node_loss="restore", **options)
-        for number in range(1, steps + 1):
-            await sandbox.exec(f"echo {number} >> a", check=True)
-        await replicated(self.prism, sandbox)
-        return sandbox, (await sandbox.info()).node
-
-    def other(self, *names: str) -> str:
-        return next(it for it in self.agents if it not in names)
-
-    @contextlib.contextmanager
-    def only(self, node: str) -> Iterator[None]:
-        """Place the sandboxes of the block on one node, without binding them to it."""
-        others = [it for it in self.agents if it != node]
-        for name in others:
-            self.control.call("CordonNode", node=name)
-        yield
-        for name in others:
-            self.control.call("UncordonNode", node=name)
-
-    def switch(self, node: str, name: str) -> Path:
-        return self.agents[node].data_dir / name
-
-    def holders(self) -> list[str]:
-        return [name for name, it in self.agents.items() if any(it.data_dir.glob("steps/log-*/0"))]
-
-    def wait_until_lost(self, name: str) -> None:
-        lost = node_pb2.NODE_STATE_LOST
-        wait_for(f"{name} is lost", lambda: self.control.call("GetNode", node=name).state == lost)
-
-    async def lose(self, *names: str) -> None:
-        for name in names:
-            await self.agents[name].kill()
-        for name in names:
-            self.wait_until_lost(name)
-
-    def row(self, sandbox: AsyncSandbox) -> Any:
-        return self.control.call("GetSandbox", sandbox=sandbox.id)
-
-
-@contextlib.asynccontextmanager
-async def start(
-    directory: Path,
-    store: ObjectStore | None,
-    lease_s: int,
-    *flags: str,
-    nodes: int = 2,
-    prelude: str = "",
-    control_prelude: str = "",
-) -> AsyncIterator[Lab]:
-    lease = _SHORT_LEASE.format(seconds=lease_s)
-    names = ("one", "two", "three")[:nodes]
-    flags += (f"--object-store={store.url}",) if store else ()
-    with harness.cluster(directory / "control", 1, prelude=lease + control_prelude) as made:
-        control = made.leader()
-        prelude = QUICK_RETRIES + _SWITCHES + prelude
-        async with (
-            run_agents(control, directory, *flags, names=names, prelude=prelude) as agents,
-            AsyncPrism(control.api, request_timeout=60) as prism,
-        ):
-            yield Lab(control, control, agents, prism)
-
-
-async def recovered(sandbox: AsyncSandbox) -> str:
-    """Return the lines of the file `a`, which the sandbox has after a recovery."""
-    lines = (await sandbox.exec("cat a", check=True)).stdout
-    assert (await sandbox.info()).restored_step is not None
-    return lines.replace("\n", "")
-
-
-async def held(call: Coroutine[Any, Any, _Result], time_s: float = 1) -> asyncio.Task[_Result]:
-    """Start a call, and check that it gets no answer for some time."""
-    task = asyncio.create_task(call)  # noqa: TID251 - the test awaits it later
-    await asyncio.wait([task], timeout=time_s)
-    assert not task.done(), task.result()
-    return task
+pytestmark = needs.sandboxes
 
 
 async def test_the_last_copy_stays_while_its_node_and_the_owner_are_lost(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
-    async with start(tmp_path, store, 4 * slack) as lab:
+    async with HistoryLab(tmp_path, store, 4 * slack) as lab:
         sandbox, owner = await lab.episode(5)
         await lab.lose(lab.other(owner))
         await lab.lose(owner)
@@ -159,7 +48,7 @@ async def test_the_last_copy_stays_while_its_node_and_the_owner_are_lost(
 async def test_sandboxes_keep_their_steps_if_all_nodes_are_silent_and_return(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
-    async with start(tmp_path, store, 4 * slack) as lab:
+    async with HistoryLab(tmp_path, store, 4 * slack) as lab:
         sandbox, _ = await lab.episode(3)
         with contextlib.ExitStack() as frozen:
             for agent in lab.agents.values():
@@ -173,7 +62,7 @@ async def test_sandboxes_keep_their_steps_if_all_nodes_are_silent_and_return(
 async def test_restores_and_the_base_of_a_diff_outlast_recoveries(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
-    async with start(tmp_path, store, 4 * slack, nodes=3) as lab:
+    async with HistoryLab(tmp_path, store, 4 * slack, nodes=3) as lab:
         sandbox, first = await lab.episode(2)
         await sandbox.snapshot("named")
         # A snapshot gets its second replica in the background.
@@ -202,7 +91,7 @@ async def test_a_recovery_waits_for_its_replicas_and_says_so(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
     """PRISM_OUTAGE_S makes the outage longer."""
-    async with start(tmp_path, store, 4 * slack, nodes=3) as lab:
+    async with HistoryLab(tmp_path, store, 4 * slack, nodes=3) as lab:
         sandbox, owner = await lab.episode(2)
         replicas = [it for it in lab.holders() if it != owner]
         if store:
@@ -222,7 +111,7 @@ async def test_a_recovery_waits_for_its_replicas_and_says_so(
         assert await reading == "1\n"
 
 
-async def _read_branch(lab: Lab, step: str) -> str:
+async def _read_branch(lab: HistoryLab, step: str) -> str:
     async with lab.prism.create(snapshot=step, on_node_loss="lost") as branch:
         return (await branch.exec("cat a", check=True)).stdout
 
@@ -258,7 +147,7 @@ async def test_the_data_from_before_a_recovery_may_load_for_longer_than_its_name
     tmp_path: Path,
 ) -> None:
     with run_object_store() as store:
-        async with start(
+        async with HistoryLab(
             tmp_path, store, 15, nodes=3, prelude=_SLOW_LOADS, control_prelude=_SHORT_NAMES
         ) as lab:
             sandbox, first = await lab.episode(1)
@@ -277,7 +166,7 @@ async def test_the_data_from_before_a_recovery_may_load_for_longer_than_its_name
 async def test_a_branch_outlasts_a_store_that_fails_while_its_data_loads(tmp_path: Path) -> None:
     patient = "from prism_agent.sandboxes import pull\npull._OUTAGE_S = 60\n"
     with run_object_store() as store:
-        async with start(tmp_path, store, 60, prelude=patient) as lab:
+        async with HistoryLab(tmp_path, store, 60, prelude=patient) as lab:
             sandbox, owner = await lab.episode(1)
             await sandbox.delete()
             lab.run(f"node drain {owner} --wait")
@@ -311,7 +200,7 @@ async def test_a_large_step_has_its_files_although_the_steps_before_it_are_out_o
     tmp_path: Path,
 ) -> None:
     with run_object_store() as store:
-        async with start(tmp_path, store, 60, prelude=_SHORT_DISK) as lab:
+        async with HistoryLab(tmp_path, store, 60, prelude=_SHORT_DISK) as lab:
             sandbox, owner = await lab.episode(4)
             (first,) = lab.agents[owner].data_dir.glob("steps/log-*")
             replica = LocalReplica(first)
@@ -327,7 +216,7 @@ async def test_a_large_step_has_its_files_although_the_steps_before_it_are_out_o
 async def test_a_sandbox_fails_only_when_all_nodes_with_its_steps_are_removed(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, None, 15, nodes=3) as lab:
+    async with HistoryLab(tmp_path, None, 15, nodes=3) as lab:
         sandbox, _ = await lab.episode(1)
         for name in (holders := lab.holders()):
             await lab.agents[name].kill()
@@ -340,7 +229,7 @@ async def test_a_sandbox_fails_only_when_all_nodes_with_its_steps_are_removed(
 async def test_a_recovery_does_not_start_from_steps_that_only_a_drained_node_has(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
-    async with start(tmp_path, store, 4 * slack) as lab:
+    async with HistoryLab(tmp_path, store, 4 * slack) as lab:
         sandbox, old = await lab.episode(1)
         lab.switch(old, "mute").touch()
         lab.control.call("DrainNode", node=old)
@@ -354,7 +243,7 @@ async def test_a_recovery_does_not_start_from_steps_that_only_a_drained_node_has
 async def test_an_agent_that_dies_with_its_sandboxes_restores_them(
     tmp_path: Path, store: ObjectStore | None
 ) -> None:
-    async with start(tmp_path, store, 60) as lab:
+    async with HistoryLab(tmp_path, store, 60) as lab:
         sandbox, node = await lab.episode(2)
         agent = lab.agents[node]
         await agent.kill()
@@ -367,7 +256,7 @@ async def test_an_agent_that_dies_with_its_sandboxes_restores_them(
 async def test_an_agent_that_deletes_its_sandboxes_at_its_exit_sends_their_last_steps(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
-    async with start(tmp_path, store, 4 * slack, "--on-exit=delete") as lab:
+    async with HistoryLab(tmp_path, store, 4 * slack, "--on-exit=delete") as lab:
         sandbox, node = await lab.episode(1)
         await sandbox.exec("echo 2 >> a")
         assert await lab.agents[node].end() == 0
@@ -378,7 +267,7 @@ async def test_a_finished_history_outlives_one_node_after_the_other_and_then_lea
     tmp_path: Path, store: ObjectStore | None, slack: int, registry: Registry
 ) -> None:
     image = registry.push(busybox_image(tmp_path / "app"), f"steps-{bool(store):d}:1")
-    async with start(tmp_path, store, 4 * slack, nodes=3) as lab:
+    async with HistoryLab(tmp_path, store, 4 * slack, nodes=3) as lab:
         sandbox, first = await lab.episode(2, image=image)
         await sandbox.delete()
         # The tag moves on, so only the cluster has the image of the steps.
@@ -403,7 +292,7 @@ async def test_a_finished_history_outlives_one_node_after_the_other_and_then_lea
 async def test_a_history_goes_on_after_a_move_and_after_a_start_from_scratch(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, None, 15) as lab:
+    async with HistoryLab(tmp_path, None, 15) as lab:
         sandbox = await lab.prism.create(history="1h", on_node_loss="reschedule")
         await sandbox.exec("echo 1 > a")
         first = (await sandbox.info()).node
@@ -422,7 +311,7 @@ async def test_a_history_goes_on_after_a_move_and_after_a_start_from_scratch(
 
 
 async def test_a_replica_cannot_change_the_files_of_a_recovery(tmp_path: Path, slack: int) -> None:
-    async with start(tmp_path, None, 4 * slack, nodes=3) as lab:
+    async with HistoryLab(tmp_path, None, 4 * slack, nodes=3) as lab:
         sandbox, owner = await lab.episode(0)
         await sandbox.files.write("a", "honest")
         # Random data is not compressed, so a segment has these bytes as they are.
@@ -449,7 +338,7 @@ async def test_a_replica_cannot_change_the_files_of_a_recovery(tmp_path: Path, s
 async def test_a_step_with_many_segments_comes_to_a_node_without_a_replica(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
-    async with start(tmp_path, store, 5 * slack, nodes=3) as lab:
+    async with HistoryLab(tmp_path, store, 5 * slack, nodes=3) as lab:
         sandbox, owner = await lab.episode(1)
         fill = "head -c 30M /dev/urandom | split -b 20K; head -c 9M /dev/urandom > big"
         expected = (await sandbox.exec(f"{fill}; cat * | sha1sum")).stdout
@@ -463,7 +352,7 @@ async def test_a_step_with_many_segments_comes_to_a_node_without_a_replica(
 async def test_a_fork_is_answered_only_when_it_would_outlive_its_node(
     tmp_path: Path, slack: int
 ) -> None:
-    async with start(tmp_path, None, 4 * slack) as lab:
+    async with HistoryLab(tmp_path, None, 4 * slack) as lab:
         sandbox, owner = await lab.episode(2)
         lab.switch(owner, "mute").touch()
         (deaf := lab.switch(lab.other(owner), "deaf")).touch()  # it gets no replica of the fork
@@ -476,18 +365,18 @@ async def test_a_fork_is_answered_only_when_it_would_outlive_its_node(
 
 
 @contextlib.asynccontextmanager
-async def without_root(lab: Lab, name: str) -> AsyncIterator[None]:
+async def without_root(lab: HistoryLab, name: str) -> AsyncIterator[None]:
     unprivileged.second_user.check()
     with unprivileged.home() as home:
         agent = unprivileged.rootless_agent(home, lab.control.api, f"--name={name}")
         async with running(agent) as lab.agents[name]:
-            lab.control.wait_for_nodes(len(lab.agents))
+            lab.control.wait_for_ready_nodes(name)
             yield
 
 
 async def test_a_fork_is_restored_on_nodes_without_root(tmp_path: Path, slack: int) -> None:
     async with (
-        start(tmp_path, None, 4 * slack, nodes=0) as lab,
+        HistoryLab(tmp_path, None, 4 * slack, nodes=0) as lab,
         without_root(lab, "one"),
         without_root(lab, "two"),
     ):
@@ -500,7 +389,7 @@ async def test_a_fork_is_restored_on_nodes_without_root(tmp_path: Path, slack: i
 async def test_files_from_a_node_with_root_are_restored_only_on_such_a_node(
     tmp_path: Path, slack: int
 ) -> None:
-    async with start(tmp_path, None, 4 * slack) as lab:
+    async with HistoryLab(tmp_path, None, 4 * slack) as lab:
         sandbox, owner = await lab.episode(2)
         async with without_root(lab, "three"):
             lab.control.call("CordonNode", node=lab.other(owner))
@@ -513,7 +402,7 @@ async def test_files_from_a_node_with_root_are_restored_only_on_such_a_node(
 async def test_a_replica_that_has_vanished_is_not_an_empty_log(
     tmp_path: Path, store: ObjectStore | None, slack: int
 ) -> None:
-    async with start(tmp_path, store, 4 * slack) as lab:
+    async with HistoryLab(tmp_path, store, 4 * slack) as lab:
         sandbox, owner = await lab.episode(2)
         await asyncio.sleep(2 * slack)  # the time between the answer and the two faults
         await lab.agents[owner].kill()

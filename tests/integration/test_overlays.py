@@ -9,12 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import PrismError, WrongStateError
+from prism_client import AsyncPrism, PrismError, WrongStateError
 from tests import needs
-from tests.image_builder import busybox_image, directory, file, layer, member
-from tests.integration.harness import until_result
-from tests.integration.test_catalogue import APP, BASE, pytestmark, start  # noqa: F401
-from tests.integration.test_commit_of_copies import run
+from tests.integration.data_images import run
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import busybox_image, directory, file, layer, member
+from tests.rigs.saved_images import APP, BASE
+from tests.rigs.shared import Project
+from tests.rigs.waiting import until_result
+
+pytestmark = needs.sandboxes
 
 _DESCRIBE = (
     "for it in /top $(busybox find /data | busybox sort); do"
@@ -49,7 +53,7 @@ def _hidden_write(path: object) -> str:
 async def test_a_write_through_a_hard_link_of_the_image_shows_under_all_names(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two", prelude=_WORKERS) as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"], agent_prelude=_WORKERS) as cluster:
         prism = cluster.prism
         cluster.run(f"image import {_linked_image(tmp_path / 'image')} {BASE}")
         async with prism.create(BASE) as first:
@@ -87,42 +91,40 @@ async def test_a_write_through_a_hard_link_of_the_image_shows_under_all_names(
         assert await run(sandbox, _DESCRIBE) == files
 
 
-async def test_a_write_through_a_hard_link_of_the_node_is_in_the_diff(tmp_path: Path) -> None:
+async def test_a_write_through_a_hard_link_of_the_node_is_in_the_diff(prism: AsyncPrism) -> None:
     needs.Need(
         "a perl with a hard link", lambda: _PERL_LINKS, "use Debian 12", is_optional=True
     ).check()
-    async with start(tmp_path, "one") as cluster:
-        first = await cluster.prism.create()
-        await run(first, "touch /usr/a; ln /usr/a /usr/b")
-        sandbox = await cluster.prism.create(snapshot=await first.snapshot())
-        await run(sandbox, _hidden_write(_PERL_LINKS[0]))
-        assert (await sandbox.diff()).changed == ["/usr/bin/perl"]
+    first = await prism.create()
+    await run(first, "touch /usr/a; ln /usr/a /usr/b")
+    sandbox = await prism.create(snapshot=await first.snapshot())
+    await run(sandbox, _hidden_write(_PERL_LINKS[0]))
+    assert (await sandbox.diff()).changed == ["/usr/bin/perl"]
 
 
 async def test_restores_and_forks_cannot_pile_up_files_beyond_the_disk_limit(
-    tmp_path: Path,
+    prism: AsyncPrism,
 ) -> None:
-    async with start(tmp_path, "one") as cluster:
-        sandbox = await cluster.prism.create(disk="64Mi", history="1h")
-        await run(sandbox, "head -c 40M /dev/zero > a; ln a /opt/a; truncate -s 1G holes")
-        await sandbox.restore((await sandbox.history())[-1].number)
-        await run(sandbox, "head -c 40M /dev/zero > b")
-        step = (await sandbox.history())[-1]
-        refusal = "81 MiB of files, but the limit is 64 MiB"
-        with pytest.raises(WrongStateError, match="needs a disk of 8") as restore:
-            await sandbox.restore(step.number)
-        with pytest.raises(PrismError, match=refusal) as create:
-            await run(await cluster.prism.create(snapshot=await sandbox.snapshot()), "true")
-        with pytest.raises(PrismError, match=refusal) as fork:
-            await run((await sandbox.fork(1))[0], "true")
-        assert [it.value.origin for it in (restore, create, fork)] == ["sandbox"] * 3
-        await run(await cluster.prism.create(snapshot=step.snapshot, disk="128Mi"), "cmp a b")
-        await run(sandbox, "cmp a b; rm b")
-        await sandbox.restore((await sandbox.history())[-1].number)
+    sandbox = await prism.create(disk="64Mi", history="1h")
+    await run(sandbox, "head -c 40M /dev/zero > a; ln a /opt/a; truncate -s 1G holes")
+    await sandbox.restore((await sandbox.history())[-1].number)
+    await run(sandbox, "head -c 40M /dev/zero > b")
+    step = (await sandbox.history())[-1]
+    refusal = "81 MiB of files, but the limit is 64 MiB"
+    with pytest.raises(WrongStateError, match="needs a disk of 8") as restore:
+        await sandbox.restore(step.number)
+    with pytest.raises(PrismError, match=refusal) as create:
+        await run(await prism.create(snapshot=await sandbox.snapshot()), "true")
+    with pytest.raises(PrismError, match=refusal) as fork:
+        await run((await sandbox.fork(1))[0], "true")
+    assert [it.value.origin for it in (restore, create, fork)] == ["sandbox"] * 3
+    await run(await prism.create(snapshot=step.snapshot, disk="128Mi"), "cmp a b")
+    await run(sandbox, "cmp a b; rm b")
+    await sandbox.restore((await sandbox.history())[-1].number)
 
 
 async def test_a_recovered_sandbox_keeps_more_files_than_its_limit(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with Cluster(tmp_path, agents=["one", "two"]) as cluster:
         sandbox = await cluster.prism.create(disk="64Mi", on_node_loss="restore")
         await run(sandbox, "head -c 40M /dev/zero > a")
         await sandbox.restore(await sandbox.snapshot())
@@ -133,40 +135,42 @@ async def test_a_recovered_sandbox_keeps_more_files_than_its_limit(tmp_path: Pat
         await run(sandbox, "cmp a b")
 
 
-async def test_the_remedies_of_the_docs_for_mappings_and_git_work_in_a_fork(tmp_path: Path) -> None:
+async def test_the_remedies_of_the_docs_for_mappings_and_git_work_in_a_fork(
+    prism: AsyncPrism,
+) -> None:
     mapping = (
         "import mmap, os; it = mmap.mmap(os.open('f', os.O_RDONLY), 0, prot=mmap.PROT_READ);"
         "os.write(os.open('f', os.O_WRONLY), b'new'); print(it[:3].decode())"
     )
-    async with start(tmp_path, "one") as cluster:
-        sandbox = await cluster.prism.create()
-        await run(sandbox, "echo old > f; git init -q; git add f")
-        (fork,) = await sandbox.fork()
-        assert await run(fork, "git update-index -q --refresh; git diff-files") == ""
-        assert await run(fork, f'touch -a f; python3 -c "{mapping}"') == "new\n"
+    sandbox = await prism.create()
+    await run(sandbox, "echo old > f; git init -q; git add f")
+    (fork,) = await sandbox.fork()
+    assert await run(fork, "git update-index -q --refresh; git diff-files") == ""
+    assert await run(fork, f'touch -a f; python3 -c "{mapping}"') == "new\n"
 
 
-async def test_a_grader_has_room_for_a_changed_database(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
-        first = await cluster.prism.create(disk="64Mi")
-        await run(first, r"printf 'SQLite format 3\0' | cat - /dev/zero | head -c 32M > db")
-        await run(first, "chown 7 db; chmod 600 db")
-        model = await cluster.prism.create(snapshot=(task := await first.snapshot()))
-        await run(model, "echo row >> db")
-        grader = await cluster.prism.create_grader(await model.submission(task, ["/workspace"]))
-        assert await run(grader, "tail -c 4 db; stat -c '%u %a' db") == "row\n7 600\n"
+async def test_a_grader_has_room_for_a_changed_database(prism: AsyncPrism) -> None:
+    first = await prism.create(disk="64Mi")
+    await run(first, r"printf 'SQLite format 3\0' | cat - /dev/zero | head -c 32M > db")
+    await run(first, "chown 7 db; chmod 600 db")
+    model = await prism.create(snapshot=(task := await first.snapshot()))
+    await run(model, "echo row >> db")
+    grader = await prism.create_grader(await model.submission(task, ["/workspace"]))
+    assert await run(grader, "tail -c 4 db; stat -c '%u %a' db") == "row\n7 600\n"
 
 
-async def test_a_restore_and_a_delete_do_not_abort_the_journal(tmp_path: Path) -> None:
+async def test_a_restore_and_a_delete_do_not_abort_the_journal(
+    prism: AsyncPrism, project: Project
+) -> None:
     """The kernel would report that on the console. All tests share its log, so look at the disk."""
-    async with start(tmp_path, "one") as cluster:
-        sandbox = await cluster.prism.create()
-        for end in (partial(sandbox.restore, await sandbox.snapshot()), sandbox.delete):
-            await run(sandbox, "echo new > file")
-            with (tmp_path / "one" / "sandboxes" / sandbox.id / "disk").open("rb") as disk:
-                await end()
-                await until_result(partial(asyncio.to_thread, os.fstat, disk.fileno()), _is_removed)
-                assert not os.pread(disk.fileno(), 1, _FEATURES_OFFSET)[0] & _NEEDS_RECOVERY
+    sandbox = await prism.create()
+    agent = project.cluster.agents[(await sandbox.info()).node]
+    for end in (partial(sandbox.restore, await sandbox.snapshot()), sandbox.delete):
+        await run(sandbox, "echo new > file")
+        with (agent.data_dir / "sandboxes" / sandbox.id / "disk").open("rb") as disk:
+            await end()
+            await until_result(partial(asyncio.to_thread, os.fstat, disk.fileno()), _is_removed)
+            assert not os.pread(disk.fileno(), 1, _FEATURES_OFFSET)[0] & _NEEDS_RECOVERY
 
 
 def _is_removed(status: os.stat_result) -> bool:

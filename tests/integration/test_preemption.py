@@ -8,24 +8,26 @@ import pytest_asyncio
 from mcp import Client
 
 from prism_client import AsyncPrism, AsyncSandbox, PrismError, SandboxGoneError
-from tests.integration import harness
-from tests.integration.conftest import prismctl
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.two_nodes import run_agents
+from tests.rigs.cluster import Cluster
+from tests.rigs.gateway import run_gateway
+from tests.rigs.programs import prismctl
+from tests.rigs.waiting import until_result
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def full(
-    cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[AsyncPrism]:
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """A cluster with room for two sandboxes."""
-    control = cluster.nodes[0]
-    directory = tmp_path_factory.mktemp("agents")
-    agents = run_agents(control, directory, "--on-exit=delete", "--slots=2", names=["one"])
-    async with agents, AsyncPrism(control.api) as made:
+    async with Cluster(
+        tmp_path_factory.mktemp("cluster"), agents=["one"], agent_flags=["--slots=2"]
+    ) as made:
         yield made
+
+
+@pytest.fixture(scope="module")
+def full(cluster: Cluster) -> AsyncPrism:
+    return cluster.prism
 
 
 @pytest_asyncio.fixture(autouse=True, loop_scope="module")
@@ -36,7 +38,7 @@ async def empty_afterwards(full: AsyncPrism) -> AsyncIterator[None]:
 
 
 async def _until(sandbox: AsyncSandbox, state: str) -> None:
-    await harness.until_result(sandbox.info, lambda info: info.state == state)
+    await until_result(sandbox.info, lambda info: info.state == state)
 
 
 async def test_interactive_sandbox_takes_the_place_of_the_newest_batch_job(
@@ -126,7 +128,7 @@ async def test_call_to_a_preempted_sandbox_says_so_and_works_when_it_is_repeated
 
 
 async def test_all_front_ends_name_the_cause_and_what_helps(
-    full: AsyncPrism, cluster: harness.Cluster
+    full: AsyncPrism, cluster: Cluster
 ) -> None:
     api = cluster.nodes[0].api
     other = await full.create()
@@ -135,7 +137,7 @@ async def test_all_front_ends_name_the_cause_and_what_helps(
     urgent = await full.create(priority="interactive")
     advice = "PREEMPTED: the cluster has caused this, so try again in a new sandbox"
     for name in (victim.id, "victim"):
-        assert advice in prismctl(api, "exec", name, "true").stderr
+        assert advice in prismctl(api, "exec", name, "true", status=125).stderr
         assert advice in prismctl(api, "sandbox", "explain", name).stdout
     with run_gateway(api) as gateway:
         rest = gateway.request("GET", f"/v1/sandboxes/{victim.id}/execs").json["error"]
@@ -155,14 +157,13 @@ async def test_all_front_ends_name_the_cause_and_what_helps(
 
 @pytest.mark.parametrize("command", ["create", "create --count 1", "run"])
 async def test_wait_for_a_place_that_is_being_freed_is_not_given_up(
-    full: AsyncPrism, cluster: harness.Cluster, command: str, slack: int
+    full: AsyncPrism, cluster: Cluster, command: str, slack: int
 ) -> None:
     await full.create()
     await _slow_victim(full, "slow", end_s=2 * slack)
     words = [*command.split(), "--priority=interactive", *(["true"] if "run" in command else [])]
     timeout = f"--request-timeout={slack}s"
-    done = await asyncio.to_thread(prismctl, cluster.nodes[0].api, timeout, *words)
-    assert done.returncode == 0, done.stderr
+    await asyncio.to_thread(prismctl, cluster.nodes[0].api, timeout, *words)
 
 
 async def test_gang_gives_way_and_returns_as_a_whole_and_takes_places(full: AsyncPrism) -> None:
@@ -181,7 +182,7 @@ async def test_gang_gives_way_and_returns_as_a_whole_and_takes_places(full: Asyn
 
 
 async def test_command_through_e2b_says_that_it_was_preempted(
-    full: AsyncPrism, cluster: harness.Cluster
+    full: AsyncPrism, cluster: Cluster
 ) -> None:
     await full.create(priority="interactive")
     with run_gateway(cluster.nodes[0].api) as gateway:

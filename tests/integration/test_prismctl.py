@@ -8,26 +8,28 @@ import pytest
 from click.testing import CliRunner, Result
 
 from prism_cli.app import app
-from tests.integration import harness
+from tests.rigs.cluster import Cluster, fake_agent
 
 APP = "127.0.0.1:9/app:1"
 
 
-def prismctl(cluster: harness.Cluster, line: str) -> Result:
-    arguments = [f"--api={cluster.nodes[0].api}", *shlex.split(line)]
-    return CliRunner().invoke(app, arguments, input="text", catch_exceptions=False)
+def prismctl(cluster: Cluster, line: str, status: int = 0) -> Result:
+    """Run prismctl in this process, which is faster than a fork. It must end with this status."""
+    arguments = [f"--api={cluster.control.api}", *shlex.split(line)]
+    done = CliRunner().invoke(app, arguments, input="text", catch_exceptions=False)
+    assert done.exit_code == status, f"{line}: {done.output}"
+    return done
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _objects(cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    with harness.fake_agent(tmp_path_factory.mktemp("agent"), "worker", cluster):
-        for line in (
-            "create web",
-            "node-group create cpu --provider local --max 0",
-            "project create a",
-        ):
-            assert prismctl(cluster, line).exit_code == 0
-        yield
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """A cluster with a node, a sandbox, a node group and a project."""
+    directory = tmp_path_factory.mktemp("cluster")
+    with Cluster(directory) as made, fake_agent(directory, "worker", made):
+        prismctl(made, "create web")
+        prismctl(made, "node-group create cpu --provider local --max 0")
+        prismctl(made, "project create a")
+        yield made
 
 
 @pytest.fixture(autouse=True)
@@ -90,10 +92,9 @@ def _empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_a_wrong_value_has_the_exit_status_2_and_is_named(
-    cluster: harness.Cluster, line: str, named: str
+    cluster: Cluster, line: str, named: str
 ) -> None:
-    done = prismctl(cluster, line)
-    assert done.exit_code == 2, done.stderr
+    done = prismctl(cluster, line, status=2)
     assert named in done.stderr, done.stderr
 
 
@@ -116,15 +117,13 @@ def test_a_wrong_value_has_the_exit_status_2_and_is_named(
         ),
     ],
 )  # fmt: skip
-def test_a_filter_that_names_nothing_is_an_error(cluster: harness.Cluster, line: str) -> None:
-    done = prismctl(cluster, line)
-    assert done.exit_code == 1, done.stderr
+def test_a_filter_that_names_nothing_is_an_error(cluster: Cluster, line: str) -> None:
+    done = prismctl(cluster, line, status=1)
     assert "nosuch" in done.stderr, done.stderr
 
 
-def test_a_filter_that_names_something_shows_its_objects_or_none(cluster: harness.Cluster) -> None:
+def test_a_filter_that_names_something_shows_its_objects_or_none(cluster: Cluster) -> None:
     assert prismctl(cluster, "ls --node worker -o name").stdout == "web\n"
     for line in ("ls --node worker --all-regions", "ls -l a=b", "token ls", "project usage"):
         done = prismctl(cluster, f"{line} --project a -o name")
-        assert done.exit_code == 0, line
         assert done.output == "", line

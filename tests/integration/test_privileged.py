@@ -3,7 +3,6 @@
 These are virtual machines, so only `make vm` runs this.
 """
 
-import asyncio
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,12 +12,9 @@ import pytest
 from prism_agent.runtime.vm.kernel import find_kernel
 from tests import needs
 from tests.docker_parity.docker import Docker
-from tests.image_builder import whole_linux_image
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import AgentProcess
-from tests.integration.conftest import prismctl
-from tests.integration.test_docker import start_engine
+from tests.integration.docker_engine import start_engine
+from tests.rigs.cluster import Cluster
+from tests.rigs.image_builder import whole_linux_image
 
 pytestmark = [needs.time_for_vms, pytest.mark.timeout(1800)]
 
@@ -52,20 +48,16 @@ services:
 async def docker(tmp_path: Path) -> AsyncIterator[Docker]:
     """A client of an engine. Its node prefers another runtime, and has whole-linux:1."""
     needs.vm.check()
-    with harness.cluster(tmp_path / "control", 1) as cluster:
-        control = cluster.leader()
-        flags = ("--on-exit=delete", f"--vm-kernel={find_kernel()}")
-        async with running(AgentProcess(tmp_path / "agent", control.api, *flags)):
-            await asyncio.to_thread(control.wait_for_nodes, 1)
-            archive = shutil.make_archive(str(tmp_path / "image"), "tar", whole_linux_image())
-            done = prismctl(control.api, "image", "import", archive, "whole-linux:1")
-            assert done.returncode == 0, done.stderr
-            with start_engine(cluster, "serve", f"--socket={tmp_path}/docker.sock") as engine:
-                try:
-                    assert "DOCKER_HOST" in engine.stdout.readline()
-                    yield Docker(tmp_path)
-                finally:
-                    engine.terminate()
+    flags = ("--runtime=auto", "--on-exit=delete", f"--vm-kernel={find_kernel()}")
+    async with Cluster(tmp_path, agents=["one"], agent_flags=flags) as cluster:
+        archive = shutil.make_archive(str(tmp_path / "image"), "tar", whole_linux_image())
+        cluster.run(f"image import {archive} whole-linux:1")
+        with start_engine(cluster, "serve", f"--socket={tmp_path}/docker.sock") as engine:
+            try:
+                assert "DOCKER_HOST" in engine.stdout.readline()
+                yield Docker(tmp_path)
+            finally:
+                engine.terminate()
 
 
 def run(docker: Docker, *arguments: str) -> str:

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -25,12 +24,14 @@ from prism.snapshot.v1 import snapshot_pb2 as snapshots
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 from prism_daemon_base.caller import Role
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import AgentProcess
-from tests.integration.control.tokens import bearer, create
-from tests.registry import Registry
+from tests.integration.quota_refusals import REFUSALS, refusing_at_once
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import CLOSED, ControlNode
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.programs import run_program
+from tests.rigs.registry import Registry
+from tests.rigs.tokens import bearer, create
+from tests.rigs.waiting import wait_for
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
@@ -47,7 +48,7 @@ UNKNOWN_APP = "127.0.0.1:9/blue/apq:1"
 class Team:
     """The calls of one project's administrator."""
 
-    node: harness.ControlNode
+    node: ControlNode
     secret: str
 
     def call(self, method: str, **fields: Any) -> Any:
@@ -66,7 +67,7 @@ class Team:
     def import_image(self, layout: Path, reference: str, *, shared: bool = False) -> images.Image:
         """Import an OCI layout."""
         archive = layout.with_suffix(".tar")
-        subprocess.run(["tar", "-cf", archive, "-C", layout, "."], check=True)
+        run_program("tar", "-cf", archive, "-C", layout, ".")
         data = archive.read_bytes()
         parts = [images.ImportImageRequest(image=reference, data=data, shared=shared)]
         stub = image_pb2_grpc.ImageServiceStub(self.node.channel)
@@ -86,22 +87,25 @@ class Teams:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def teams(
-    cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Teams]:
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    """A cluster that needs tokens. It has no node yet."""
+    async with Cluster(tmp_path_factory.mktemp("cluster"), 1, CLOSED, prelude=REFUSALS) as made:
+        yield made
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def teams(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Teams]:
     control = cluster.nodes[0]
-    directory = tmp_path_factory.mktemp("agent")
+    directory = tmp_path_factory.mktemp("image")
     first = create(control, "operator", Role.OPERATOR)
     made = []
     for name in ("red", "blue"):
         control.call("CreateProject", bearer(first), name=name)
         made.append(Team(control, create(control, name, Role.ADMIN, first, name)))
     red, blue = made
-    agent = AgentProcess(directory / "data", control.api, "--runtime=namespaces")
     layout = busybox_image(directory / "layout", command=["blue"])
     assert "no node is READY" in refusal(blue.import_image, layout, APP)
-    async with running(agent):
-        control.wait_for_nodes(1, bearer(first))
+    async with cluster.run_agents(names=["one"]):
         image = blue.import_image(layout, APP)
         sandbox = blue.create("web", APP)
         saved = blue.call("CreateSnapshot", sandbox="web", name="saved")
@@ -132,7 +136,7 @@ async def test_other_projects_do_not_see_the_images_or_start_sandboxes_from_them
             teams.red.call("DeleteSandbox", sandbox="thief", wait=True)
         return text.replace(image.removeprefix("snapshot://"), "X")
 
-    harness.wait_for("the node reports its images", lambda: is_on_the_node(teams.blue))
+    wait_for("the node reports its images", lambda: is_on_the_node(teams.blue))
     assert teams.blue.references() == [APP]
     for team in (teams.red, teams.operator):
         assert team.references() == []
@@ -226,13 +230,15 @@ async def test_quotas_of_images_and_snapshots(
     green.call("CreateSnapshot", sandbox="web", name="first")
     commit = partial(green.call, "CommitSandbox", sandbox="web", image=other)
     save = partial(green.call, "CreateSnapshot", sandbox="web", name="second")
-    for answer in (
-        refusal(green.import_image, layouts[0], other),
-        refusal(green.call, "PullImage", image=pulled),
-        refusal(green.create, "of-other", pulled),
-        refusal(commit),
-        refusal(save),
-    ):
+    with refusing_at_once(boss.node):
+        answers = (
+            refusal(green.import_image, layouts[0], other),
+            refusal(green.call, "PullImage", image=pulled),
+            refusal(green.create, "of-other", pulled),
+            refusal(commit),
+            refusal(save),
+        )
+    for answer in answers:
         assert re.search("1 of 1 (images|snapshots) in use", answer)
     usage = green.call("GetProject").usage
     assert usage.images == 1
@@ -244,12 +250,14 @@ async def test_quotas_of_images_and_snapshots(
     assert green.call("GetProject").usage.snapshot_bytes == usage.snapshot_bytes
     green.create("other-web", own)
     for call in (commit, partial(green.call, "CreateSnapshot", sandbox="other-web")):
-        assert re.match("QUOTA_EXCEEDED: .*the quota of the project for", refusal(call))
+        with refusing_at_once(boss.node):
+            assert re.match("QUOTA_EXCEEDED: .*the quota of the project for", refusal(call))
     assert green.references() == [own]
     # Only the inventory of its node has a pulled image.
     boss.call("UpdateProject", name="green", quota={"images": 2, "image_bytes": 0})
     green.call("PullImage", image=pulled)
     assert green.call("GetProject").usage.image_bytes > 1.9 * usage.image_bytes
-    assert "2 of 2 images in use" in refusal(commit)
+    with refusing_at_once(boss.node):
+        assert "2 of 2 images in use" in refusal(commit)
     green.call("DeleteImage", image=pulled)
     commit()

@@ -1,5 +1,6 @@
 """A real Prometheus has data for each panel of the dashboard, and for each alert."""
 
+import asyncio
 import json
 import os
 import re
@@ -18,12 +19,12 @@ import pytest_asyncio
 import yaml
 
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.gateway.client import GatewayClient
-from tests.integration.gateway.conftest import run_gateway
-from tests.ports import free_port
-from tests.unit.test_monitoring import gauges_of_limits
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import OWN_TLS
+from tests.rigs.gateway import GatewayClient, run_gateway
+from tests.rigs.monitoring import gauges_of_limits
+from tests.rigs.ports import free_port
+from tests.rigs.waiting import wait_for
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 #: What Grafana puts in place of a variable, for a scrape interval of two seconds.
@@ -81,7 +82,7 @@ def run_prometheus(directory: Path, targets: dict[str, list[str]]) -> Iterator[P
         )
     server = Prometheus(address)
     try:
-        harness.wait_for("Prometheus", server.is_ready)
+        wait_for("Prometheus", server.is_ready)
         yield server
     finally:
         process.kill()
@@ -109,14 +110,13 @@ async def prometheus(
     directory = tmp_path_factory.mktemp("prometheus")
     with (
         mock.patch.dict(os.environ, LOCAL_NODES_DIRECTORY=str(directory / "nodes")),
-        harness.cluster(directory, 3, harness.OWN_TLS) as cluster,
+        Cluster(directory, 3, OWN_TLS) as cluster,
     ):
-        api = ",".join(node.api for node in cluster.nodes)
+        api = cluster.api
         first = cluster.nodes[0]
-        agent = AgentProcess(
-            directory / "agent", api, "--runtime=namespaces", "--on-exit=delete", *first.agent_flags
-        )
+        agent = cluster.create_agent("agent", "--on-exit=delete", *first.agent_flags)
         await agent.start()
+        await asyncio.to_thread(first.wait_for_ready_nodes, agent.name)
         with run_gateway(api, token=first.token) as gateway:
             gateway.headers = {"Authorization": f"Bearer {first.token}"}
             quota = {"name": "evals", "quota": {"sandboxes": 10}}
@@ -149,7 +149,7 @@ def test_each_panel_and_alert_has_data(prometheus: tuple[Prometheus, GatewayClie
         return not missing
 
     try:
-        harness.wait_for("data for each query", all_found)
+        wait_for("data for each query", all_found)
     except AssertionError:
         raise AssertionError(f"no data for {missing}") from None
     for target in targets:
@@ -168,7 +168,7 @@ def test_the_daemons_have_the_gauges_that_the_page_of_limits_names(
         return {re.sub("^(quota|room)_.*", r"\1_*", it["limit"]) for it in found}
 
     with suppress(AssertionError):  # the comparison below has a better message
-        harness.wait_for("all gauges", lambda: exported() >= named)
+        wait_for("all gauges", lambda: exported() >= named)
     assert exported() == named
 
 
@@ -177,7 +177,7 @@ def test_no_alert_is_wrong_about_a_healthy_cluster(
 ) -> None:
     server, _ = prometheus
 
-    harness.wait_for("the first metrics", lambda: server.query("prism_raft_is_leader == 1"))
+    wait_for("the first metrics", lambda: server.query("prism_raft_is_leader == 1"))
     began = datetime.now(UTC)
 
     def is_quiet() -> bool:
@@ -190,4 +190,4 @@ def test_no_alert_is_wrong_about_a_healthy_cluster(
             for rule in group["rules"]
         )
 
-    harness.wait_for("an evaluation without alerts", is_quiet)
+    wait_for("an evaluation without alerts", is_quiet)

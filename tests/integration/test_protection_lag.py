@@ -4,20 +4,20 @@ import json
 import re
 from pathlib import Path
 
-from tests.integration.harness import wait_for
+from tests import needs
+from tests.integration.recoveries import QUICK_REPORTS
 from tests.integration.replication import replicated
-from tests.integration.test_catalogue import _SHORT_LEASE, pytestmark, start  # noqa: F401
+from tests.rigs.cluster import Cluster
+from tests.rigs.preludes import short_lease
+from tests.rigs.waiting import wait_for
 
-#: For control nodes: a lag is reported after two seconds.
-_QUICK_REPORTS = """
-from prism_control.data.histories import log_keeper
-log_keeper._LAG_MS_MAX, log_keeper._POLL_S = 2000, 0.5
-"""
+pytestmark = needs.sandboxes
+
 METRIC = "prism_history_lag_seconds"
 
 
 async def test_a_cordon_of_the_only_other_node_is_shown_until_it_ends(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", "two", size=2, control_prelude=_QUICK_REPORTS) as cluster:
+    async with Cluster(tmp_path, 2, prelude=QUICK_REPORTS, agents=["one", "two"]) as cluster:
         cluster.run("node cordon two")
         sandbox = await cluster.prism.create(name="web", on_node_loss="restore")
         await sandbox.exec("touch a")
@@ -30,7 +30,7 @@ async def test_a_cordon_of_the_only_other_node_is_shown_until_it_ends(tmp_path: 
             assert re.search(r"lags by 2 steps and \d+[sm]: .*two is cordoned", cluster.run(line))
         shown = json.loads(cluster.run("sandbox info web -o json"))
         assert shown["history"]["protection_lag"]["reason"] == lag.reason
-        wait_for("the metric", lambda: cluster.leader.metric(METRIC) > 0)
+        wait_for("the metric", lambda: cluster.leader().metric(METRIC) > 0)
         # `info` shows the state of the follower that answers, which applies it after the leader.
         wait_for("a warning", lambda: cluster.control.cluster().warnings)
         for line in ("info", "node info one"):
@@ -44,7 +44,7 @@ async def test_a_cordon_of_the_only_other_node_is_shown_until_it_ends(tmp_path: 
         assert "moving" not in cluster.run("node info one")
         assert "all steps have a second replica" in cluster.run("sandbox info web")
         assert (await cluster.prism.histories.get("web")).protection_lag is None
-        wait_for("the metric is 0", lambda: cluster.leader.metric(METRIC) == 0)
+        wait_for("the metric is 0", lambda: cluster.leader().metric(METRIC) == 0)
 
         await cluster.agents["two"].kill()
         await sandbox.exec("touch b")
@@ -56,8 +56,8 @@ async def test_a_cordon_of_the_only_other_node_is_shown_until_it_ends(tmp_path: 
 async def test_a_sandbox_says_that_its_history_is_unreachable_and_then_lost(
     tmp_path: Path, slack: int
 ) -> None:
-    lease = _SHORT_LEASE.format(seconds=4 * slack)
-    async with start(tmp_path, "one", "two", control_prelude=lease) as cluster:
+    lease = short_lease(4 * slack)
+    async with Cluster(tmp_path, prelude=lease, agents=["one", "two"]) as cluster:
         cluster.run("node cordon two")
         sandbox = await cluster.prism.create(name="web", on_node_loss="restore")
         await sandbox.exec("touch a")
@@ -79,8 +79,8 @@ async def test_a_sandbox_says_that_its_history_is_unreachable_and_then_lost(
 async def test_the_loss_of_the_only_replica_is_shown_without_a_new_step(
     tmp_path: Path, slack: int
 ) -> None:
-    prelude = _QUICK_REPORTS + _SHORT_LEASE.format(seconds=4 * slack)
-    async with start(tmp_path, "one", "two", control_prelude=prelude) as cluster:
+    prelude = QUICK_REPORTS + short_lease(4 * slack)
+    async with Cluster(tmp_path, prelude=prelude, agents=["one", "two"]) as cluster:
         sandbox = await cluster.prism.create(history="1h", node_selector={"n": "one"})
         await replicated(cluster.prism, sandbox)
         await cluster.agents["two"].kill()
@@ -97,7 +97,9 @@ async def hang(self, request, context):
     await asyncio.Event().wait()
 StepService.UpdateLogs = hang
 """
-    async with start(tmp_path, "one", prelude=deaf, control_prelude=_QUICK_REPORTS) as cluster:
+    async with Cluster(
+        tmp_path, prelude=QUICK_REPORTS, agents=["one"], agent_prelude=deaf
+    ) as cluster:
         await cluster.prism.create(history="1h")
-        wait_for("the metric", lambda: cluster.leader.metric(METRIC) > 0)
+        wait_for("the metric", lambda: cluster.leader().metric(METRIC) > 0)
         wait_for("a finding", lambda: "PROBLEM: unknown for node one" in cluster.run("info"))

@@ -1,6 +1,5 @@
 """The cluster chooses the region of a sandbox, and counts quotas over all regions."""
 
-import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -13,23 +12,23 @@ from prism.sandbox.v1.sandbox_pb2 import ListSandboxesRequest
 from prism_client import AsyncPrism, PrismError
 from prism_client.aio.connection import Connection
 from prism_client.config import load_config
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.conftest import prismctl
-from tests.integration.harness import until, wait_for
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
+from tests.rigs.programs import prismctl
+from tests.rigs.waiting import until, wait_for
 
 
 @dataclass
 class Regions:
     """us has three control nodes and room for two sandboxes; eu has room for four."""
 
-    us: harness.Cluster
-    eu: harness.Cluster
+    us: Cluster
+    eu: Cluster
     #: A follower of us takes the calls, so they go through the leader too.
-    node: harness.ControlNode
+    node: ControlNode
 
-    def run(self, *arguments: str) -> str:
-        done = prismctl(self.node.api, *arguments)
+    def run(self, *arguments: str, status: int = 0) -> str:
+        done = prismctl(self.node.api, *arguments, status=status)
         return done.stdout + done.stderr
 
     def wait_for_room(self, *rooms: int) -> None:
@@ -41,25 +40,15 @@ class Regions:
 
 @pytest.fixture
 async def regions(tmp_path: Path) -> AsyncIterator[Regions]:
-    with harness.cluster(tmp_path / "us", 3) as us, harness.cluster(tmp_path / "eu", 1) as eu:
+    with Cluster(tmp_path / "us", 3) as us, Cluster(tmp_path / "eu", 1) as eu:
         made = Regions(us, eu, us.followers()[0])
-        agents = [
-            AgentProcess(
-                tmp_path / f"agent-{name}",
-                ",".join(node.api for node in cluster.nodes),
-                "--runtime=fake",
-                f"--name={name}-1",
-                f"--slots={slots}",
-            )
-            for name, cluster, slots in (("us", us, 2), ("eu", eu, 4))
-        ]
-        await asyncio.gather(*(agent.start() for agent in agents))
-        try:
-            assert made.run("region", "join", "eu", eu.nodes[0].api, "--here", "us") == "eu\n"
+        async with (
+            us.run_agents("--runtime=fake", "--slots=2", names=["us-1"]),
+            eu.run_agents("--runtime=fake", "--slots=4", names=["eu-1"]),
+        ):
+            assert made.run("region", "join", "eu", eu.api, "--here", "us") == "eu\n"
             made.wait_for_room(4, 2)
             yield made
-        finally:
-            await asyncio.gather(*(agent.clear() for agent in agents))
 
 
 async def test_a_full_region_passes_work_on_and_never_twice(regions: Regions) -> None:
@@ -81,7 +70,7 @@ async def test_a_full_region_passes_work_on_and_never_twice(regions: Regions) ->
     assert regions.run("--region", "e*", "create", "web") == "eu/web\n"
     assert regions.run("create", "eu/job", "-l", "job=1") == "eu/job\n"
     assert regions.run("rm", "--label", "job=1", "--all-regions") == "eu/job\n"
-    assert "no region is called asia-*" in regions.run("--region", "asia-*", "create")
+    assert "no region is called asia-*" in regions.run("--region", "asia-*", "create", status=1)
 
     connection = Connection(load_config(regions.node.api, region="eu"))
     list_all = partial(
@@ -107,7 +96,9 @@ async def test_a_project_keeps_to_its_regions_and_to_one_quota(regions: Regions)
     wait_for("eu knows the project", lambda: not eu.reason("GetProject", name="health"))
     assert regions.run("--project", "health", "create", "a") == "eu/a\n"
     for refused in (("create", "us/b"), ("volume", "create", "v")):
-        assert "this is us: use --region eu" in regions.run("--project", "health", *refused)
+        assert "this is us: use --region eu" in regions.run(
+            "--project", "health", *refused, status=1
+        )
 
     # eu has a default project of its own, which demands nothing.
     regions.run("project", "update", "default", "--isolation", "vm")
@@ -115,7 +106,7 @@ async def test_a_project_keeps_to_its_regions_and_to_one_quota(regions: Regions)
     passed_on = regions.node.call("CreateSandbox", in_eu, request_id="strong")
     assert passed_on.region == "eu"
     assert passed_on.spec.runtime == "vm"
-    weak = regions.run("--region", "e*", "create", "--runtime", "fake")
+    weak = regions.run("--region", "e*", "create", "--runtime", "fake", status=2)
     assert "requires the isolation vm" in weak
 
     regions.run("project", "update", "health", "--regions", "any")
@@ -129,7 +120,7 @@ async def test_a_project_keeps_to_its_regions_and_to_one_quota(regions: Regions)
     assert "Sandboxes" in regions.run("region", "info", "eu")
     assert regions.run("region", "leave") == "us\n"
     assert "1 of 2" in regions.run("project", "info", "health")
-    wrong = regions.run("region", "join", "asia", eu.api, "--here", "us")
+    wrong = regions.run("region", "join", "asia", eu.api, "--here", "us", status=1)
     assert "has not joined: it is the region eu already" in wrong
     assert "HERE" not in regions.run("region", "ls")
     for _ in range(2):  # also a region that was removed while it ran

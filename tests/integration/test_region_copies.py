@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -16,12 +15,12 @@ from prism.region.v1 import transfer_pb2_grpc
 from prism_client import AsyncPrism, NotFoundError, PrismError
 from prism_daemon_base.caller import Role
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import MAIN, AgentProcess
-from tests.integration.control.tokens import bearer, create, failure
-from tests.registry import Registry
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.registry import Registry
+from tests.rigs.tokens import bearer, create, failure
+from tests.rigs.waiting import wait_for
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
@@ -55,8 +54,8 @@ class Regions:
         base, taken: Two names of an image in the registry.
     """
 
-    east: harness.ControlNode
-    west: harness.ControlNode
+    east: ControlNode
+    west: ControlNode
     token: str
     base: str
     taken: str
@@ -96,28 +95,26 @@ async def regions(
     directory = tmp_path_factory.mktemp("regions")
     base = registry.push(busybox_image(directory / "layout"), "regions/base:1")
     taken = registry.push(directory / "layout", "regions/app:1")
-    async with AsyncExitStack() as stack:
-        east = stack.enter_context(harness.cluster(directory / "east", 1)).nodes[0]
-        west = stack.enter_context(harness.cluster(directory / "west", 2))
-        flags = ("--runtime=namespaces", "--on-exit=delete")
-        for name in ("e1", *WEST_NODES):
-            api = west.leader().api if name in WEST_NODES else east.api
-            agent = AgentProcess(
-                directory / name, api, f"--name={name}", f"--label=n={name}", *flags
-            )
-            agent.program = f"{_DROPS_DURING_TRANSFER}\n{MAIN}"
-            await stack.enter_async_context(running(agent))
-        east.wait_for_nodes(1)
-        west.leader().wait_for_nodes(2)
+    agents: dict[str, Any] = {
+        "agent_flags": ["--on-exit=delete"],
+        "agent_prelude": _DROPS_DURING_TRANSFER,
+    }
+    async with (
+        Cluster(directory / "east", agents=["e1"], **agents) as first,
+        Cluster(directory / "west", 2, agents=WEST_NODES, **agents) as west,
+    ):
+        east = first.control
         token = create(east, "root", Role.OPERATOR)
         for name in ("red", "blue"):
             east.call("CreateProject", bearer(token), name=name)
         addresses = [node.api for node in west.nodes]
         its_token = create(west.leader(), "root", Role.OPERATOR)
+        # A node that has not heard of the first token lets everybody in.
+        wait_for("all need tokens", lambda: all(map(failure, west.nodes)))
         join = {"name": "west", "api_addresses": addresses, "token": its_token, "here": "east"}
         east.call("JoinRegion", bearer(token), **join)
         follower = west.followers()[0]
-        harness.wait_for("west knows the projects", lambda: not failure(follower, token, "blue"))
+        wait_for("west knows the projects", lambda: not failure(follower, token, "blue"))
         yield Regions(east, follower, token, base, taken)
 
 
@@ -135,7 +132,7 @@ async def test_an_image_is_copied_once_and_only_for_its_project(regions: Regions
     async with regions.client("west", "red") as west:
         first = await regions.build("red", regions.taken, "one")
         # Somebody else's image in the registry has the same name.
-        harness.wait_for("east knows of it", partial(regions.is_reported, regions.taken))
+        wait_for("east knows of it", partial(regions.is_reported, regions.taken))
         assert await versions(west, regions.taken) == {"one"}
         # Each of the two layers comes in three calls: its index, its file system, and the rest.
         assert regions.sent("ReadChunks") == 6
@@ -186,7 +183,7 @@ async def test_a_snapshot_comes_with_its_image_and_its_settings(regions: Regions
             "UpdateProject", bearer(regions.token), name="red", quota={"snapshots": 1}
         )
         get = partial(regions.west.call, "GetProject", bearer(regions.token), name="red")
-        harness.wait_for("west knows the quota", lambda: get().quota.snapshots)
+        wait_for("west knows the quota", lambda: get().quota.snapshots)
         with pytest.raises(PrismError, match="1 of 1 snapshots in use"):
             await west.snapshots.pull("second")
         await west.snapshots.delete("first")

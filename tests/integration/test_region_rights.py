@@ -10,15 +10,11 @@ from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 
 from prism_contract.names import generate_id
 from prism_daemon_base.caller import Role
-from tests.integration.control.tokens import bearer, create, failure
-from tests.integration.harness import (
-    WAIT_S,
-    ControlNode,
-    cluster,
-    reason_of_stream,
-    run_prismctl,
-    wait_for,
-)
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode, reason_of_stream
+from tests.rigs.programs import run_prismctl
+from tests.rigs.tokens import bearer, create, failure
+from tests.rigs.waiting import WAIT_S, wait_for
 
 
 class Regions(NamedTuple):
@@ -43,7 +39,7 @@ class Regions(NamedTuple):
 @pytest.fixture(scope="module")
 def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
     directory = tmp_path_factory.mktemp("regions")
-    with cluster(directory / "east", 1) as one, cluster(directory / "west", 1) as other:
+    with Cluster(directory / "east", 1) as one, Cluster(directory / "west", 1) as other:
         east = one.nodes[0]
         west = other.nodes[0]
         root, west_root = (create(node, "root", Role.OPERATOR) for node in (east, west))
@@ -67,15 +63,17 @@ def test_a_token_of_a_region_that_is_away_is_listed_and_can_be_revoked(regions: 
     watch = east.call("WatchSandboxes", bearer(secret))
     watch.initial_metadata()
 
-    def prismctl(*arguments: str) -> Any:
-        return run_prismctl("token", *arguments, PRISM_API=east.api, PRISM_TOKEN=root)
+    def prismctl(*arguments: str, status: int = 0) -> Any:
+        return run_prismctl(
+            "token", *arguments, status=status, PRISM_API=east.api, PRISM_TOKEN=root
+        )
 
     with away(west):
         lines = [line.split() for line in prismctl("ls").stdout.splitlines()]
         assert ["leaked", "admin", "-", "west"] in [line[:4] for line in lines]
-        assert "use --region west" in prismctl("rotate", "leaked").stderr
-        assert "several tokens have the name 'root'" in prismctl("revoke", "root").stderr
-        assert prismctl("revoke", "leaked").returncode == 0
+        assert "use --region west" in prismctl("rotate", "leaked", status=1).stderr
+        assert "several tokens have the name 'root'" in prismctl("revoke", "root", status=2).stderr
+        prismctl("revoke", "leaked")
         assert failure(east, secret) == reason_of_stream(watch) == "UNAUTHENTICATED"
         assert "leaked" not in prismctl("ls").stdout
     wait_for("west removes it", lambda: failure(west, secret) == "UNAUTHENTICATED")

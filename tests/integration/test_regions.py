@@ -8,23 +8,21 @@ import pytest
 
 from prism_client import AsyncPrism, NotFoundError, PrismError
 from prism_daemon_base.caller import Role
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import AgentProcess
-from tests.integration.conftest import prismctl
-from tests.integration.control.tokens import bearer, create, failure
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.harness import OWN_TLS, ControlNode, cluster, wait_for
+from tests import needs
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import OWN_TLS, ControlNode
+from tests.rigs.gateway import run_gateway
+from tests.rigs.programs import prismctl
+from tests.rigs.tokens import bearer, create, failure
+from tests.rigs.waiting import until_result, wait_for
 
 
 async def test_one_address_serves_all_regions(tmp_path: Path) -> None:
-    with cluster(tmp_path / "east", 1) as one, cluster(tmp_path / "west", 3) as three:
-        east = one.nodes[0]
-        west = three.followers()[0]
+    with Cluster(tmp_path / "east", 1) as one, Cluster(tmp_path / "west", 3) as three:
+        east = one.control
+        west = three.control
         addresses = [node.api for node in three.nodes]
-        agent = AgentProcess(tmp_path / "agent", ",".join(addresses), "--on-exit=delete")
-        async with running(agent):
-            west.wait_for_nodes(1)
+        async with three.run_agents("--on-exit=delete", names=["w1"]):
             root, west_root = (create(node, "root", Role.OPERATOR) for node in (east, west))
             # A node that has not heard of the first token lets everybody in.
             wait_for("all need tokens", lambda: all(map(failure, three.nodes)))
@@ -49,11 +47,29 @@ async def test_one_address_serves_all_regions(tmp_path: Path) -> None:
         assert problems() == {"west": False}
 
 
+@needs.root
+async def test_a_snapshot_of_one_region_starts_in_another(tmp_path: Path) -> None:
+    async with (
+        Cluster(tmp_path / "east", agents=["e1"]) as east,
+        Cluster(tmp_path / "west", agents=["w1"]) as west,
+    ):
+        east.control.call("JoinRegion", name="west", api_addresses=[west.api], here="east")
+        async with east.prism.create() as sandbox:
+            await sandbox.files.write("/version", "saved")
+            await sandbox.snapshot("ready")
+        async with (
+            AsyncPrism(east.api, region="west") as prism,
+            prism.create(snapshot="ready") as copy,
+        ):
+            assert (await copy.info()).node == "w1"
+            assert await copy.files.read("/version") == "saved"
+
+
 def test_tokens_work_in_both_regions_when_the_join_returns(tmp_path: Path) -> None:
     # West cannot call east at this address, so it has only what the join has brought.
     with (
-        cluster(tmp_path / "east", 1, "--region-api=127.0.0.1:9") as one,
-        cluster(tmp_path / "west", 1) as other,
+        Cluster(tmp_path / "east", 1, "--region-api=127.0.0.1:9") as one,
+        Cluster(tmp_path / "west", 1) as other,
     ):
         east = one.nodes[0]
         west = other.nodes[0]
@@ -83,10 +99,10 @@ async def check_calls_through(node: ControlNode, token: str) -> None:
         (made,) = node.call("ForkSandbox", bearer(token), sandbox="west/web").sandboxes
         assert made.region == "west"
         async with await prism.connect(made.id) as fork:
-            await harness.until_result(fork.info, lambda info: info.state == "READY")
+            await until_result(fork.info, lambda info: info.state == "READY")
             assert await fork.files.read("a.txt") == "text"
     async with AsyncPrism(east, token=token, region="*") as prism, prism.create() as sandbox:
-        assert (await sandbox.info()).node == "test-node"  # east has no node
+        assert (await sandbox.info()).node == "w1"  # east has no node
     async with AsyncPrism(east, token=token, region="north") as prism:
         with pytest.raises(NotFoundError, match="there is no region 'north'"):
             await prism.sandboxes()
@@ -95,7 +111,7 @@ async def check_calls_through(node: ControlNode, token: str) -> None:
 @pytest.fixture
 def regions(tmp_path: Path) -> Iterator[tuple[ControlNode, ControlNode]]:
     """The control nodes of east and west, which need no tokens and have no nodes."""
-    with cluster(tmp_path / "east", 1) as east, cluster(tmp_path / "west", 1) as west:
+    with Cluster(tmp_path / "east", 1) as east, Cluster(tmp_path / "west", 1) as west:
         east.nodes[0].call(
             "JoinRegion", name="west", api_addresses=[west.nodes[0].api], here="east"
         )
@@ -107,10 +123,10 @@ def test_http_clients_and_commands_name_the_region(
 ) -> None:
     east, _ = regions
     for name in ("west/a", "west/b", "b"):
-        assert prismctl(east.api, "create", "--no-wait", name).returncode == 0
-    mixed = prismctl(east.api, "rm", "west/a", "b")
+        prismctl(east.api, "create", "--no-wait", name)
+    mixed = prismctl(east.api, "rm", "west/a", "b", status=2)
     assert "all sandboxes must be in the same region" in mixed.stderr
-    assert prismctl(east.api, "rm", "--no-wait", "west/a").returncode == 0
+    prismctl(east.api, "rm", "--no-wait", "west/a")
     with run_gateway(east.api) as gateway:
         headers = {"Prism-Region": "west"}
         found = gateway.request("GET", "/v1/sandboxes", headers=headers).json["sandboxes"]
@@ -149,7 +165,7 @@ def test_no_call_gets_round_the_rules_of_regions(regions: tuple[ControlNode, Con
 
 
 def test_every_control_node_warns_of_a_lost_member_and_of_a_silent_region(tmp_path: Path) -> None:
-    with cluster(tmp_path / "east", 3) as east, cluster(tmp_path / "west", 1) as west:
+    with Cluster(tmp_path / "east", 3) as east, Cluster(tmp_path / "west", 1) as west:
         leader = east.leader()
         (asked, lost) = east.followers()
         leader.call("JoinRegion", name="west", api_addresses=[west.nodes[0].api], here="east")
@@ -169,9 +185,9 @@ def test_every_control_node_warns_of_a_lost_member_and_of_a_silent_region(tmp_pa
 
 def test_join_with_an_unknown_authority_says_what_is_wrong(tmp_path: Path) -> None:
     with (
-        cluster(tmp_path / "east", 1, OWN_TLS) as first,
-        cluster(tmp_path / "west", 1, OWN_TLS) as second,
-        cluster(tmp_path / "plain", 1) as third,
+        Cluster(tmp_path / "east", 1, OWN_TLS) as first,
+        Cluster(tmp_path / "west", 1, OWN_TLS) as second,
+        Cluster(tmp_path / "plain", 1) as third,
     ):
         east = first.nodes[0]
         west = second.nodes[0]
@@ -184,5 +200,5 @@ def test_join_with_an_unknown_authority_says_what_is_wrong(tmp_path: Path) -> No
             (plain, west, "", "or only one of the clusters uses TLS"),
         ):
             join = ("region", "join", "other", there.api, "--here=this", f"--token={token}")
-            refused = prismctl(here.api, *join).stderr
+            refused = prismctl(here.api, *join, status=1).stderr
             assert text in refused

@@ -6,18 +6,21 @@ import os
 import resource
 import sys
 import time
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncSandbox
+from prism_client import AsyncPrism, AsyncSandbox
 from tests import needs
-from tests.integration import harness
-from tests.integration.test_catalogue import _SHORT_LEASE, pytestmark, start  # noqa: F401
-from tests.integration.two_nodes import run_agents
+from tests.integration.reverse_forwards import ASK, upper_case_server
+from tests.rigs.cluster import Cluster
+from tests.rigs.preludes import short_lease
+from tests.rigs.programs import environment
+from tests.rigs.shared import Project
+from tests.rigs.waiting import wait_for
 
-ASK = "bash -c 'exec 3<>/dev/tcp/127.0.0.1/8000 && echo hello >&3 && head -n1 <&3'"
+pytestmark = needs.sandboxes
+
 #: More connections than a sandbox may have, and each gets answers before its end.
 _MANY = """
 import socket
@@ -32,35 +35,13 @@ for group in files[:100], files[100:]:
 _MARK = "curl -s 127.0.0.1:7000"
 
 
-@contextlib.asynccontextmanager
-async def upper_case_server() -> AsyncIterator[int]:
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(OSError):
-            async for line in reader:
-                writer.write(line.upper())
-
-    async with await asyncio.start_server(serve, "127.0.0.1", 0, backlog=256) as server:
-        yield server.sockets[0].getsockname()[1]
-
-
 async def _ask(sandbox: AsyncSandbox) -> str:
     return (await sandbox.exec(ASK)).stdout
 
 
-@pytest.mark.parametrize(
-    "runtime", ["vm"] if os.getenv("PRISM_TEST_VM") else ["namespaces", "gvisor"]
-)
-async def test_a_reverse_forward_streams_and_stays_open(
-    tmp_path: Path, runtime: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if runtime == "gvisor":  # through the control node
-        monkeypatch.setattr("prism_client.aio.connection.direct_sandbox", lambda _: "")
-    async with (
-        start(tmp_path, flags=("--copies=1",)) as cluster,
-        run_agents(cluster.leader, tmp_path, f"--runtime={needs.runtime(runtime)}", names=["one"]),
-        upper_case_server() as to,
-    ):
-        sandbox = await cluster.prism.create(history="1h", mark_port=7000, runtime=runtime)
+async def _check_streams(prism: AsyncPrism, runtime: str) -> None:
+    async with upper_case_server() as to:
+        sandbox = await prism.create(history="1h", mark_port=7000, runtime=runtime)
         async with sandbox.reverse_forward(8000, to=to):
             await sandbox.exec(["python3", "-c", _MANY], check=True)
             await sandbox.restore(await sandbox.snapshot())
@@ -78,17 +59,31 @@ async def test_a_reverse_forward_streams_and_stays_open(
             assert (await sandbox.exec("curl 127.0.0.1:8001")).exit_code
 
 
+async def test_a_reverse_forward_streams_and_stays_open(prism: AsyncPrism) -> None:
+    await _check_streams(prism, "namespaces")
+
+
+@pytest.mark.parametrize("runtime", ["vm"] if os.getenv("PRISM_TEST_VM") else ["gvisor"])
+async def test_a_reverse_forward_streams_in_other_runtimes(
+    tmp_path: Path, runtime: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if runtime == "gvisor":  # through the control node
+        monkeypatch.setattr("prism_client.aio.connection.direct_sandbox", lambda _: "")
+    flags = [f"--runtime={needs.runtime(runtime)}"]
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one"], agent_flags=flags) as cluster:
+        await _check_streams(cluster.prism, runtime)
+
+
 async def test_idle_connections_leave_descriptors_for_the_client_and_other_sandboxes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    prism: AsyncPrism, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     flood = "for n in {1..100}; do exec {fd}<>/dev/tcp/127.0.0.1/8000; done; sleep 1d"
     async with (
-        start(tmp_path, "one", flags=("--copies=1",)) as cluster,
         upper_case_server() as to,
         contextlib.AsyncExitStack() as stack,
     ):
         monkeypatch.setattr(resource, "getrlimit", lambda _: (60, 60))
-        sandboxes = [await cluster.prism.create() for _ in range(4)]
+        sandboxes = [await prism.create() for _ in range(4)]
         for each in sandboxes:
             await stack.enter_async_context(each.reverse_forward(8000, to=to))
             assert await _ask(each) == "HELLO\n"
@@ -96,16 +91,16 @@ async def test_idle_connections_leave_descriptors_for_the_client_and_other_sandb
         for each in sandboxes[1:]:
             await stack.enter_async_context(each.start_exec(flood, bash=True))
         await asyncio.to_thread(
-            harness.wait_for, "the warnings", lambda: caplog.text.count("ulimit -n") == 3
+            wait_for, "the warnings", lambda: caplog.text.count("ulimit -n") == 3
         )
         assert await _ask(sandboxes[0]) == "HELLO\n"
         assert len(os.listdir("/proc/self/fd")) - before < 60
 
 
 async def test_a_reverse_forward_follows_its_sandbox(tmp_path: Path, slack: int) -> None:
-    lease = _SHORT_LEASE.format(seconds=4 * slack)
+    lease = short_lease(4 * slack)
     async with (
-        start(tmp_path, "one", "two", control_prelude=lease) as cluster,
+        Cluster(tmp_path, prelude=lease, agents=["one", "two"]) as cluster,
         upper_case_server() as to,
     ):
         sandbox = await cluster.prism.create(on_node_loss="restore", mark_port=7000)
@@ -119,7 +114,10 @@ async def test_a_reverse_forward_follows_its_sandbox(tmp_path: Path, slack: int)
 async def test_prismctl_forwards_through_a_restart_until_the_sandbox_is_gone(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster, upper_case_server() as to:
+    async with (
+        Cluster(tmp_path, 1, "--copies=1", agents=["one"]) as cluster,
+        upper_case_server() as to,
+    ):
         sandbox = await cluster.prism.create(name="a", history="1h", mark_port=7000)
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -132,7 +130,7 @@ async def test_prismctl_forwards_through_a_restart_until_the_sandbox_is_gone(
             "-R",
             f"8000:{to}",
             stdout=asyncio.subprocess.PIPE,
-            env=harness.environment(),
+            env=environment(),
         )
         try:
             assert process.stdout is not None
@@ -149,29 +147,28 @@ async def test_prismctl_forwards_through_a_restart_until_the_sandbox_is_gone(
             await process.communicate()
 
 
-async def test_marks_are_claims_with_their_own_files_and_have_limits(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
-        await cluster.prism.secrets.create("KEY", "a-secret-value")
-        sandbox = await cluster.prism.create(
-            history="1h", mark_port=7000, secrets=["KEY"], disk="64Mi"
-        )
-        began_s = time.monotonic()
-        result = await sandbox.exec(f"""
-            touch a; {_MARK} -d "made a with $KEY"
-            touch b; {_MARK} -d '{{"tool_name": "Write", "tool_input": {{"path": "b", "n": 1}}}}'
-            yes [ | head -c 900K | {_MARK} --data-binary @-
-            touch c; {_MARK}""")
-        assert time.monotonic() - began_s >= 0.29
-        assert result.stdout.startswith('{"step":1}\n{"step":2}\n{"step":3}\n{"error":')
-        steps = (await sandbox.history())[1:]
-        assert [(it.kind, it.changed_paths, it.overlaps) for it in steps] == [
-            ("mark", ["/workspace/a"], False),
-            ("mark", ["/workspace/b"], False),
-            ("mark", [], False),
-            ("command", ["/workspace/c"], True),
-        ]
-        assert [it.command for it in steps[:2]] == ["made a with ***", "Write path=b n=1"]
-        assert cluster.run(f"history {sandbox.id}").count("claimed") == 3
+async def test_marks_are_claims_with_their_own_files_and_have_limits(
+    prism: AsyncPrism, project: Project
+) -> None:
+    await prism.secrets.create("KEY", "a-secret-value")
+    sandbox = await prism.create(history="1h", mark_port=7000, secrets=["KEY"], disk="64Mi")
+    began_s = time.monotonic()
+    result = await sandbox.exec(f"""
+        touch a; {_MARK} -d "made a with $KEY"
+        touch b; {_MARK} -d '{{"tool_name": "Write", "tool_input": {{"path": "b", "n": 1}}}}'
+        yes [ | head -c 900K | {_MARK} --data-binary @-
+        touch c; {_MARK}""")
+    assert time.monotonic() - began_s >= 0.29
+    assert result.stdout.startswith('{"step":1}\n{"step":2}\n{"step":3}\n{"error":')
+    steps = (await sandbox.history())[1:]
+    assert [(it.kind, it.changed_paths, it.overlaps) for it in steps] == [
+        ("mark", ["/workspace/a"], False),
+        ("mark", ["/workspace/b"], False),
+        ("mark", [], False),
+        ("command", ["/workspace/c"], True),
+    ]
+    assert [it.command for it in steps[:2]] == ["made a with ***", "Write path=b n=1"]
+    assert project.run(f"history {sandbox.id}").count("claimed") == 3
 
-        fill = f"head -c 33M /dev/urandom > a; {_MARK} -d a -o /dev/null -w '%{{http_code}} ';"
-        assert (await sandbox.exec(fill * 3)).stdout == "200 200 429 "
+    fill = f"head -c 33M /dev/urandom > a; {_MARK} -d a -o /dev/null -w '%{{http_code}} ';"
+    assert (await sandbox.exec(fill * 3)).stdout == "200 200 429 "

@@ -1,21 +1,18 @@
 """Which failures `rollout` and `grade` score, and which they repeat."""
 
-# ruff: noqa: F811 - the fixtures are imported
-
 import asyncio
 import threading
 from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncPrism, AsyncSandbox, Prism, PrismError, Sandbox
+from prism_client import AsyncPrism, AsyncSandbox, PrismError, Sandbox
 from tests import needs
-from tests.harnesses.cluster import kill_node
-from tests.integration import harness
-from tests.integration.node_loss.lab import run_lab
-from tests.integration.two_nodes import agents, prism  # noqa: F401
+from tests.rigs.node_loss import run_lab
+from tests.rigs.shared import Project
+from tests.rigs.waiting import until_result
 
-pytestmark = [pytest.mark.asyncio(loop_scope="module"), needs.root]
+pytestmark = needs.root
 
 
 class Failing:
@@ -70,7 +67,7 @@ async def test_a_failed_grader_gives_neither_a_score_nor_another_rollout(
 
 @pytest.mark.parametrize("kind", [KeyError, KeyboardInterrupt, StopIteration])
 async def test_blocking_functions_run_in_the_thread_of_their_caller(
-    cluster: harness.Cluster, prism: AsyncPrism, kind: type[BaseException]
+    project: Project, prism: AsyncPrism, kind: type[BaseException]
 ) -> None:
     def run() -> None:
         thread = threading.current_thread()
@@ -81,7 +78,7 @@ async def test_blocking_functions_run_in_the_thread_of_their_caller(
             raise kind
 
         expected = RuntimeError if kind is StopIteration else kind
-        with Prism(cluster.nodes[0].api) as blocking, pytest.raises(expected):
+        with project.blocking_client() as blocking, pytest.raises(expected):
             blocking.rollout(lambda _: blocking.grade(check))
 
     await asyncio.to_thread(run)
@@ -94,7 +91,7 @@ async def test_a_lost_grader_is_repeated_without_its_rollout(tmp_path: Path, sla
     async def check(grader: AsyncSandbox) -> float:
         calls.append("check")
         if len(calls) == 2:
-            await kill_node(lab)
+            await lab.kill_node()
         return float(await grader.files.read("/workspace/answer"))
 
     async def play(sandbox: AsyncSandbox) -> float:
@@ -106,8 +103,6 @@ async def test_a_lost_grader_is_repeated_without_its_rollout(tmp_path: Path, sla
     async with run_lab(tmp_path, slack) as lab:
         async with lab.prism.create() as sandbox:
             await sandbox.snapshot("task")
-        await harness.until_result(
-            lambda: lab.prism.snapshots.get("task"), lambda it: it.copies > 1
-        )
+        await until_result(lambda: lab.prism.snapshots.get("task"), lambda it: it.copies > 1)
         assert await lab.prism.rollout(play, snapshot="task") == 0.5
     assert calls == ["play", "check", "check"]

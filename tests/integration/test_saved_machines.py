@@ -4,50 +4,36 @@ The tests with virtual machines are a part of `make vm`.
 """
 
 import asyncio
-import base64
-import contextlib
-import json
-import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
 
-from prism_agent.runtime.vm.kernel import find_kernel
 from prism_client import AsyncPrism, AsyncSandbox
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
-from prism_gateway.e2b.templates.labels import LABEL
 from tests import needs
-from tests.image_builder import busybox_image, file, layer
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.runtimes.test_vm import WITHOUT_TEST
-from tests.integration.conftest import prismctl
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.test_catalogue import Cluster, received_bytes
-
-IMAGE = "counter:1"
-#: Its number is only in memory. It ends when it finds a file.
-COUNTER = "n=0; until [ -e /done ]; do n=$((n + 1)); echo $n; sleep 0.1; done"
-#: The program of a template, which can be asked for a word that it has only in memory.
-TEMPLATE = {
-    "start": "word=$(cat /proc/sys/kernel/random/uuid); mkfifo /tmp/word; "
-    "while :; do echo $word > /tmp/word; sleep 0.1; done",
-    "ready": "test -p /tmp/word",
-}
-WAIT_S = 300
+from tests.integration.saved_machines import (
+    IMAGE,
+    TEMPLATE,
+    WAIT_S,
+    counting,
+    run_machines,
+    wait_for_state,
+)
+from tests.rigs.agent.process import received_bytes
+from tests.rigs.cluster import Cluster, fake_agent
+from tests.rigs.gateway import run_gateway
+from tests.rigs.programs import prismctl
+from tests.rigs.waiting import until_result
 
 
 async def test_a_call_wakes_a_saved_sandbox_through_any_control_node(tmp_path: Path) -> None:
-    with harness.cluster(tmp_path / "control", 2) as made, harness.fake_agent(tmp_path, "a", made):
+    with Cluster(tmp_path, 2) as made, fake_agent(tmp_path, "a", made):
         api = made.followers()[0].api
         async with AsyncPrism(api) as prism:
             sandbox = await prism.create(name="box")
             await sandbox.info()
-            done = await asyncio.to_thread(prismctl, api, "sandbox", "pause", "box", "--to-disk")
-            assert done.returncode == 0, done.stderr
+            await asyncio.to_thread(prismctl, api, "sandbox", "pause", "box", "--to-disk")
             assert (await sandbox.info()).state == "SAVED"
             assert not made.nodes[0].call("GetNode", node="a").allocated.memory_bytes
             with pytest.raises(PrismError, match="runs nothing"):
@@ -66,86 +52,11 @@ async def test_a_call_wakes_a_saved_sandbox_through_any_control_node(tmp_path: P
             assert (await sandbox.info()).state == "READY"
 
 
-def new_agent(directory: Path, control: harness.ControlNode, *flags: str) -> AgentProcess:
-    """Return an agent that runs only virtual machines, and has the name of its directory."""
-    needs.vm.check()
-    own = (f"--name={directory.name}", f"--label=n={directory.name}", "--on-exit=delete")
-    flags = (*own, "--runtime=vm", f"--vm-kernel={find_kernel()}", *flags)
-    agent = AgentProcess(directory, control.api, *flags)
-    agent.program = f"{WITHOUT_TEST}\n{agent.program}"
-    return agent
-
-
-def import_image(cluster: Cluster, directory: Path, node: str) -> None:
-    layout = busybox_image(
-        directory / "image",
-        layers=[layer([file("bin/bash", b'#!/bin/sh\nexec sh "$@"\n', mode=0o755)])],
-        labels={LABEL: base64.urlsafe_b64encode(json.dumps(TEMPLATE).encode()).decode()},
-    )
-    archive = shutil.make_archive(str(layout), "tar", layout)
-    cluster.run(f"image import {archive} {IMAGE} --node {node}")
-
-
-@contextlib.asynccontextmanager
-async def start(
-    directory: Path, *names: str, slots: int = 1, flags: tuple[str, ...] = (), prelude: str = ""
-) -> AsyncIterator[Cluster]:
-    """Yield a cluster whose nodes run only virtual machines, and have IMAGE."""
-    async with contextlib.AsyncExitStack() as stack:
-        control = stack.enter_context(harness.cluster(directory / "control", 1)).leader()
-        agents = {}
-        for name in names:
-            agent = new_agent(directory / name, control, f"--slots={slots}", *flags)
-            agent.program = f"{prelude}\n{agent.program}"
-            agents[name] = await stack.enter_async_context(running(agent))
-        await asyncio.to_thread(control.wait_for_nodes, len(names))
-        prism = await stack.enter_async_context(AsyncPrism(control.api, request_timeout=WAIT_S))
-        cluster = Cluster(control, control, agents, prism)
-        import_image(cluster, directory, names[0])
-        yield cluster
-
-
-async def wait_for_state(sandbox: AsyncSandbox, state: str, node: str) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while ((info := await sandbox.info()).state, info.node) != (state, node):
-            assert info.state not in ("STOPPED", "FAILED", "LOST"), info.message
-            await asyncio.sleep(0.1)
-
-
-@contextlib.asynccontextmanager
-async def counting(sandbox: AsyncSandbox) -> AsyncIterator[Callable[[str], Awaitable[None]]]:
-    """Follow COUNTER during the block, and check that no number is missing or comes twice.
-
-    Yields:
-        A function that waits until the sandbox counts on a node.
-    """
-    numbers: list[int] = []
-
-    async def follow() -> None:
-        async with await sandbox.start_exec(COUNTER, on_disconnect="kill") as counter:
-            async for line in counter.lines():
-                numbers.append(int(line))
-            assert counter.exit_code == 0
-
-    async def counts_on(node: str) -> None:
-        await wait_for_state(sandbox, "READY", node)
-        wanted = len(numbers) + 3
-        async with asyncio.timeout(WAIT_S):
-            while len(numbers) < wanted:  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
-
-    async with asyncio.TaskGroup() as group:
-        group.create_task(follow())
-        yield counts_on
-        await sandbox.files.write("/done", "")
-    assert numbers == list(range(1, len(numbers) + 1))
-
-
 @needs.time_for_vms
 async def test_a_counter_goes_on_through_a_pause_a_preemption_a_drain_and_a_lost_node(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one", "two") as cluster:
+    async with run_machines(tmp_path, "one", "two") as cluster:
         cluster.run("node cordon two")
         sandbox = await cluster.prism.create(IMAGE, priority="batch", memory="256Mi")
         cluster.run("node uncordon two")
@@ -185,7 +96,7 @@ async def test_a_counter_goes_on_through_a_pause_a_preemption_a_drain_and_a_lost
         cluster.run("node rm one --force")
         assert (await sandbox.exec(ask, check=True)).stdout == word
         await wait_for_state(sandbox, "READY", "two")
-        await harness.until_result(cluster.prism.snapshots.list, lambda found: not found)
+        await until_result(cluster.prism.snapshots.list, lambda found: not found)
 
 
 @needs.time_for_vms
@@ -193,7 +104,7 @@ async def test_a_machine_goes_on_before_its_data_has_arrived_and_moves_with_its_
     tmp_path: Path,
 ) -> None:
     only_reads = "from prism_agent.data.content import loader; loader._COMPLETION_DELAY_S = 3600"
-    async with start(tmp_path, "one", "two", prelude=only_reads) as cluster:
+    async with run_machines(tmp_path, "one", "two", prelude=only_reads) as cluster:
         cluster.run("node cordon two")
         original = await cluster.prism.create(IMAGE, memory="256Mi")
         fill = "head -c 100m /dev/urandom >/large; head -c 1m /dev/urandom >/small"
@@ -220,7 +131,7 @@ async def test_a_machine_goes_on_before_its_data_has_arrived_and_moves_with_its_
 
 @needs.time_for_vms
 async def test_pauses_forks_and_templates_of_e2b_keep_the_programs(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", slots=3) as cluster:
+    async with run_machines(tmp_path, "one", slots=3) as cluster:
         with run_gateway(cluster.control.api) as gateway:
 
             async def create() -> AsyncSandbox:

@@ -9,8 +9,8 @@ import pytest
 
 from prism_client import AsyncExec
 from tests import needs
-from tests.image_builder import DEBIAN_PATH, ImageLayout, cached, install_debian
-from tests.integration.test_saved_machines import WAIT_S, start, wait_for_state
+from tests.integration.saved_machines import WAIT_S, run_machines, wait_for_state
+from tests.rigs.image_builder import DEBIAN_PATH, ImageLayout, cached, install_debian
 
 _TRIPS = int(os.environ.get("PRISM_TEST_TRIPS") or 4)
 _PACKAGES = ("gunicorn", "nodejs", "postgresql", "python3-ipykernel", "tmux")
@@ -38,7 +38,7 @@ async def wait_for_check(checker: AsyncExec, number: int) -> None:
 async def test_postgres_jupyter_node_gunicorn_and_tmux_keep_their_data(tmp_path: Path) -> None:
     """Of ten trips, one is a fork, one a drain, and the others are pauses to disk."""
     archive = shutil.make_archive(str(tmp_path / "all"), "tar", cached("programs-1", write_image))
-    async with start(tmp_path, "one", "two", slots=2) as cluster:
+    async with run_machines(tmp_path, "one", "two", slots=2) as cluster:
         cluster.run(f"image import {archive} programs:1")
         sandbox = await cluster.prism.create("programs:1", memory="1Gi", disk="1Gi")
         await sandbox.exec("install -d -o postgres /run/postgresql", check=True)

@@ -5,18 +5,17 @@ import signal
 from pathlib import Path
 
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.runtimes.test_vm import find_qemu
-from tests.integration.test_saved_machines import (
+from tests.integration.saved_machines import (
     IMAGE,
     WAIT_S,
+    add_nodes,
     counting,
-    new_agent,
-    start,
+    run_machines,
     wait_for_state,
 )
-from tests.object_store import run_object_store
+from tests.rigs.agent.vm import find_qemu
+from tests.rigs.fakes.object_store import run_object_store
+from tests.rigs.waiting import until_result
 
 pytestmark = needs.time_for_vms
 
@@ -33,11 +32,11 @@ saving.write_header = write_header
 
 
 async def test_a_machine_whose_qemu_is_killed_starts_again_with_its_files(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with run_machines(tmp_path, "one") as cluster:
         sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
         await sandbox.exec("echo kept >/file; sync", check=True)
         find_qemu(cluster.agents["one"], sandbox.id).send_signal(signal.SIGKILL)
-        await harness.until_result(sandbox.info, lambda info: info.state != "READY")
+        await until_result(sandbox.info, lambda info: info.state != "READY")
         info = await sandbox.info()
         assert info.state == "STOPPED"
         assert info.reason == "SUPERVISOR_DIED"
@@ -46,7 +45,7 @@ async def test_a_machine_whose_qemu_is_killed_starts_again_with_its_files(tmp_pa
 
 
 async def test_a_pause_to_disk_is_finished_after_its_agent_was_killed(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with run_machines(tmp_path, "one") as cluster:
         agent = cluster.agents["one"]
         sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
         program = agent.program
@@ -74,7 +73,7 @@ async def test_a_saved_machine_survives_the_loss_of_all_nodes_in_the_object_stor
 ) -> None:
     with run_object_store() as store:
         flag = f"--object-store={store.url}"
-        async with start(tmp_path, "one", flags=(flag,)) as cluster:
+        async with run_machines(tmp_path, "one", flags=(flag,)) as cluster:
             sandbox = await cluster.prism.create(IMAGE, memory="256Mi")
             # The word is only in the memory of the guest.
             word = "cat /proc/sys/kernel/random/uuid | tee /dev/shm/word"
@@ -89,8 +88,8 @@ async def test_a_saved_machine_survives_the_loss_of_all_nodes_in_the_object_stor
             cluster.run("node rm one --force")
             await wait_for_state(sandbox, "SAVED", "")
 
-            async with running(new_agent(tmp_path / "new", cluster.control, flag)):
-                found = await sandbox.exec("touch /go; cat /file /dev/shm/word", check=True)
-                assert found.stdout == f"kept\n{word}"
-                assert (await (await sandbox.attach(program.id)).wait()).exit_code == 7
-                await harness.until_result(cluster.prism.snapshots.list, lambda found: not found)
+            await add_nodes(cluster, flag, names=["new"])
+            found = await sandbox.exec("touch /go; cat /file /dev/shm/word", check=True)
+            assert found.stdout == f"kept\n{word}"
+            assert (await (await sandbox.attach(program.id)).wait()).exit_code == 7
+            await until_result(cluster.prism.snapshots.list, lambda found: not found)

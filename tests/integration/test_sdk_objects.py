@@ -1,19 +1,16 @@
 """The objects of the SDK work where a user would try them, and no option is ignored."""
 
-import asyncio
 import pickle
 import subprocess
 import sys
-from collections.abc import AsyncIterator
 
 import pytest
-import pytest_asyncio
 
-from prism_client import Prism, PrismError
-from tests.integration import test_catalogue
-from tests.integration.test_catalogue import Cluster, start
+from prism_client import AsyncPrism, Prism, PrismError
+from tests.rigs.programs import checked
+from tests.rigs.saved_images import APP
+from tests.rigs.shared import Project
 
-pytestmark = [test_catalogue.pytestmark, pytest.mark.asyncio(loop_scope="module")]
 _WORKER = """
 import pickle, sys
 sandbox, step = pickle.load(sys.stdin.buffer)
@@ -21,19 +18,13 @@ pickle.dump((sandbox.exec("cat /a").stdout, step.diff().added, sandbox), sys.std
 """
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
-    async with start(tmp_path_factory.mktemp("objects"), "one") as started:
-        yield started
-
-
-async def test_a_sandbox_and_a_step_travel_to_a_worker_and_back(cluster: Cluster) -> None:
-    with Prism(cluster.control.api) as prism:
+def test_a_sandbox_and_a_step_travel_to_a_worker_and_back(project: Project) -> None:
+    with project.blocking_client() as prism:
         sandbox = prism.create(history="1h", labels={"run": "travel"})
         sandbox.exec("echo -n 1 >/a")
         task = pickle.dumps((sandbox, sandbox.history()[1]))
         command = [sys.executable, "-c", _WORKER]
-        answer = await asyncio.to_thread(subprocess.check_output, command, input=task)
+        answer = checked(subprocess.run(command, input=task, capture_output=True)).stdout
         output, added, again = pickle.loads(answer)
         assert output == "1"
         assert added == ["/a"]
@@ -41,12 +32,14 @@ async def test_a_sandbox_and_a_step_travel_to_a_worker_and_back(cluster: Cluster
         prism.delete_many(prism.sandboxes(labels={"run": "travel"}))
         with pytest.raises(PrismError, match="deleted"):
             sandbox.exec("true")
-    with Prism(cluster.control.api, token="not-for-pickles") as prism:
+    with Prism(project.api, token="not-for-pickles") as prism:
         assert b"not-for-pickles" not in pickle.dumps(prism)
 
 
-async def test_a_copy_gets_the_options_that_were_asked_for_or_fails(cluster: Cluster) -> None:
-    async with cluster.prism.create(on_node_loss="restore", env={"A": "1"}) as sandbox:
+async def test_a_copy_gets_the_options_that_were_asked_for_or_fails(
+    prism: AsyncPrism, project: Project
+) -> None:
+    async with prism.create(on_node_loss="restore", env={"A": "1"}) as sandbox:
         (fork,) = await sandbox.fork(on_node_loss="lost", history=0, reset=["env"])
         assert not fork.has_history
         assert (await fork.exec("echo -n $A")).stdout == ""
@@ -54,11 +47,10 @@ async def test_a_copy_gets_the_options_that_were_asked_for_or_fails(cluster: Clu
             with pytest.raises(PrismError, match="cannot be saved"):
                 await save(with_memory=True)
         name = (await sandbox.snapshot()).name
-        cluster.run(f"create --snapshot {name} --on-node-loss lost --history 0")
+        project.run(f"create --snapshot {name} --on-node-loss lost --history 0")
 
 
-async def test_objects_describe_themselves(cluster: Cluster) -> None:
-    prism = cluster.prism
+async def test_objects_describe_themselves(prism: AsyncPrism) -> None:
     await prism.secrets.create("KEY", "hidden")
     assert [each.name for each in await prism.secrets.list()] == ["KEY"]
     for name in ("histories", "images", "recordings", "secrets", "snapshots", "volumes"):
@@ -77,22 +69,24 @@ async def test_objects_describe_themselves(cluster: Cluster) -> None:
         assert "SnapshotFiles of " in repr((await sandbox.snapshot()).files)
 
 
-async def test_restore_takes_the_number_of_a_step(cluster: Cluster) -> None:
-    async with cluster.prism.create(history="1h") as sandbox:
+async def test_restore_takes_the_number_of_a_step(prism: AsyncPrism, project: Project) -> None:
+    async with prism.create(history="1h") as sandbox:
         for number in (1, 2):
             await sandbox.exec(f"echo -n {number} >/a")
-        cluster.run(f"sandbox restore {sandbox.name} 1")
+        project.run(f"sandbox restore {sandbox.name} 1")
         assert await sandbox.files.read("/a") == "1"
         await sandbox.snapshot("2")
-        assert "snapshot://2" in cluster.run(f"sandbox restore {sandbox.name} 2", status=2)
-        cluster.run(f"sandbox restore {sandbox.name} snapshot://2")
+        assert "snapshot://2" in project.run(f"sandbox restore {sandbox.name} 2", status=2)
+        project.run(f"sandbox restore {sandbox.name} snapshot://2")
         assert await sandbox.files.read("/a") == "1"
 
 
-async def test_a_start_that_fails_after_its_create_has_the_same_reason(cluster: Cluster) -> None:
+async def test_a_start_that_fails_after_its_create_has_the_same_reason(
+    prism: AsyncPrism, project: Project
+) -> None:
     with pytest.raises(PrismError) as at_create:
-        await (await cluster.prism.create(test_catalogue.APP)).info()
-    created = cluster.control.call("CreateSandbox", spec={"image": test_catalogue.APP})
+        await (await prism.create(APP)).info()
+    created = project.call("CreateSandbox", spec={"image": APP})
     with pytest.raises(PrismError) as later:
-        await (await cluster.prism.connect(created.id)).exec("true")
+        await (await prism.connect(created.id)).exec("true")
     assert later.value.reason == at_create.value.reason == "REGISTRY_CLOSED"

@@ -7,17 +7,19 @@ from pathlib import Path
 import pytest
 
 from prism_client import AsyncSandbox, PrismError
-from tests.integration.harness import wait_for
+from tests import needs
+from tests.integration.recoveries import QUICK_REPORTS, HistoryLab, held, recovered
 from tests.integration.replication import replicated
-from tests.integration.test_overlapping_faults import held, pytestmark, recovered, start  # noqa: F401
-from tests.integration.test_protection_lag import _QUICK_REPORTS
-from tests.object_store import run_object_store
+from tests.rigs.fakes.object_store import run_object_store
+from tests.rigs.waiting import wait_for
+
+pytestmark = needs.sandboxes
 
 
 async def test_only_a_command_that_changes_something_waits_for_the_replica(
     tmp_path: Path, slack: int
 ) -> None:
-    async with start(tmp_path, None, 4 * slack) as lab:
+    async with HistoryLab(tmp_path, None, 4 * slack) as lab:
         sandbox, owner = await lab.episode(1)
         lab.switch(owner, "mute").touch()
         reads = [await sandbox.exec("cat a") for _ in range(3)]
@@ -33,8 +35,8 @@ async def test_a_peer_stands_in_for_the_store_until_that_is_back(
     tmp_path: Path, slack: int
 ) -> None:
     with run_object_store() as store:
-        async with start(
-            tmp_path, store, 4 * slack, nodes=3, control_prelude=_QUICK_REPORTS
+        async with HistoryLab(
+            tmp_path, store, 4 * slack, nodes=3, control_prelude=QUICK_REPORTS
         ) as lab:
             sandbox, owner = await lab.episode(1)
             store.fault = "refuses"
@@ -52,7 +54,7 @@ async def test_a_peer_stands_in_for_the_store_until_that_is_back(
 async def test_commands_go_on_without_a_second_place_and_a_further_loss_is_an_error(
     tmp_path: Path, slack: int
 ) -> None:
-    async with start(tmp_path, None, 4 * slack, control_prelude=_QUICK_REPORTS) as lab:
+    async with HistoryLab(tmp_path, None, 4 * slack, control_prelude=QUICK_REPORTS) as lab:
         sandbox, owner = await lab.episode(1)
         await lab.lose(peer := lab.other(owner))
         await sandbox.exec("echo 2 >> a")
@@ -70,7 +72,7 @@ async def test_commands_go_on_without_a_second_place_and_a_further_loss_is_an_er
 async def test_commands_after_a_recovery_on_the_last_node_do_not_wait_for_the_lost_one(
     tmp_path: Path, slack: int
 ) -> None:
-    async with start(tmp_path, None, 4 * slack) as lab:
+    async with HistoryLab(tmp_path, None, 4 * slack) as lab:
         sandbox, owner = await lab.episode(1)
         # The recovery then writes to an open log whose replica is on the lost node.
         with lab.only(lab.other(owner)):
@@ -90,7 +92,7 @@ async def test_all_logs_of_a_project_share_ten_writes_a_second(tmp_path: Path) -
 
     own_logs = "from prism_control.state import logs; logs.STREAMS_MAX = 1"
     with run_object_store() as store:
-        async with start(tmp_path, store, 60, nodes=1, control_prelude=own_logs) as lab:
+        async with HistoryLab(tmp_path, store, 60, nodes=1, control_prelude=own_logs) as lab:
             sandboxes = [(await lab.episode(1))[0] for _ in range(3)]
             began_s = time.monotonic()
             before = len(store.sizes())

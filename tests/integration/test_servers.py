@@ -6,33 +6,38 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncSandbox, PrismError, SandboxRestoredError
-from tests.integration.test_catalogue import _SHORT_LEASE, pytestmark, start  # noqa: F401
-from tests.integration.test_history_faults import drain, has_recovered
+from prism_client import AsyncPrism, AsyncSandbox, PrismError, SandboxRestoredError
+from tests import needs
+from tests.integration.recoveries import drain, has_recovered
+from tests.rigs.cluster import Cluster
+from tests.rigs.preludes import short_lease
+from tests.rigs.shared import Project
+
+pytestmark = needs.sandboxes
 
 SERVER = ["sh", "-c", "sleep 0.2; exec python3 -m http.server -b 127.0.0.1 8000"]
 GET = ["bash", "-c", ": < /dev/tcp/127.0.0.1/8000"]
 LEAVE = "sleep 600 & until grep -qa ^sleep /proc/$!/cmdline; do :; done"
 
 
-async def test_each_copy_has_its_server_and_names_the_lost_programs(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
-        prism = cluster.prism
-        web = await prism.create(name="web", start_command=SERVER, ready_check=8000, history="1h")
-        await web.exec(GET, check=True)
-        await web.start_exec("sleep 700")
-        step = (await web.exec(LEAVE)).step
-        lost = ["sleep 700", "sleep 600"]
-        steps = [*await prism.history(web.id)]
-        assert [it.programs for it in steps] == [[], [], lost]
-        copies = [*await web.fork(), await prism.create(snapshot=steps[step].snapshot)]
-        copies.append(await prism.create(snapshot=await web.snapshot()))
-        assert await web.restore(step) == lost
-        for each in (web, *copies):
-            await each.exec(GET, check=True)
-            assert (await each.info()).lost_programs == lost
-        assert "sleep 600" in cluster.run("sandbox info web")
-        assert await web.restore(1) == []
+async def test_each_copy_has_its_server_and_names_the_lost_programs(
+    prism: AsyncPrism, project: Project
+) -> None:
+    web = await prism.create(name="web", start_command=SERVER, ready_check=8000, history="1h")
+    await web.exec(GET, check=True)
+    await web.start_exec("sleep 700")
+    step = (await web.exec(LEAVE)).step
+    lost = ["sleep 700", "sleep 600"]
+    steps = [*await prism.history(web.id)]
+    assert [it.programs for it in steps] == [[], [], lost]
+    copies = [*await web.fork(), await prism.create(snapshot=steps[step].snapshot)]
+    copies.append(await prism.create(snapshot=await web.snapshot()))
+    assert await web.restore(step) == lost
+    for each in (web, *copies):
+        await each.exec(GET, check=True)
+        assert (await each.info()).lost_programs == lost
+    assert "sleep 600" in project.run("sandbox info web")
+    assert await web.restore(1) == []
 
 
 async def test_a_recovery_has_its_server_and_names_the_lost_programs(
@@ -44,8 +49,8 @@ async def test_a_recovery_has_its_server_and_names_the_lost_programs(
         assert restored.value.lost_programs == ["sleep 600"]
         await web.exec(GET, check=True)
 
-    lease = _SHORT_LEASE.format(seconds=4 * slack)
-    async with start(tmp_path, "one", "two", control_prelude=lease) as cluster:
+    lease = short_lease(4 * slack)
+    async with Cluster(tmp_path, prelude=lease, agents=["one", "two"]) as cluster:
         web = await cluster.prism.create(
             start_command=SERVER, ready_check=8000, on_node_loss="restore"
         )
@@ -67,47 +72,44 @@ async def fails_once(sandbox: AsyncSandbox, text: str) -> PrismError:
     return failed.value
 
 
-async def test_a_broken_server_fails_one_command_with_its_origin(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
-        typo = await cluster.prism.create(start_command=["false"], ready_check=1)
-        assert (await fails_once(typo, "status 1")).origin == "caller"
-        model = await cluster.prism.create()
-        await model.exec("echo 'echo oops; exit 3' > server", check=True)
-        (crashed,) = await model.fork(start_command=["sh", "server"], ready_check=1)
-        assert (await fails_once(crashed, "status 3: 'oops'")).origin == "sandbox"
-        (removed,) = await model.fork(start_command=["./removed"])
-        assert (await fails_once(removed, "cannot run")).origin == "sandbox"
-        (hung,) = await model.fork(start_command=["true"], ready_check="sleep 1d", ready_timeout=1)
-        error = await fails_once(hung, "has not ended")
-        assert error.origin == "sandbox" or error.cause == "NODE_OVERLOADED"
+async def test_a_broken_server_fails_one_command_with_its_origin(prism: AsyncPrism) -> None:
+    typo = await prism.create(start_command=["false"], ready_check=1)
+    assert (await fails_once(typo, "status 1")).origin == "caller"
+    model = await prism.create()
+    await model.exec("echo 'echo oops; exit 3' > server", check=True)
+    (crashed,) = await model.fork(start_command=["sh", "server"], ready_check=1)
+    assert (await fails_once(crashed, "status 3: 'oops'")).origin == "sandbox"
+    (removed,) = await model.fork(start_command=["./removed"])
+    assert (await fails_once(removed, "cannot run")).origin == "sandbox"
+    (hung,) = await model.fork(start_command=["true"], ready_check="sleep 1d", ready_timeout=1)
+    error = await fails_once(hung, "has not ended")
+    assert error.origin == "sandbox" or error.cause == "NODE_OVERLOADED"
 
 
-async def test_lists_of_programs_hide_values_and_keep_no_sandbox_alive(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
-        prism = cluster.prism
-        env = {"TOKEN": "private-token"}
-        await prism.secrets.create("LONG", "private" + "x" * 300)
-        await prism.secrets.create("WORDS", "two private-words")
-        own = {"OWN": "private-to-a-command"}
-        leave = LEAVE.replace("sleep 600", "(exec -a sleep bash -c read {} <>pipe)")
-        for secrets, arguments in ((["LONG", "WORDS"], "$WORDS é $LONG"), ([], "$TOKEN $OWN")):
-            sandbox = await prism.create(history="1h", mark_port=7000, secrets=secrets, env=env)
-            await sandbox.exec(f"mkfifo pipe; {leave.format(arguments)}", bash=True, env=own)
-            (fork,) = await sandbox.fork()
-            listed = str([(await sandbox.history())[1].programs, (await fork.info()).lost_programs])
-            assert "***" in listed
-            assert "private" not in listed
-        await sandbox.exec("true", env={f"V{it}": f"too-many-{it}" for it in range(128)})
-        assert "sleep" in (await sandbox.history())[-1].programs
-        with contextlib.suppress(PrismError):  # it has ended
-            sandbox = await prism.create(history="1h", mark_port=7000, idle_timeout=2)
-            await sandbox.exec("while sleep 0.3; do curl -sd a 127.0.0.1:7000; done >/dev/null &")
-            while (await sandbox.info()).state == "READY":  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
+async def test_lists_of_programs_hide_values_and_keep_no_sandbox_alive(prism: AsyncPrism) -> None:
+    env = {"TOKEN": "private-token"}
+    await prism.secrets.create("LONG", "private" + "x" * 300)
+    await prism.secrets.create("WORDS", "two private-words")
+    own = {"OWN": "private-to-a-command"}
+    leave = LEAVE.replace("sleep 600", "(exec -a sleep bash -c read {} <>pipe)")
+    for secrets, arguments in ((["LONG", "WORDS"], "$WORDS é $LONG"), ([], "$TOKEN $OWN")):
+        sandbox = await prism.create(history="1h", mark_port=7000, secrets=secrets, env=env)
+        await sandbox.exec(f"mkfifo pipe; {leave.format(arguments)}", bash=True, env=own)
+        (fork,) = await sandbox.fork()
+        listed = str([(await sandbox.history())[1].programs, (await fork.info()).lost_programs])
+        assert "***" in listed
+        assert "private" not in listed
+    await sandbox.exec("true", env={f"V{it}": f"too-many-{it}" for it in range(128)})
+    assert "sleep" in (await sandbox.history())[-1].programs
+    with contextlib.suppress(PrismError):  # it has ended
+        sandbox = await prism.create(history="1h", mark_port=7000, idle_timeout=2)
+        await sandbox.exec("while sleep 0.3; do curl -sd a 127.0.0.1:7000; done >/dev/null &")
+        while (await sandbox.info()).state == "READY":  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
 
 
 async def test_the_server_of_a_grader_loads_the_submitted_files_once(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
+    async with Cluster(tmp_path, 1, "--copies=1", agents=["one"]) as cluster:
         model = await cluster.prism.create()
         await model.files.write("code", "old")
         task = await model.snapshot()

@@ -11,9 +11,9 @@ import psutil
 import pytest
 
 from tests import needs
-from tests.integration.harness import wait_for
-from tests.machines import Machine, machines
-from tests.runbooks import commands
+from tests.rigs.machines import Machine, machines
+from tests.rigs.runbooks import commands
+from tests.rigs.waiting import wait_for
 
 pytestmark = [
     needs.root,
@@ -34,20 +34,18 @@ def nodes(count: int) -> list[str]:
     return [f"node{number}" for number in range(1, count + 1)]
 
 
-def states(machine: Machine, what: str, field: str) -> dict[str, str]:
-    done = machine.attempt(f"prismctl {what} ls -o json")
+def states(machine: Machine, what: str, field: str, status: int | None = 0) -> dict[str, str]:
+    done = machine.attempt(f"prismctl {what} ls -o json", status)
     rows = json.loads(done.stdout or "[]")
     return {row["name"]: row[field].rpartition("_")[2] for row in rows}
 
 
 def wait_for_voters(machine: Machine, count: int) -> None:
-    wait_for(
-        f"{count} voters",
-        lambda: (
-            sum(role != "LEARNER" for role in states(machine, "control-node", "role").values())
-            == count
-        ),
-    )
+    def has_them() -> bool:
+        roles = states(machine, "control-node", "role", status=None)  # it may not be a member yet
+        return sum(role != "LEARNER" for role in roles.values()) == count
+
+    wait_for(f"{count} voters", has_them)
 
 
 def authorities(group: Iterable[Machine]) -> set[str]:
@@ -95,8 +93,7 @@ def check_documented_grpcurl(member: Machine) -> None:
 
 def check_anonymous_access(outsider: Machine, host: str) -> None:
     """Check that a machine in the same network gets nothing, whatever it calls."""
-    refused = outsider.attempt(f"prismctl --api={host}:8008 sandbox create")
-    assert refused.returncode == 1
+    refused = outsider.attempt(f"prismctl --api={host}:8008 sandbox create", status=1)
     assert "prismctl invite laptop" in refused.stderr
     allowed = json.loads(outsider.run(f"python -m tests.security.anonymous_client {host}"))
     assert allowed == {
@@ -105,8 +102,7 @@ def check_anonymous_access(outsider: Machine, host: str) -> None:
         "7117": [],
         "metrics": False,
     }
-    lone = outsider.attempt(f"prism-agent --control={host}:8008")
-    assert lone.returncode == 1
+    lone = outsider.attempt(f"prism-agent --control={host}:8008", status=1)
     assert "prismctl invite agent" in lone.stderr
 
 

@@ -1,18 +1,14 @@
 """Several agents share one large machine (docs/operations/scale.md)."""
 
-import contextlib
 import os
 from pathlib import Path
 
-from prism_client import AsyncPrism
 from prism_contract.limits import GIB
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import AgentProcess
-from tests.integration.test_catalogue import pytestmark
-from tests.integration.test_layers import run
+from tests import needs
+from tests.integration.filled_sandboxes import run
+from tests.rigs.cluster import Cluster
 
-__all__ = ["pytestmark"]
+pytestmark = needs.sandboxes
 
 
 async def test_agents_have_their_own_shares_and_survive_the_purge_of_another(
@@ -20,19 +16,16 @@ async def test_agents_have_their_own_shares_and_survive_the_purge_of_another(
 ) -> None:
     allowed = os.sched_getaffinity(0)
     cores = {"one": min(allowed), "two": max(allowed)}
-    async with contextlib.AsyncExitStack() as stack:
-        control = stack.enter_context(harness.cluster(tmp_path / "control", 1)).leader()
-        agents = {}
+    async with Cluster(tmp_path) as cluster:
+        control = cluster.control
+        prism = cluster.prism
+        agents = cluster.agents
         for name, core in cores.items():
-            flags = f"--name={name}", f"--label=n={name}", "--runtime=namespaces", "--memory=2Gi"
-            agent = AgentProcess(tmp_path / name, control.api, *flags)
-            agent.program = f"import os; os.sched_setaffinity(0, [{core}]); {agent.program}"
-            agents[name] = await stack.enter_async_context(running(agent))
-        control.wait_for_nodes(2)
+            prelude = f"import os; os.sched_setaffinity(0, [{core}])"
+            await cluster.add_agents("--memory=2Gi", names=[name], prelude=prelude)
         for node in control.call("ListNodes").nodes:
             assert node.capacity.cpu_millicores == 1000
             assert node.capacity.memory_bytes == 2 * GIB
-        prism = await stack.enter_async_context(AsyncPrism(control.api, request_timeout=60))
         lost, kept = [await prism.create(node_selector={"n": it}) for it in cores]
         users = "cat /proc/self/uid_map"
         assert await run(lost, users) != await run(kept, users)

@@ -5,8 +5,6 @@ import pytest
 from prism_client import AsyncPrism, ExecTimeoutError
 from tests import needs
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
-
 
 async def test_bash_runs_a_text_if_it_is_asked_for(prism: AsyncPrism) -> None:
     script = "echo A=1 > /tmp/a; source /tmp/a; set -o pipefail; [[ $A ]] && cat; (exit 3) | true"
@@ -30,7 +28,6 @@ async def test_sh_takes_the_place_of_a_missing_bash(prism: AsyncPrism) -> None:
         assert (await sandbox.exec("echo $PWD $A", session="main")).stdout == "/etc 1\n"
 
 
-@needs.sandboxes
 async def test_a_session_is_in_forks_and_restores_but_in_no_diff(prism: AsyncPrism) -> None:
     text = "cd /etc; A=1; f() { echo $PWD $A; }; exit 3"
     async with prism.create(history="1h") as sandbox:
@@ -53,7 +50,6 @@ async def test_a_session_is_in_forks_and_restores_but_in_no_diff(prism: AsyncPri
             assert step.usage is not None
 
 
-@needs.sandboxes
 async def test_a_session_knows_the_status_of_a_command_that_saved_nothing(
     prism: AsyncPrism,
 ) -> None:
@@ -75,7 +71,6 @@ async def test_a_session_knows_the_status_of_a_command_that_saved_nothing(
             assert (await fork.exec("echo $?", session="main")).stdout == "3\n"
 
 
-@needs.sandboxes
 async def test_the_status_of_a_killed_shell_is_written_as_its_user(prism: AsyncPrism) -> None:
     async with prism.create(history="1h") as sandbox:
         for user in ("root", "sandbox"):
@@ -88,7 +83,6 @@ async def test_the_status_of_a_killed_shell_is_written_as_its_user(prism: AsyncP
         assert "root" in (await sandbox.exec("cat /etc/passwd")).stdout
 
 
-@needs.sandboxes
 async def test_a_session_waits_for_its_jobs_but_a_fork_does_not(prism: AsyncPrism) -> None:
     async with prism.create() as sandbox:
         job = "(until [ -e go ]; do sleep 0.1; done; sleep 0.3; echo built >f) &"
@@ -102,7 +96,6 @@ async def test_a_session_waits_for_its_jobs_but_a_fork_does_not(prism: AsyncPris
         assert result.stderr == ""
 
 
-@needs.sandboxes
 async def test_a_grader_does_not_get_the_session_of_a_model(prism: AsyncPrism) -> None:
     async with prism.create() as sandbox:
         await sandbox.exec("A=task", session="main")

@@ -7,16 +7,20 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.test_catalogue import _SHORT_LEASE, pytestmark, start  # noqa: F401
+from tests import needs
+from tests.rigs.cluster import Cluster
+from tests.rigs.gateway import run_gateway
+from tests.rigs.preludes import short_lease
+
+pytestmark = needs.sandboxes
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 async def test_calls_wait_for_the_recovery_and_succeed(
     tmp_path: Path, slack: int, fault: int
 ) -> None:
-    lease = _SHORT_LEASE.format(seconds=6 * slack)
-    async with start(tmp_path, "one", "two", control_prelude=lease) as cluster:
+    lease = short_lease(6 * slack)
+    async with Cluster(tmp_path, prelude=lease, agents=["one", "two"]) as cluster:
         with run_gateway(cluster.control.api) as gateway:
             async with cluster.prism.create(on_node_loss="restore") as template:
                 await template.snapshot("restorable")
@@ -56,7 +60,7 @@ async def test_calls_wait_for_the_recovery_and_succeed(
 async def test_only_a_restorable_sandbox_waits_for_its_agent_and_no_error_has_an_address(
     tmp_path: Path,
 ) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         plain = await cluster.prism.create()
         restorable = await cluster.prism.create(on_node_loss="restore")
         with run_gateway(cluster.control.api) as gateway:

@@ -1,8 +1,6 @@
 """Snapshots and forks in a real cluster with two nodes, through the SDK."""
 
 import asyncio
-import contextlib
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -14,28 +12,14 @@ from prism_client import AsyncPrism, AsyncSandbox
 from prism_contract.errors import AlreadyExistsError, NotFoundError, PrismError
 from prism_contract.image_names import forked_from
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration import harness
-from tests.integration.two_nodes import agents, prism
-from tests.registry import Registry
-
-__all__ = ["agents", "prism"]
-
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.registry import Registry
+from tests.rigs.shared import Project
+from tests.rigs.waiting import until_result, wait_for
 
 
 async def node_of(sandbox: AsyncSandbox) -> str:
     return (await sandbox.info()).node
-
-
-@contextlib.contextmanager
-def cordoned(cluster: harness.Cluster, node: str) -> Iterator[None]:
-    """Let new sandboxes start on the other node."""
-    cluster.nodes[0].call("CordonNode", node=node)
-    try:
-        yield
-    finally:
-        cluster.nodes[0].call("UncordonNode", node=node)
 
 
 async def test_forks_run_beside_the_original_and_leave_no_snapshot(prism: AsyncPrism) -> None:
@@ -52,40 +36,40 @@ async def test_forks_run_beside_the_original_and_leave_no_snapshot(prism: AsyncP
             assert result.stdout == "1 2 original\n"
         assert await web.files.read("/opt/file") == "original"
         # It is removed a moment after the first command, which it would delay.
-        await harness.until_result(prism.snapshots.list, lambda found: not found)
+        await until_result(prism.snapshots.list, lambda found: not found)
         await prism.delete_many(forks)
 
 
 @needs.root
 async def test_another_node_fetches_the_snapshot_and_its_image(
-    prism: AsyncPrism, cluster: harness.Cluster, registry: Registry, tmp_path: Path
+    prism: AsyncPrism, project: Project, registry: Registry, tmp_path: Path
 ) -> None:
     layout = busybox_image(tmp_path / "layout", environment={"FROM": "image"})
     image = registry.push(layout, "snapshots/app:1")
-    control = cluster.nodes[0]
     show = "echo $FROM; busybox sha1sum /data"
     async with prism.create(image) as original:
         await original.exec("head -c 5000000 /dev/urandom > /data", check=True)
         expected = (await original.exec(show, check=True)).stdout
         node = await node_of(original)
         await original.snapshot("ready")
-    control.call("DeleteImage", image=image)  # the snapshot keeps it
+    project.call("DeleteImage", image=image)  # the snapshot keeps it
     for name in ("ready", "snapshot://ready"):
         with pytest.raises(grpc.RpcError, match=r"ready is a snapshot.*sandbox commit"):
-            list(control.call("ExportImage", image=name))
-    with cordoned(cluster, node):
+            list(project.call("ExportImage", image=name))
+    with project.cordoned(node):
         async with prism.create(snapshot="ready") as copy:
             assert (await copy.exec(show)).stdout == expected
-            get = partial(control.call, "GetSnapshot", name="ready")
-            harness.wait_for("both nodes have all of it", lambda: len(get().copies) == 2)
+            get = partial(project.call, "GetSnapshot", name="ready")
+            wait_for("both nodes have all of it", lambda: len(get().copies) == 2)
             found = get()
             # A node reads only what one of its sandboxes needs.
             asked = {"image": "snapshot://ready", "node_id": found.copies[0].node_id}
+            channel = project.cluster.control.channel
             read = image_pb2.ReadChunksRequest(blob=found.content_digest, **asked)
             with pytest.raises(grpc.RpcError, match="no sandbox of node"):
-                next(image_pb2_grpc.ChunkServiceStub(control.channel).ReadChunks(read))
+                next(image_pb2_grpc.ChunkServiceStub(channel).ReadChunks(read))
             with pytest.raises(grpc.RpcError, match="no sandbox of node"):
-                image_pb2_grpc.ImageTransferServiceStub(control.channel).FindImage(
+                image_pb2_grpc.ImageTransferServiceStub(channel).FindImage(
                     image_pb2.FindImageRequest(**asked)
                 )
             # The sandbox has its own disk, and starts again without the snapshot.
@@ -99,10 +83,10 @@ async def test_another_node_fetches_the_snapshot_and_its_image(
 
 
 async def test_snapshot_names_are_unique_in_the_cluster(
-    prism: AsyncPrism, cluster: harness.Cluster
+    prism: AsyncPrism, project: Project
 ) -> None:
     async with prism.create() as one:
-        with cordoned(cluster, await node_of(one)):
+        with project.cordoned(await node_of(one)):
             other = await prism.create()
         async with other:
             saves = (each.snapshot("same") for each in (one, other))
@@ -114,16 +98,16 @@ async def test_snapshot_names_are_unique_in_the_cluster(
             with pytest.raises(AlreadyExistsError, match="there is already a snapshot 'same'"):
                 await other.snapshot("same")
     # A sandbox that waits for a node still needs the snapshot.
-    with cordoned(cluster, "one"), cordoned(cluster, "two"):
-        cluster.nodes[0].call("CreateSandbox", name="waits", spec={"image": "snapshot://same"})
+    with project.cordoned("one", "two"):
+        project.call("CreateSandbox", name="waits", spec={"image": "snapshot://same"})
         await prism.snapshots.delete("same")
     waiting = await prism.connect("waits")
-    await harness.until_result(waiting.info, lambda info: info.state == "READY")
+    await until_result(waiting.info, lambda info: info.state == "READY")
     await waiting.delete()
 
 
 async def test_other_nodes_get_committed_images_from_the_node_that_made_them(
-    prism: AsyncPrism, cluster: harness.Cluster, registry: Registry, tmp_path: Path
+    prism: AsyncPrism, project: Project, registry: Registry, tmp_path: Path
 ) -> None:
     # Nothing listens there, so a pull from this registry cannot work.
     made = "127.0.0.1:1/team/made:v1"
@@ -134,14 +118,14 @@ async def test_other_nodes_get_committed_images_from_the_node_that_made_them(
     async with prism.create(made) as committed:
         assert await node_of(committed) == node
         await committed.snapshot("of-made")
-    with cordoned(cluster, node):
+    with project.cordoned(node):
         # The snapshot needs the same image, although no sandbox names it.
         async with prism.create(snapshot="of-made") as copy, prism.create(made) as other:
             for each in (copy, other):
                 assert await node_of(each) != node
                 assert (await each.exec("cat /srv/a/file")).stdout == "kept\n"
-    harness.wait_for(
+    wait_for(
         "the second replica is whole",
-        lambda: len(cluster.nodes[0].call("GetImage", image=made).copies) == 2,
+        lambda: len(project.call("GetImage", image=made).copies) == 2,
     )
     await prism.snapshots.delete("of-made")

@@ -8,7 +8,6 @@ import shlex
 import shutil
 import signal
 import subprocess
-import sys
 import termios
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -17,11 +16,13 @@ import asyncssh
 import pytest
 import pytest_asyncio
 
-from prism_client import AsyncPrism, AsyncSandbox, WrongStateError
+from prism_client import AsyncSandbox, WrongStateError
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.test_reverse import ASK, upper_case_server
+from tests.integration.reverse_forwards import ASK, upper_case_server
+from tests.integration.ssh_clients import Ssh
+from tests.rigs.programs import run_program
+from tests.rigs.shared import Project
+from tests.rigs.waiting import until
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
@@ -34,49 +35,23 @@ pytestmark = [
 _SHOW_SIZES = "trap 'stty size' WINCH; trap 'exit 130' INT; stty size; while :; do sleep 0.1; done"
 
 
-class Ssh:
-    """Runs the programs of OpenSSH as a user after `prismctl ssh setup`."""
-
-    def __init__(self, home: Path, api: str) -> None:
-        self.environment = {
-            **harness.environment(),
-            "HOME": str(home),
-            "XDG_CONFIG_HOME": str(home / ".config"),
-        }
-        setup = [sys.executable, "-m", "prism_cli", f"--api={api}", "ssh", "setup"]
-        subprocess.run(setup, env=self.environment, check=True, timeout=60, capture_output=True)
-        self.config = home / ".ssh" / "config"
-        self.shared = ("-o", f"ControlPath={home}/%r")
-
-    async def start(
-        self, program: str, *arguments: str, **streams: int
-    ) -> asyncio.subprocess.Process:
-        return await asyncio.create_subprocess_exec(
-            program, "-F", str(self.config), *arguments, env=self.environment, **streams
-        )
-
-    async def run(self, program: str, *arguments: str, stdin: bytes = b"") -> tuple[int, str, str]:
-        """Return exit status, output and errors. Calls with the same user share a connection."""
-        pipe = asyncio.subprocess.PIPE
-        process = await self.start(
-            program, *self.shared, *arguments, stdin=pipe, stdout=pipe, stderr=pipe
-        )
-        async with asyncio.timeout(60):
-            output, errors = await process.communicate(stdin)
-        return process.returncode or 0, output.decode(), errors.decode()
+@pytest.fixture(scope="module")
+def project(file_project: Project) -> Project:
+    """The tests share a sandbox, and a connection to it."""
+    return file_project
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def sandbox(cluster: harness.Cluster, node: AgentProcess) -> AsyncIterator[AsyncSandbox]:
-    async with AsyncPrism(cluster.nodes[0].api) as prism, prism.create(name="web") as made:
+async def sandbox(project: Project) -> AsyncIterator[AsyncSandbox]:
+    async with project.client() as prism, prism.create(name="web") as made:
         yield made
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def ssh(
-    cluster: harness.Cluster, sandbox: AsyncSandbox, tmp_path_factory: pytest.TempPathFactory
+    project: Project, sandbox: AsyncSandbox, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Ssh]:
-    made = Ssh(tmp_path_factory.mktemp("home"), cluster.nodes[0].api)
+    made = Ssh(tmp_path_factory.mktemp("home"), project.api, project.name)
     # It goes to the background when others can use it.
     master = await made.start("ssh", *made.shared, "-MNf", "web.prism", stderr=subprocess.DEVNULL)
     assert await master.wait() == 0
@@ -181,14 +156,13 @@ async def test_copies_of_a_directory_are_equal(
 
 
 async def test_logs_have_commands_but_not_the_data_of_transfers(
-    ssh: Ssh, sandbox: AsyncSandbox, cluster: harness.Cluster, tmp_path: Path
+    ssh: Ssh, sandbox: AsyncSandbox, project: Project, tmp_path: Path
 ) -> None:
-    def run(*argv: str) -> bytes:
+    def run(*argv: str) -> str:
         environment = ssh.environment | {"GIT_SSH_COMMAND": shlex.join(["ssh", *options])}
-        return subprocess.check_output(argv, env=environment, cwd=tmp_path, timeout=60)
+        return run_program(*argv, env=environment, cwd=tmp_path, timeout_s=60).stdout
 
     options = ("-F", str(ssh.config), *ssh.shared)
-    prismctl = (sys.executable, "-m", "prism_cli", f"--api={cluster.nodes[0].api}")
     script = (
         "echo before-transfers; git init -q /tmp/repo && cd /tmp/repo && echo transferred >file && "
         "git add file && git -c user.name=a -c user.email=a@b commit -qm first"
@@ -201,12 +175,11 @@ async def test_logs_have_commands_but_not_the_data_of_transfers(
         ("scp", "-O", *options, "web.prism:/tmp/repo/file", "old"),
     ):
         await asyncio.to_thread(run, *argv)
-    logs = await asyncio.to_thread(run, *prismctl, "logs", "web")
-    assert logs.endswith(b"before-transfers\n")
+    assert project.prismctl("logs", "web").stdout.endswith("before-transfers\n")
 
     push = (await sandbox.execs())[-1]
     assert push.command[-1] == "git-receive-pack '/tmp/repo'", "it is not a helper command"
-    assert b"unpack ok" in await asyncio.to_thread(run, *prismctl, "logs", "web", "--exec", push.id)
+    assert "unpack ok" in project.run(f"logs web --exec {push.id}")
 
 
 async def test_scp_finds_home_directories(ssh: Ssh, sandbox: AsyncSandbox, tmp_path: Path) -> None:
@@ -283,11 +256,9 @@ _GREETER = (
 )
 
 
-async def test_ssh_wakes_what_a_request_wakes(
-    ssh: Ssh, cluster: harness.Cluster, tmp_path: Path
-) -> None:
+async def test_ssh_wakes_what_a_request_wakes(ssh: Ssh, project: Project, tmp_path: Path) -> None:
     async with (
-        AsyncPrism(cluster.nodes[0].api) as prism,
+        project.client() as prism,
         prism.create(
             name="waking", wake_on_request=True, start_command=["python3", "-c", _GREETER]
         ) as box,
@@ -302,8 +273,7 @@ async def test_ssh_wakes_what_a_request_wakes(
         shell = shlex.join(["ssh", "-F", str(ssh.config), *ssh.shared])
 
         async def run(*argv: str) -> None:
-            process = await asyncio.create_subprocess_exec(*argv, env=ssh.environment)
-            assert await process.wait() == 0
+            await asyncio.to_thread(run_program, *argv, env=ssh.environment)
 
         for halt in (box.pause, box.stop):
             copy = tmp_path / halt.__name__
@@ -316,7 +286,7 @@ async def test_ssh_wakes_what_a_request_wakes(
             ):
                 await halt()
                 assert await ssh.run(program, *arguments, stdin=stdin) == (0, output, ""), arguments
-                await harness.until(lambda: is_ready(box))
+                await until(lambda: is_ready(box))
         await box.pause()
         await run("git", "-c", f"core.sshCommand={shell}", "ls-remote", f"{host}:repo")
         if shutil.which("rsync"):
@@ -331,7 +301,7 @@ async def test_ssh_wakes_what_a_request_wakes(
             reader, writer = await asyncio.open_connection(*address.split(":"))
             assert await reader.read() == b"hello"
             writer.close()
-        await harness.until(lambda: is_ready(box))
+        await until(lambda: is_ready(box))
 
         await box.update(labels={"prism/wake": ""})
         await box.pause()
@@ -351,11 +321,11 @@ async def is_ready(sandbox: AsyncSandbox) -> bool:
     ("client", "line"), [(("ssh", "-T"), b"pwd\n"), (("sftp", "-b-"), b"@pwd\n")]
 )
 async def test_an_open_session_keeps_a_sandbox_from_being_idle(
-    ssh: Ssh, cluster: harness.Cluster, client: tuple[str, str], line: bytes, slack: float
+    ssh: Ssh, project: Project, client: tuple[str, str], line: bytes, slack: float
 ) -> None:
     pipe = asyncio.subprocess.PIPE
     idle_s = 2 * slack
-    async with AsyncPrism(cluster.nodes[0].api) as prism, prism.create(idle_timeout=idle_s) as box:
+    async with project.client() as prism, prism.create(idle_timeout=idle_s) as box:
         async with box.start_exec("sleep 1000"):  # until the session is open
             session = await ssh.start(*client, f"{box.name}.prism", stdin=pipe, stdout=pipe)
             assert session.stdin is not None
@@ -369,4 +339,4 @@ async def test_an_open_session_keeps_a_sandbox_from_being_idle(
         async def is_gone() -> bool:
             return all(each.id != box.id for each in await prism.sandboxes())
 
-        await harness.until(is_gone)
+        await until(is_gone)

@@ -1,19 +1,13 @@
 """Usage reaches the SDK and the CLI, and a program cannot make it smaller."""
 
-import asyncio
-
 import pytest
 
 from prism_client import AsyncPrism, ExecError
 from prism_contract.limits import MIB
 from tests import needs
-from tests.integration import harness
-from tests.integration.conftest import prismctl
+from tests.rigs.shared import Project
 
-pytestmark = [
-    pytest.mark.asyncio(loop_scope="module"),
-    needs.cgroups,
-]
+pytestmark = needs.cgroups
 BIG = "python3 -c 'b\"x\" * 2**30' || exit 1"
 #: A child that nobody waits for has a short peak. Then the program tries to reset the counters.
 HIDING = """
@@ -34,7 +28,7 @@ for path in glob.glob("/sys/fs/cgroup/*/*usage*") + glob.glob("/sys/fs/cgroup/*.
 
 
 async def test_a_child_that_was_killed_for_memory_is_reported(
-    cluster: harness.Cluster, prism: AsyncPrism
+    project: Project, prism: AsyncPrism
 ) -> None:
     async with prism.create(name="small", memory="64Mi", history="1h") as sandbox:
         with pytest.raises(ExecError, match=r"status 1 \(a process was killed for lack") as failed:
@@ -45,12 +39,10 @@ async def test_a_child_that_was_killed_for_memory_is_reported(
         assert whole.oom_kills == 1
         assert whole.peak_memory_bytes >= usage.peak_memory_bytes > 50 * MIB
         assert (await sandbox.execs())[-1].usage == (await sandbox.history())[-1].usage == usage
-        api = cluster.nodes[0].api
-        done = await asyncio.to_thread(prismctl, api, "exec", "--usage", "small", "sh", "-c", BIG)
+        done = project.prismctl("exec", "--usage", "small", "sh", "-c", BIG, status=1)
         assert "a process was killed, because the sandbox's memory was full" in done.stderr
         assert "s of CPU time" in done.stderr
-        listed = await asyncio.to_thread(prismctl, api, "sandbox", "execs", "small")
-        assert "exited 1 (OOM kill)" in listed.stdout
+        assert "exited 1 (OOM kill)" in project.run("sandbox execs small")
 
 
 async def test_a_program_cannot_hide_what_it_has_used(prism: AsyncPrism) -> None:

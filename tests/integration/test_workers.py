@@ -13,12 +13,22 @@ import pytest
 from prism_agent.data.workers import serving
 from prism_client import AsyncPrism, PrismError
 from prism_contract.limits import GIB, KIB, MIB
-from tests.integration.harness import wait_for
+from tests import needs
+from tests.integration.filled_sandboxes import (
+    CHECK,
+    FILL,
+    filled,
+    output_in,
+    run,
+    stored_bytes,
+    workers,
+)
 from tests.integration.held_copies import PRELUDE, holding, wait_until_held
-from tests.integration.test_catalogue import Cluster, pytestmark, start
-from tests.integration.test_layers import CHECK, FILL, filled, output_in, run, stored_bytes, workers
+from tests.rigs.cluster import Cluster
+from tests.rigs.waiting import wait_for
 
-__all__ = ["pytestmark"]
+pytestmark = needs.sandboxes
+
 
 #: For agents: notes the CPU time between two turns of the loop. A busy machine does not change it.
 _LAG = """
@@ -88,7 +98,7 @@ async def unnoticed(cluster: Cluster) -> AsyncIterator[None]:
 async def test_many_deep_directories_do_not_stall_a_node(
     tmp_path: Path, history: str | None
 ) -> None:
-    async with start(tmp_path, "one", prelude=_LAG) as cluster, unnoticed(cluster):
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=_LAG) as cluster, unnoticed(cluster):
         sandbox = await cluster.prism.create(history=history)
         await sandbox.exec(["python3", "-c", _NESTED], check=True)
         while history and len(await sandbox.history()) < 2:  # each call waits for the step
@@ -99,7 +109,7 @@ async def test_many_deep_directories_do_not_stall_a_node(
 
 
 async def test_the_names_of_a_file_that_became_a_hole_are_compared_once(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", prelude=_LAG) as cluster, unnoticed(cluster):
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=_LAG) as cluster, unnoticed(cluster):
         sandbox = await cluster.prism.create()
         await run(sandbox, "head -c 128M /dev/zero > file")
         link = "import os\nfor n in range(2000): os.link('file', str(n))"
@@ -111,7 +121,7 @@ async def test_the_names_of_a_file_that_became_a_hole_are_compared_once(tmp_path
 
 
 async def test_an_archive_leaves_out_a_terabyte_of_holes(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", prelude=_LAG) as cluster, unnoticed(cluster):
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=_LAG) as cluster, unnoticed(cluster):
         sandbox = await cluster.prism.create()
         await sandbox.exec(["python3", "-c", _HOLES], check=True)
         diff = await sandbox.diff(path=".")
@@ -127,7 +137,7 @@ async def test_an_archive_leaves_out_a_terabyte_of_holes(tmp_path: Path) -> None
 
 
 async def test_small_work_starts_no_worker(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await run(sandbox, "seq 20 | split -l 1")
         await sandbox.snapshot()
@@ -147,7 +157,7 @@ async def kill_held_worker(cluster: Cluster) -> None:
 
 
 async def test_a_snapshot_whose_worker_is_killed_says_so_and_leaves_nothing(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", prelude=PRELUDE) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=PRELUDE) as cluster:
         agent = cluster.agents["one"]
         (sandbox, sums) = await filled(cluster)
 
@@ -177,7 +187,7 @@ def _runs(process: psutil.Process) -> bool:
 
 
 async def test_a_step_whose_worker_is_killed_has_all_its_files(tmp_path: Path) -> None:
-    async with start(tmp_path, "one", prelude=PRELUDE) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=PRELUDE) as cluster:
         sandbox = await cluster.prism.create(history="1h")
         await run(sandbox, FILL)
         await run(sandbox, "true")
@@ -207,7 +217,7 @@ async def test_a_list_of_files_that_does_not_fit_in_memory_goes_to_disk(tmp_path
         await asyncio.to_thread(wait_for, "the list is on disk", list_files)
         return sum(it.io_counters().read_chars for it in workers(agent)) - before_bytes
 
-    async with start(tmp_path, "one", prelude=_NO_LISTS_IN_MEMORY) as cluster:
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=_NO_LISTS_IN_MEMORY) as cluster:
         agent = cluster.agents["one"]
         sandbox = await cluster.prism.create(history="1h")
         await read_bytes_of(FILL)

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.image_builder import busybox_image
-from tests.integration import harness
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.waiting import wait_for
 
 #: What node.sh starts, and what the tests use. The first row is in Debian's packages containerd,
 #: runc, etcd-server and openssl.
@@ -58,7 +58,7 @@ class KubernetesNode:
 
     def inside(self, *command: str | Path) -> list[str]:
         children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children")
-        (first,) = harness.wait_for("the first process", lambda: children.read_text().split())
+        (first,) = wait_for("the first process", lambda: children.read_text().split())
         return ["nsenter", f"--target={first}", "--net", "--mount", "--pid", *map(str, command)]
 
     def environment(self) -> dict[str, str]:
@@ -94,9 +94,9 @@ def kubernetes_node(directory: Path) -> Iterator[KubernetesNode]:
         process = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
     try:
         node = KubernetesNode(directory, process)
-        harness.wait_for("containerd", lambda: _succeeds(node, "ctr", "version"))
+        wait_for("containerd", lambda: _succeeds(node, "ctr", "version"))
         node.load_image(_pause_image(directory))
-        harness.wait_for(
+        wait_for(
             "the node",
             lambda: _succeeds(node, "kubectl", "wait", "--for=condition=Ready", "node/node1"),
             timeout_s=300,
@@ -123,7 +123,7 @@ def _remove_groups(top: Path) -> None:
                 Path(path).rmdir()
         return not top.exists()
 
-    harness.wait_for(f"the end of all processes in {top}", remove)
+    wait_for(f"the end of all processes in {top}", remove)
 
 
 def _pause_image(directory: Path) -> Path:

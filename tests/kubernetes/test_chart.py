@@ -10,8 +10,8 @@ import yaml
 
 from prism_cli.access.authority import create_authority, issue
 from tests import needs
-from tests.integration import harness
 from tests.kubernetes.node import KubernetesNode, kubernetes_node, missing_programs
+from tests.rigs.waiting import wait_for
 
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "prism"
 NAMESPACE = "prism"
@@ -151,7 +151,7 @@ def test_chart_survives_upgrades_and_lost_pods(kubernetes: KubernetesNode) -> No
     assert _prismctl(node, "sandbox", "exec", "kept", "--", "echo", "hello") == "hello\n"
 
     _helm(node, "uninstall", "prism")
-    harness.wait_for(
+    wait_for(
         "the end of the pods",
         lambda: not _kubectl(node, "get", "pods", "-o", "name"),
         timeout_s=120,

@@ -21,7 +21,7 @@ import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2, sandbox_pb2_grpc
 
 from prism_contract.rpc.channels import ChannelPool
-from tests.sim.linearizability import Kind, Operation, is_linearizable
+from tests.rigs.linearizability import Kind, Operation, is_linearizable
 
 ABSENT: Final = 0
 _TIMEOUT_S: Final = 3.0

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from tests.nemesis.clients import Client, History
-from tests.nemesis.faults import Fault
-from tests.nemesis.hosts import Hosts
+from tests.rigs.cluster import Cluster
+from tests.rigs.faults import Fault, heal
 
 CLIENTS: Final = 8
 #: Each round uses new names. Every history is then short enough to check.
@@ -22,7 +22,7 @@ class FaultResult:
     """What happened during a fault.
 
     Attributes:
-        description: What was done to which host.
+        description: What was done to which control node.
         duration_s: How long the fault lasted.
         answers: Number of answers that clients got meanwhile.
         healed_s: Time from the end of the fault until all nodes reported the same leader.
@@ -37,7 +37,7 @@ class FaultResult:
 
 
 async def run_fault(
-    hosts: Hosts,
+    cluster: Cluster,
     fault: Fault,
     history: History,
     prefix: str,
@@ -47,7 +47,7 @@ async def run_fault(
     """Inject a fault while clients create, read and delete sandboxes, and heal it.
 
     Args:
-        hosts: A healthy cluster.
+        cluster: A healthy cluster with hosts.
         fault: The fault.
         history: Gets the answers of the clients.
         prefix: The names of the sandboxes begin with it.
@@ -56,21 +56,21 @@ async def run_fault(
     """
     stop = asyncio.Event()
     names = [f"{prefix}-{i:04}" for i in range(NAMES_A_ROUND)]
-    apis = [host.api for host in hosts.all]
+    apis = [node.api for node in cluster.nodes]
     clients = [Client(apis, history, rng.randrange(2**32)) for _ in range(CLIENTS)]
     async with asyncio.TaskGroup() as tasks:
         for client in clients:
             tasks.create_task(client.run(names, stop))
         await asyncio.sleep(CALM_S)
-        active = await asyncio.to_thread(fault, hosts, rng)
+        active = await asyncio.to_thread(fault, cluster, rng)
         duration_s = max(duration_s, active.duration_min_s)
         before = len(history.successes)
         await asyncio.sleep(duration_s)
         answers = len(history.successes) - before
         had_effect = await asyncio.to_thread(active.had_effect)
-        await asyncio.to_thread(hosts.heal)
-        await asyncio.to_thread(hosts.wait_running)
-        healed_s = await asyncio.to_thread(hosts.wait_healthy, 30.0)
+        await asyncio.to_thread(heal, cluster)
+        await asyncio.to_thread(cluster.wait_running)
+        healed_s = await asyncio.to_thread(cluster.wait_healthy, 30.0)
         stop.set()
     # The last answers show whether something was lost.
     await Client(apis, history, rng.randrange(2**32)).read(names)

@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import Final
 
 from tests.nemesis.clients import History
-from tests.nemesis.faults import FAULTS, Fault
-from tests.nemesis.hosts import Hosts
-from tests.nemesis.network import enter_namespaces
 from tests.nemesis.rounds import run_fault
+from tests.rigs.cluster import Cluster
+from tests.rigs.faults import FAULTS, Fault
+from tests.rigs.hosts import Hosts
+from tests.rigs.network import enter_namespaces
 
 FAULT_S: Final = (2.0, 4.0)
 #: Longest acceptable time from the end of a fault until all nodes know one leader.
@@ -30,7 +31,7 @@ HEALED_MAX_S: Final = 5.0
 
 
 async def run_faults(
-    hosts: Hosts, seconds: float, rng: random.Random
+    cluster: Cluster, seconds: float, rng: random.Random
 ) -> tuple[History, list[float], list[str]]:
     """Run clients and inject one fault after another.
 
@@ -50,7 +51,7 @@ async def run_faults(
             # Every fault occurs once before any occurs again.
             remaining = rng.sample(FAULTS, len(FAULTS))
         result = await run_fault(
-            hosts, remaining.pop(), history, f"r{number:04}", rng, rng.uniform(*FAULT_S)
+            cluster, remaining.pop(), history, f"r{number:04}", rng, rng.uniform(*FAULT_S)
         )
         healings.append(result.healed_s)
         if not result.had_effect:
@@ -88,12 +89,14 @@ def main() -> int:
     enter_namespaces("tests.nemesis.run")
     rng = random.Random(arguments.seed)
     with tempfile.TemporaryDirectory(prefix="prism-nemesis-") as scratch:
-        with Hosts(arguments.members, Path(scratch)) as hosts:
-            history, healings, ineffective = asyncio.run(run_faults(hosts, arguments.seconds, rng))
+        path = Path(scratch)
+        with Hosts(path) as hosts, Cluster(path, arguments.members, hosts=hosts) as cluster:
+            work = run_faults(cluster, arguments.seconds, rng)
+            history, healings, ineffective = asyncio.run(work)
         bad = check(history)
-        logs = [path for path in Path(scratch).glob("*.log") if "Traceback" in path.read_text()]
-        for path in logs:
-            print(f"traceback in {path.name}:\n{path.read_text()[-3000:]}")
+        crashed = [node for node in cluster.nodes if "Traceback" in node.log]
+        for node in crashed:
+            print(f"traceback in the log of {node.name}:\n{node.log[-3000:]}")
     slow = [healed for healed in healings if healed > HEALED_MAX_S]
     print(
         f"{len(healings)} faults; one leader after healing within {max(healings):.1f} s, "
@@ -101,7 +104,7 @@ def main() -> int:
     )
     for description in ineffective:
         print(f"no effect: {description}")
-    return 1 if bad or slow or logs or ineffective else 0
+    return 1 if bad or slow or crashed or ineffective else 0
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 from tests.docker_parity.docker import Docker, empty_daemon
-from tests.image_builder import cached
+from tests.rigs.image_builder import cached
 
 #: What the Dockerfile would download.
 _PACKAGES = (

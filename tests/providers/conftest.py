@@ -1,8 +1,9 @@
-"""An image for the tests of providers, which can import `image_builder` from the folder `tests`.
+"""An image for the tests of providers, and their way to `tests.rigs` and `tests.needs`.
 
-The folder comes last in the search path, so that it hides no package of a framework.
+The root of the checkout is not in the search path: the tests must get only what the wheel has.
 """
 
+import importlib.util
 import signal
 import subprocess
 import sys
@@ -11,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-sys.path.append(str(Path(__file__).parents[1]))
-pytest_plugins = ["needs"]
+_TESTS = importlib.util.spec_from_file_location("tests", Path(__file__).parents[1] / "__init__.py")
+sys.modules.setdefault("tests", importlib.util.module_from_spec(_TESTS))
+pytest_plugins = ["tests.needs"]
 
 # A shell that starts the tests in the background may ignore SIGINT, which processes inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -23,7 +25,7 @@ IMAGE = "providers-test/debian:1"
 @pytest.fixture(scope="module")
 def debian() -> str:
     """Send an image to the cluster, as `docker save | prismctl image import -` does."""
-    import image_builder
+    from tests.rigs import image_builder
 
     layout = image_builder.debian_image()
     with subprocess.Popen(["tar", "-C", layout, "-c", "."], stdout=subprocess.PIPE) as archive:

@@ -10,9 +10,10 @@ import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
-import needs
 import pytest
-from image_builder import DEBIAN_PATH, cached, install_debian
+
+from tests import needs
+from tests.rigs.image_builder import DEBIAN_PATH, cached, install_debian
 
 #: The image that `start_engine` imports: Debian, with the Python and the packages of this test.
 BASE = "framework-base:1"

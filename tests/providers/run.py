@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import free_port_base
+from tests.rigs.prismctl_up import LocalDaemons
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -114,16 +114,11 @@ def cluster() -> Iterator[str]:
     if given := os.environ.get("PRISM_API"):
         yield given
         return
-    with tempfile.TemporaryDirectory(prefix="prism-providers-") as folder:
-        base = free_port_base()
-        settings = {"PRISM_PORT_BASE": str(base), "PRISM_RUN_DIR": f"{folder}/run"}
-        command = (sys.executable, "-m", "prism_cli")
-        environment = os.environ | settings
-        try:
-            subprocess.run((*command, "up"), env=environment, check=True)
-            yield ",".join(f"127.0.0.1:{base + 10 + number}" for number in range(3))
-        finally:
-            subprocess.run((*command, "down"), env=environment, check=True)
+    with (
+        tempfile.TemporaryDirectory(prefix="prism-providers-") as folder,
+        LocalDaemons(Path(folder, "run"), agents=2) as daemons,
+    ):
+        yield daemons.api
 
 
 def has_own_cluster(provider: str) -> bool:

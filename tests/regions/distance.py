@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from tests.nemesis.network import run
+from tests.rigs.network import run
 
 #: The round trip between two regions.
 ROUND_TRIPS_MS: Final = {("east", "west"): 50, ("east", "asia"): 150, ("west", "asia"): 150}

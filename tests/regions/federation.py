@@ -25,79 +25,62 @@ from prism_client import AsyncPrism, PrismError
 from prism_client.aio.connection import Connection
 from prism_client.aio.links import Stubs
 from prism_client.config import load_config
-from prism_contract import operator_file
 from prism_contract.tokens import split_token, with_fingerprint
-from tests.chaos.waiting import wait_until
-from tests.integration.agent.process import AgentProcess
-from tests.nemesis.hosts import START_TIMEOUT_S, Host, Hosts
 from tests.regions.distance import NAMES, Distance, far_address
+from tests.rigs import faults
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import CLOSED, ControlNode
+from tests.rigs.hosts import START_TIMEOUT_S, Hosts
+from tests.rigs.waiting import time_until
 
 #: Control nodes of each region.
 _SIZES: Final = {"east": 3, "west": 3, "asia": 1}
-#: Machines with lower numbers belong to the cluster of `make chaos`.
-_FIRST_MACHINE: Final = 20
 
 
 class Region:
     """A cluster with one agent, which runs on the machine of the first control node."""
 
-    def __init__(self, name: str, directory: Path) -> None:
+    def __init__(self, name: str, directory: Path, hosts: Hosts) -> None:
         self.name = name
-        self.directory = directory
-        directory.mkdir(parents=True, exist_ok=True)
-        self.hosts = Hosts(_SIZES[name], directory, _FIRST_MACHINE + 10 * NAMES.index(name))
-        self.far_apis = [f"{far_address(name, host.number)}:8008" for host in self.hosts.all]
-        self.api = ",".join(host.api for host in self.hosts.all)
-        for host in self.hosts.all:
-            host.flags = (
+        self.cluster = Cluster(directory, _SIZES[name], CLOSED, hosts=hosts, start=False)
+        nodes = self.cluster.nodes
+        self.far_apis = [f"{far_address(name, node.host.number)}:8008" for node in nodes]
+        self.api = self.cluster.api
+        for node in nodes:
+            node.flags += (
                 "--api=0.0.0.0:8008",
-                f"--advertise={host.address}",
+                f"--advertise={node.host.address}",
                 f"--region-api={','.join(self.far_apis)}",
             )
-        first = self.hosts.all[0]
-        self.agent = AgentProcess(
-            directory / "agent",
-            self.api,
-            f"--join-token-file={first.data / 'agent.token'}",
-            f"--name={name}-1",
-            f"--listen={first.address}:7117",
-            "--runtime=namespaces",
-            "--on-exit=delete",
-            # `ip netns exec` would hide the cgroups.
-            prefix=("nsenter", f"--net=/run/netns/{first.namespace}"),
-        )
+        flags = f"--join-token-file={nodes[0].data / 'agent.token'}", "--on-exit=delete"
+        self.agent = self.cluster.create_agent(f"{name}-1", *flags)
+        self.agent.move_to(nodes[0].host)  # its data does not fit on the disk there
 
     async def start(self) -> None:
         """Start all processes that do not run, and wait until they serve."""
-        await asyncio.to_thread(self.hosts.heal)
-        await asyncio.to_thread(self.hosts.wait_healthy, START_TIMEOUT_S)
+        await asyncio.to_thread(faults.heal, self.cluster)
+        await asyncio.to_thread(self.cluster.wait_healthy, START_TIMEOUT_S)
         if not self.agent.alive:
             await self.agent.start()
 
     async def destroy(self) -> None:
         """Kill all processes, and delete their data."""
-        for host in self.hosts.all:
-            host.kill()
-            shutil.rmtree(self.directory / host.name / "data", ignore_errors=True)
+        for node in self.cluster.nodes:
+            node.close()
+            shutil.rmtree(node.data, ignore_errors=True)
         if self.agent.log.exists():
             await self.agent.end()
             await self.agent.clear()
             remove_tree(self.agent.data_dir)
 
-    def leader(self) -> Host:
-        """Return the control node that leads. The cluster must be healthy."""
-        return next(host for host in self.hosts.all if host.leads)
-
     @property
     def token(self) -> str:
         """The token that its first control node has made for its own machine."""
-        login = operator_file.read(self.hosts.all[0].data / operator_file.FILE_NAME)
-        assert login is not None
-        return login.token
+        return self.cluster.nodes[0].token
 
 
 class Federation:
-    """The regions, and their clients. The caller must have created the bridge.
+    """The regions, and their clients.
 
     Attributes:
         token: An operator's token, which was created in `east`.
@@ -105,8 +88,8 @@ class Federation:
 
     distance: Distance
 
-    def __init__(self, directory: Path) -> None:
-        self.regions = {name: Region(name, directory / name) for name in NAMES}
+    def __init__(self, directory: Path, hosts: Hosts) -> None:
+        self.regions = {name: Region(name, directory / name, hosts) for name in NAMES}
         self.east, self.west, self.asia = self.regions.values()
         self.token = ""
         self._stack = AsyncExitStack()
@@ -116,10 +99,8 @@ class Federation:
         """Run the clusters. They do not know each other yet."""
         machines = {far_address("east", 0): ""}
         for region in self.regions.values():
-            for host in region.hosts.all:
-                self._stack.callback(host.remove)
-                await asyncio.to_thread(host.build)
-                machines[far_address(region.name, host.number)] = host.namespace
+            for node in region.cluster.nodes:
+                machines[far_address(region.name, node.host.number)] = node.host.namespace
             self._stack.push_async_callback(region.destroy)
         self.distance = Distance(machines)
         self._stack.callback(self.distance.close)
@@ -150,7 +131,7 @@ class Federation:
                 await asyncio.gather(*map(refusal, clients))
             )
 
-        return await wait_until("all regions reach each other", are_connected, 60)
+        return await time_until("all regions reach each other", are_connected, 60)
 
     async def heal(self) -> None:
         """End all faults, close the clients, and start what does not run."""
@@ -160,20 +141,19 @@ class Federation:
 
     async def restart(self, region: Region) -> None:
         """Kill all control nodes of a region, and start them again."""
-        for host in region.hosts.all:
-            host.kill()
+        faults.kill(*region.cluster.nodes)
         await region.start()
 
-    async def choose_leader(self, region: Region, host: Host) -> None:
+    async def choose_leader(self, region: Region, node: ControlNode) -> None:
         """Let a control node lead its region."""
-        if await asyncio.to_thread(region.leader) is host:
+        if await asyncio.to_thread(region.cluster.leader) is node:
             return
-        request = cluster_pb2.TransferLeadershipRequest(control_node=host.name)
+        request = cluster_pb2.TransferLeadershipRequest(control_node=node.name)
         await self.call(region, lambda stubs: stubs.cluster.TransferLeadership, request)
         await region.start()
 
     async def close(self) -> None:
-        """End all processes, and remove the machines."""
+        """End all processes, and delete their data."""
         await self._close_clients()
         await self._stack.aclose()
 
@@ -202,7 +182,7 @@ class Federation:
         # The token may be one of another region.
         token = with_fingerprint(given.pop("token", self.token), split_token(at.token)[1])
         if not direct:  # a client that does not trust other regions lets its own pass calls on
-            variables["PRISM_TLS_CA"] = str(at.hosts.all[0].data / "tls/ca.pem")
+            variables["PRISM_TLS_CA"] = str(at.cluster.nodes[0].data / "tls/ca.pem")
         with mock.patch.dict(os.environ, variables):
             self._clients.append(make(token=token, **given))
         return self._clients[-1]
@@ -249,4 +229,4 @@ async def wait_for_answer(prism: AsyncPrism, reason: str = "") -> float:
         return await refusal(prism) == reason
 
     # An address that sends many wrong tokens gets late answers.
-    return await wait_until(f"the answer {reason or 'OK'}", has_answer, 60, pause_s=0.12)
+    return await time_until(f"the answer {reason or 'OK'}", has_answer, 60, pause_s=0.12)

@@ -25,14 +25,15 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_client import AsyncSandbox
 from prism_client.aio.connection import Connection
 from prism_client.aio.sandbox import find_sandbox
-from tests.chaos.waiting import wait_until
-from tests.integration import harness
-from tests.integration.test_examples import promised_output
-from tests.nemesis.network import create_bridge, enter_namespaces
 from tests.regions.distance import ROUND_TRIPS_MS
 from tests.regions.federation import Federation, Region, refusal, wait_for_answer
+from tests.rigs.hosts import Hosts
+from tests.rigs.network import enter_namespaces
+from tests.rigs.programs import ROOT, environment
+from tests.rigs.runbooks import promised_output
+from tests.rigs.waiting import time_until
 
-EXAMPLE: Final = harness.ROOT / "docs/examples/regions.py"
+EXAMPLE: Final = ROOT / "docs/examples/regions.py"
 SAMPLES: Final = 40
 #: Three times the interval of gRPC's pings.
 IDLE_S: Final = 30
@@ -114,7 +115,7 @@ async def measure_distance(federation: Federation, far: Region) -> None:
         return direct.address in far.far_apis
 
     async with federation.client(far).create() as sandbox, AsyncExitStack() as stack:
-        await wait_until("a direct way", is_direct)
+        await time_until("a direct way", is_direct)
         bare_ms, local_ms, call_ms, key_ms, forwarded_key_ms = await medians_ms(
             round_trip,
             partial(get_sandbox, federation.connection(far)),
@@ -145,13 +146,13 @@ async def best_of_eight(federation: Federation, *, cut: bool) -> None:
         sys.executable,
         str(EXAMPLE),
         stdout=asyncio.subprocess.PIPE,
-        env=harness.environment() | settings,
+        env=environment() | settings,
     )
 
     async def has_work() -> bool:
         return sum(each.state == "READY" for each in await asia.sandboxes()) == 2
 
-    await wait_until("two attempts run in asia", has_work)
+    await time_until("two attempts run in asia", has_work)
     if cut:
         federation.distance.cut_off(["asia"])
     output = (await example.communicate())[0].decode().strip()
@@ -187,8 +188,7 @@ async def work_apart_and_return(federation: Federation, old_token: str) -> None:
     show("  east reads the file that asia has written alone", "works")
 
 
-async def run_all(directory: Path) -> None:
-    federation = Federation(directory)
+async def run_all(federation: Federation) -> None:
     try:
         async with asyncio.timeout(TIMEOUT_S):
             await federation.start()
@@ -209,9 +209,8 @@ async def run_all(directory: Path) -> None:
 def main() -> None:
     enter_namespaces("tests.regions.run")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    create_bridge()
-    with tempfile.TemporaryDirectory(prefix="prism-regions-") as directory:
-        asyncio.run(run_all(Path(directory)))
+    with tempfile.TemporaryDirectory(prefix="prism-regions-") as name, Hosts(Path(name)) as hosts:
+        asyncio.run(run_all(Federation(Path(name), hosts)))
 
 
 if __name__ == "__main__":

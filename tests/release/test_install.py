@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests import needs
-from tests.integration.harness import ROOT
 from tests.release import files
+from tests.rigs.programs import ROOT
 
 pytestmark = pytest.mark.timeout(2400)
 

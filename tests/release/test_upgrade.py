@@ -1,8 +1,6 @@
 """A cluster goes from the files of a release to this tree and back, while commands run."""
 
 import itertools
-import json
-import os
 import signal
 import subprocess
 import sys
@@ -16,13 +14,11 @@ import pytest
 
 from prism_client import Prism
 from prism_control.state.commands import VERSION
-from tests.integration.harness import ROOT
-from tests.ports import free_port_base
 from tests.release import files
+from tests.rigs.prismctl_up import CHECKOUT, LocalDaemons
 
 pytestmark = pytest.mark.timeout(1200)
 
-_TREE = ROOT / ".venv"
 #: Upgraded first, as in docs/operations/maintenance.md. After them, there is still a way back.
 _FIRST = ("control1", "control2")
 #: After the upgrade of this control node, there is no way back.
@@ -31,44 +27,18 @@ _OTHERS = ("agent1", "agent2", "gateway")
 _COUNT = "i=0; until [ -e /tmp/end ]; do i=$((i + 1)); echo $i; sleep 0.05; done; exit 7"
 
 
-class Cluster:
-    """A local cluster whose daemons can come from different installations."""
+def _prismctl(cluster: LocalDaemons, installation: Path, *arguments: str) -> str:
+    cluster.installation = installation
+    return cluster.prismctl(*arguments)
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        base = free_port_base()
-        self._environment = os.environ | {
-            "PRISM_RUN_DIR": str(directory),
-            "PRISM_PORT_BASE": str(base),
-        }
-        self.api = ",".join(f"127.0.0.1:{base + 10 + number}" for number in range(3))
 
-    def prismctl(self, installation: Path, *arguments: str) -> str:
-        done = subprocess.run(
-            [installation / "bin/prismctl", *arguments],
-            env=self._environment | {"PRISM_API": self.api},
-            cwd="/",
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    def _process(self, name: str) -> psutil.Process:
-        return psutil.Process(json.loads((self._directory / f"{name}.json").read_text())["pid"])
-
-    def change(self, installation: Path, *names: str) -> None:
-        """Replace daemons by those of an installation, one after the other."""
-        for name in names:
-            process = self._process(name)
-            process.send_signal(signal.SIGTERM)
-            process.wait(60)
-            self.prismctl(installation, "up")
-            assert str(installation) in " ".join(self._process(name).cmdline())
-
-    def logs(self) -> str:
-        return "".join(each.read_text(errors="replace") for each in self._directory.glob("*.log"))
+def _change(cluster: LocalDaemons, installation: Path, *names: str) -> None:
+    """Replace daemons by those of an installation, one after the other."""
+    cluster.installation = installation
+    for name in names:
+        cluster.end(name, signal.SIGTERM)
+        cluster.up()
+        assert str(installation) in " ".join(psutil.Process(cluster.pid(name)).cmdline())
 
 
 @pytest.fixture(params=["wheels", "package"])
@@ -87,14 +57,15 @@ def release(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, release: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path / "run")
-    try:
-        made.prismctl(release, "up")
+def cluster(tmp_path: Path, release: Path) -> Iterator[LocalDaemons]:
+    # In the checkout, Python could import its packages instead of the installed ones.
+    made = LocalDaemons(tmp_path / "run", agents=2, prefix=("env", "--chdir=/"))
+    made.installation = release
+    with made:
         yield made
-        assert "Traceback" not in made.logs()
-    finally:
-        made.prismctl(_TREE, "down")
+        made.installation = CHECKOUT
+        for log in made.directory.glob("*.log"):
+            assert "Traceback" not in log.read_text(errors="replace")
 
 
 def _work(prism: Prism, end: threading.Event) -> int:
@@ -107,13 +78,13 @@ def _work(prism: Prism, end: threading.Event) -> int:
     raise AssertionError
 
 
-def _check_saved(cluster: Cluster, installation: Path) -> None:
+def _check_saved(cluster: LocalDaemons, installation: Path) -> None:
     """Use what the release has saved, with the client of an installation."""
     for option in ("--snapshot=saved", "--volume=data:/data"):
         script = "cat /saved /data/saved 2>/dev/null; true"
-        cluster.prismctl(installation, "create", "user", option)
-        assert cluster.prismctl(installation, "exec", "user", "sh", "-c", script) == "kept\n"
-        cluster.prismctl(installation, "rm", "-f", "user")
+        _prismctl(cluster, installation, "create", "user", option)
+        assert _prismctl(cluster, installation, "exec", "user", "sh", "-c", script) == "kept\n"
+        _prismctl(cluster, installation, "rm", "-f", "user")
 
 
 def _command_version(installation: Path) -> int:
@@ -121,7 +92,7 @@ def _command_version(installation: Path) -> int:
     return int(subprocess.check_output([installation / "bin/python3", "-c", code], cwd="/"))
 
 
-def test_commands_go_on_through_an_upgrade_and_back(cluster: Cluster, release: Path) -> None:
+def test_commands_go_on_through_an_upgrade_and_back(cluster: LocalDaemons, release: Path) -> None:
     for words in (
         ("volume", "create", "data"),
         ("run", "--volume=data:/data", "sh", "-c", "echo kept > /data/saved"),
@@ -129,8 +100,8 @@ def test_commands_go_on_through_an_upgrade_and_back(cluster: Cluster, release: P
         ("exec", "old", "sh", "-c", "echo kept > /saved"),
         ("sandbox", "snapshot", "old", "--name=saved"),
     ):
-        cluster.prismctl(release, *words)
-    steps = [(_TREE, _FIRST), (release, _FIRST), (_TREE, (*_FIRST, _LAST, *_OTHERS))]
+        _prismctl(cluster, release, *words)
+    steps = [(CHECKOUT, _FIRST), (release, _FIRST), (CHECKOUT, (*_FIRST, _LAST, *_OTHERS))]
     # Control nodes cannot go back once the log may have commands that the release does not know.
     is_same = _command_version(release) == VERSION
     steps.append((release, (*_OTHERS, *_FIRST, _LAST) if is_same else _OTHERS))
@@ -141,10 +112,10 @@ def test_commands_go_on_through_an_upgrade_and_back(cluster: Cluster, release: P
         work = threads.submit(_work, prism, end)
         try:
             for installation, names in steps:
-                cluster.change(installation, *names)
+                _change(cluster, installation, *names)
                 sandboxes.append(prism.create())
                 counters.append(sandboxes[-1].start_exec(_COUNT))
-                for client in (release, _TREE):
+                for client in (release, CHECKOUT):
                     _check_saved(cluster, client)
         finally:
             end.set()

@@ -13,7 +13,7 @@ import grpc
 from prism_contract.rpc import tls, trust
 from prism_contract.rpc.tls import PeerRole
 from prism_control.calls.agent_calls import method_kind
-from tests.integration.control.tokens import Method, call, methods
+from tests.rigs.tokens import Method, call, methods
 
 _PORTS = {8008: PeerRole.CONTROL, 4200: PeerRole.CONTROL, 7117: PeerRole.AGENT}
 _REFUSED = ("UNAUTHENTICATED", "PERMISSION_DENIED", "USE_CONTROL_PLANE")

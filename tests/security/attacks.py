@@ -4,12 +4,15 @@ import contextlib
 import hashlib
 import json
 import os
+import socket
 import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from tests.integration.agent.process import AgentProcess
+import pytest
+
+from tests.rigs.agent.process import AgentProcess
 
 #: Runs `{body}`; prints DENIED and the error if it raises, else GOT IT after the body's output.
 TRY = """
@@ -211,3 +214,25 @@ def read_outcomes(output: str, count: int) -> dict[str, str]:
     lines = output.splitlines()
     assert f"tried {count}" in lines, output
     return dict(json.loads(line) for line in lines if line.startswith('["'))
+
+
+@pytest.fixture
+def listeners() -> Iterator[dict[str, str]]:
+    """Listening sockets of the host that attacks try to reach: an abstract name and a port."""
+    name = f"prism-test-gvisor-{os.getpid()}"
+    with socket.socket(socket.AF_UNIX) as abstract, socket.socket() as port:
+        abstract.bind(f"\0{name}")
+        abstract.listen(1)
+        port.bind(("127.0.0.1", 0))
+        port.listen(1)
+        yield {"abstract": name, "port": str(port.getsockname()[1])}
+
+
+async def check_denied(agent: AgentProcess, sandbox: str, attacks: dict[str, str]) -> None:
+    """Check that each attack, which is a line of Python, fails in a sandbox."""
+    program = TRY.partition("try:")[0]
+    for name, body in attacks.items():
+        program += f"try: {body}\nexcept (OSError, AssertionError): pass\nelse: print({name!r})\n"
+    result = await agent.python(sandbox, program)
+    assert result.code == 0, result.stderr
+    assert result.stdout == b"", result.stderr

@@ -1,10 +1,5 @@
-"""Fixtures of the agent tests, for attacks from inside a sandbox."""
+"""Fixtures for attacks from inside a sandbox."""
 
-from tests.integration.agent.conftest import control_plane, internet, internet_agent, sandbox
+from tests.rigs.agent.fixtures import control_plane, internet, internet_agent, runtime, sandbox
 
-__all__ = [
-    "control_plane",
-    "internet",
-    "internet_agent",
-    "sandbox",
-]
+__all__ = ["control_plane", "internet", "internet_agent", "runtime", "sandbox"]

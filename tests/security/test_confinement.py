@@ -28,18 +28,19 @@ from prism_agent.network.proxy import process as proxy
 from prism_control.archive.protocol import Reply, Update, encode
 from prism_daemon_base.confinement.files import landlock_version
 from tests import needs
-from tests.image_builder import file, layer
-from tests.integration.agent.unprivileged import (
+from tests.rigs.agent.unprivileged import (
     UID,
     home,
     python_command,
     second_user,
     with_subordinate_ids,
 )
-from tests.integration.harness import wait_for
-from tests.rights import WITH_MORE_RIGHTS
+from tests.rigs.archive_parts import part
+from tests.rigs.image_builder import file, layer
+from tests.rigs.programs import checked, run_program
+from tests.rigs.rights import WITH_MORE_RIGHTS
+from tests.rigs.waiting import wait_for
 from tests.security import helper_probes, linking_chunk_server
-from tests.unit.control.archive.test_index import part
 
 pytestmark = needs.root
 
@@ -85,7 +86,7 @@ def _probe(daemon: str, top: Path, *python: str) -> dict[str, list[str]]:
         unix.bind(f"\0prism-probe-{port}")
         unix.listen()
         command = [*python, "-m", helper_probes.__name__, daemon, str(top), str(port)]
-        lines = subprocess.check_output(command, text=True).splitlines()
+        lines = run_program(*command).stdout.splitlines()
     return {name: rest.split() for name, _, rest in (it.partition(":") for it in lines)}
 
 
@@ -117,8 +118,8 @@ def test_duckdb_works_in_the_index_worker_of_an_ordinary_user() -> None:
     user = "setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups"
     with home() as top:
         command = [*user, *python_command(), "-m", "prism_control.archive.main", f"{top}/index"]
-        reply = subprocess.check_output(command, input=encode(Update([part(0)])))
-    assert reply == encode(Reply(parts=["log-0"]))
+        reply = subprocess.run(command, input=encode(Update([part(0)])), capture_output=True)
+    assert checked(reply).stdout == encode(Reply(parts=["log-0"]))
 
 
 def _error_in_worker(granted: int, path: str, flags: int) -> int | None:

@@ -5,8 +5,6 @@ they meet the sandbox's own kernel instead of the host's.
 """
 
 import os
-import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -21,28 +19,28 @@ from prism_agent.runtime.gvisor.bundle import SHARED, SUPERVISOR_INSIDE
 from prism_agent.runtime.gvisor.release import find_runsc
 from prism_contract.limits import MIB
 from prism_formats.archive.entry import END
-from tests.integration.agent import file_calls
-from tests.integration.agent.api import test_archives as archives
-from tests.integration.agent.conftest import runtime
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import (
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.file_calls import read_archive, write_archive
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import (
     SHARED_LOOP,
     agent_of_each_runtime,
     control_plane,
     delete_sandboxes,
     sandbox,
 )
-from tests.integration.agent.steps import STOPPED, cgroup_pids, failure, limited
+from tests.rigs.agent.steps import STOPPED, cgroup_pids, failure, limited
+from tests.rigs.fakes.control_plane import FakeControlPlane
 from tests.security.attacks import (
     ATTACKS,
     DOCKER_CAPABILITIES,
     USER_ATTACKS,
     host_facts,
+    listeners,
     run_attacks,
 )
 
-__all__ = ["control_plane", "delete_sandboxes", "runtime", "sandbox"]
+__all__ = ["control_plane", "delete_sandboxes", "listeners", "sandbox"]
 pytestmark = [
     SHARED_LOOP,
     pytest.mark.parametrize("runtime", ["gvisor"], indirect=True, scope="module"),
@@ -100,18 +98,6 @@ for number in range(65):
 """
 
 
-@pytest.fixture
-def listeners() -> Iterator[dict[str, str]]:
-    """Listening sockets of the host that attacks try to reach: an abstract name and a port."""
-    name = f"prism-test-gvisor-{os.getpid()}"
-    with socket.socket(socket.AF_UNIX) as abstract, socket.socket() as port:
-        abstract.bind(f"\0{name}")
-        abstract.listen(1)
-        port.bind(("127.0.0.1", 0))
-        port.listen(1)
-        yield {"abstract": name, "port": str(port.getsockname()[1])}
-
-
 async def test_attacks_change_at_most_the_sandboxs_own_kernel(
     agent: AgentProcess, sandbox: str, listeners: dict[str, str]
 ) -> None:
@@ -140,12 +126,12 @@ async def test_file_calls_cannot_reach_the_files_of_the_supervisor(
         file_calls.write(agent, sandbox, f"{SHARED}/new", b""),
         file_calls.write(agent, sandbox, "/link", b""),
         file_calls.remove(agent, sandbox, f"{SHARED}/control"),
-        archives.read(agent, sandbox, SHARED),
-        archives.write(agent, sandbox, SHARED, [END]),
+        read_archive(agent, sandbox, SHARED),
+        write_archive(agent, sandbox, SHARED, [END]),
     )
     assert {(await failure(call)).reason for call in calls} == {"FILE_OF_THE_KERNEL"}
     assert [(shared / name).exists() for name in ("control", "new")] == [True, False]
-    pieces, _ = await archives.read(agent, sandbox, "/dev")
+    pieces, _ = await read_archive(agent, sandbox, "/dev")
     assert b".prism" not in b"".join(pieces)
 
 

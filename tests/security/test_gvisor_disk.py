@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import os
 import stat
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -17,25 +16,19 @@ import pytest
 import pytest_asyncio
 
 from prism_contract.limits import MIB
-from tests.integration.agent.conftest import runtime
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import (
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import (
     SHARED_LOOP,
     agent_of_each_runtime,
     control_plane,
     delete_sandboxes,
 )
-from tests.integration.agent.steps import (
-    READY,
-    cgroup_pids,
-    kill_and_restart,
-    limited,
-    wait_until,
-    wait_until_removed,
-)
+from tests.rigs.agent.steps import READY, cgroup_pids, kill_and_restart, limited, wait_until_removed
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.programs import run_program
+from tests.rigs.waiting import until
 
-__all__ = ["control_plane", "delete_sandboxes", "runtime"]
+__all__ = ["control_plane", "delete_sandboxes"]
 pytestmark = [
     SHARED_LOOP,
     pytest.mark.parametrize("runtime", ["gvisor"], indirect=True, scope="module"),
@@ -115,7 +108,7 @@ def _write(path: Path, size: int) -> None:
 def _on_disk(directory: Path) -> int:
     """Return the bytes that a directory takes on its own file system."""
     # It fails, but prints the sum, if the agent removes a file meanwhile.
-    usage = subprocess.run(["du", "-xsk", str(directory)], capture_output=True, check=False)
+    usage = run_program("du", "-xsk", directory, status=None)
     return int(usage.stdout.split()[0]) * 1024
 
 
@@ -145,7 +138,7 @@ async def test_file_server_can_fill_only_bounded_memory_and_its_own_disk(
     inside = [f"--mount=/proc/{files}/ns/mnt", f"--root=/proc/{files}/root"]
     user = [f"--setuid={uid}", f"--setgid={uid}"]
     argv = ["nsenter", *inside, *user, "--", "/usr/bin/python3", "-c", _FILL]
-    done = await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True)
+    done = await asyncio.to_thread(run_program, *argv)
     filled = {
         words[0]: [int(each) for each in words[1:]]
         for words in map(str.split, done.stdout.splitlines())
@@ -185,7 +178,7 @@ async def test_output_fits_into_the_bounded_memory_and_never_blocks(
     assert _size_of(memory) == _MEMORY // 4
     # The size follows the memory limit.
     control_plane.assign(sandbox, spec=limited(memory_bytes=2 * _MEMORY))
-    await wait_until(lambda: _size_of(memory) == _MEMORY // 2)
+    await until(lambda: _size_of(memory) == _MEMORY // 2)
     # A restarted agent finds it again, and a stopped sandbox keeps it.
     await kill_and_restart(agent, control_plane)
     assert len((await agent.run(sandbox, argv)).stdout) == 3_000_004

@@ -16,7 +16,7 @@ import pytest
 from prism_contract.limits import MIB
 from prism_daemon_base.process import NOBODY
 from tests import needs
-from tests.integration.agent.unprivileged import (
+from tests.rigs.agent.unprivileged import (
     SUBORDINATE_ID,
     UID,
     home,
@@ -24,7 +24,7 @@ from tests.integration.agent.unprivileged import (
     second_user,
     with_subordinate_ids,
 )
-from tests.rights import WITH_MORE_RIGHTS, assert_has_no_rights
+from tests.rigs.rights import WITH_MORE_RIGHTS, assert_has_no_rights
 
 pytestmark = needs.root
 

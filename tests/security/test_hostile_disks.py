@@ -19,20 +19,19 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.data.disks.disk import DISK, Disks, wait_until_released
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration.agent.conftest import runtime
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import (
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import (
     SHARED_LOOP,
     agent_of_each_runtime,
     control_plane,
     delete_sandboxes,
 )
-from tests.integration.agent.steps import READY, failure
-from tests.registry import Registry
+from tests.rigs.agent.steps import READY, failure
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.registry import Registry
 
-__all__ = ["control_plane", "delete_sandboxes", "runtime"]
+__all__ = ["control_plane", "delete_sandboxes"]
 
 pytestmark = [SHARED_LOOP, needs.root]
 agent = agent_of_each_runtime

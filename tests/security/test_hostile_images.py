@@ -8,12 +8,12 @@ from pathlib import Path
 from prism.sandbox.v1 import sandbox_pb2
 
 from tests import needs
-from tests.image_builder import busybox_image, directory, file, layer, link, member
-from tests.integration.agent.conftest import agent, running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import FAILED, READY
-from tests.registry import Registry
+from tests.rigs.agent.fixtures import agent
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.agent.steps import FAILED, READY
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image, directory, file, layer, link, member
+from tests.rigs.registry import Registry
 
 __all__ = ["agent"]
 

@@ -5,7 +5,6 @@ the sandbox, it would create devices in directories of the node, and they would 
 """
 
 import stat
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -16,20 +15,20 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import DISK
 from tests import needs
-from tests.image_builder import busybox_image, file, layer, link
-from tests.integration.agent.conftest import runtime
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import (
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import (
     SHARED_LOOP,
     agent_of_each_runtime,
     control_plane,
     delete_sandboxes,
 )
-from tests.integration.agent.steps import FAILED, READY
-from tests.registry import Registry
+from tests.rigs.agent.steps import FAILED, READY
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image, file, layer, link
+from tests.rigs.programs import run_program
+from tests.rigs.registry import Registry
 
-__all__ = ["control_plane", "delete_sandboxes", "runtime"]
+__all__ = ["control_plane", "delete_sandboxes"]
 
 pytestmark = [
     SHARED_LOOP,
@@ -129,13 +128,8 @@ async def test_links_in_place_of_directories_do_not_lead_to_the_node(
 
 def _replace_on_disk(disk: Path, name: str, target: str) -> None:
     """Put a link into the root directory of a stopped sandbox."""
-    done = subprocess.run(
-        ["debugfs", "-w", "-R", f"symlink /0/upper/{name} {target}", str(disk)],
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=60,
-    )
+    request = f"symlink /0/upper/{name} {target}"
+    done = run_program("debugfs", "-w", "-R", request, disk, timeout_s=60)
     assert "ile exists" not in done.stderr
 
 

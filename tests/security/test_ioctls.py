@@ -3,7 +3,6 @@
 import errno
 import json
 import os
-import subprocess
 import tempfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -15,18 +14,18 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.limits import GIB, MIB
 from tests import needs
-from tests.integration.agent.conftest import running, runtime
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import (
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.agent.shared_fixtures import (
     SHARED_LOOP,
     control_plane,
     delete_sandboxes,
     one_runtime,
 )
-from tests.integration.agent.unprivileged import UID, rootless_agent, second_user
+from tests.rigs.agent.unprivileged import UID, rootless_agent, second_user
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.programs import run_program
 
-__all__ = ["control_plane", "delete_sandboxes", "runtime"]
+__all__ = ["control_plane", "delete_sandboxes"]
 pytestmark = [
     SHARED_LOOP,
     needs.root,
@@ -111,12 +110,12 @@ def xfs() -> Iterator[Path]:
         directory.mkdir()
         with image.open("wb") as file:
             file.truncate(16 * GIB)
-        subprocess.run(["mkfs.xfs", "-q", str(image)], check=True)
-        subprocess.run(["mount", "-o", "loop", str(image), str(directory)], check=True)
+        run_program("mkfs.xfs", "-q", str(image))
+        run_program("mount", "-o", "loop", str(image), str(directory))
         try:
             yield directory
         finally:
-            subprocess.run(["umount", "--lazy", str(directory)], check=True)
+            run_program("umount", "--lazy", str(directory))
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -7,18 +7,17 @@ import json
 import re
 from typing import Final
 
-from tests.integration.agent.conftest import runtime
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import (
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import (
     SHARED_LOOP,
     agent_of_each_runtime,
     control_plane,
     delete_sandboxes,
     sandbox,
 )
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
-__all__ = ["control_plane", "delete_sandboxes", "runtime", "sandbox"]
+__all__ = ["control_plane", "delete_sandboxes", "sandbox"]
 pytestmark = SHARED_LOOP
 agent = agent_of_each_runtime
 

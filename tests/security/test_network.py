@@ -6,9 +6,9 @@ import os
 import psutil
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from tests.integration.agent import internet as net
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import (
+from tests.rigs.fakes import internet as net
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import (
     HOST,
     HOST6,
     METADATA,
@@ -22,9 +22,8 @@ from tests.integration.agent.internet import (
     expect,
     rule,
 )
-from tests.integration.agent.process import AgentProcess
-from tests.rights import assert_has_no_rights
-from tests.security.attacks import TRY
+from tests.rigs.rights import assert_has_no_rights
+from tests.security.attacks import check_denied
 
 _UDP = "u = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); u.settimeout(0.5)"
 ATTACKS = {
@@ -106,16 +105,6 @@ for port in range(20000, 20700):
         one.sendto(b"x", ("{NAMED}", 80))
         one.recv(99)
 """
-
-
-async def check_denied(agent: AgentProcess, sandbox: str, attacks: dict[str, str]) -> None:
-    """Check that each attack, which is a line of Python, fails in a sandbox."""
-    program = TRY.partition("try:")[0]
-    for name, body in attacks.items():
-        program += f"try: {body}\nexcept (OSError, AssertionError): pass\nelse: print({name!r})\n"
-    result = await agent.python(sandbox, program)
-    assert result.code == 0, result.stderr
-    assert result.stdout == b"", result.stderr
 
 
 async def test_every_network_attack_is_denied(

@@ -18,17 +18,15 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract.limits import MIB
 from prism_formats.archive.entry import END, Entry, Kind, encode
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration.agent import file_calls
-from tests.integration.agent.api import test_archives as archives
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP, control_plane, delete_sandboxes
-from tests.integration.agent.steps import FAILED
-from tests.integration.agent.suite.test_watches import watching
-from tests.integration.agent.unprivileged import UID, home, rootless_agent, second_user
-from tests.registry import Registry
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.file_calls import read_archive, watching, write_archive
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP, control_plane, delete_sandboxes
+from tests.rigs.agent.steps import FAILED
+from tests.rigs.agent.unprivileged import UID, home, rootless_agent, second_user
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.registry import Registry
 
 __all__ = ["control_plane", "delete_sandboxes"]
 pytestmark = [SHARED_LOOP, needs.root]
@@ -137,7 +135,8 @@ async def test_calls_fail_exactly_where_programs_fail(agent: AgentProcess, sandb
 
     for top in (TOP, "/own/node"):
         for path in (*(f"{top}/{name}" for name in files), "/opt/alone/key"):
-            read, packed = (each.read(agent, sandbox, path) for each in (file_calls, archives))
+            read = file_calls.read(agent, sandbox, path)
+            packed = file_calls.read_archive(agent, sandbox, path)
             await compare("cat", path, read=read, archive=packed)
             await compare("stat", path, stat=file_calls.describe(agent, sandbox, path))
         for path in (f"{top}/{name}" for name in directories):
@@ -145,7 +144,7 @@ async def test_calls_fail_exactly_where_programs_fail(agent: AgentProcess, sandb
                 "ls -l",
                 path,
                 list=file_calls.names(agent, sandbox, path),
-                archive=archives.read(agent, sandbox, path),
+                archive=read_archive(agent, sandbox, path),
                 watch=watch(agent, sandbox, path),
             )
     assert found == expected
@@ -156,7 +155,7 @@ async def test_calls_fail_exactly_where_programs_fail(agent: AgentProcess, sandb
 async def test_archives_lists_and_watches_of_a_tree_leave_out_what_is_closed(
     agent: AgentProcess, sandbox: str
 ) -> None:
-    pieces, problems = await archives.read(agent, sandbox, "/opt")
+    pieces, problems = await read_archive(agent, sandbox, "/opt")
     assert [each for each in (SECRET, b"hidden", b"node/public") if each in b"".join(pieces)] == [
         b"node/public"
     ]
@@ -187,12 +186,12 @@ async def test_changes_do_not_tell_which_names_exist(agent: AgentProcess, sandbo
             file_calls.make_directory(agent, sandbox, path, parents=True),
             file_calls.remove(agent, sandbox, path, recursive=True),
             file_calls.move(agent, sandbox, path, "/moved"),
-            archives.write(agent, sandbox, path, [END]),
+            write_archive(agent, sandbox, path, [END]),
         )
         assert [await error_of(call) for call in calls] == [DENIED] * len(calls), name
         entry = encode(Entry(f"node/closed/{name}".encode(), Kind.DIRECTORY, 0o755))
         link = encode(Entry(b"new", Kind.HARD_LINK, target=f"node/closed/{name}".encode()))
-        written = await archives.write(agent, sandbox, "/opt", [entry, link, END])
+        written = await write_archive(agent, sandbox, "/opt", [entry, link, END])
         assert [each.message for each in written.problems] == ["Permission denied"] * 2, name
 
 
@@ -207,7 +206,7 @@ async def test_calls_cannot_take_over_files_of_the_agents_user_in_the_image_host
         assert "Permission denied" in await agent.sh("sb-host", f"cat {top}/key")
         closed = encode(Entry(f"{Path(top).name}/closed".encode(), Kind.DIRECTORY, 0o777))
         with contextlib.suppress(grpc.aio.AioRpcError):
-            await archives.write(agent, "sb-host", "/usr/local", [closed, END], keep_owners=True)
+            await write_archive(agent, "sb-host", "/usr/local", [closed, END], keep_owners=True)
         calls = (
             file_calls.read(agent, "sb-host", f"{top}/key"),
             file_calls.read(agent, "sb-host", f"{top}/closed/hidden"),

@@ -16,10 +16,10 @@ from prism_control.archive.index import Index
 from prism_control.archive.protocol import Update
 from prism_daemon_base.confinement.rights import FIRST_USER, Capability
 from tests import needs
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import PUBLIC, FakeInternet, InternetAgent
-from tests.integration.agent.steps import wait_until
+from tests.rigs.agent.process import running
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import PUBLIC, FakeInternet, InternetAgent
+from tests.rigs.waiting import until
 
 pytestmark = [needs.root, needs.sandboxes]
 
@@ -115,7 +115,7 @@ async def test_the_processes_of_a_busy_node_have_the_rights_in_the_table(
             return seen[-1] == expected
 
         try:
-            await wait_until(has_only_helpers)
+            await until(has_only_helpers)
         finally:
             print(seen[-1:])
 

@@ -9,12 +9,10 @@ from prism_agent import limits
 from prism_contract.limits import MIB
 from prism_formats.archive.entry import END, Entry, Kind, encode
 from tests import needs
-from tests.integration.agent import file_calls
-from tests.integration.agent.api import test_archives as archives
-from tests.integration.agent.conftest import runtime
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import (
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.file_calls import write_archive
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import (
     SHARED_LOOP,
     agent_of_each_runtime,
     control_plane,
@@ -22,9 +20,10 @@ from tests.integration.agent.shared_fixtures import (
     one_runtime,
     sandbox,
 )
-from tests.integration.agent.steps import failure, limited
+from tests.rigs.agent.steps import failure, limited
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
-__all__ = ["control_plane", "delete_sandboxes", "runtime", "sandbox"]
+__all__ = ["control_plane", "delete_sandboxes", "sandbox"]
 agent = agent_of_each_runtime
 pytestmark = [SHARED_LOOP, needs.root]
 
@@ -45,12 +44,12 @@ async def test_file_calls_create_nothing_in_memory(agent: AgentProcess, sandbox:
             lambda: file_calls.write(agent, sandbox, "old", b"data"),
             lambda: file_calls.write(agent, sandbox, "new", b"data"),
             lambda place=place: file_calls.make_directory(agent, sandbox, f"{place}/a/b", True),
-            lambda place=place: archives.write(agent, sandbox, place, archive),
+            lambda place=place: write_archive(agent, sandbox, place, archive),
             lambda link=link: agent.stub.MakeLink(link),
         ):
             assert (await failure(call())).reason == "FILE_IN_MEMORY"
         inside = encode(Entry(os.fsencode(f"{place[1:]}/new"), Kind.FILE, 0o644))
-        assert (await archives.write(agent, sandbox, "/", [inside, END])).failures == 1
+        assert (await write_archive(agent, sandbox, "/", [inside, END])).failures == 1
         assert await file_calls.names(agent, sandbox, place) == before
 
 

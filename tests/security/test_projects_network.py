@@ -9,9 +9,10 @@ from pathlib import Path
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import (
+from tests.rigs.agent.port_connection import PortConnection
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import (
     HOST,
     PUBLIC,
     UDP,
@@ -20,9 +21,7 @@ from tests.integration.agent.internet import (
     egress,
     rule,
 )
-from tests.integration.agent.port_connection import PortConnection
-from tests.integration.agent.process import AgentProcess
-from tests.security.test_network import check_denied
+from tests.security.attacks import check_denied
 
 #: The address of the second node in the network of the first.
 OTHER_HOST = "192.0.2.2"

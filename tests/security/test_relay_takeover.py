@@ -11,7 +11,6 @@ import select
 import signal
 import socket
 import struct
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from ipaddress import ip_address, ip_network
@@ -24,6 +23,7 @@ from prism_agent.network import namespace, policy, reasons, relay_process, relay
 from prism_daemon_base.confinement.rights import confine
 from prism_daemon_base.process import call_libc
 from tests import needs
+from tests.rigs.programs import run_program
 
 pytestmark = [needs.root, needs.sandboxes]
 
@@ -172,7 +172,7 @@ def _main(directory: Path) -> None:
 
 
 def test_a_relay_reaches_only_what_its_sandbox_may_reach(tmp_path: Path) -> None:
-    worked = subprocess.check_output([sys.executable, "-m", __name__, tmp_path], text=True)
+    worked = run_program(sys.executable, "-m", __name__, tmp_path).stdout
     assert worked.split() == ["allowed", "allowed-ipv6", "allowed-ping", "resolved", "send"]
 
 

@@ -13,10 +13,22 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1 import snapshot_pb2
 
 from tests import needs
-from tests.image_builder import busybox_image, directory, file, layer
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import (
+from tests.rigs.agent.private_networks import member, serve
+from tests.rigs.agent.process import running
+from tests.rigs.agent.steps import kill_and_restart
+from tests.rigs.agent.unprivileged import (
+    SUBORDINATE_ID,
+    UID,
+    home,
+    processes,
+    python_command,
+    rootless_agent,
+    second_user,
+    with_subordinate_ids,
+)
+from tests.rigs.downloads import OTHER, SIX, URL, curl, run_world
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import (
     HOST,
     NAMED,
     PRIVATE,
@@ -29,21 +41,10 @@ from tests.integration.agent.internet import (
     logged,
     rule,
 )
-from tests.integration.agent.network.test_private_networks import member, serve
-from tests.integration.agent.steps import kill_and_restart, wait_until
-from tests.integration.agent.unprivileged import (
-    SUBORDINATE_ID,
-    UID,
-    home,
-    processes,
-    python_command,
-    rootless_agent,
-    second_user,
-    with_subordinate_ids,
-)
-from tests.integration.downloads.conftest import OTHER, SIX, URL, curl, run_world
-from tests.registry import Registry
-from tests.stores import records_in
+from tests.rigs.image_builder import busybox_image, directory, file, layer
+from tests.rigs.registry import Registry
+from tests.rigs.stores import records_in
+from tests.rigs.waiting import until
 
 
 @pytest.fixture
@@ -53,7 +54,7 @@ async def user_home() -> AsyncIterator[Path]:
     second_user.check()
     with home() as made:
         yield made
-    await wait_until(lambda: not processes())
+    await until(lambda: not processes())
 
 
 @pytest.fixture

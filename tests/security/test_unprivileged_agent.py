@@ -12,11 +12,9 @@ from prism.node.v1 import node_pb2
 from prism_agent.linux import cgroup_mounts
 from prism_contract.limits import MIB
 from tests import needs
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import PAUSED, READY, kill_and_restart, limited, wait_until
-from tests.integration.agent.unprivileged import (
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.agent.steps import PAUSED, READY, kill_and_restart, limited
+from tests.rigs.agent.unprivileged import (
     UID,
     agent_without_ids,
     home,
@@ -24,6 +22,8 @@ from tests.integration.agent.unprivileged import (
     rootless_agent,
     second_user,
 )
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 _FORKS = """
 import os, time
@@ -72,7 +72,7 @@ async def test_without_cgroups_sandboxes_are_separate_and_missing_limits_are_nam
             await control_plane.wait(lambda: control_plane.reports["sb-1"].reason == "PAUSE_FAILED")
             assert "cgroup" in control_plane.reports["sb-1"].message
             assert await agent.sh("sb-1", "echo lives") == "lives"
-    await wait_until(lambda: not processes())
+    await until(lambda: not processes())
 
 
 @contextmanager

@@ -19,21 +19,20 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import MAIN, AgentProcess
-from tests.integration.agent.runtimes.test_vm import WITHOUT_TEST, agent, flags
-from tests.integration.agent.steps import FAILED, STOPPED, cgroup_pids, wait_until_removed
-from tests.registry import Registry
+from tests.rigs.agent.process import MAIN, AgentProcess, running
+from tests.rigs.agent.steps import FAILED, STOPPED, cgroup_pids, wait_until_removed
+from tests.rigs.agent.vm import WITHOUT_TEST, agent, flags
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.registry import Registry
 from tests.security.attacks import (
     ATTACKS,
     attack_command,
     host_facts,
+    listeners,
     read_outcomes,
     run_attacks,
 )
-from tests.security.test_gvisor import listeners
 
 __all__ = ["agent", "flags", "listeners"]
 

@@ -22,7 +22,7 @@ from prism_control.state import commands as c
 from prism_control.state.machine import Machine
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.specs import ResourceAmounts, Spec
-from tests.unit.control.state.builders import register
+from tests.rigs.state_builders import register
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

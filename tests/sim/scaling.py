@@ -26,8 +26,8 @@ from prism_control.state.node_groups import (
     PutNodeGroup,
 )
 from prism_control.state.specs import ResourceAmounts
+from tests.rigs.state_builders import register
 from tests.sim.day import HOUR, MINUTE, SECOND, Day, Team, noon, p95_s
-from tests.unit.control.state.builders import register
 
 _NODE: Final = ResourceAmounts(16_000, 10**12, 10**14, 1000)
 _NODES_MAX: Final = 80

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.rigs.seeds import seeds
 from tests.sim.data.model import NOTHING, Model, Span, ViolationError
 from tests.sim.data.mutants import DATA_MUTANTS
 from tests.sim.data.run import run_data, steps_of
@@ -16,14 +17,17 @@ NEW = frozenset({"new"})
 # 3945: a former leader lets a node copy a disk. 4940: an object is removed during its upload.
 # Each 27th seed from 22 has an archive.
 @pytest.mark.parametrize(
-    "seed", [*range(20), *range(22, 200, 27), 577, 935, 2538, 2946, 3945, 4940, 5277]
+    "seed",
+    seeds(
+        [*range(20), *range(22, 200, 27), 577, 935, 2538, 2946, 3945, 4940, 5277], quick=(0, 1, 22)
+    ),
 )
 def test_saved_data_violates_no_invariant(seed: int) -> None:
     result = run_data(seed)
     assert not result.failure, f"python -m tests.sim.data --seed {seed} --trace\n{result.details}"
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(range(8)))
 def test_a_drain_waits_for_a_fork_that_loads_a_pulled_image_on_another_node(seed: int) -> None:
     steps = [
         Step("create", name=PULLED, node="one", waits=True),
@@ -33,7 +37,7 @@ def test_a_drain_waits_for_a_fork_that_loads_a_pulled_image_on_another_node(seed
     assert not run_data(seed, steps).details
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", seeds(range(24), quick=(0, 8, 16)))
 def test_a_fork_reads_a_pulled_image_whose_only_whole_copy_was_removed(seed: int) -> None:
     steps = [
         Step("create", name=PULLED, node="one", waits=True),

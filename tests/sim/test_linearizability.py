@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from tests.sim.linearizability import (
+from tests.rigs.linearizability import (
     UNKNOWN_END,
     Kind,
     Operation,

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.rigs.seeds import seeds
 from tests.sim.data.run import run_data
 from tests.sim.data.steps import NODES, Step
 
@@ -67,7 +68,7 @@ OUTAGES = {
 }
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(range(10)))
 @pytest.mark.parametrize("outage", OUTAGES)
 def test_a_sandbox_runs_with_its_answered_steps_when_all_is_back(outage: str, seed: int) -> None:
     assert not run_data(seed, [*calls("record write"), *OUTAGES[outage]]).details

@@ -7,13 +7,14 @@ from random import Random
 import pytest
 
 from prism_control.state.specs import ResourceAmounts
+from tests.rigs.seeds import seeds
 from tests.sim.shares import GIB, SharedCluster, Team, ideal_shares, random_teams
 
 #: How far a share may be below the ideal one, as a part of it. Sandboxes cannot be divided.
 _TOLERANCE = 0.15
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(range(3)))
 def test_nobody_gets_less_than_by_dominant_resource_fairness(seed: int) -> None:
     """Projects with small sandboxes can get more, because these fit where no others do."""
     teams = random_teams(Random(seed))

@@ -32,6 +32,11 @@ def count_events(results: Iterable[Result], is_plane: bool = False) -> Counter[s
     return counts
 
 
+def test_the_first_seeds_violate_no_invariant() -> None:
+    assert count_events(map(run_seed, range(3)))["acknowledged"]
+    assert count_events(map(run_plane, range(2)), is_plane=True)["answers"]
+
+
 def test_raft_violates_no_invariant() -> None:
     counts = count_events(map(run_seed, range(40)))
     least = Counter(

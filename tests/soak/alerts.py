@@ -10,10 +10,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from tests.integration.harness import ROOT, wait_for
+from tests.rigs.programs import ROOT
+from tests.rigs.waiting import wait_for
 from tests.soak import daemons
-from tests.soak.cluster import SoakCluster
 from tests.soak.journal import Journal, Span
+from tests.soak.testbed import Testbed
 
 RULES: Final = ROOT / "deploy/prometheus/alerts.yml"
 _ADDRESS: Final = "127.0.0.1:9090"
@@ -89,13 +90,13 @@ class Alerts:
 
 
 @contextmanager
-def run_prometheus(cluster: SoakCluster) -> Iterator[None]:
+def run_prometheus(testbed: Testbed) -> Iterator[None]:
     """Run Prometheus for the block. Its database stays in the directory of the run."""
-    directory = cluster.directory / "prometheus"
+    directory = testbed.directory / "prometheus"
     directory.mkdir()
     jobs = {
-        "prismd": [f"{it.address}:9420" for it in cluster.hosts.all],
-        "prism-agent": [f"{it.address}:9421" for it in cluster.nodes],
+        "prismd": [it.metrics for it in testbed.cluster.nodes],
+        "prism-agent": [f"{it.host.address}:9421" for it in testbed.agents],
     }
     settings = {
         "global": {"scrape_interval": f"{_SCRAPE_S}s", "evaluation_interval": f"{_SCRAPE_S}s"},

@@ -1,6 +1,6 @@
-"""Starts the real daemons with shorter retention times, and with a planted bug if one is wanted.
+"""Preludes that give the daemons shorter retention times, and a planted bug if one is wanted.
 
-Leases, elections and timeouts keep their real values. As a program, this module runs prismd.
+Leases, elections and timeouts keep their real values.
 """
 
 import asyncio
@@ -55,7 +55,7 @@ def _shrink_header_cache() -> None:
     _replace("prism_daemon_base.grpc_server.connection", _CACHED_HEADERS_MAX=128)
 
 
-def run_control_node() -> None:
+def prepare_control_node() -> None:
     _shorten_certificates()
     _replace("prism_control.state.logs", OPEN_MS=500 * int(os.environ[HOUR]))
     _replace("prism_control.state.requests", REQUEST_KEPT_MS=_REQUESTS_MS)
@@ -63,12 +63,9 @@ def run_control_node() -> None:
     _replace("prism_control.node.own_authority", _RENEWAL_CHECK_INTERVAL_S=5)
     _replace("prism_control.data.histories.steps", _STEP_SNAPSHOT_TTL_MS=60_000)
     _shrink_control_caches()
-    from prism_control.main import main
-
-    main()
 
 
-def run_agent() -> None:
+def prepare_agent() -> None:
     _shorten_certificates()
     _shrink_header_cache()
     _replace("prism_agent.storage.journal", _TRANSACTIONS_MAX=128)
@@ -78,9 +75,6 @@ def run_agent() -> None:
         # Answers do not wait for the replica.
         _replace("prism_agent.data.logs.store._OpenLog", has_copies=lambda *_: True)
         _send_steps_late()
-    from prism_agent.main import main
-
-    main()
 
 
 def _leak_with_each_call() -> None:
@@ -108,7 +102,3 @@ def _send_steps_late() -> None:
         await original(sender, number)
 
     mock.patch.object(Sender, "_send", send).start()
-
-
-if __name__ == "__main__":
-    run_control_node()

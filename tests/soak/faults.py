@@ -1,5 +1,6 @@
-"""The faults of a round. Its lanes run at the same time, and each has one fault after the other.
+"""Plans rounds with the faults of `tests.rigs.faults`, and names the alerts that each must fire.
 
+The lanes of a round run at the same time, and each has one fault after the other.
 So at most two nodes, one control node and the object store fail together, and a round destroys one
 disk. docs/failure-contract.md promises that no answered step is lost then. In a full run, an
 outage of the quorum follows the lanes.
@@ -7,8 +8,6 @@ outage of the quorum follows the lanes.
 
 import asyncio
 import random
-import shutil
-import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -18,11 +17,11 @@ from prism.cluster.v1 import join_pb2
 from prism.node.v1 import node_pb2
 
 from prism_client import NotFoundError, PrismError
-from tests.nemesis.hosts import START_TIMEOUT_S
-from tests.nemesis.network import run
+from tests.rigs import faults
+from tests.rigs.hosts import START_TIMEOUT_S
 from tests.soak.alerts import Alerts
-from tests.soak.cluster import SoakCluster
 from tests.soak.journal import Journal
+from tests.soak.testbed import Testbed
 
 #: The slowest alert needs a leader and a working node, which other faults can delay.
 _ALERT_S: Final = 120
@@ -32,152 +31,136 @@ _BRIEF_S: Final = 25
 _OUTAGE_S: Final = 30
 #: The alerts that a fault must fire if it lasts, each with the address that it must name, or "".
 Expected = dict[str, str]
-Fault = Callable[[SoakCluster, int], AbstractAsyncContextManager[Expected]]
+Fault = Callable[[Testbed, int], AbstractAsyncContextManager[Expected]]
 
 
 @asynccontextmanager
-async def node_killed(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
-    """All processes end, and the machine is silent. It returns with its disk."""
-    node = cluster.nodes[index]
-    node.connect(False)
-    await node.kill()
-    yield {"PrismNodeLost": "", "PrismDaemonDown": node.address}
-    node.connect(True)
-    await node.start()
-    await cluster.wait_ready(node)
+async def node_killed(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
+    agent = testbed.agents[index]
+    async with faults.node_killed(agent):
+        yield {"PrismNodeLost": "", "PrismDaemonDown": agent.host.address}
+    await testbed.wait_ready(agent)
 
 
 @asynccontextmanager
-async def node_replaced(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
-    node = cluster.nodes[index]
-    node.connect(False)
-    await node.destroy()
-    yield {"PrismNodeLost": "", "PrismDaemonDown": node.address}
-    request = node_pb2.DeleteNodeRequest(node=node.name, force=True)
+async def node_replaced(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
+    old = testbed.agents[index]
+    old.host.connect(False)
+    await testbed.destroy(old)
+    yield {"PrismNodeLost": "", "PrismDaemonDown": old.host.address}
+    request = node_pb2.DeleteNodeRequest(node=old.name, force=True)
     with suppress(NotFoundError):  # a retry, after the leader has died
-        await cluster.call(lambda it: it.nodes.DeleteNode, request)
-    node.connect(True)
-    await cluster.install(node)
+        await testbed.call(lambda it: it.nodes.DeleteNode, request)
+    old.host.connect(True)
+    testbed.agents[index] = await testbed.install(index, old.host)
+    await testbed.wait_ready(testbed.agents[index])
 
 
 @asynccontextmanager
-async def node_frozen(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
-    node = cluster.nodes[index]
-    node.signal_all(signal.SIGSTOP)
-    yield {"PrismNodeLost": "", "PrismDaemonDown": node.address}
-    node.signal_all(signal.SIGCONT)
-    await cluster.wait_ready(node)
+async def node_frozen(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
+    agent = testbed.agents[index]
+    async with faults.node_frozen(agent):
+        yield {"PrismNodeLost": "", "PrismDaemonDown": agent.host.address}
+    await testbed.wait_ready(agent)
 
 
 @asynccontextmanager
-async def node_drained(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
-    name = cluster.nodes[index].name
-    await cluster.call(lambda it: it.nodes.DrainNode, node_pb2.DrainNodeRequest(node=name))
+async def node_drained(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
+    agent = testbed.agents[index]
+    await faults.drain_node(agent, testbed.connection)
     yield {}
-    await cluster.call(lambda it: it.nodes.UncordonNode, node_pb2.UncordonNodeRequest(node=name))
+    request = node_pb2.UncordonNodeRequest(node=agent.name)
+    await testbed.call(lambda it: it.nodes.UncordonNode, request)
 
 
 @asynccontextmanager
-async def disk_almost_full(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
-    node = cluster.nodes[index]
-    ballast = node.disk / "ballast"
-    size = shutil.disk_usage(node.disk).free * 9 // 10
-    await asyncio.to_thread(run, "fallocate", f"--length={size}", str(ballast))
-    yield {"PrismDiskAlmostFull": node.address}
-    await asyncio.to_thread(ballast.unlink)
+async def disk_almost_full(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
+    agent = testbed.agents[index]
+    async with faults.disk_almost_full(agent):
+        yield {"PrismDiskAlmostFull": agent.host.address}
 
 
 @asynccontextmanager
-async def agent_killed(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
-    """The sandboxes go on."""
-    node = cluster.nodes[index]
-    await node.stop(signal.SIGKILL)
-    yield {}
-    await node.start()
-    await cluster.wait_ready(node)
+async def agent_killed(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
+    agent = testbed.agents[index]
+    async with faults.agent_killed(agent):
+        yield {}
+    await testbed.wait_ready(agent)
 
 
 @asynccontextmanager
-async def agent_restarted(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
-    node = cluster.nodes[index]
-    status = await node.stop(signal.SIGTERM)
-    assert status == 0, f"{node.name} has ended with the status {status}"
-    await node.start()
-    await cluster.wait_ready(node)
+async def agent_restarted(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
+    await faults.restart_agent(testbed.agents[index])
+    await testbed.wait_ready(testbed.agents[index])
     yield {}
 
 
 @asynccontextmanager
-async def leader_killed(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
-    host = cluster.hosts.all[index]
-    await cluster.make_leader(host)
+async def leader_killed(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
+    node = testbed.cluster.nodes[index]
+    await testbed.make_leader(node)
     await asyncio.sleep(3)  # so that it dies in the middle of its duties
-    host.kill()
-    yield {"PrismQuorumAtRisk": "", "PrismDaemonDown": host.address}
-    host.start(cluster.hosts.all)
-    await cluster.make_leader(cluster.hosts.all[0])
+    faults.kill(node)
+    yield {"PrismQuorumAtRisk": "", "PrismDaemonDown": node.host.address}
+    faults.revive(node)
+    await testbed.make_leader(testbed.cluster.nodes[0])
 
 
 @asynccontextmanager
-async def leader_frozen(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
-    host = cluster.hosts.all[index]
-    await cluster.make_leader(host)
-    host.signal(signal.SIGSTOP)
-    yield {"PrismQuorumAtRisk": "", "PrismDaemonDown": host.address}
-    host.signal(signal.SIGCONT)
-    await cluster.make_leader(cluster.hosts.all[0])
+async def leader_frozen(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
+    node = testbed.cluster.nodes[index]
+    await testbed.make_leader(node)
+    faults.pause(node)
+    yield {"PrismQuorumAtRisk": "", "PrismDaemonDown": node.host.address}
+    faults.revive(node)
+    await testbed.make_leader(testbed.cluster.nodes[0])
 
 
 @asynccontextmanager
-async def quorum_lost(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
+async def quorum_lost(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
     """Two control nodes and one node die together, and the leases of the other nodes expire."""
-    hosts = cluster.hosts.all
-    async with node_killed(cluster, index):
-        for host in hosts[1:]:
-            host.kill()
-        cluster.outages_s.append(await _try_to_write(cluster))
+    first, *others = testbed.cluster.nodes
+    async with node_killed(testbed, index):
+        faults.kill(*others)
+        testbed.outages_s.append(await _try_to_write(testbed))
         yield {"PrismNoLeader": ""}
-        for host in hosts[1:]:
-            host.start(hosts)
-        await cluster.make_leader(hosts[0])
+        faults.revive(*others)
+        await testbed.make_leader(first)
 
 
-async def _try_to_write(cluster: SoakCluster) -> float:
+async def _try_to_write(testbed: Testbed) -> float:
     """Check that no write is accepted during the outage, and return for how long."""
     begin_s = time.monotonic()
     request = join_pb2.CreateJoinTokenRequest()
     while time.monotonic() < begin_s + _OUTAGE_S:
         with suppress(PrismError):
-            await cluster.connection.call(lambda it: it.joining.CreateJoinToken, request, 5)
+            await testbed.connection.call(lambda it: it.joining.CreateJoinToken, request, 5)
             raise AssertionError("a write was accepted without a quorum")
         await asyncio.sleep(1)
     return time.monotonic() - begin_s
 
 
 @asynccontextmanager
-async def prismd_restarted(cluster: SoakCluster, index: int) -> AsyncIterator[Expected]:
-    host = cluster.hosts.all[index]
-    status = await asyncio.to_thread(host.stop)
-    assert status == 0, f"{host.name} has ended with the status {status}"
-    host.start(cluster.hosts.all)
-    await asyncio.to_thread(cluster.hosts.wait_healthy, START_TIMEOUT_S)
+async def prismd_restarted(testbed: Testbed, index: int) -> AsyncIterator[Expected]:
+    await asyncio.to_thread(faults.restart, testbed.cluster.nodes[index])
+    await asyncio.to_thread(testbed.cluster.wait_healthy, START_TIMEOUT_S)
     yield {}
 
 
 @asynccontextmanager
-async def store_away(cluster: SoakCluster, _: int) -> AsyncIterator[Expected]:
-    assert cluster.store
-    cluster.store.fault = "away"
+async def store_away(testbed: Testbed, _: int) -> AsyncIterator[Expected]:
+    assert testbed.store
+    testbed.store.fault = "away"
     yield {"PrismObjectStoreLacksSteps": ""}
-    cluster.store.fault = ""
+    testbed.store.fault = ""
 
 
 @asynccontextmanager
-async def store_slow(cluster: SoakCluster, _: int) -> AsyncIterator[Expected]:
-    assert cluster.store
-    cluster.store.fault = "slow"
+async def store_slow(testbed: Testbed, _: int) -> AsyncIterator[Expected]:
+    assert testbed.store
+    testbed.store.fault = "slow"
     yield {"PrismReplicationSlow": ""}
-    cluster.store.fault = ""
+    testbed.store.fault = ""
 
 
 #: The faults that can make a command run again.
@@ -233,7 +216,7 @@ def plan_outage(source: random.Random) -> list[Turn]:
 
 async def run_lane(
     lane: list[Turn],
-    cluster: SoakCluster,
+    testbed: Testbed,
     alerts: Alerts,
     journal: Journal,
     before_interruption: Callable[[], Awaitable[None]] | None = None,
@@ -243,10 +226,10 @@ async def run_lane(
         if before_interruption and turn.fault in _INTERRUPTING:
             await before_interruption()
         # The fault could restart a daemon that has crashed since the last sample.
-        assert not (crashed := cluster.crashed()), f"{crashed} have crashed"
+        assert not (crashed := testbed.crashed()), f"{crashed} have crashed"
         name = turn.fault.__name__.replace("_", " ")
         with journal.span(name, f"({turn.machine})"):
-            async with turn.fault(cluster, turn.machine) as expected:
+            async with turn.fault(testbed, turn.machine) as expected:
                 if turn.length_s is not None:
                     await asyncio.sleep(turn.length_s)
                 elif silent := await _wait_for_alerts(alerts, expected):

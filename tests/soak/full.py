@@ -19,11 +19,11 @@ from prism_cli.bench import trees
 from prism_cli.bench.episodes import Check, Tally, make_script
 from prism_client import AsyncPrism, AsyncSandbox, PrismError, Result, SandboxInfo, SnapshotInfo
 from prism_client.aio.images import import_image, pull_image
-from tests.chaos.waiting import wait_until
-from tests.image_builder import debian_image
-from tests.soak.cluster import SoakCluster
+from tests.rigs.image_builder import debian_image
+from tests.rigs.waiting import time_until
 from tests.soak.journal import Journal
 from tests.soak.resources import Sample
+from tests.soak.testbed import Testbed
 from tests.soak.trainer import NaiveEpisodes
 
 #: The image of all episodes.
@@ -55,20 +55,20 @@ def prepare_machine(directory: Path) -> None:
     debian_image()
 
 
-async def add_image(cluster: SoakCluster) -> None:
+async def add_image(testbed: Testbed) -> None:
     with tempfile.TemporaryFile() as file:
         with tarfile.open(fileobj=file, mode="w") as archive:
             await asyncio.to_thread(archive.add, debian_image(), ".")
         file.seek(0)
-        await import_image(cluster.connection, file, IMAGE, shared=True)
-    await spread_image(cluster)
+        await import_image(testbed.connection, file, IMAGE, shared=True)
+    await spread_image(testbed)
 
 
-async def spread_image(cluster: SoakCluster) -> None:
+async def spread_image(testbed: Testbed) -> None:
     """Give each node the whole image. A copy that arrived later would look like a leak."""
-    for node in cluster.nodes:
+    for node in testbed.agents:
         request = image_pb2.PullImageRequest(image=IMAGE, node=node.name)
-        async for _ in pull_image(cluster.connection, request):
+        async for _ in pull_image(testbed.connection, request):
             pass
 
 
@@ -78,12 +78,12 @@ async def wait_for_replicas(prism: AsyncPrism, task: str) -> None:
     async def has_replicas() -> bool:
         return any(it.name == task and it.copies > 1 for it in await prism.snapshots.list())
 
-    await wait_until(f"{task} has two replicas", has_replicas, LARGE_HANG_S, 1)
+    await time_until(f"{task} has two replicas", has_replicas, LARGE_HANG_S, 1)
 
 
-async def remove_image(cluster: SoakCluster) -> None:
+async def remove_image(testbed: Testbed) -> None:
     request = image_pb2.DeleteImageRequest(image=IMAGE, shared=True)
-    await cluster.call(lambda it: it.images.DeleteImage, request)
+    await testbed.call(lambda it: it.images.DeleteImage, request)
 
 
 class Proof(NamedTuple):

@@ -10,8 +10,8 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from prism_client import AsyncPrism, NotFoundError, PrismError
-from tests.soak.cluster import SoakCluster
 from tests.soak.journal import Journal
+from tests.soak.testbed import Testbed
 
 #: A call hangs if it takes longer. It may have to wait for several faults in a row.
 HANG_S: Final = 200
@@ -29,7 +29,7 @@ class Trainer:
         self._file = journal.directory / f"{name}.json"
         self._is_stopping = False
 
-    async def start(self, cluster: SoakCluster) -> None:
+    async def start(self, testbed: Testbed) -> None:
         with self._file.with_suffix(".log").open("a") as log:
             self._process = await asyncio.create_subprocess_exec(
                 sys.executable,
@@ -42,7 +42,7 @@ class Trainer:
                 f"--hang-after={HANG_S}s",
                 f"--json={self._file}",
                 *self._flags,
-                env=cluster.environment | {"PRISM_PROJECT": self.project},
+                env=testbed.environment | {"PRISM_PROJECT": self.project},
                 stdin=asyncio.subprocess.PIPE,
                 stdout=log,
                 stderr=asyncio.subprocess.PIPE,

@@ -13,8 +13,9 @@ import psutil
 
 from prism_agent.data.workers import serving
 from prism_agent.guest.supervisor.processes import find_supervisors
-from tests.nemesis.network import run
-from tests.soak.cluster import Node, SoakCluster, processes_of
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.network import run
+from tests.soak.testbed import Testbed
 
 Sample = Mapping[str, float]
 COST: Final = "CPU ms for an episode"
@@ -39,14 +40,14 @@ class Tolerance(NamedTuple):
     first_amount: float
 
 
-#: The daemons n0 and w0 never restart. "All" includes the helper processes, but no sandboxes.
+#: The daemons n1 and w0 never restart. "All" includes the helper processes, but no sandboxes.
 #: Workers count apart, because a node starts them on demand, and ends them after an idle minute.
 TOLERANCES: Final = {
-    "memory of n0, MiB": Tolerance(0.1, 0, 25),
+    "memory of n1, MiB": Tolerance(0.1, 0, 25),
     "memory of w0, MiB": Tolerance(0.1, 0, 25),
     "memory of all, MiB": Tolerance(0.1, 0, 400),
     "memory of workers, MiB": Tolerance(0, 280, 400),
-    "descriptors of n0": Tolerance(0, 20, 30),
+    "descriptors of n1": Tolerance(0, 20, 30),
     "descriptors of w0": Tolerance(0, 20, 40),
     "descriptors of all": Tolerance(0, 50, 150),
     "descriptors of workers": Tolerance(0, 150, 150),
@@ -113,33 +114,35 @@ def _count_mounts() -> int:
     return sum(counts.values())
 
 
-def _list_files(node: Node) -> list[str]:
+def _list_files(node: AgentProcess) -> list[str]:
     options = ("-ignore_readdir_race", "-xdev", "-mindepth", "2", "-printf", "%P\\n")
-    return run("find", str(node.agent.data_dir), *options).splitlines()
+    return run("find", str(node.data_dir), *options).splitlines()
 
 
 class Meter:
     """Reads /proc, /sys and the disks. Its methods block."""
 
-    def __init__(self, cluster: SoakCluster) -> None:
-        self._cluster = cluster
+    def __init__(self, testbed: Testbed) -> None:
+        self._testbed = testbed
         self._cpu_s: dict[psutil.Process, float] = {}
         #: The directory with the cgroups of all nodes, in each hierarchy.
         self._cgroups = [
             Path(path)
             for path, names, _ in os.walk("/sys/fs/cgroup")
-            if cluster.nodes[0].id in names
+            if testbed.agents[0].node_id in names
         ]
         assert self._cgroups, "the nodes have no cgroups"
 
     def measure(self) -> dict[str, float]:
         """Return the series. "CPU s" is the time of all daemons since the last call."""
-        cluster = self._cluster
+        testbed = self._testbed
         sample = self._measure_processes()
-        for node in cluster.nodes:
+        for node in testbed.agents:
             sample.update({kind: len(names) for kind, names in self._kernel_objects(node).items()})
-        disks = {it.agent.data_dir: "nodes" for it in cluster.nodes}
-        for path, kind in (disks | {it.data: "control nodes" for it in cluster.hosts.all}).items():
+        disks = {it.data_dir: "nodes" for it in testbed.agents}
+        for path, kind in (
+            disks | {it.data: "control nodes" for it in testbed.cluster.nodes}
+        ).items():
             with suppress(FileNotFoundError):  # the node is being replaced
                 disk = os.statvfs(path)
                 used_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
@@ -149,22 +152,22 @@ class Meter:
                     used_bytes -= min(log.stat().st_size, _INDEX_LOG_BYTES)
                 sample[f"disks of {kind}, MiB"] += max(0, used_bytes) / 2**20
                 sample["inodes"] += disk.f_files - disk.f_ffree
-        if cluster.store:
-            sizes = cluster.store.sizes().values()
+        if testbed.store:
+            sizes = testbed.store.sizes().values()
             sample["objects in the store"] = len(sizes)
             sample["object store, MiB"] = sum(sizes) / 2**20
         return dict(sample)
 
     def _measure_processes(self) -> Any:
-        cluster = self._cluster
+        testbed = self._testbed
         before_s = self._cpu_s
         self._cpu_s = {}
         sample: Any = Counter({"processes": len(psutil.pids()), "mounts": _count_mounts()})
         sample["memory of workers, MiB"] = 0
         sample["descriptors of workers"] = 0
-        names = {cluster.hosts.all[0].pid: "n0", cluster.nodes[0].agent.pid: "w0"}
-        for machine in (*cluster.hosts.all, *cluster.nodes):
-            for pid in processes_of(machine):
+        names = {testbed.cluster.nodes[0].process.pid: "n1", testbed.agents[0].pid: "w0"}
+        for daemon in (*testbed.cluster.nodes, *testbed.agents):
+            for pid in daemon.host.processes():
                 with suppress(psutil.Error, OSError):
                     process = psutil.Process(pid)
                     cpu_s = sum(process.cpu_times()[:2])
@@ -178,30 +181,34 @@ class Meter:
                         sample[f"descriptors of {name}"] += process.num_fds()
         return sample
 
-    def _kernel_objects(self, node: Node) -> dict[str, list[str]]:
+    def _kernel_objects(self, node: AgentProcess) -> dict[str, list[str]]:
         loops = list[str]()
         cgroups = set[str]()
         for file in Path("/sys/block").glob("loop*"):
             with suppress(OSError):
-                if f"{node.disk}/" in (path := (file / "loop/backing_file").read_text()):
+                if f"{node.host.disk}/" in (path := (file / "loop/backing_file").read_text()):
                     loops.append(path.strip())
-        for top in (it / node.id for it in self._cgroups):
+        for top in (it / self._testbed.ids[node.name] for it in self._cgroups):
             cgroups.update(os.path.relpath(path, top) for path, _, _ in os.walk(top))
         return {"loop devices": loops, "cgroups": sorted(cgroups - {"."})}
 
     def find_leftovers(self) -> list[str]:
         """Describe what nodes and the store have, although all work is deleted and has expired."""
-        cluster = self._cluster
+        testbed = self._testbed
         found = dict[str, list[str]]()
-        for node in cluster.nodes:
+        for node in testbed.agents:
             things = self._kernel_objects(node)
             # A node has prepared a disk and a cgroup for its next sandbox.
             things["loop devices"] = [it for it in things["loop devices"] if "/next/" not in it]
             if len(things["cgroups"]) == 1:
                 del things["cgroups"]
-            things["supervisors"] = [tag for _, tag in find_supervisors(f"{node.id}/")]
-            things["mounts"] = re.findall(rf" {node.disk}/(\S+)", Path("/proc/mounts").read_text())
+            things["supervisors"] = [
+                tag for _, tag in find_supervisors(f"{testbed.ids[node.name]}/")
+            ]
+            things["mounts"] = re.findall(
+                rf" {node.host.disk}/(\S+)", Path("/proc/mounts").read_text()
+            )
             things["files"] = [it for it in _list_files(node) if not _PERMANENT.fullmatch(it)]
             found |= {f"{kind} of {node.name}": names for kind, names in things.items()}
-        found["objects in the store"] = [*cluster.store.sizes()] if cluster.store else []
+        found["objects in the store"] = [*testbed.store.sizes()] if testbed.store else []
         return [f"{len(it)} {kind}: {' '.join(it[:150])}" for kind, it in found.items() if it]

@@ -20,16 +20,16 @@ from typing import Final
 
 from prism_cli.bench.episodes import make_task
 from prism_client import AsyncPrism, PrismError
-from tests.chaos.waiting import wait_until
-from tests.integration.harness import ROOT
-from tests.nemesis.network import enter_namespaces
+from tests.rigs.network import enter_namespaces
+from tests.rigs.programs import ROOT
+from tests.rigs.waiting import time_until
 from tests.soak import daemons, full, plots
 from tests.soak.alerts import Alerts, run_prometheus
-from tests.soak.cluster import soak_cluster
 from tests.soak.faults import plan_outage, plan_round, run_lane
 from tests.soak.journal import Journal
 from tests.soak.load import HANG_S, Auditor, Trainer, has_too_many_errors
 from tests.soak.resources import COST, Meter, Sample, find_growth, find_unmeasured, limits_of
+from tests.soak.testbed import run_testbed
 from tests.soak.trainer import FULL
 
 #: From this length on, a run has longer rounds and retention times. With faults, it is full.
@@ -95,23 +95,23 @@ class Soak:
     async def run(self) -> None:
         options = self._options
         has_store = options.store == "yes"
-        async with soak_cluster(
+        async with run_testbed(
             options.directory, has_store, self._hour_s, self._is_full
-        ) as cluster:
-            self._cluster = cluster
-            self._meter = Meter(cluster)
+        ) as testbed:
+            self._testbed = testbed
+            self._meter = Meter(testbed)
             try:
                 for project, isolation in self._projects.items():
-                    await cluster.create_project(project, isolation)
+                    await testbed.create_project(project, isolation)
                 if self._is_full:
-                    await full.add_image(cluster)
-                with run_prometheus(cluster):
+                    await full.add_image(testbed)
+                with run_prometheus(testbed):
                     async with asyncio.TaskGroup() as group:
                         watchers = self._alerts.watch(), self._sample(), self._save_evidence()
                         tasks = [group.create_task(it) for it in watchers]
                         await self._run_load()
                         if self._is_full:
-                            await full.remove_image(cluster)
+                            await full.remove_image(testbed)
                         await self._require_none("left at the end", self._find_leftovers)
                         for task in tasks:
                             task.cancel()
@@ -122,17 +122,17 @@ class Soak:
                 if not proof.is_shown:
                     self.journal.fail(f"not shown: {proof.ingredient}")
             if self.journal.failures:
-                await cluster.save_evidence(options.directory / "evidence-end")
+                await testbed.save_evidence(options.directory / "evidence-end")
 
     def _update_proofs(self) -> None:
         if self._is_full:
             honest, hostile = (it.totals() for it in self._trainers)
-            outages_s = self._cluster.outages_s if self._options.faults == "yes" else None
+            outages_s = self._testbed.outages_s if self._options.faults == "yes" else None
             self._proofs = self._seen.prove(honest, hostile, outages_s)
 
     def _connect(self, project: str, timeout_s: float = HANG_S) -> AsyncPrism:
-        api = self._cluster.api
-        token = self._cluster.token
+        api = self._testbed.cluster.api
+        token = self._testbed.token
         return AsyncPrism(api, token=token, project=project, request_timeout=timeout_s)
 
     async def _run_load(self) -> None:
@@ -143,7 +143,7 @@ class Soak:
             asyncio.TaskGroup() as group,
         ):
             for trainer in self._trainers:
-                await trainer.start(self._cluster)
+                await trainer.start(self._testbed)
                 group.create_task(trainer.watch())
             auditor = Auditor(prism, journal, self._hour_s, self._image)
             group.create_task(auditor.run())
@@ -166,7 +166,7 @@ class Soak:
         if self._is_long and self._options.faults == "yes":
             if not honest["restored"]:
                 journal.fail("no episode was restored, so no lost step could be found")
-            for name in find_unmeasured(self._samples, bool(self._cluster.store)):
+            for name in find_unmeasured(self._samples, bool(self._testbed.store)):
                 journal.fail(f"{name}: never measured")
 
     async def _run_rounds(self) -> None:
@@ -226,7 +226,7 @@ class Soak:
                 await self._observe_sandboxes()
             await prism.snapshots.delete(task)
             try:
-                await full.spread_image(self._cluster)
+                await full.spread_image(self._testbed)
             except PrismError as error:
                 self.journal.fail(f"a node cannot pull the image: {error!r}")
 
@@ -238,14 +238,14 @@ class Soak:
                     self._seen.add_hostile(await prism.sandboxes())
 
     async def _run_faults(self, source: random.Random, large: full.LargeEpisodes | None) -> None:
-        cluster = self._cluster
+        testbed = self._testbed
         spare = large.spare_old_calls if large else None
         self._alerts.is_quiet = False
         async with asyncio.TaskGroup() as group:
-            for lane in plan_round(source, bool(cluster.store), self._is_long):
-                group.create_task(run_lane(lane, cluster, self._alerts, self.journal, spare))
+            for lane in plan_round(source, bool(testbed.store), self._is_long):
+                group.create_task(run_lane(lane, testbed, self._alerts, self.journal, spare))
         if self._is_full:
-            await run_lane(plan_outage(source), cluster, self._alerts, self.journal, spare)
+            await run_lane(plan_outage(source), testbed, self._alerts, self.journal, spare)
 
     async def _warm_up(self) -> None:
         """Wait for a calm period in which episodes also end, and their logs are removed."""
@@ -254,7 +254,7 @@ class Soak:
             return self._trainers[0].totals()["graded"] >= self._slots
 
         await asyncio.sleep(self._calm_s)
-        await wait_until("the first episodes have ended", have_ended, 2 * HANG_S, 1)
+        await time_until("the first episodes have ended", have_ended, 2 * HANG_S, 1)
         await asyncio.sleep(self._hour_s + self._calm_s)
 
     async def _require_none(self, when: str, find: Callable[[], Awaitable[list[str]]]) -> None:
@@ -291,7 +291,7 @@ class Soak:
         #: The time, and the CPU time since the entry before, for about 15 s.
         recent: deque[tuple[float, float]] = deque(maxlen=1 + 15 // self._sample_s)
         while True:
-            assert not (crashed := self._cluster.crashed()), f"{crashed} have crashed"
+            assert not (crashed := self._testbed.crashed()), f"{crashed} have crashed"
             sample = await asyncio.to_thread(self._meter.measure) | {"time_s": journal.now_s}
             taken_bytes = self._first_free_bytes - shutil.disk_usage(journal.directory).free
             sample["disk of this machine, MiB"] = max(0, taken_bytes) / 2**20
@@ -315,7 +315,7 @@ class Soak:
         for _ in range(_EVIDENCE_MAX):
             await journal.wants_evidence.wait()
             journal.wants_evidence.clear()
-            await self._cluster.save_evidence(journal.directory / f"evidence-{journal.now_s:.0f}")
+            await self._testbed.save_evidence(journal.directory / f"evidence-{journal.now_s:.0f}")
             await asyncio.sleep(_EVIDENCE_PAUSE_S)
 
     def report(self, state: str) -> None:

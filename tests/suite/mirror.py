@@ -30,7 +30,7 @@ import dns.message
 import dns.rdatatype
 import dns.rrset
 
-from tests.suite.stand_ins import authority, certify, kind_of
+from tests.rigs.fakes.stand_ins import authority, certify, kind_of
 
 #: The first folder of a path, and how long its files may be cached. The values are like those of
 #: public mirrors. All other files must be validated at each use.

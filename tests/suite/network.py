@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tests.suite.stand_ins import authority
+from tests.rigs.fakes.stand_ins import authority
 
 #: Runs a command in the first namespace. It has a /run of its own, because sockets there, such as
 #: those of resolvers, would lead out.

@@ -22,9 +22,9 @@ from email.utils import formatdate
 from pathlib import Path
 from typing import Final
 
-from tests.image_builder import ARCHITECTURE, cached
+from tests.rigs.fakes.stand_ins import KEYRING, PYTHON, RELEASE, debian_mirror, stand_in
+from tests.rigs.image_builder import ARCHITECTURE, cached
 from tests.suite.needs import Needs
-from tests.suite.stand_ins import KEYRING, PYTHON, RELEASE, debian_mirror, stand_in
 
 _INDEX: Final = f"main/binary-{ARCHITECTURE}/Packages"
 #: The versions of glibc for which wheels may be made: 2.17 up to that of the stand-ins.

@@ -15,8 +15,9 @@ from typing import Final
 
 from prism_client import Prism
 from tests.docker_parity.docker import empty_daemon
+from tests.rigs.prismctl_up import USUAL_API
 from tests.suite import harbor, histories, network
-from tests.suite.cluster import API, Cluster, cluster
+from tests.suite.daemons import SuiteDaemons
 from tests.suite.report import Job
 
 #: The provider's error, and those in which Harbor wraps it while it copies tests and results.
@@ -73,7 +74,7 @@ class Round:
         """Run the tasks with their solutions and with histories. Then read their last steps."""
         name = "history-solved"
         options = (*harbor.on_prism(self.settings.downloads), "--ek", "history=1h")
-        with self._mirror(), self._cluster() as measured, Prism(API) as prism:
+        with self._mirror(), self._cluster() as measured, Prism(USUAL_API) as prism:
             job = self._timed_job(name, options, measured)
             self._save(name, replace(job, histories=histories.examine(prism, self.output / name)))
 
@@ -107,7 +108,7 @@ class Round:
 
     def _with_crashes(self, name: str, on_node_loss: str) -> None:
         options = (*harbor.on_prism(self.settings.downloads), *_RETRY_STARTS)
-        with self._mirror(), self._cluster(agents=3) as victim, Prism(API) as prism:
+        with self._mirror(), self._cluster(agents=3) as victim, Prism(USUAL_API) as prism:
             switch = f"--on-node-loss={on_node_loss}"
             victim.prismctl("project", "update", "default", "--history=1d", switch)
             job = self._job(name, options, attempts=self.settings.attempts, crashed=victim)
@@ -119,13 +120,13 @@ class Round:
     def _mirror(self) -> AbstractContextManager[None]:
         return network.mirror(self.settings.site, self.scratch, self.settings.link)
 
-    def _cluster(self, agents: int = 1) -> AbstractContextManager[Cluster]:
-        return cluster(self.scratch / "cluster", self.output, agents)
+    def _cluster(self, agents: int = 1) -> SuiteDaemons:
+        return SuiteDaemons(self.scratch / "cluster", self.output, agents)
 
     def _save(self, name: str, job: Job) -> None:
         job.save(self.output / f"{name}.json")
 
-    def _timed_job(self, name: str, options: Sequence[str], measured: Cluster) -> Job:
+    def _timed_job(self, name: str, options: Sequence[str], measured: SuiteDaemons) -> Job:
         """Run all attempts on Prism, and return the job with what the cluster has used for it."""
         before_s = measured.cpu_s()
         job = self._job(name, options, attempts=self.settings.attempts)
@@ -140,7 +141,7 @@ class Round:
         *,
         attempts: int = 1,
         faults: Sequence[Callable[[], str]] = (),
-        crashed: Cluster | None = None,
+        crashed: SuiteDaemons | None = None,
     ) -> Job:
         """Run Harbor, with faults at even distances. Each returns whom it has killed."""
         network.check_isolation()
@@ -168,7 +169,7 @@ class Round:
         killed = list[str]()
         began_s = time.monotonic()
         cpu_s = _cpu_s()
-        with harbor.start(job, options, variables or {"PRISM_API": API}) as process:
+        with harbor.start(job, options, variables or {"PRISM_API": USUAL_API}) as process:
             try:
                 while len(killed) < len(faults) and process.poll() is None:
                     is_due = harbor.count_finished(job) >= step * (len(killed) + 1)
@@ -196,7 +197,7 @@ USUAL_ROUNDS: Final = ("docker", "prism", "history", "replay", "faults")
 ROUNDS: Final = {name: getattr(Round, name) for name in (*USUAL_ROUNDS, "crashes", "recoveries")}
 
 
-def _crash_nodes(victim: Cluster, job: subprocess.Popen[bytes]) -> Iterator[str]:
+def _crash_nodes(victim: SuiteDaemons, job: subprocess.Popen[bytes]) -> Iterator[str]:
     """Crash the busiest node each minute until a job ends, and yield the names."""
     due_s = time.monotonic() + _CRASH_PERIOD_S / 2
     while job.poll() is None:
@@ -207,7 +208,7 @@ def _crash_nodes(victim: Cluster, job: subprocess.Popen[bytes]) -> Iterator[str]
         time.sleep(1)
 
 
-def _killer(victim: Cluster, choose: Callable[[], str]) -> Callable[[], str]:
+def _killer(victim: SuiteDaemons, choose: Callable[[], str]) -> Callable[[], str]:
     def kill() -> str:
         if name := choose():
             victim.kill(name)

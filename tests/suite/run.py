@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from tests.docker_parity import docker
+from tests.rigs.programs import ROOT
 from tests.suite import harbor, network, packages, report
-from tests.suite.cluster import ROOT
 from tests.suite.needs import find_needs
 from tests.suite.rounds import ROUNDS, USUAL_ROUNDS, Settings
 

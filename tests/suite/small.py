@@ -12,8 +12,9 @@ from pathlib import Path
 
 from prism_client import AsyncPrism
 from prism_client.integrations.task_images import INTERNET
+from tests.rigs.prismctl_up import USUAL_API
 from tests.suite import network
-from tests.suite.cluster import API, cluster
+from tests.suite.daemons import SuiteDaemons
 
 
 async def _score(prism: AsyncPrism, task: Path, image: str, *, is_solved: bool) -> int:
@@ -27,7 +28,7 @@ async def _score(prism: AsyncPrism, task: Path, image: str, *, is_solved: bool) 
 
 async def _scores(task: Path) -> list[int]:
     """Return the rewards of a task with its solution, and without."""
-    async with AsyncPrism(API) as prism:
+    async with AsyncPrism(USUAL_API) as prism:
         await prism.build(task / "environment", task.name, **INTERNET)
         return [await _score(prism, task, task.name, is_solved=each) for each in (True, False)]
 
@@ -42,7 +43,7 @@ def main(scratch: Path, site: Path, *tasks: Path) -> None:
     os.environ["XDG_CONFIG_HOME"] = str(scratch)
     link = network.Link(round_trip_ms=1, megabits=10_000)  # this part measures no time
     network.connect(scratch, link)
-    with network.mirror(site, scratch, link), cluster(scratch / "cluster", scratch):
+    with network.mirror(site, scratch, link), SuiteDaemons(scratch / "cluster", scratch):
         print(json.dumps(asyncio.run(_all_scores(list(tasks)))))
 
 

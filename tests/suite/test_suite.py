@@ -11,10 +11,10 @@ import pytest
 
 from prism_client import Prism
 from tests import needs
-from tests.integration.harness import wait_for
-from tests.integration.test_catalogue import start
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import ROOT, run_program
+from tests.rigs.waiting import wait_for
 from tests.suite import harbor, network, packages
-from tests.suite.cluster import ROOT
 from tests.suite.harbor import Trial
 from tests.suite.histories import Histories, examine
 from tests.suite.needs import Needs, find_needs
@@ -25,7 +25,7 @@ from tests.suite.run import OWN_TASKS
 def isolated(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     command = (*network.ISOLATED, sys.executable, *arguments)
     environment = os.environ | {"PYTHONPATH": f"{ROOT}:{ROOT}/proto"}
-    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    return run_program(*command, env=environment)
 
 
 @needs.root
@@ -35,7 +35,6 @@ def test_tasks_pass_with_their_solutions_and_fail_without(tmp_path: Path) -> Non
     tasks = [shutil.copytree(OWN_TASKS / name, tmp_path / "tasks" / name) for name in names]
     packages.fill(tmp_path / "site", find_needs(tmp_path / "tasks"), has_small_index=True)
     done = isolated("-m", "tests.suite.small", tmp_path, tmp_path / "site", *tasks)
-    assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {name: [1, 0] for name in names}, done.stderr
 
 
@@ -147,7 +146,7 @@ async def test_a_last_step_without_the_reward_of_its_trial_is_reported(tmp_path:
         (job / trial / "verifier").mkdir(parents=True)
         (job / trial / "result.json").touch()
         (job / trial / "verifier/reward.txt").write_text("1\n")
-    async with start(tmp_path, "one") as cluster:
+    async with Cluster(tmp_path, agents=["one"]) as cluster:
         for trial, reward in (("good", 1), ("other", 0)):
             async with cluster.prism.create(history="1h", labels={"harbor-trial": trial}) as made:
                 await made.files.write("/logs/verifier/reward.txt", f"{reward}\n")

@@ -26,7 +26,7 @@ from prism_control.api.histories import HistoryServicer
 from prism_control.data.histories.readers import ask_readers
 from prism_formats.archive import pack
 from prism_gateway.e2b.envd import watchers
-from tests.unit.formats.archive import trees
+from tests.rigs import file_trees as trees
 
 
 async def test_no_other_replica_answers_for_a_writer_that_still_stores_a_step() -> None:

@@ -1,10 +1,6 @@
 """The files in deploy/ for containers and Kubernetes use flags and variables that exist."""
 
-import functools
 import re
-import subprocess
-from pathlib import Path
-from typing import Any
 
 import click
 import kubernetes_validate
@@ -14,10 +10,8 @@ import yaml
 from prism_agent.main import command as agent
 from prism_control.main import command as control
 from prism_gateway.main import command as gateway
-from tests import needs
+from tests.rigs.helm import CHART, DEPLOY, render, run_helm
 
-DEPLOY = Path(__file__).parent.parent.parent / "deploy"
-CHART = DEPLOY / "helm" / "prism"
 DAEMONS = {"prismd": control, "prism-agent": agent, "prism-gateway": gateway}
 TEMPLATES = {"prismd": "control.yaml", "prism-agent": "agent.yaml", "prism-gateway": "gateway.yaml"}
 #: Read by the client library, which the gateway uses.
@@ -73,20 +67,6 @@ OPTIONS = {
             "networkPolicy.monitoring[0].podSelector.matchLabels.x=y"],
     "little": ["gateway.replicas=0", "networkPolicy.enabled=false", "control.replicas=5"],
 }  # fmt: skip
-
-
-@functools.cache
-def run_helm(*arguments: str) -> str:
-    needs.programs("helm").check()
-    done = subprocess.run(["helm", *arguments], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
-
-
-def render(*options: str) -> list[dict[str, Any]]:
-    """Return the objects of the chart with options for --set."""
-    text = run_helm("template", "prism", str(CHART), *options)
-    return [each for each in yaml.safe_load_all(text) if each]
 
 
 def test_a_network_policy_protects_each_pod() -> None:

@@ -2,7 +2,6 @@
 
 import posixpath
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,10 +9,10 @@ import pytest
 from deploy.site import build as site
 from docs import generate
 from tests import needs
+from tests.rigs.programs import run_program
+from tests.unit.pages import PAGES, ROOT
 
-ROOT = Path(__file__).parents[2]
 FILE_NAME = r"`((?:prism_|tests/|deploy/|bench/|docs/|proto/)[\w./-]+\.\w+)`"
-PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
 
 
 def _anchors(page: Path) -> set[str]:
@@ -50,7 +49,7 @@ def test_the_index_lists_each_decision_once_with_its_title() -> None:
 def test_each_decision_that_a_file_names_exists() -> None:
     numbers = {int(page.name[:4]) for page in (ROOT / "docs" / "adr").glob("0*.md")}
     search = ["git", "grep", "--untracked", "-IoE", "(ADRs? |adr/)[0-9]+"]
-    found = subprocess.run(search, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    found = run_program(*search, cwd=ROOT).stdout
     assert not [
         line for line in found.splitlines() if int(re.split("[ /]", line)[-1]) not in numbers
     ]

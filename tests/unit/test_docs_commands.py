@@ -8,7 +8,7 @@ import click
 import pytest
 
 from docs import generate
-from tests.unit.test_docs import PAGES, ROOT
+from tests.unit.pages import PAGES, ROOT
 
 PROGRAMS = {
     "prismctl": generate.app,

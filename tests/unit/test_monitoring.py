@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 from collections import Counter
 from pathlib import Path
 from unittest.mock import MagicMock
@@ -22,8 +21,9 @@ from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.metrics_server import MetricsServer
 from prism_gateway.metrics import GatewayMetrics
 from tests import needs
+from tests.rigs.monitoring import ROOT, gauges_of_limits
+from tests.rigs.programs import run_program
 
-ROOT = Path(__file__).parents[2]
 ALERTS = ROOT / "deploy/prometheus/alerts.yml"
 DASHBOARD = ROOT / "deploy/grafana/prism.json"
 RUNBOOK = "docs/operations/alerts.md"
@@ -34,15 +34,6 @@ ENDINGS = {"counter": ("_total",), "histogram": ("_bucket", "_sum", "_count"), "
 def queries_of_dashboard() -> list[str]:
     panels = json.loads(DASHBOARD.read_text())["panels"]
     return [target["expr"] for panel in panels for target in panel.get("targets", ())]
-
-
-def gauges_of_limits() -> list[str]:
-    """Return the entries in the last column of each table of limits."""
-    text = (ROOT / "docs/limits.md").read_text()
-    tables = re.findall(r"^\| what \| who is charged .*\n.*\n((?:\|.*\n)+)", text, re.M)
-    cells = [row.split("|")[-2].strip() for table in tables for row in table.splitlines()]
-    assert len(cells) > 50
-    return [entry for cell in cells for entry in cell.split(", ")]
 
 
 @pytest.fixture
@@ -108,7 +99,4 @@ def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
     checked.write_text(json.dumps({"groups": [{"name": "dashboard", "rules": rules}]}))
     run.append(["check", "rules", str(checked)])
     for arguments in run:
-        result = subprocess.run(
-            ["promtool", *arguments], capture_output=True, text=True, timeout=60, check=False
-        )
-        assert result.returncode == 0, result.stdout + result.stderr
+        run_program("promtool", *arguments, timeout_s=60)

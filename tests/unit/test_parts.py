@@ -1,11 +1,10 @@
 """`make test` and `make test-full` together run each test once, and no feature loses its test."""
 
 import re
-import subprocess
 import sys
 
-from tests import parts
-from tests.integration.harness import ROOT
+from tests import parts, workers
+from tests.rigs.programs import ROOT, run_program
 
 
 def test_each_entry_names_a_test_that_exists() -> None:
@@ -23,7 +22,7 @@ def test_each_entry_names_a_test_that_exists() -> None:
 def test_each_test_is_in_exactly_one_part() -> None:
     def collect(*options: str) -> list[str]:
         command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", *options]
-        output = subprocess.check_output(command, cwd=ROOT, text=True)
+        output = run_program(*command, cwd=ROOT).stdout
         return sorted(line for line in output.splitlines() if line.startswith("tests/"))
 
     quick = collect("--part=quick")
@@ -32,3 +31,20 @@ def test_each_test_is_in_exactly_one_part() -> None:
     assert not [
         each for each in parts.FEATURES if not any(map(parts.pattern_of(each).match, quick))
     ]
+
+
+def test_long_files_get_a_worker_of_their_own() -> None:
+    seconds = {"a": 1, "b": 1, "long": 9, "c": 2, "d": 4}
+    assert workers.divide(seconds, 2) == [{"long"}, {"a", "b", "c", "d"}]
+
+
+def test_the_workers_together_run_each_quick_test_once() -> None:
+    def passed(*options: str) -> list[str]:
+        command = [sys.executable, "-m", "pytest", "-rp", "--part=quick", *options]
+        paths = ["tests/unit/control/transport", "tests/unit/test_style.py"]
+        output = run_program(*command, *paths, cwd=ROOT).stdout
+        return sorted(line for line in output.splitlines() if line.startswith("PASSED"))
+
+    alone = passed()
+    assert len(alone) > 10
+    assert passed("--numprocesses=2") == alone

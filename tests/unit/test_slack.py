@@ -1,9 +1,10 @@
 """A test that has seen a wrong result has failed, also if a second attempt would pass."""
 
 import re
-import subprocess
 import sys
 from pathlib import Path
+
+from tests.rigs.programs import ROOT, run_program
 
 _TESTS = """
 import pytest
@@ -22,14 +23,17 @@ def test_expired_wait(slack):
     if slack == 1:
         raise ExceptionGroup("tasks", [TimeoutError()])
 """
-_HOOKS = "from tests.conftest import pytest_runtest_makereport, pytest_runtest_protocol, slack"
+_HOOKS = """
+from tests.conftest import (
+    pytest_runtest_makereport, pytest_runtest_protocol, pytest_terminal_summary, slack
+)
+"""
 
 
-def test_only_an_expired_wait_is_repeated(tmp_path: Path) -> None:
+def test_only_an_expired_wait_is_repeated_and_the_summary_names_it(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(_TESTS)
     (tmp_path / "conftest.py").write_text(_HOOKS)
     command = [sys.executable, "-m", "pytest", "-v", "-c", "/dev/null", f"--rootdir={tmp_path}"]
-    done = subprocess.run(
-        [*command, tmp_path], cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
-    assert re.findall(rb"::test_\w+ ([A-Z]+)", done.stdout) == [b"FAILED", b"FAILED", b"PASSED"]
+    output = run_program(*command, tmp_path, cwd=ROOT, status=1).stdout
+    assert re.findall(r"::test_\w+ ([A-Z]+)", output) == ["FAILED", "FAILED", "PASSED"]
+    assert re.findall(r"passed only with more slack: .*::(\w+)", output) == ["test_expired_wait"]

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from tests.integration.downloads import mirror
+from tests.rigs.fakes import download_mirror as mirror
 
 _TEST: Final = "npm install --no-save is-number && node test.js && git commit -qam 'Fix add'"
 _OLD = "exports.add = (a, b) => a - b;"

@@ -2,14 +2,14 @@
 
 import json
 import re
-import subprocess
 import tarfile
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests import image_builder
-from tests.image_builder import cached, directory, layer
+from tests.rigs import image_builder
+from tests.rigs.image_builder import cached, directory, layer
+from tests.rigs.programs import run_program
 
 DOCKERFILE: Final = Path(__file__).parents[3] / "docs/examples/coding_agents/Dockerfile"
 _PLATFORM: Final = "linux-" + image_builder.ARCHITECTURE.replace("amd64", "x64")
@@ -76,7 +76,7 @@ def _pack(package: str) -> Path:
 
 
 def _fetch(package: str, path: Path) -> None:
-    subprocess.run(("npm", "pack", "--silent", package), cwd=path, check=True)
+    run_program("npm", "pack", "--silent", package, cwd=path)
     with tarfile.open(next(path.glob("*.tgz"))) as archive:
         (path / "package.json").write_bytes(_read(archive, "package/package.json"))
 

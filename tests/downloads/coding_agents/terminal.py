@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from tests.rigs.programs import checked
+
 #: Both agents are large programs, and start slowly on a busy machine.
 _WAIT_S: Final = 180
 _LOOK_S: Final = 0.3
@@ -76,5 +78,4 @@ class Terminal:
             text=True,
             timeout=900,
         )
-        assert done.returncode == 0, f"{command}: {done.stdout}"
-        return done.stdout
+        return checked(done).stdout

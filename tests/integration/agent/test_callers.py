@@ -6,8 +6,8 @@ import os
 import grpc
 
 from tests import needs
-from tests.integration.agent.process import AgentProcess
-from tests.integration.control.tokens import call, methods
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.tokens import call, methods
 
 NOBODY = 65534
 

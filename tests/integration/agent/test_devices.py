@@ -3,62 +3,18 @@
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from tests import needs
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import FAILED, READY, kill_and_restart
-from tests.integration.agent.unprivileged import home, rootless_agent, second_user
+from tests.integration.agent.devices import KIND, describe, start, write_description
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.agent.steps import FAILED, READY, kill_and_restart
+from tests.rigs.agent.unprivileged import home, rootless_agent, second_user
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
 pytestmark = needs.sandboxes
-KIND = "test.local/full"
-
-
-def describe(directory: Path) -> dict[str, Any]:
-    """Return a CDI file with two devices, and what NVIDIA's files have too."""
-    library = next(Path("/usr/lib").glob("*-linux-gnu/libz.so.1"), Path("/usr/lib64/libz.so.1"))
-    hook = {"hookName": "createContainer", "path": "/usr/bin/nvidia-cdi-hook"}
-    node = {"hostPath": "/dev/full", "fileMode": 0o660, "gid": 4321}
-    devices = [
-        {"deviceNodes": [{"path": f"/dev/test/full{number}", **node}]} for number in range(2)
-    ]
-    return {
-        "cdiVersion": "0.5.0",
-        "kind": KIND,
-        "devices": [
-            *({"name": str(number), "containerEdits": each} for number, each in enumerate(devices)),
-            {"name": "uuid-of-0", "containerEdits": devices[0]},
-            {"name": "all", "containerEdits": {"deviceNodes": [{"path": "/dev/full"}]}},
-        ],
-        "containerEdits": {
-            "env": ["TEST_DEVICES=void"],
-            "mounts": [
-                {"hostPath": str(path), "containerPath": f"/opt/test/{name}", "options": ["ro"]}
-                for path, name in ((directory, "data"), (library, "libz-of-test.so"))
-            ],
-            "hooks": [
-                {
-                    **hook,
-                    "args": ["nvidia-cdi-hook", "create-symlinks", "--link", "data::/opt/a/b"],
-                },
-                {**hook, "args": ["nvidia-cdi-hook", "update-ldcache", "--folder", "/opt/test"]},
-            ],
-        },
-    }
-
-
-def write_description(directory: Path) -> str:
-    """Write the CDI file and what it names; return the agent's flag for it."""
-    (directory / "cdi").mkdir()
-    (directory / "data").mkdir()
-    (directory / "data" / "file").write_text("of the host")
-    (directory / "cdi" / "test.json").write_text(json.dumps(describe(directory / "data")))
-    return f"--cdi-spec-dir={directory}/cdi"
 
 
 @pytest.fixture
@@ -67,10 +23,6 @@ async def agent(control_plane: FakeControlPlane, tmp_path: Path) -> AsyncIterato
     async with running(AgentProcess(tmp_path / "agent", control_plane.address, *flags)) as made:
         await control_plane.wait_for_registrations(1)
         yield made
-
-
-async def start(control_plane: FakeControlPlane, name: str, count: int = 1) -> None:
-    await control_plane.create(name, spec=sandbox_pb2.SandboxSpec(devices={KIND: count}))
 
 
 async def test_a_new_file_adds_devices(

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.harness import Cluster, cluster
+from tests.rigs.cluster import Cluster
 
 
 @pytest.fixture(scope="package")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes that stay up. Tests may create sandboxes, but must not stop nodes."""
-    with cluster(tmp_path_factory.mktemp("three"), 3) as made:
+    with Cluster(tmp_path_factory.mktemp("three"), 3) as made:
         yield made

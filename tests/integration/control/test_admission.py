@@ -3,7 +3,6 @@
 import asyncio
 import os
 import shutil
-import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -24,12 +23,15 @@ from prism_control.calls.agent_calls import method_kind
 from prism_control.node.own_authority import OwnAuthority
 from prism_control.scaling.authority import NodeAuthority
 from prism_daemon_base import certificates
-from tests import forks, needs
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.control.tokens import Method, bearer, call, methods
-from tests.integration.harness import OWN_TLS, ControlNode, wait_for
-from tests.runbooks import Machine
+from tests import needs
+from tests.rigs import forks
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import CLOSED, OWN_TLS, ControlNode, logs_on_failure
+from tests.rigs.programs import checked, environment, prismctl
+from tests.rigs.runbooks import Machine
+from tests.rigs.tokens import Method, bearer, call, methods
+from tests.rigs.waiting import wait_for
 
 _OPTIONS = (("grpc.use_local_subchannel_pool", 1), tls.target_name_option(PeerRole.CONTROL))
 _FORWARDED = (("prism-origin", "ipv4:127.0.0.1:1"),)
@@ -41,15 +43,8 @@ def control(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlNode]:
     directory = tmp_path_factory.mktemp("cluster")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LOCAL_NODES_DIRECTORY", str(directory / "nodes"))
-        with harness.cluster(directory, 1, OWN_TLS) as made:
+        with Cluster(directory, 1, OWN_TLS) as made:
             yield made.nodes[0]
-
-
-def prismctl(
-    node: ControlNode, *arguments: str, **variables: str
-) -> subprocess.CompletedProcess[str]:
-    """Run prismctl as the user of a control node, who has set nothing up."""
-    return harness.run_prismctl(f"--api={node.api}", *arguments, **variables)
 
 
 def reasons(server: ControlNode, files: CertificateFiles, paths: frozenset[str]) -> set[str]:
@@ -87,9 +82,8 @@ async def joined(node: ControlNode, data: Path, *flags: str) -> AsyncIterator[Ag
 
 def refusal_of_agent(node: ControlNode, data: Path, *flags: str) -> str:
     arguments = ["-m", "prism_agent.main", "--runtime=fake", f"--data-dir={data}", *flags]
-    done = forks.run("prism-agent", [*arguments, f"--control={node.api}"], harness.environment())
-    assert done.returncode == 1
-    return done.stderr.decode()
+    done = forks.run("prism-agent", [*arguments, f"--control={node.api}"], environment())
+    return checked(done, 1).stderr.decode()
 
 
 async def test_a_removed_node_is_locked_out_until_it_is_invited_again(
@@ -107,8 +101,8 @@ async def test_a_removed_node_is_locked_out_until_it_is_invited_again(
             control, other, "--name=worker", invitation
         )
 
-        assert "use --force" in prismctl(control, "node", "rm", "worker").stderr
-        assert prismctl(control, "node", "rm", "worker", "--force").returncode == 0
+        assert "use --force" in prismctl(control.api, "node", "rm", "worker", status=1).stderr
+        prismctl(control.api, "node", "rm", "worker", "--force")
         wait_for("it knows", lambda: "was removed from this cluster" in agent.log.read_text())
         assert reasons(control, stolen, rules.AGENTS) == {"NODE_LOCKED_OUT"}
         assert "was revoked" in refusal_of_agent(control, other, "--name=disguise", invitation)
@@ -131,7 +125,7 @@ async def test_an_agent_keeps_its_certificate_if_another_cluster_invites_it(
         own = control.cluster().id
         state = data / "node"
         await asyncio.to_thread(wait_for, "the id of the cluster", lambda: own in state.read_text())
-    with harness.cluster(tmp_path / "other", 1, OWN_TLS) as other:
+    with Cluster(tmp_path / "other", 1, OWN_TLS) as other:
         (foreign_node,) = other.nodes
         assert "use a new --data-dir" in refusal_of_agent(
             foreign_node, data, *foreign_node.agent_flags
@@ -145,7 +139,7 @@ def test_a_join_token_allows_only_what_it_is_for(control: ControlNode, tmp_path:
         late = ControlNode(
             tmp_path / "late", "late", [f"--join={control.raft}", f"--join-token={token}"]
         )
-        with harness.logs_on_failure(late):
+        with logs_on_failure(late):
             assert late.start().wait() == 1
         return late.log
 
@@ -160,7 +154,7 @@ def test_a_join_token_allows_only_what_it_is_for(control: ControlNode, tmp_path:
             control, tmp_path / "a", f"--join-token={token}"
         )
     assert "not for control nodes" in new_control_node(for_agents)
-    assert prismctl(control, "invite", "revoke").returncode == 0
+    prismctl(control.api, "invite", "revoke")
     assert "was revoked" in refusal_of_agent(control, tmp_path / "a", f"--join-token={for_agents}")
     assert control.log.count("gave the certificate authority") == 0
     new_control_node(for_control)
@@ -185,8 +179,8 @@ async def test_a_certificate_makes_nobody_an_operator(control: ControlNode, tmp_
 def test_a_machine_of_a_group_is_renewed_and_ends_with_its_group(control: ControlNode) -> None:
     nodes = control.directory.parent / "nodes"
     options = ("--provider=local", "--max=1", "--option=runtime=fake", "--idle=1s")
-    assert prismctl(control, "node-group", "create", "cpu", *options).returncode == 0
-    assert prismctl(control, "create", "one").returncode == 0
+    prismctl(control.api, "node-group", "create", "cpu", *options)
+    prismctl(control.api, "create", "one")
     (directory,) = nodes.iterdir()
     copy = control.directory / "copy"
     copy.mkdir()
@@ -216,7 +210,7 @@ def test_a_machine_of_a_group_is_renewed_and_ends_with_its_group(control: Contro
         for kind, text in signer.new_certificate(directory.name, 0).items():
             (copy / "first" / f"{kind}.pem").write_text(text)
     assert reasons(control, first, rules.AGENTS) == {"NODE_LOCKED_OUT"}
-    assert prismctl(control, "rm", "one").returncode == 0
+    prismctl(control.api, "rm", "one")
     wait_for("no machine", lambda: not control.call("GetNodeGroup", name="cpu").instances)
     control.call("DeleteNodeGroup", name="cpu")
     assert reasons(control, files, rules.AGENTS) == {"NODE_LOCKED_OUT"}
@@ -226,28 +220,30 @@ async def test_regions_learn_each_others_authority_but_not_each_others_agents(
     tmp_path: Path,
 ) -> None:
     with (
-        harness.cluster(tmp_path / "eu", 1, OWN_TLS) as first,
-        harness.cluster(tmp_path / "us", 1, OWN_TLS) as second,
+        Cluster(tmp_path / "eu", 1, OWN_TLS) as first,
+        Cluster(tmp_path / "us", 1, OWN_TLS) as second,
     ):
         eu = first.nodes[0]
         us = second.nodes[0]
-        join = partial(prismctl, eu, "region", "join", "us", us.api, "--here=eu")
-        assert "another cluster than the token" in join(f"--token={eu.token}").stderr
-        assert join(f"--token={us.token}").returncode == 0
+        join = partial(prismctl, eu.api, "region", "join", "us", us.api, "--here=eu")
+        assert "another cluster than the token" in join(f"--token={eu.token}", status=1).stderr
+        join(f"--token={us.token}")
         async with joined(us, tmp_path / "worker", *us.agent_flags) as agent:
             assert reasons(eu, files_of(agent), rules.AGENTS) == {"PERMISSION_DENIED"}
-            assert prismctl(eu, "create", "us/web").returncode == 0
+            prismctl(eu.api, "create", "us/web")
             # The other region answers that it has none. Otherwise the message would go on.
-            assert prismctl(eu, "snapshot", "info", "none").stderr.endswith("snapshot ls`\n")
-        assert "us/web" in prismctl(eu, "ls", "--all-regions").stdout
-        assert prismctl(us, "ls", "--region=eu").returncode == 0
+            missing = prismctl(eu.api, "snapshot", "info", "none", status=1)
+            assert missing.stderr.endswith("snapshot ls`\n")
+        assert "us/web" in prismctl(eu.api, "ls", "--all-regions").stdout
+        prismctl(us.api, "ls", "--region=eu")
 
         # A token of one region works at the other, when the client knows that one's authority.
         home = {"XDG_CONFIG_HOME": str(tmp_path)}
         home["text"] = eu.token
-        assert "another cluster" in prismctl(us, "--request-timeout=3s", "login", **home).stderr
-        assert prismctl(us, "login", f"--fingerprint={us.token[-32:]}", **home).returncode == 0
-        assert prismctl(us, "ls", "-o", "name", **home).stdout == "web\n"
+        refused = prismctl(us.api, "--request-timeout=3s", "login", status=1, **home)
+        assert "another cluster" in refused.stderr
+        prismctl(us.api, "login", f"--fingerprint={us.token[-32:]}", **home)
+        assert prismctl(us.api, "ls", "-o", "name", **home).stdout == "web\n"
 
 
 def test_a_running_client_learns_of_new_members_and_a_removed_one_loses_its_token(
@@ -256,7 +252,7 @@ def test_a_running_client_learns_of_new_members_and_a_removed_one_loses_its_toke
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     for module in ("members", "aio.connection"):
         monkeypatch.setattr(f"prism_client.{module}.ASK_INTERVAL_S", 0.2)
-    with harness.cluster(tmp_path, 1, OWN_TLS) as made:
+    with Cluster(tmp_path, 1, OWN_TLS) as made:
         (first,) = made.nodes
         token = first.call("CreateToken", name="sdk", role="ROLE_USER").secret
         with Prism(first.api, token=token) as prism:
@@ -266,30 +262,30 @@ def test_a_running_client_learns_of_new_members_and_a_removed_one_loses_its_toke
             second.wait_ready()
             remembered = partial((tmp_path / "prism/members").glob, "?" * 32)
             wait_for("it knows", lambda: any(second.api in e.read_text() for e in remembered()))
-            wait_for(
-                "the removal", lambda: not second.reason("DeleteControlNode", control_node="n1")
-            )
+            # An attempt whose answer was lost may have removed it.
+            remove = partial(second.reason, "DeleteControlNode", control_node="n1")
+            wait_for("the removal", lambda: remove() in ("", "NOT_FOUND"))
             first.kill()
             assert list(prism.sandboxes()) == []
         wait_for("the end of its token", lambda: second.reason("GetCaller", bearer(first.token)))
 
 
 def test_the_operator_keeps_the_token_until_it_is_revoked(tmp_path: Path) -> None:
-    with harness.cluster(tmp_path, 1, OWN_TLS) as made:
+    with Cluster(tmp_path, 1, OWN_TLS) as made:
         (node,) = made.nodes
         token = node.token
         node.stop()
         assert node.start().wait_ready()
         assert node.token == token
-        assert prismctl(node, "token", "revoke", "root@n1").returncode == 0
+        prismctl(node.api, "token", "revoke", "root@n1")
         node.stop()
         node.start().wait_ready()
         assert node.reason("GetCaller", bearer(token)) == "UNAUTHENTICATED"
-        assert prismctl(node, "whoami", "-o", "name").stdout == "root@n1\n"
+        assert prismctl(node.api, "whoami", "-o", "name").stdout == "root@n1\n"
 
 
 async def test_the_authority_of_the_cluster_is_replaced_as_documented(tmp_path: Path) -> None:
-    with harness.cluster(tmp_path, 1, OWN_TLS) as made:
+    with Cluster(tmp_path, 1, OWN_TLS) as made:
         (node,) = made.nodes
         flag = f"--join-token-file={node.data / 'agent.token'}"
         async with joined(node, tmp_path / "beside", flag):
@@ -299,10 +295,8 @@ async def test_the_authority_of_the_cluster_is_replaced_as_documented(tmp_path: 
             Machine(node, {}).follow("Replace the authority that the cluster has made")
             node.start().wait_ready()
             wait_for("the agent follows", lambda: not node.reason("GetHealth", node="beside"))
-            assert (
-                "another cluster"
-                in prismctl(node, "--request-timeout=3s", "ls", PRISM_TOKEN=old).stderr
-            )
+            refused = prismctl(node.api, "--request-timeout=3s", "ls", status=1, PRISM_TOKEN=old)
+            assert "another cluster" in refused.stderr
         # A thief can ignore the fingerprint.
         assert node.reason("GetCaller", bearer(old)) == "UNAUTHENTICATED"
         assert node.reason("JoinAgent", None, token=invitation, name="thief") == "UNAUTHENTICATED"
@@ -324,7 +318,7 @@ def test_a_control_node_renews_its_own_certificate(
 
 @needs.agent_rights
 def test_without_tls_other_users_of_the_machine_get_nothing(tmp_path: Path) -> None:
-    with harness.cluster(tmp_path, 3, harness.CLOSED, start=False) as made:
+    with Cluster(tmp_path, 3, CLOSED, start=False) as made:
         node = made.nodes[0].start()
         node.wait_readyz(503, "found 1 of 3")
         assert node.reason("CreateToken", None, name="x", role="ROLE_OPERATOR") == "NO_LEADER"
@@ -346,6 +340,7 @@ def test_without_tls_other_users_of_the_machine_get_nothing(tmp_path: Path) -> N
             os.seteuid(0)
         assert all("LoginService" in path for path in allowed), allowed
         # Without a leader, an operator can still see which members are missing.
+        node.call("ListSandboxes")  # now it has applied its own token
         made.nodes[1].kill()
         made.nodes[2].kill()
         wait_for("no leader", lambda: node.reason("ListSandboxes") == "NO_LEADER")
@@ -359,7 +354,7 @@ def test_a_gateway_that_gets_no_request_remembers_the_members(
     variables = {"PRISM_TOKEN": control.token, "XDG_CONFIG_HOME": str(tmp_path)}
     arguments = ["-m", "prism_gateway.main", "--listen=127.0.0.1:0", f"--api={control.api}"]
     with (tmp_path / "log").open("wb") as log:
-        gateway = forks.start("prism-gateway", arguments, harness.environment() | variables, log)
+        gateway = forks.start("prism-gateway", arguments, environment() | variables, log)
     try:
         file = wait_for("the file", lambda: next(tmp_path.glob(f"prism/members/{'?' * 32}"), None))
         assert file.read_text().split() == [control.api]

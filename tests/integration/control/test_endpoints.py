@@ -1,14 +1,16 @@
 """Status, health, metrics, pages and watches of a running cluster."""
 
 import shutil
-import subprocess
 from pathlib import Path
 from typing import Any
 
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 
-from tests.integration.harness import WAIT_S, Cluster, ControlNode, cluster, wait_for
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
+from tests.rigs.programs import run_program
+from tests.rigs.waiting import WAIT_S, wait_for
 
 
 def test_all_members_report_one_healthy_cluster(three: Cluster) -> None:
@@ -34,9 +36,7 @@ def test_all_members_report_one_healthy_cluster(three: Cluster) -> None:
         status, text = node.get("/metrics")
         assert status == 200
         if promtool := shutil.which("promtool"):
-            command = [promtool, "check", "metrics"]
-            checked = subprocess.run(command, input=text, text=True, capture_output=True)
-            assert checked.returncode == 0
+            checked = run_program(promtool, "check", "metrics", text=text)
             assert checked.stdout + checked.stderr == ""
 
 
@@ -65,7 +65,7 @@ def test_watch_from_a_list_reports_each_change_once_and_in_few_responses(three: 
 
 
 def test_restarted_node_has_its_state_but_not_the_compacted_changes(tmp_path: Path) -> None:
-    with cluster(tmp_path, 1, "--snapshot-entries=20", "--batching-enabled=false") as one:
+    with Cluster(tmp_path, 1, "--snapshot-entries=20", "--batching-enabled=false") as one:
         (node,) = one.nodes
         env = {f"KEY{i}": "x" * 1000 for i in range(60)}
         created = [node.create(env=env).id for _ in range(90)]

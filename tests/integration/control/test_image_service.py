@@ -19,17 +19,17 @@ from prism_agent.data.images.store import ImageStore
 from prism_contract.rpc.channels import ChannelPool, open_channel
 from prism_control.api.images.service import ImageServicer
 from prism_control.state.nodes import PULLS_IMAGES_LABEL
-from tests.calls import response_of
-from tests.image_builder import busybox_image
-from tests.registry import Registry, open_registries
-from tests.stores import open_images
-from tests.unit.control.leader import Leader
-from tests.unit.control.state.builders import register
-from tests.unit.daemon_base.grpc_server.servers import failure, serving
+from tests.rigs.calls import response_of
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.leader import Leader
+from tests.rigs.registry import Registry, open_registries
+from tests.rigs.rpc_servers import failure, serving
+from tests.rigs.state_builders import register
+from tests.rigs.stores import open_images
 
 
 @dataclass
-class Cluster:
+class ImageNodes:
     """A control node and the agents of the nodes `name-n1` and `name-n2`.
 
     Args:
@@ -64,7 +64,7 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
+async def nodes(tmp_path: Path, registry: Registry) -> AsyncIterator[ImageNodes]:
     add = image_pb2_grpc.add_ImageServiceServicer_to_server
     pool = ChannelPool()
     stores = []
@@ -81,91 +81,91 @@ async def cluster(tmp_path: Path, registry: Registry) -> AsyncIterator[Cluster]:
 
         api = ImageServicer(leader.api, leader.quota, leader.copies)
         channel = open_channel(str((await stack.enter_async_context(serving(add, api))).address))
-        yield Cluster(image_pb2_grpc.ImageServiceStub(channel), stores, in_use)
+        yield ImageNodes(image_pb2_grpc.ImageServiceStub(channel), stores, in_use)
         await channel.close()
         await pool.close()
 
 
 async def test_image_is_pulled_to_one_node_or_to_all(
-    cluster: Cluster, registry: Registry, tmp_path: Path
+    nodes: ImageNodes, registry: Registry, tmp_path: Path
 ) -> None:
     layout = busybox_image(tmp_path / "layout", command=["sh"], environment={"A": "1"})
     reference = registry.push(layout, "service/app:1")
-    (pulled,) = await cluster.pull(image=reference, node="name-n2")
+    (pulled,) = await nodes.pull(image=reference, node="name-n2")
     assert pulled.node_id == "n2"
     assert pulled.node_name == "name-n2"
     assert pulled.image.references == [reference]
     assert pulled.image.config.command == ["sh"]
     # Without a node, one that has the image is chosen.
-    (again,) = await cluster.pull(image=reference)
+    (again,) = await nodes.pull(image=reference)
     assert again.node_name == "name-n2"
-    assert len(await cluster.pull(image=reference, all_nodes=True)) == 2
-    (image,) = await cluster.list()
+    assert len(await nodes.pull(image=reference, all_nodes=True)) == 2
+    (image,) = await nodes.list()
     assert [copy.node_name for copy in image.copies] == ["name-n1", "name-n2"]
-    got = await cluster.api.GetImage(pb.GetImageRequest(image=reference))
+    got = await nodes.api.GetImage(pb.GetImageRequest(image=reference))
     assert dict(got.config.env) == {"PATH": "/bin", "A": "1"}
-    assert got == await cluster.api.GetImage(pb.GetImageRequest(image=image.digest))
+    assert got == await nodes.api.GetImage(pb.GetImageRequest(image=image.digest))
 
     other = registry.push(busybox_image(tmp_path / "other", command=["b"]), "service/another:1")
-    await cluster.pull(image=other)
-    first = await cluster.api.ListImages(pb.ListImagesRequest(page_size=1))
-    (second,) = await cluster.list(page_token=first.next_page_token)
+    await nodes.pull(image=other)
+    first = await nodes.api.ListImages(pb.ListImagesRequest(page_size=1))
+    (second,) = await nodes.list(page_token=first.next_page_token)
     assert [*first.images[0].references, *second.references] == [other, reference]
 
-    failed = await cluster.pull(image=f"{registry.address}/service/missing:1", all_nodes=True)
+    failed = await nodes.pull(image=f"{registry.address}/service/missing:1", all_nodes=True)
     assert [each.failure.reason for each in failed] == ["IMAGE_NOT_FOUND"] * 2
 
 
 async def test_a_removed_image_stays_without_its_name_while_a_sandbox_uses_it(
-    cluster: Cluster, registry: Registry, tmp_path: Path
+    nodes: ImageNodes, registry: Registry, tmp_path: Path
 ) -> None:
     reference = registry.push(busybox_image(tmp_path / "layout"), "service/removed:1")
-    pulled = await cluster.pull(image=reference, all_nodes=True)
-    cluster.in_use.add(pulled[0].image.digest)
+    pulled = await nodes.pull(image=reference, all_nodes=True)
+    nodes.in_use.add(pulled[0].image.digest)
     request = pb.DeleteImageRequest(image=reference)
-    await cluster.api.DeleteImage(request)
-    assert [store.find(reference) for store in cluster.stores] == [None, None]
-    assert all(store.load(pulled[0].image.digest, "") for store in cluster.stores)
-    cluster.in_use.clear()
-    await cluster.pull(image=reference, all_nodes=True)
-    assert (await cluster.api.DeleteImage(request)).node_names == ["name-n1", "name-n2"]
-    assert await cluster.list() == []
-    error = await failure(cluster.api.DeleteImage(request))
+    await nodes.api.DeleteImage(request)
+    assert [store.find(reference) for store in nodes.stores] == [None, None]
+    assert all(store.load(pulled[0].image.digest, "") for store in nodes.stores)
+    nodes.in_use.clear()
+    await nodes.pull(image=reference, all_nodes=True)
+    assert (await nodes.api.DeleteImage(request)).node_names == ["name-n1", "name-n2"]
+    assert await nodes.list() == []
+    error = await failure(nodes.api.DeleteImage(request))
     assert error.reason == "IMAGE_NOT_FOUND"
 
 
 async def test_archive_is_imported_on_one_node_and_an_invalid_one_leaves_nothing(
-    cluster: Cluster, tmp_path: Path
+    nodes: ImageNodes, tmp_path: Path
 ) -> None:
     archive = tmp_path / "layout.tar"
     with tarfile.open(archive, "w") as file:
         file.add(busybox_image(tmp_path / "layout"), ".")
-    response = await cluster.import_file(archive, image="team/app:1")
+    response = await nodes.import_file(archive, image="team/app:1")
     assert not response.failures
     (image,) = response.images
     assert image.references == ["docker.io/team/app:1"]
     assert len(image.copies) == 1
 
     archive.write_bytes(b"x" * 2**20)
-    response = await cluster.import_file(archive, image="a")
+    response = await nodes.import_file(archive, image="a")
     assert [each.reason for each in response.failures] == ["IMAGE_INVALID"]
-    assert not [it for store in cluster.stores for it in store.scratch.iterdir()]
+    assert not [it for store in nodes.stores for it in store.scratch.iterdir()]
 
 
 async def test_image_is_exported_and_pushed_by_a_node_that_has_it(
-    cluster: Cluster, registry: Registry, tmp_path: Path
+    nodes: ImageNodes, registry: Registry, tmp_path: Path
 ) -> None:
     layout = busybox_image(tmp_path / "layout", command=["one"])
     reference = registry.push(layout, "service/shared:1")
-    (pulled,) = await cluster.pull(image=reference, node="name-n2")
-    parts = cluster.api.ExportImage(pb.ExportImageRequest(image=reference), timeout=60)
+    (pulled,) = await nodes.pull(image=reference, node="name-n2")
+    parts = nodes.api.ExportImage(pb.ExportImageRequest(image=reference), timeout=60)
     archive = tmp_path / "image.tar"
     archive.write_bytes(b"".join([part.data async for part in parts]))
-    imported = await cluster.import_file(archive, image="other:1", node="name-n1")
+    imported = await nodes.import_file(archive, image="other:1", node="name-n1")
     assert imported.images[0].digest == pulled.image.digest
     target = f"{registry.address}/service/copy:2"
     request = pb.PushImageRequest(image="other:1", target=target)
-    assert (await cluster.api.PushImage(request, timeout=60)).node_name == "name-n1"
-    assert (await cluster.pull(image=target))[0].image.digest == pulled.image.digest
+    assert (await nodes.api.PushImage(request, timeout=60)).node_name == "name-n1"
+    assert (await nodes.pull(image=target))[0].image.digest == pulled.image.digest
     missing = pb.PushImageRequest(image="none:1", target=target)
-    assert (await failure(cluster.api.PushImage(missing))).reason == "IMAGE_NOT_FOUND"
+    assert (await failure(nodes.api.PushImage(missing))).reason == "IMAGE_NOT_FOUND"

@@ -7,18 +7,12 @@ import pytest
 from prism.cluster.v1 import cluster_pb2
 
 from prism_contract.errors import PrismError
-from tests.integration.conftest import prismctl
-from tests.integration.harness import (
-    OWN_TLS,
-    STALE,
-    ControlNode,
-    cluster,
-    logs_on_failure,
-    run_prismd,
-    wait_for,
-)
 from tests.integration.load import Load
-from tests.runbooks import Machine
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import OWN_TLS, STALE, ControlNode, logs_on_failure
+from tests.rigs.programs import checked, prismctl, run_prismd
+from tests.rigs.runbooks import Machine
+from tests.rigs.waiting import ExpiredWaitError, wait_for
 
 
 def voters(node: ControlNode) -> set[str]:
@@ -31,16 +25,19 @@ def voters(node: ControlNode) -> set[str]:
 
 
 def remove(node: ControlNode, name: str) -> None:
-    """Remove a member, as soon as the previous change of members is finished."""
-    wait_for(
-        f"{name} is removed",
-        lambda: node.reason("DeleteControlNode", control_node=name) != "NOT_READY",
-    )
+    """Remove a member, as soon as there is a leader and the previous change is finished."""
+
+    def is_removed() -> bool:
+        reason = node.reason("DeleteControlNode", control_node=name)
+        # An attempt whose answer was lost may have removed it.
+        return reason in ("", "NOT_FOUND")
+
+    wait_for(f"{name} is removed", is_removed)
     wait_for(f"{name} is gone", lambda: name not in voters(node))
 
 
 def test_node_killed_while_the_cluster_forms_rejoins_it(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3, start=False) as made:
+    with Cluster(tmp_path, 3, start=False) as made:
         first, second, third = made.nodes
         first.start().wait_readyz(503, "no cluster yet: found 1 of 3 members")
         assert first.stop() == 0
@@ -55,7 +52,7 @@ def test_node_killed_while_the_cluster_forms_rejoins_it(tmp_path: Path) -> None:
 
 
 def test_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
-    with cluster(tmp_path / "one", 3) as one, cluster(tmp_path / "two", 1) as two:
+    with Cluster(tmp_path / "one", 3) as one, Cluster(tmp_path / "two", 1) as two:
         foreign = two.nodes[0]
         member = one.followers()[0]
         leader = one.leader()
@@ -78,7 +75,7 @@ def test_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
 
 
 def test_member_that_lost_its_disk_is_refused_until_it_was_removed(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3) as made:
+    with Cluster(tmp_path, 3) as made:
         wiped, other = made.followers()
         other.create("kept")
         wiped.kill()
@@ -87,7 +84,7 @@ def test_member_that_lost_its_disk_is_refused_until_it_was_removed(tmp_path: Pat
         assert wiped.cluster().id == ""
         assert wiped.cluster().warnings
         listed = prismctl(f"{wiped.api},{other.api}", "control-node", "ls", "-o", "name")
-        assert sorted(listed.stdout.split()) == ["n1", "n2", "n3"], listed.stderr
+        assert sorted(listed.stdout.split()) == ["n1", "n2", "n3"]
         wait_for(
             "the leader says that it is away",
             lambda: (
@@ -97,8 +94,7 @@ def test_member_that_lost_its_disk_is_refused_until_it_was_removed(tmp_path: Pat
         )
         wiped.kill()
         wiped.flags = (f"--join={other.raft}",)
-        refused = run_prismd(*wiped.address_flags, *wiped.flags)
-        assert refused.returncode == 1
+        refused = run_prismd(*wiped.address_flags, *wiped.flags, status=1)
         assert f"prismctl control-node rm {wiped.name}" in refused.stderr
         remove(other, wiped.name)
         wiped.start().wait_ready()
@@ -107,7 +103,7 @@ def test_member_that_lost_its_disk_is_refused_until_it_was_removed(tmp_path: Pat
 
 
 def test_cluster_grows_and_shrinks_while_serving(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3) as made:
+    with Cluster(tmp_path, 3) as made:
         with Load(made) as load:
             for name in ("n4", "n5"):
                 load.wait_for_writes()
@@ -130,26 +126,22 @@ def test_cluster_grows_and_shrinks_while_serving(tmp_path: Path) -> None:
 
 def test_single_node_with_a_new_address_can_be_joined(tmp_path: Path) -> None:
     """A node may be bootstrapped on loopback, or from a backup, and get its real address later."""
-    first = ControlNode(tmp_path / "solo", "solo", ["--bootstrap"]).start()
-    first.wait_ready()
-    assert first.stop() == 0
-    moved = ControlNode(tmp_path / "solo", "solo").start()
-    joined = ControlNode(tmp_path / "second", "second", [f"--join={moved.raft}"])
-    try:
-        moved.wait_ready()
+    with Cluster(tmp_path) as made:
+        assert made.control.stop() == 0
+        moved = ControlNode(made.control.directory, "n1")
+        joined = ControlNode(tmp_path / "second", "second", [f"--join={moved.raft}"])
+        made.nodes += [moved, joined]
+        moved.start().wait_ready()
         joined.start().wait_ready()
-        wait_for("both vote", lambda: voters(moved) == voters(joined) == {"solo", "second"})
+        wait_for("both vote", lambda: voters(moved) == voters(joined) == {"n1", "second"})
         remove(moved, "second")
         # Nobody tells the removed member, but it finds out.
         joined.wait_readyz(503, "this control node is being removed|was removed")
-        assert "solo leads" in moved.wait_ready()
-    finally:
-        joined.close()
-        moved.close()
+        assert "n1 leads" in moved.wait_ready()
 
 
 def test_runbooks_replace_a_dead_control_node_and_remove_one(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3, OWN_TLS) as made:
+    with Cluster(tmp_path, 3, OWN_TLS) as made:
         made.nodes[0].call("CreateSandbox", name="kept")
         lost = made.followers()[0]
         lost.kill()
@@ -169,7 +161,7 @@ def test_runbooks_replace_a_dead_control_node_and_remove_one(tmp_path: Path) -> 
         wait_for("it votes", lambda: voters(others[0]) == {"node4", *(n.name for n in others)})
         assert [s.name for s in fresh.call("ListSandboxes").sandboxes] == ["kept"]
         machine.follow("Remove a control node")
-        assert voters(others[0]) == {node.name for node in others}
+        wait_for("it is gone", lambda: voters(others[0]) == {node.name for node in others})
         assert not fresh.data.exists()
         assert [s.name for s in others[0].call("ListSandboxes").sandboxes] == ["kept"]
         lost.close()
@@ -183,7 +175,7 @@ def test_backup_is_restored_as_a_new_cluster(tmp_path: Path) -> None:
         f"--raft={fresh.raft}",
         f"--api={fresh.api}",
     ]
-    with cluster(tmp_path, 1) as made:
+    with Cluster(tmp_path, 1) as made:
         node = made.nodes[0]
         made_ids = {node.create().id for _ in range(20)}
         names = {"--name=node1": " ".join(flags)}
@@ -192,25 +184,23 @@ def test_backup_is_restored_as_a_new_cluster(tmp_path: Path) -> None:
         backup = fresh.directory / "prism.backup"
         old = node.cluster().id
     # It may have been started by mistake before.
-    unconfigured = run_prismd(*flags, "--metrics=127.0.0.1:0")
-    assert unconfigured.returncode == 1
+    unconfigured = run_prismd(*flags, "--metrics=127.0.0.1:0", status=1)
     assert "--bootstrap" in unconfigured.stderr
     with logs_on_failure(fresh):
         assert "20 sandboxes" in machine.follow("Restore a backup")
         assert {s.id for s in fresh.list_all()} == made_ids
         assert fresh.cluster().id != old
-    again = run_prismd("restore", f"--from={backup}", *flags)
-    assert again.returncode == 1
+    again = run_prismd("restore", f"--from={backup}", *flags, status=1)
     assert "belongs to a cluster" in again.stderr
     torn = tmp_path / "torn"
     torn.write_bytes(backup.read_bytes()[:-5])
-    refused = run_prismd("restore", f"--from={torn}", *flags[:1], f"--data-dir={tmp_path / 'x'}")
-    assert refused.returncode == 1
+    elsewhere = f"--data-dir={tmp_path / 'x'}"
+    refused = run_prismd("restore", f"--from={torn}", *flags[:1], elsewhere, status=1)
     assert "Traceback" not in refused.stderr
 
 
 def test_recover_makes_a_surviving_member_the_whole_cluster(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3) as made:
+    with Cluster(tmp_path, 3) as made:
         for number in range(5):
             made.nodes[0].create(f"s{number}")
         survivor = made.nodes[0]
@@ -218,11 +208,9 @@ def test_recover_makes_a_surviving_member_the_whole_cluster(tmp_path: Path) -> N
         wait_for("all on the survivor", lambda: len(survivor.list_all(STALE)) == 5)
         for node in made.nodes:
             node.kill()
-        asked = run_prismd("recover", "--name=n1", f"--data-dir={survivor.data}")
-        assert asked.returncode == 1
+        asked = run_prismd("recover", "--name=n1", f"--data-dir={survivor.data}", status=1)
         assert "--yes" in asked.stderr
-        other = run_prismd("recover", "--name=n2", f"--data-dir={survivor.data}", "--yes")
-        assert other.returncode == 1
+        other = run_prismd("recover", "--name=n2", f"--data-dir={survivor.data}", "--yes", status=1)
         assert "'n1'" in other.stderr
         Machine(survivor, {"node1": "n1"}).follow("Recover from a lost majority")
         assert {s.name for s in survivor.list_all()} == {f"s{n}" for n in range(5)}
@@ -242,8 +230,9 @@ def test_recover_makes_a_surviving_member_the_whole_cluster(tmp_path: Path) -> N
         assert "alone" in {s.name for s in survivor.list_all()}
 
 
+@pytest.mark.usefixtures("slack")
 def test_prismctl_changes_members_and_invalid_changes_are_refused(tmp_path: Path) -> None:
-    with cluster(tmp_path, 1) as made:
+    with Cluster(tmp_path, 1) as made:
         (node,) = made.nodes
         with pytest.raises(PrismError, match="remove the last voter"):
             node.call("DeleteControlNode", control_node="n1")
@@ -256,6 +245,10 @@ def test_prismctl_changes_members_and_invalid_changes_are_refused(tmp_path: Path
         second.start().wait_readyz(503, "")
         assert prismctl(node.api, "-o", "name", "control-node", "add", second.raft).stdout == "n2\n"
         wait_for("it votes", lambda: "n2" in voters(node))
-        assert prismctl(second.api, "control-node", "transfer-leader", "n2").stdout == "n2\n"
+        second.wait_ready()  # a transfer fails while it is behind
+        done = prismctl(second.api, "control-node", "transfer-leader", "n2", status=None)
+        if "did not become the leader" in done.stderr:  # Raft gives it one election timeout
+            raise ExpiredWaitError(done.stderr)
+        assert checked(done).stdout == "n2\n"
         assert made.leader() is second
         assert prismctl(second.api, "control-node", "rm", "n1").stdout == "n1\n"

@@ -9,8 +9,9 @@ import pytest
 from prism_client import Prism
 from prism_contract.errors import PrismError
 from prism_daemon_base.caller import PROJECT
-from tests.expired import ExpiredWaitError
-from tests.integration.harness import WAIT_S, Cluster, ControlNode, environment, run_prismctl
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import environment, prismctl
+from tests.rigs.waiting import WAIT_S, ExpiredWaitError
 
 ALICE = ((PROJECT, "alice"),)
 MALLORY = ((PROJECT, "mallory"),)
@@ -37,31 +38,23 @@ def test_names_lists_watches_and_request_ids_of_projects_are_separate(three: Clu
         watch.cancel()
 
 
-def prismctl(node: ControlNode, line: str, **env: str) -> tuple[int, str]:
-    """Run a line of arguments; return the exit status and the output."""
-    done = run_prismctl(*line.split(), PRISM_API=node.api, **env)
-    return done.returncode, done.stdout + done.stderr
-
-
 def test_prismctl_manages_projects_and_works_in_one(three: Cluster) -> None:
-    node = three.nodes[1]
     line = "project create evals --sandboxes 1 --cpu 64 --memory 256Gi --creates-per-second 50"
-    assert prismctl(node, line) == (0, "evals\n")
-    assert prismctl(node, "--project evals sandbox create web --no-wait")[0] == 0
-    assert (
-        "1 of 1 sandboxes in use"
-        in prismctl(node, "sandbox create db --no-wait", PRISM_PROJECT="evals")[1]
-    )
-    assert "web" not in prismctl(node, "sandbox ls -o name")[1].split()
-    assert prismctl(node, "sandbox ls -o name --project evals") == (0, "web\n")
-    assert re.search("evals +web", prismctl(node, "sandbox ls --all-projects")[1])
-    assert "2Gi of 256Gi" in prismctl(node, "project info evals")[1]
-    assert "has 1 sandbox: delete it first" in prismctl(node, "project rm evals")[1]
-    assert prismctl(node, "project update evals --sandboxes 0 --cpu 0")[0] == 0
-    with Prism(node.api, project="evals") as prism:
+    assert three.run(line) == "evals\n"
+    three.run("--project evals sandbox create web --no-wait")
+    create = ("sandbox", "create", "db", "--no-wait")
+    refused = prismctl(three.control.api, *create, status=1, PRISM_PROJECT="evals")
+    assert "1 of 1 sandboxes in use" in refused.stderr
+    assert "web" not in three.run("sandbox ls -o name").split()
+    assert three.run("sandbox ls -o name --project evals") == "web\n"
+    assert re.search("evals +web", three.run("sandbox ls --all-projects"))
+    assert "2Gi of 256Gi" in three.run("project info evals")
+    assert "has 1 sandbox: delete it first" in three.run("project rm evals", status=1)
+    three.run("project update evals --sandboxes 0 --cpu 0")
+    with Prism(three.control.api, project="evals") as prism:
         assert [each.name for each in prism.sandboxes()] == ["web"]
-    assert prismctl(node, "--project evals sandbox rm web")[0] == 0
-    assert prismctl(node, "project rm evals") == (0, "evals\n")
+    three.run("--project evals sandbox rm web")
+    assert three.run("project rm evals") == "evals\n"
 
 
 def test_quota_and_rate_refuse_single_creates_of_a_batch(three: Cluster) -> None:
@@ -77,11 +70,11 @@ def test_quota_and_rate_refuse_single_creates_of_a_batch(three: Cluster) -> None
 
 
 def test_creates_wait_for_the_quota_with_its_numbers(three: Cluster, slack: int) -> None:
-    node = three.followers()[0]
+    node = three.control
     project = f"queue{slack}"
     node.call("CreateProject", name=project, quota={"sandboxes": 1})
     create = f"--project {project} sandbox create --no-wait --wait-for-quota --name"
-    assert prismctl(node, f"{create} first") == (0, "first\n")
+    assert three.run(f"{create} first") == "first\n"
     with subprocess.Popen(
         [sys.executable, "-m", "prism_cli", *create.split(), "second"],
         env=environment() | {"PRISM_API": node.api},
@@ -93,8 +86,7 @@ def test_creates_wait_for_the_quota_with_its_numbers(three: Cluster, slack: int)
         node.call("DeleteSandbox", ((PROJECT, project),), sandbox="first")
         assert f"waiting for the quota of project {project}: sandboxes 1 of 1" in text
         assert process.communicate(timeout=WAIT_S) == ("second\n", "")
-    status, text = prismctl(node, f"--request-timeout {2 * slack} {create} third")
-    assert status != 0
+    text = three.run(f"--request-timeout {2 * slack} {create} third", status=1)
     if "gave no answer" in text:  # the server answers only a moment before the deadline
         raise ExpiredWaitError(text)
     assert "1 of 1 sandboxes in use" in text

@@ -4,10 +4,11 @@ from pathlib import Path
 from typing import Any
 
 from prism_daemon_base.caller import Role
-from tests.image_builder import busybox_image
-from tests.integration.control.tokens import bearer, create
-from tests.integration.harness import cluster, fake_agent, wait_for
-from tests.registry import PASSWORD, USER, run_registry, write_settings
+from tests.rigs.cluster import Cluster, fake_agent
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.registry import PASSWORD, USER, run_registry, write_settings
+from tests.rigs.tokens import bearer, create
+from tests.rigs.waiting import wait_for
 
 
 def test_projects_use_their_own_login_or_pull_with_that_of_the_cluster(tmp_path: Path) -> None:
@@ -15,11 +16,12 @@ def test_projects_use_their_own_login_or_pull_with_that_of_the_cluster(tmp_path:
     settings = tmp_path / "registries.toml"
     with (
         run_registry(tmp_path / "registry", needs_login=True) as registry,
-        cluster(tmp_path / "control", 1) as made,
+        Cluster(tmp_path / "control", 1) as made,
     ):
         write_settings(settings, registry.address)
         image = registry.push(busybox_image(tmp_path / "layout"), "private:1")
         other = registry.push(busybox_image(tmp_path / "other", command=["x"]), "other:1")
+        missing = f"{registry.address}/missing:1"
         login = {"registry": registry.address, "username": USER, "password": PASSWORD}
         (node,) = made.nodes
         secret = create(node, "operator", Role.OPERATOR)
@@ -48,6 +50,7 @@ def test_projects_use_their_own_login_or_pull_with_that_of_the_cluster(tmp_path:
             assert node.reason("Login", default, **login) == "PERMISSION_DENIED"
             node.call("Login", operator, **login)
             wait_for("the login of the cluster", lambda: pull(blue) == "")
+            assert pull(blue, missing) == "IMAGE_NOT_FOUND"
             assert push(blue) == "IMAGE_DENIED"
             assert push(bearer(secret, "blue")) == ""
             assert [each.project for each in node.call("ListLogins", red).logins] == ["red", ""]
@@ -56,4 +59,6 @@ def test_projects_use_their_own_login_or_pull_with_that_of_the_cluster(tmp_path:
             assert PASSWORD.encode() not in backup.replace(b"secrets", b"")  # the name of a table
             assert node.reason("Logout", blue, registry=registry.address) == "NOT_FOUND"
             node.call("Logout", operator, registry=registry.address)
-            wait_for("the logout", lambda: pull(blue, other) == "IMAGE_DENIED")
+            # A pull of a real image could still succeed, and then the node would have it.
+            wait_for("the logout", lambda: pull(blue, missing) == "IMAGE_DENIED")
+            assert pull(blue, other) == "IMAGE_DENIED"

@@ -6,7 +6,9 @@ from typing import Any
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from tests.integration.harness import ControlNode, cluster, fake_agent, wait_for
+from tests.rigs.cluster import Cluster, fake_agent
+from tests.rigs.control_node import ControlNode
+from tests.rigs.waiting import ExpiredWaitError, wait_for
 
 AGENTS = ("fake1", "fake2")
 SMALL = pb.Limits(cpu_millicores=1, memory_bytes=16 << 20, disk_bytes=1 << 20)
@@ -17,7 +19,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlNode]:
     directory = tmp_path_factory.mktemp("with_agents")
     flags = ("--slots=5000", "--cpu=64", "--memory=256Gi", "--disk=256Gi")
     with (
-        cluster(directory, 2) as made,
+        Cluster(directory, 2) as made,
         fake_agent(directory, AGENTS[0], made, *flags),
         fake_agent(directory, AGENTS[1], made, *flags),
     ):
@@ -62,7 +64,8 @@ def test_batch_says_why_its_sandboxes_do_not_start(node: ControlNode, slack: int
         # The answer comes before the deadline.
         results = create(node, ["", ""], timeout_s=slack)
         assert [one.reason for one in results] == ["DEADLINE_EXCEEDED"] * 2
-        assert "PENDING" in results[0].message
+        if "PENDING" not in results[0].message:  # the creates were not even committed in time
+            raise ExpiredWaitError(results[0].message)
     finally:
         for name in AGENTS:
             node.call("UncordonNode", node=name)

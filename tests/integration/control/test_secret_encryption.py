@@ -6,8 +6,9 @@ import re
 import secrets
 from pathlib import Path
 
-from tests.integration.harness import cluster, wait_for
-from tests.runbooks import commands, run
+from tests.rigs.cluster import Cluster
+from tests.rigs.runbooks import commands, run
+from tests.rigs.waiting import wait_for
 
 #: Where the package has the keys.
 PATH = "/etc/prism/secrets.key"
@@ -27,7 +28,7 @@ def test_secrets_are_encrypted_on_the_disk_and_survive_a_new_key(tmp_path: Path)
     key = tmp_path / "key"
     key.touch(mode=0o600)
     key.write_text(OLD)
-    with cluster(tmp_path / "nodes", 1, f"--secrets-key={key}") as made:
+    with Cluster(tmp_path / "nodes", 1, f"--secrets-key={key}") as made:
         (node,) = made.nodes
 
         def restart(*lines: str) -> None:
@@ -50,7 +51,7 @@ def test_secrets_are_encrypted_on_the_disk_and_survive_a_new_key(tmp_path: Path)
 
         restart(OTHER)
         wait_for("a warning", lambda: "2 secrets and passwords" in str(node.cluster().warnings))
-        assert "secret KEY, login for ghcr.io" in node.log
+        wait_for("their names", lambda: "secret KEY, login for ghcr.io" in node.log)
         # The runbook finds the missing key by its name.
         key.write_text(NEW + "\n")
         (name,) = run([commands("If the key is lost")[0].replace(PATH, str(key))], tmp_path).split()

@@ -8,15 +8,16 @@ import grpc
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from tests.integration.harness import cluster, run_prismd, wait_for
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import run_prismd
+from tests.rigs.waiting import wait_for
 
 ANY = ("--raft=127.0.0.1:0", "--api=127.0.0.1:0", "--metrics=127.0.0.1:0")
 
 
 def test_startup_error_is_one_line_that_names_the_flag(tmp_path: Path) -> None:
     def check(pattern: str, *flags: str) -> None:
-        ended = run_prismd(*ANY, f"--data-dir={tmp_path / 'new'}", "--bootstrap", *flags)
-        assert ended.returncode == 1, ended.stderr
+        ended = run_prismd(*ANY, f"--data-dir={tmp_path / 'new'}", "--bootstrap", *flags, status=1)
         (line,) = ended.stderr.splitlines()
         assert re.search(pattern, line), line
 
@@ -24,10 +25,10 @@ def test_startup_error_is_one_line_that_names_the_flag(tmp_path: Path) -> None:
     check("--audit-log", "--audit-log=/no/such/directory/log")
     check("--data-dir.*Not a directory", "--data-dir=/dev/null/x")
     doubtful = run_prismd(
-        "--insecure", "--api=0.0.0.0:1", "--advertise=h", "--data-dir=/dev/null/x"
+        "--insecure", "--api=0.0.0.0:1", "--advertise=h", "--data-dir=/dev/null/x", status=1
     )
     assert "--insecure: nothing is encrypted" in doubtful.stderr
-    with cluster(tmp_path, 1) as one:
+    with Cluster(tmp_path, 1) as one:
         (node,) = one.nodes
         for flag in ("--raft", "--api", "--metrics"):
             check(f"{flag}.*in use", f"{flag}={node.api}")
@@ -40,7 +41,7 @@ def test_startup_error_is_one_line_that_names_the_flag(tmp_path: Path) -> None:
 
 
 def test_sigterm_ends_the_process_although_streams_are_open(tmp_path: Path) -> None:
-    with cluster(tmp_path, 1) as one:
+    with Cluster(tmp_path, 1) as one:
         (node,) = one.nodes
         watch = node.sandboxes.WatchSandboxes(sandbox_pb2.WatchSandboxesRequest())
         next(watch)

@@ -1,7 +1,7 @@
 """Snapshots for members that are far behind, and full or damaged disks."""
 
+import errno
 import os
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,12 +10,15 @@ import pytest
 
 from prism_contract.errors import PrismError
 from tests import needs
-from tests.integration.harness import ControlNode, cluster, logs_on_failure, wait_for
-from tests.runbooks import Machine
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode, logs_on_failure
+from tests.rigs.programs import run_program
+from tests.rigs.runbooks import Machine
+from tests.rigs.waiting import wait_for
 
 
 def test_follower_far_behind_receives_a_snapshot(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3, "--snapshot-entries=50", "--batching-enabled=false") as made:
+    with Cluster(tmp_path, 3, "--snapshot-entries=50", "--batching-enabled=false") as made:
         behind = made.followers()[0]
         behind.kill()
         leader = made.leader()
@@ -41,18 +44,27 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     path = tmp_path / "disk"
     path.mkdir()
     needs.agent_rights.check()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=100m", "tmpfs", path], check=True)
+    run_program("mount", "-t", "tmpfs", "-o", "size=100m", "tmpfs", path)
     yield path
-    subprocess.run(["umount", "-l", str(path)], check=True)
+    run_program("umount", "-l", path)
 
 
 def _fill(path: Path, free_bytes: int) -> Path:
     """Fill the disk except for `free_bytes`; return the file that takes the space."""
     ballast = path / "ballast"
-    status = os.statvfs(path)
-    size = status.f_bavail * status.f_frsize - free_bytes
-    with ballast.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, size)
+
+    def is_filled() -> bool:
+        with ballast.open("wb") as file:
+            status = os.statvfs(path)
+            try:
+                os.posix_fallocate(file.fileno(), 0, status.f_bavail * status.f_frsize - free_bytes)
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
+                return False  # the control node has written meanwhile
+        return True
+
+    wait_for("the disk is full", is_filled)
     return ballast
 
 
@@ -114,11 +126,11 @@ def _move_data(node: ControlNode, disk: Path) -> None:
         node.create("on-the-new-disk")
         node.stop()
     finally:
-        subprocess.run(["umount", "-l", str(node.data)], check=False)
+        run_program("umount", "-l", node.data, status=None)  # a failed runbook has mounted nothing
 
 
 def test_damaged_snapshot_and_truncated_database_are_refused(tmp_path: Path) -> None:
-    with cluster(tmp_path, 1, "--snapshot-entries=10", "--batching-enabled=false") as one:
+    with Cluster(tmp_path, 1, "--snapshot-entries=10", "--batching-enabled=false") as one:
         (node,) = one.nodes
         for _ in range(30):
             node.create()
@@ -141,7 +153,7 @@ def test_damaged_snapshot_and_truncated_database_are_refused(tmp_path: Path) -> 
 
 
 def test_leader_with_a_full_disk_transfers_leadership(tmp_path: Path, small_disk: Path) -> None:
-    with cluster(tmp_path, 3, start=False) as made:
+    with Cluster(tmp_path, 3, start=False) as made:
         small = made.nodes[0]
         small.data = small_disk / "data"
         made.start()

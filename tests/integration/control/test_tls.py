@@ -14,10 +14,12 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from prism_client import Prism
 from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
-from tests import certificates
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.runbooks import commands, run
+from tests.rigs import certificates
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.cluster import Cluster
+from tests.rigs.programs import run_prismctl
+from tests.rigs.runbooks import commands, run
+from tests.rigs.waiting import WAIT_S, wait_for
 
 
 def _use(api: str, rounds: list[str], stop: threading.Event) -> None:
@@ -50,13 +52,13 @@ async def test_authority_is_replaced_while_the_cluster_serves(
         with grpc.secure_channel(address, credentials, own) as channel:
             try:
                 request = health_pb2.HealthCheckRequest()
-                health_pb2_grpc.HealthStub(channel).Check(request, timeout=harness.WAIT_S)
+                health_pb2_grpc.HealthStub(channel).Check(request, timeout=WAIT_S)
             except grpc.RpcError as error:
                 assert error.code() is grpc.StatusCode.UNAVAILABLE  # noqa: PT017
                 return False
             return True
 
-    with harness.cluster(tmp_path, 3, *certificates.flags(live, "control")) as cluster:
+    with Cluster(tmp_path, 3, *certificates.flags(live, "control")) as cluster:
         control = ",".join(node.api for node in cluster.nodes)
         agent = AgentProcess(
             tmp_path / "agent",
@@ -66,30 +68,31 @@ async def test_authority_is_replaced_while_the_cluster_serves(
         )
         try:
             await agent.start()
+            cluster.control.wait_for_ready_nodes("test-node")
             with ThreadPoolExecutor() as pool, ExitStack() as stack:
                 rounds = []
                 stop = threading.Event()
                 client = pool.submit(_use, control, rounds, stop)
                 stack.callback(stop.set)
-                harness.wait_for("the client works", lambda: rounds or client.done())
+                wait_for("the client works", lambda: rounds or client.done())
                 (live / "ca.pem").write_bytes(both)
                 run(steps[2:], tmp_path)
                 for port in [port for node in cluster.nodes for port in (node.api, node.raft)]:
-                    harness.wait_for("it trusts both", partial(is_accepted, port, new))
+                    wait_for("it trusts both", partial(is_accepted, port, new))
                 for file in [f"{name}{end}.pem" for name in names for end in ("-key", "")]:
                     shutil.copy(new / file, live)
                 for node in cluster.nodes:
-                    harness.wait_for(
+                    wait_for(
                         "it uses the new certificate",
                         lambda node=node: node.metric("prism_tls_certificate_expiry_seconds") > 1e7,
                     )
                 shutil.copy(new / "ca.pem", live)
                 for node in cluster.nodes:
-                    harness.wait_for(
+                    wait_for(
                         "it refuses the old ones", lambda node=node: not is_accepted(node.api, old)
                     )
                 rounds.clear()
-                harness.wait_for("the client goes on", lambda: len(rounds) > 3 or client.done())
+                wait_for("the client goes on", lambda: len(rounds) > 3 or client.done())
             client.result()
 
             # Everybody else must connect again, and has not been restarted.
@@ -97,8 +100,7 @@ async def test_authority_is_replaced_while_the_cluster_serves(
             leader.kill()
             cluster.leader()
             leader.start().wait_ready()
-            created = harness.run_prismctl(f"--api={leader.api}", "sandbox", "create", "--wait")
-            assert created.returncode == 0, created.stderr
+            run_prismctl(f"--api={leader.api}", "sandbox", "create", "--wait")
             assert leader.call("GetHealth", node="test-node").checks  # it calls the agent
         finally:
             await agent.end()
@@ -107,7 +109,7 @@ async def test_authority_is_replaced_while_the_cluster_serves(
 async def test_a_node_with_a_certificate_of_yours_is_locked_out_by_its_name(tmp_path: Path) -> None:
     made = tmp_path / "certificates"
     certificates.make(made, "control", "agent", "agent/test-node")
-    with harness.cluster(tmp_path, 1, *certificates.flags(made, "control")) as cluster:
+    with Cluster(tmp_path, 1, *certificates.flags(made, "control")) as cluster:
         (node,) = cluster.nodes
         assert node.reason("CreateJoinToken") == "WRONG_STATE"  # it has no key to sign with
         for name, answer in (("agent-test-node", "was removed"), ("agent", "use another --name")):
@@ -119,7 +121,7 @@ async def test_a_node_with_a_certificate_of_yours_is_locked_out_by_its_name(tmp_
                 if name != "agent":
                     node.wait_for_nodes(1)
                     node.call("DeleteNode", node="test-node", force=True)
-                harness.wait_for(answer, lambda a=agent, text=answer: text in a.log.read_text())
+                wait_for(answer, lambda a=agent, text=answer: text in a.log.read_text())
             finally:
                 await agent.end()
         assert not node.call("ListNodes").nodes
@@ -129,14 +131,13 @@ def test_regions_need_authorities_of_their_own(tmp_path: Path) -> None:
     certificates.make(tmp_path, "control")
     flags = certificates.flags(tmp_path, "control")
     with (
-        harness.cluster(tmp_path / "east", 1, *flags) as east,
-        harness.cluster(tmp_path / "west", 1, *flags) as west,
+        Cluster(tmp_path / "east", 1, *flags) as east,
+        Cluster(tmp_path / "west", 1, *flags) as west,
     ):
         here = east.nodes[0]
         there = west.nodes[0]
         join = ("region", "join", "west", there.api, "--here=east", f"--token={there.token}")
-        assert (
-            "same certificate authority" in harness.run_prismctl(*join, PRISM_API=here.api).stderr
-        )
+        refused = run_prismctl(*join, status=1, PRISM_API=here.api)
+        assert "same certificate authority" in refused.stderr
         assert not here.call("ListRegions").regions
         assert not there.call("ListRegions").regions

@@ -17,7 +17,9 @@ from prism_contract.errors import PrismError
 from prism_control.api.access import rules
 from prism_daemon_base import tokens
 from prism_daemon_base.caller import Role
-from tests.integration.control.tokens import (
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode, reason_of_stream
+from tests.rigs.tokens import (
     TIMEOUT_S,
     bearer,
     call,
@@ -26,13 +28,13 @@ from tests.integration.control.tokens import (
     methods,
     socket_channel,
 )
-from tests.integration.harness import ControlNode, cluster, reason_of_stream, wait_for
+from tests.rigs.waiting import wait_for
 
 
 @pytest.fixture(scope="module")
 def open_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlNode]:
     """A control node without tokens."""
-    with cluster(tmp_path_factory.mktemp("open"), 1) as made:
+    with Cluster(tmp_path_factory.mktemp("open"), 1) as made:
         yield made.nodes[0]
 
 
@@ -144,7 +146,7 @@ def test_secrets_are_neither_logged_nor_stored(node: ControlNode, operator: str)
 
 
 def test_all_nodes_refuse_a_revoked_token_also_without_a_leader(tmp_path: Path) -> None:
-    with cluster(tmp_path, 3) as three:
+    with Cluster(tmp_path, 3) as three:
         lonely = three.followers()[0]
         others = [node for node in three.nodes if node is not lonely]
         operator = create(lonely, "first", Role.OPERATOR)

@@ -7,8 +7,11 @@ from pathlib import Path
 import pytest
 
 from prism_control.state.commands import VERSION
-from tests.integration.harness import ROOT, ControlNode, cluster, wait_for
 from tests.integration.load import Load
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
+from tests.rigs.programs import ROOT
+from tests.rigs.waiting import wait_for
 
 NEXT_VERSION = VERSION + 1
 
@@ -55,7 +58,7 @@ def restart_behind(node: ControlNode, leader: ControlNode, code: Path) -> None:
 def test_members_are_upgraded_one_by_one_while_clients_write(
     tmp_path: Path, next_release: Path
 ) -> None:
-    with cluster(tmp_path, 3, "--snapshot-entries=20") as made:
+    with Cluster(tmp_path, 3, "--snapshot-entries=20") as made:
         with Load(made) as load:
             first, second = made.followers()
             last = made.leader()

@@ -11,22 +11,16 @@ from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.rpc.status import from_rpc_error
-from tests.integration.harness import (
-    STALE,
-    WAIT_S,
-    Cluster,
-    ControlNode,
-    cluster,
-    reason_of_stream,
-    wait_for,
-)
 from tests.integration.load import Load
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import STALE, ControlNode, reason_of_stream
+from tests.rigs.waiting import WAIT_S, wait_for
 
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes that tests may stop."""
-    with cluster(tmp_path_factory.mktemp("hurt"), 3) as made:
+    with Cluster(tmp_path_factory.mktemp("hurt"), 3) as made:
         yield made
 
 

@@ -4,7 +4,7 @@ import select
 import socket
 from base64 import b64encode
 
-from tests.integration.downloads import mirror
+from tests.rigs.fakes import download_mirror as mirror
 
 
 class Handler(mirror.Handler):

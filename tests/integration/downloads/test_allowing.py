@@ -15,8 +15,9 @@ from prism_client import AsyncPrism, AsyncSandbox
 from prism_contract.errors import WrongStateError
 from prism_contract.rpc.channels import open_channel
 from tests import needs
-from tests.integration import harness
-from tests.integration.downloads.conftest import HOST, INTERNAL, OTHER, World, run
+from tests.rigs.cluster import Cluster
+from tests.rigs.downloads import HOST, INTERNAL, OTHER, World, run
+from tests.rigs.programs import prismctl
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -52,7 +53,6 @@ async def held(sandbox: AsyncSandbox) -> str:
 
 
 async def test_a_running_sandbox_gets_its_first_network_and_keeps_it(world: World) -> None:
-    await (await world.create("direct", "two")).delete()  # the node has registered
     await world.prismctl("node", "cordon", "two")
     sandbox = await world.prism.create(wait_for_node=True)
     pid = await run(sandbox, "setsid sleep 999 >/dev/null 2>&1 & echo -n $!")
@@ -85,7 +85,6 @@ async def test_a_running_sandbox_gets_its_first_network_and_keeps_it(world: Worl
 
 
 async def test_added_rules_outlive_a_preemption_and_a_drain(world: World) -> None:
-    await (await world.create("direct", "two")).delete()  # the node has registered
     await world.prismctl("node", "cordon", "two")
     cpu = os.cpu_count() or 1
     options: dict[str, Any] = {"cpu": cpu, "reserved_cpu": cpu, "wait_for_node": True}
@@ -186,7 +185,7 @@ async def test_a_sandbox_gets_its_first_network_through_another_region(
     world: World, tmp_path: Path
 ) -> None:
     """This test comes last, because the cluster stays a region."""
-    with harness.cluster(tmp_path, 1, start=False) as made:
+    with Cluster(tmp_path, 1, start=False) as made:
         (east,) = made.nodes
         east.network = world.control.network
         east.start()
@@ -203,9 +202,7 @@ async def test_a_sandbox_gets_its_first_network_through_another_region(
         )
 
         async def through_east(*arguments: str) -> str:
-            done = await asyncio.to_thread(harness.run_prismctl, f"--api={api}", *arguments)
-            assert done.returncode == 0, done.stderr
-            return done.stderr
+            return (await asyncio.to_thread(prismctl, api, *arguments)).stderr
 
         # East finds the region in the id.
         await through_east("sandbox", "allow", sandbox.id, HOST)

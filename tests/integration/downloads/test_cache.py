@@ -4,7 +4,6 @@ import asyncio
 import hashlib
 import json
 import os
-import subprocess
 from typing import Any, NamedTuple
 
 import grpc.aio
@@ -14,26 +13,16 @@ from prism.agent.v1 import downloads_pb2, downloads_pb2_grpc
 
 from prism_client import AsyncPrism, AsyncSandbox, ConnectionLog
 from prism_contract.rpc.channels import open_channel
-from tests.integration.agent.internet import API, PRIVATE
-from tests.integration.agent.steps import wait_until
-from tests.integration.downloads.apt import apt_script, write_repository
-from tests.integration.downloads.conftest import (
-    HOST,
-    INTERNAL,
-    OTHER,
-    SIX,
-    URL,
-    World,
-    curl,
-    run,
-)
-from tests.integration.downloads.mirror import content
-from tests.integration.harness import until_result
+from tests.rigs.apt import apt_script, write_repository
+from tests.rigs.downloads import HOST, INTERNAL, OTHER, SIX, STATUS, URL, World, curl, digest, run
+from tests.rigs.fakes.download_mirror import content
+from tests.rigs.fakes.internet import API, PRIVATE
+from tests.rigs.programs import run_program
+from tests.rigs.waiting import until, until_result
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 MADE = f"{URL}/made"
-STATUS = ("-o", "/dev/null", "-w", "%{http_code}")
 SECRET = "a-secret/of+the=project"
 
 
@@ -50,10 +39,6 @@ class Pair(NamedTuple):
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def pair(world: World) -> Pair:
     return Pair(*await asyncio.gather(world.create(), world.create(node="two")))
-
-
-def digest(path: str, size: int) -> str:
-    return f"{hashlib.sha256(content(path, size)).hexdigest()}  -\n"
 
 
 async def test_many_requests_on_all_nodes_cause_one_download(world: World) -> None:
@@ -166,7 +151,7 @@ async def test_a_hidden_request_plants_no_answer(world: World, pair: Pair) -> No
     hidden = f"GET /made/hidden?delay=0.3&text={b'planted'.hex()} HTTP/1.1\r\nHost: {HOST}\r\n\r\n"
     urls = ("-X", "GET", "--data-binary", hidden, f"{MADE}/first", "--next", "-s", f"{MADE}/victim")
     assert await curl(pair.one, *urls) == "11"
-    await wait_until(lambda: bool(world.requests("/made/hidden")))
+    await until(lambda: bool(world.requests("/made/hidden")))
     assert await curl(pair.two, f"{MADE}/victim") == "1"
 
 
@@ -201,7 +186,7 @@ async def test_a_download_goes_on_when_the_sandbox_that_began_it_ends(
     script = f"curl -fsSNo /tmp/held '{MADE}/held?size=3000000&hold=1'; sha256sum < /tmp/held"
     async with await world.create() as first:
         await first.start_exec(script)
-        await wait_until(lambda: bool(world.requests("/made/held")))
+        await until(lambda: bool(world.requests("/made/held")))
         followers = asyncio.gather(*(run(each, script) for each in pair))
         for each in pair:
             await run(each, "until [ -s /tmp/held ]; do sleep 0.01; done")
@@ -249,8 +234,7 @@ async def test_the_trust_store_for_java_comes_before_the_options_of_a_user(pair:
 
 
 async def test_projects_share_nothing_and_have_their_own_default(world: World, pair: Pair) -> None:
-    done = await world.prismctl("project", "create", "other", "--downloads", "cache")
-    assert done.returncode == 0, done.stderr
+    await world.prismctl("project", "create", "other", "--downloads", "cache")
     assert await curl(pair.one, f"{MADE}/project") == "1"
     async with AsyncPrism(world.api, project="other") as prism:
         async with await world.create("", prism=prism) as sandbox:
@@ -275,7 +259,8 @@ async def test_secrets_are_never_stored(world: World) -> None:
     # grep goes on if the collector removes a file meanwhile.
     store = world.agents["one"].data_dir / "store"
     assert store.is_dir()
-    assert await asyncio.to_thread(subprocess.call, ["grep", "-rqsF", SECRET, store]) != 0
+    found = await asyncio.to_thread(run_program, "grep", "-rlsF", SECRET, store, status=None)
+    assert found.stdout == ""
 
 
 async def test_a_node_gets_answers_only_for_its_own_sandboxes(world: World, pair: Pair) -> None:

@@ -6,8 +6,8 @@ import psutil
 
 from prism_client import AsyncPrism, AsyncSandbox
 from prism_contract.limits import MIB
-from tests.integration.agent.steps import wait_until
-from tests.integration.downloads.conftest import HOST, URL, curl, run, run_world
+from tests.rigs.downloads import HOST, URL, curl, run, run_world
+from tests.rigs.waiting import until
 
 #: Sends 128 requests of 1 MiB without their last byte, as far as the proxy reads them.
 HOLD = f"""
@@ -72,14 +72,14 @@ async def test_requests_that_are_held_back_cost_only_their_own_project(tmp_path:
 
         await start(hostile, HOLD)
         # The last bytes can still be in the buffers of the kernel.
-        await wait_until(lambda: anonymous_bytes(proxy) - idle_bytes > 6 * MIB)
+        await until(lambda: anonymous_bytes(proxy) - idle_bytes > 6 * MIB)
         assert anonymous_bytes(proxy) - idle_bytes < 32 * MIB
 
         await run(hostile, "kill -KILL -1")
         await hostile.update(memory="512Mi")
         await start(hostile, HOLD)
-        await wait_until(lambda: anonymous_bytes(proxy) - idle_bytes > 128 * MIB)
+        await until(lambda: anonymous_bytes(proxy) - idle_bytes > 128 * MIB)
         full.write_text(str(proxy.pid))
-        await wait_until(lambda: not proxy.is_running())
+        await until(lambda: not proxy.is_running())
         assert await curl(modest, f"{URL}/made/a") == "1"
         assert "not in the recording" in await curl(hostile, URL)

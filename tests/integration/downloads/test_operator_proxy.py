@@ -5,18 +5,10 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from tests.integration.agent.internet import API, PRIVATE, PUBLIC6
-from tests.integration.downloads import mirror, operator_proxy
-from tests.integration.downloads.conftest import (
-    HOST,
-    INTERNAL,
-    OTHER,
-    SIX,
-    URL,
-    World,
-    curl,
-    run_world,
-)
+from tests.integration.downloads import operator_proxy
+from tests.rigs.downloads import HOST, INTERNAL, OTHER, SIX, URL, World, curl, run_world
+from tests.rigs.fakes import download_mirror as mirror
+from tests.rigs.fakes.internet import API, PRIVATE, PUBLIC6
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

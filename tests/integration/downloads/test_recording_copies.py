@@ -4,9 +4,9 @@ import re
 from pathlib import Path
 
 from prism_client import RecordingInfo
-from tests.integration import harness
-from tests.integration.downloads.conftest import URL, curl, run_world
-from tests.object_store import run_object_store
+from tests.rigs.downloads import URL, curl, run_world
+from tests.rigs.fakes.object_store import run_object_store
+from tests.rigs.waiting import until_result
 
 #: The mirror counts the requests for each. So a "1" is the first answer.
 FIRST, SECOND, THIRD = (f"{URL}/made/{it}?h=Cache-Control:no-store" for it in "abc")
@@ -20,21 +20,20 @@ async def test_a_recording_survives_a_drain_and_then_the_loss_of_all_nodes(tmp_p
 
             async def replace(old: str, new: str) -> None:
                 await world.agents[old].kill()
-                assert (await world.prismctl("node", "rm", old, "--force")).returncode == 0
+                await world.prismctl("node", "rm", old, "--force")
                 await world.add_node(new, "namespaces", f"--object-store={url}")
 
             async def until_stored() -> None:
                 def is_stored(found: RecordingInfo) -> bool:
                     return found.copies == 2
 
-                await harness.until_result(lambda: world.prism.recordings.get("suite"), is_stored)
+                await until_result(lambda: world.prism.recordings.get("suite"), is_stored)
 
             # The drain ends a sandbox whose answer is not saved yet.
             for name in ("one", "two"):
                 await world.add_node(name)
             assert await curl(await world.create("record:suite"), FIRST) == "1"
-            drained = await world.prismctl("node", "drain", "one", "--wait")
-            assert drained.returncode == 0, drained.stderr
+            await world.prismctl("node", "drain", "one", "--wait")
             await replace("one", "three")
 
             async with await world.create("record:suite", "three") as sandbox:
@@ -58,4 +57,4 @@ async def test_a_recording_survives_a_drain_and_then_the_loss_of_all_nodes(tmp_p
             async def folders() -> set[str]:
                 return store.folders()
 
-            await harness.until_result(folders, lambda found: not found)
+            await until_result(folders, lambda found: not found)

@@ -8,11 +8,10 @@ import pytest
 import pytest_asyncio
 
 from prism_client import AlreadyExistsError, AsyncPrism, NotFoundError, WrongStateError
-from tests.integration import harness
-from tests.integration.agent.internet import API
-from tests.integration.downloads.apt import apt_script, write_repository
-from tests.integration.downloads.conftest import HOST, OTHER, URL, World, curl, run
-from tests.integration.downloads.test_cache import STATUS, digest
+from tests.rigs.apt import apt_script, write_repository
+from tests.rigs.downloads import HOST, OTHER, STATUS, URL, World, curl, digest, run
+from tests.rigs.fakes.internet import API
+from tests.rigs.waiting import until_result
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -86,7 +85,7 @@ async def test_a_recording_moves_as_one_file_and_counts_in_the_quota(
         done = await world.prismctl(
             "--project=small", "-o", "json", "recording", "import", str(file), "copy"
         )
-        assert json.loads(done.stdout or "{}").get("name") == "copy", done.stderr
+        assert json.loads(done.stdout)["name"] == "copy"
         with pytest.raises(AlreadyExistsError):
             await prism.recordings.import_(file, "copy")
         assert await prism.images.list() == []
@@ -99,7 +98,7 @@ async def test_a_recording_moves_as_one_file_and_counts_in_the_quota(
         # A second recording would be a second image.
         async with await world.create("record:second", prism=prism) as sandbox:
             numbers = iter(range(10**6))
-            await harness.until_result(
+            await until_result(
                 lambda: curl(sandbox, *STATUS, f"{MADE}/full{next(numbers)}"),
                 lambda status: status == "507",
             )
@@ -141,12 +140,11 @@ async def test_a_recording_says_what_it_did_not_keep(world: World, tmp_path: Pat
     done = await world.prismctl(
         "run", "--downloads=record:gaps", f"--allow-dns={HOST}", "curl", f"http://{HOST}:8080/"
     )
-    assert done.returncode == 0
     assert f"did not keep requests to {port}" in done.stderr
     half = f"{MADE}/half?size=2000000&hold=1"
     async with await world.create("record:gaps") as sandbox:
         assert await curl(sandbox, "-H", "X-New: 1", f"{MADE}/hidden") == "1"
-        await harness.until_result(gaps, lambda it: header in it)
+        await until_result(gaps, lambda it: header in it)
         await sandbox.exec(f"curl -s '{half}' | head -c 1")
     assert await gaps() == (header, f"{HOST}: the download was interrupted", port)
     # A later answer fills its gap.
@@ -171,9 +169,7 @@ async def test_a_gap_has_no_secret(world: World) -> None:
 async def test_a_recording_survives_the_loss_of_a_node(world: World) -> None:
     async with await world.create("record:last") as sandbox:
         assert await curl(sandbox, f"{MADE}/last?{NO_STORE}") == "1"
-    await harness.until_result(
-        lambda: world.prism.recordings.get("last"), lambda it: it.copies == 2
-    )
+    await until_result(lambda: world.prism.recordings.get("last"), lambda it: it.copies == 2)
     await world.agents["one"].kill()
     try:
         async with await world.create("replay:last", "two") as sandbox:

@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 from prism_client import SandboxRestoredError
-from tests.integration.downloads.conftest import HOST, URL, run_world
+from tests.rigs.downloads import HOST, URL, run_world
 
 
 async def test_a_download_runs_again_but_no_other_request_does(tmp_path: Path) -> None:
@@ -30,8 +30,7 @@ async def test_a_download_runs_again_but_no_other_request_does(tmp_path: Path) -
             assert await anext(process.lines()) == "sent"
         await sandboxes[-1].allow(HOST)
         await sandboxes[-1].update(allow_dns=[f"{HOST}:443/tcp"])
-        drain = await world.prismctl("node", "drain", "one", "--deadline=1s", "--wait")
-        assert drain.returncode == 0, drain.stderr
+        await world.prismctl("node", "drain", "one", "--deadline=1s", "--wait")
         ends = (it.communicate("end") for it in processes)
         repeated, *refused = await asyncio.gather(*ends, return_exceptions=True)
         assert repeated.stdout == "end"

@@ -9,7 +9,6 @@ import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,24 +16,18 @@ import pytest
 from prism_client import Prism
 from prism_contract.limits import MIB
 from tests import needs
-from tests.integration import harness
-from tests.integration.gateway.client import E2BSandbox, GatewayClient
-from tests.integration.gateway.conftest import many_lists, run_gateway, watched
+from tests.integration.gateway.e2b_sandboxes import serve
+from tests.integration.gateway.hostile_requests import many_lists, watched
 from tests.integration.gateway.sockets import SocketClient
+from tests.rigs.gateway import E2BSandbox, GatewayClient, run_gateway
+from tests.rigs.shared import Project
+from tests.rigs.waiting import wait_for
 
 
 @pytest.fixture(scope="module")
 def sandbox(gateway: GatewayClient) -> E2BSandbox:
     """A sandbox that the tests share."""
     return gateway.create()
-
-
-def serve(sandbox: E2BSandbox, program: str, port: int) -> None:
-    """Start a server of this folder in a sandbox, and wait until it answers."""
-    code = Path(__file__).with_name(program).read_bytes()
-    sandbox.gateway.request("POST", f"/files?path={program}", code, sandbox.headers())
-    start = f"python3 {program} {port} >/dev/null 2>&1"
-    sandbox.run(f"{start} & until curl localhost:{port}; do sleep .1; done")
 
 
 def test_a_sandbox_from_its_creation_to_its_end(gateway: GatewayClient) -> None:
@@ -69,23 +62,23 @@ def test_a_sandbox_is_paused_at_its_timeout_and_woken_by_the_next_command(
     def is_paused() -> bool:
         return bool(gateway.api("GET", path).json["state"] == "paused")
 
-    harness.wait_for("the pause", is_paused)
+    wait_for("the pause", is_paused)
     assert gateway.request("GET", "/health", headers=sandbox.headers()).status == 502
     assert gateway.api("GET", path).json["lifecycle"] == {"autoResume": True, "onTimeout": "pause"}
     assert sandbox.run("echo $((6 * 7))") == (0, "42\n")
     assert not is_paused()
     assert gateway.api("POST", f"{path}/timeout", {"timeout": 0}).status == 204
-    harness.wait_for("the second pause", is_paused)
+    wait_for("the second pause", is_paused)
 
 
 @needs.cgroups
 def test_a_paused_sandbox_is_kept_as_long_as_the_client_wants(
-    cluster: harness.Cluster, gateway: GatewayClient
+    gateway_project: Project, gateway: GatewayClient
 ) -> None:
     wakes = {"autoPause": True, "autoResume": {"enabled": True}}
     sandbox = gateway.create(timeout=7200, pausedRetentionSeconds=3600, **wakes)
     path = f"/sandboxes/{sandbox.id}"
-    with Prism(cluster.nodes[0].api) as prism:
+    with Prism(gateway_project.api) as prism:
 
         def hours_left() -> int:
             end = prism.connect(sandbox.id).info().expire_time
@@ -99,7 +92,7 @@ def test_a_paused_sandbox_is_kept_as_long_as_the_client_wants(
         assert gateway.api("PUT", f"{path}/paused-retention", longer).status == 204
         assert hours_left() == 4
         assert sandbox.run("true") == (0, "")
-        harness.wait_for("the time for the next run and pause", lambda: hours_left() == 6)
+        wait_for("the time for the next run and pause", lambda: hours_left() == 6)
     assert gateway.api("GET", path).json["pausedRetentionSeconds"] == 4 * 3600
 
 
@@ -129,7 +122,7 @@ def test_the_pid_of_a_command_is_that_of_its_process(sandbox: E2BSandbox) -> Non
 
     with ThreadPoolExecutor() as threads:
         start = threads.submit(sandbox.stream, "process.Process/Start", process=process)
-        [pid] = harness.wait_for("the command", find)
+        [pid] = wait_for("the command", find)
         assert pid > 1
         assert sandbox.run(f"kill -TERM {pid}") == (0, "")
     first, last, _ = start.result()
@@ -182,8 +175,8 @@ creation._set_up = set_up
 """
 
 
-def test_a_new_sandbox_counts_as_running_at_once(cluster: harness.Cluster) -> None:
-    with run_gateway(cluster.nodes[0].api, prelude=_QUICK_SET_UP) as gateway:
+def test_a_new_sandbox_counts_as_running_at_once(gateway_project: Project) -> None:
+    with run_gateway(gateway_project.api, prelude=_QUICK_SET_UP) as gateway:
         for _ in range(3):
             key = gateway.create().id
             assert key in [each["sandboxID"] for each in gateway.api("GET", "/v2/sandboxes").json]
@@ -202,8 +195,8 @@ service.start_all = lose_one
 """
 
 
-def test_each_fork_has_its_own_result(cluster: harness.Cluster, sandbox: E2BSandbox) -> None:
-    with run_gateway(cluster.nodes[0].api, prelude=_LOSE_A_FORK) as gateway:
+def test_each_fork_has_its_own_result(gateway_project: Project, sandbox: E2BSandbox) -> None:
+    with run_gateway(gateway_project.api, prelude=_LOSE_A_FORK) as gateway:
         lost, made = gateway.api("POST", f"/sandboxes/{sandbox.id}/fork", {"count": 2}).json
         assert "error" in lost
         assert gateway.api("DELETE", f"/sandboxes/{made['sandbox']['sandboxID']}").status == 204
@@ -285,7 +278,7 @@ def test_files_of_a_volume_are_there_without_a_sandbox(gateway: GatewayClient) -
     assert gateway.request("GET", f"{contents}/dir?path=/", headers=wrong_token).status == 401
     assert gateway.api("DELETE", f"/sandboxes/{sandbox.id}").status == 204
     path = f"/volumes/{volume['volumeID']}"
-    harness.wait_for("the volume is free", lambda: gateway.api("DELETE", path).status == 204)
+    wait_for("the volume is free", lambda: gateway.api("DELETE", path).status == 204)
     assert gateway.api("GET", path).status == 404
 
 
@@ -382,9 +375,7 @@ def test_input_reaches_a_command_that_another_request_has_started(gateway: Gatew
     data = base64.b64encode(b"typed").decode()
     with ThreadPoolExecutor() as threads:
         start = threads.submit(sandbox.stream, "process.Process/Start", process={"cmd": "/bin/cat"})
-        [cat] = harness.wait_for(
-            "cat", lambda: sandbox.call("process.Process/List").json["processes"]
-        )
+        [cat] = wait_for("cat", lambda: sandbox.call("process.Process/List").json["processes"])
         selector = {"pid": cat["pid"]}
         sandbox.call("process.Process/SendInput", process=selector, input={"stdin": data})
         assert sandbox.call("process.Process/CloseStdin", process=selector).status == 200

@@ -4,16 +4,13 @@ import asyncio
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-import pytest
 from mcp import Client
 from mcp_types import TextContent
 
 from prism_contract.limits import MIB
-from tests.integration import harness
-from tests.integration.gateway.client import GatewayClient
-from tests.integration.gateway.conftest import many_lists, watched
-
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+from tests.integration.gateway.hostile_requests import many_lists, watched
+from tests.rigs.gateway import GatewayClient
+from tests.rigs.waiting import wait_for
 
 
 async def use(client: Client, tool: str, **arguments: object) -> str:
@@ -40,7 +37,7 @@ async def test_model_uses_a_sandbox_and_the_user_its_port(gateway: GatewayClient
             page = gateway.request("GET", f"/?{parts.query}", None, host)
             return b"Directory listing" in page.body
 
-        await asyncio.to_thread(harness.wait_for, "the server", is_served)
+        await asyncio.to_thread(wait_for, "the server", is_served)
         await use(client, "delete_sandbox", sandbox=name)
 
 

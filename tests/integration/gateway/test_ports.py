@@ -23,13 +23,12 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.config import load_config
-from tests import needs
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.control.tokens import access, bearer, create
-from tests.integration.gateway.client import Answer, E2BSandbox, GatewayClient
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.gateway.test_stream_ends import check_ends, open_streams
+from tests.integration.gateway.e2b_sandboxes import check_ends, open_streams
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
+from tests.rigs.gateway import Answer, E2BSandbox, GatewayClient, run_gateway
+from tests.rigs.tokens import access, bearer, create
+from tests.rigs.waiting import WAIT_S, until, wait_for
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -49,7 +48,7 @@ class Setup:
         other_user: Token of a user of another project.
     """
 
-    node: harness.ControlNode
+    node: ControlNode
     gateway: GatewayClient
     connection: Connection
     sandbox: AsyncSandbox
@@ -69,25 +68,22 @@ class Setup:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def setup(
-    cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[Setup]:
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    """A cluster of its own, because the first token closes it."""
+    async with Cluster(tmp_path_factory.mktemp("cluster"), agents=["one"]) as made:
+        yield made
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def setup(cluster: Cluster) -> AsyncIterator[Setup]:
     (node,) = cluster.nodes
     operator = create(node, "operator", access_pb2.ROLE_OPERATOR)
     projects = project_pb2_grpc.ProjectServiceStub(node.channel)
     for name in ("blue", "red"):
         request = project_pb2.CreateProjectRequest(name=name)
-        projects.CreateProject(request, timeout=harness.WAIT_S, metadata=bearer(operator))
+        projects.CreateProject(request, timeout=WAIT_S, metadata=bearer(operator))
     user = create(node, "user", access_pb2.ROLE_USER, by=operator, project="blue")
     other_user = create(node, "other-user", access_pb2.ROLE_USER, by=operator, project="red")
-    needs.sandboxes.check()
-    agent = AgentProcess(
-        tmp_path_factory.mktemp("agent") / "data",
-        node.api,
-        "--runtime=namespaces",
-        "--on-exit=delete",
-    )
-    await agent.start()
     config = load_config(node.api, token=user)
     connection = Connection(dataclasses.replace(config, gateway="http://localhost:8080"))
     made = await create_sandbox(connection, "host", {"wake_on_request": True})
@@ -111,7 +107,6 @@ async def setup(
         )
     await sandbox.delete()
     await connection.close()
-    await agent.end()
 
 
 async def test_a_port_needs_a_token_of_its_project(setup: Setup) -> None:
@@ -203,7 +198,7 @@ async def test_a_changed_or_expired_signature_opens_nothing(setup: Setup, slack:
     assert setup.get(f"/?prism-ticket={short}").status == 200
     # Open connections end within a second after the ticket.
     end_s = int(short.split(".")[2]) + 1
-    harness.wait_for("its end", lambda: time.time() >= end_s)
+    wait_for("its end", lambda: time.time() >= end_s)
     assert setup.get(f"/?prism-ticket={short}").status == 401
 
 
@@ -284,10 +279,10 @@ async def test_a_port_can_be_public(setup: Setup) -> None:
     def status(port: int) -> int:
         return setup.get("/", port).status
 
-    harness.wait_for("the public port", lambda: status(OTHER_PORT) == 200)
+    wait_for("the public port", lambda: status(OTHER_PORT) == 200)
     assert status(PORT) == 401
     assert "prism-ticket=" in await setup.sandbox.url(OTHER_PORT, public=False)
-    harness.wait_for("the private port", lambda: status(OTHER_PORT) == 401)
+    wait_for("the private port", lambda: status(OTHER_PORT) == 401)
 
 
 async def test_a_request_wakes_a_paused_sandbox(setup: Setup) -> None:
@@ -300,7 +295,7 @@ async def test_a_request_wakes_a_paused_sandbox(setup: Setup) -> None:
         return (await setup.sandbox.info()).state == "READY"
 
     # The agent can serve the gateway before the control node has its report.
-    await harness.until(is_ready)
+    await until(is_ready)
 
 
 async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
@@ -322,7 +317,7 @@ async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
 
     assert works() == [True, True]
     request = access_pb2.RevokeTokenRequest(token="short")
-    access(setup.node).RevokeToken(request, timeout=harness.WAIT_S, metadata=bearer(setup.operator))
+    access(setup.node).RevokeToken(request, timeout=WAIT_S, metadata=bearer(setup.operator))
 
     def has_ended() -> bool:
         try:
@@ -330,7 +325,7 @@ async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
         except http.client.IncompleteRead:  # an answer ends with the token, too
             return False
 
-    harness.wait_for("the end of the access", has_ended)
+    wait_for("the end of the access", has_ended)
     await connection.close()
 
 
@@ -371,7 +366,7 @@ async def test_open_streams_end_with_their_token_in_all_apis(setup: Setup, slack
         for number in itertools.count():
             yield b"x" * 1000
             if number == 10:
-                began.wait(harness.WAIT_S)
+                began.wait(WAIT_S)
             if revoked.wait(0.05):
                 break
         for _ in range(60 * slack):
@@ -398,7 +393,7 @@ async def test_open_streams_end_with_their_token_in_all_apis(setup: Setup, slack
         results = {api: threads.submit(is_cut_off, *each) for api, each in uploads.items()}
         results["gRPC"] = threads.submit(is_call_cut_off)
         try:
-            began.wait(harness.WAIT_S)
+            began.wait(WAIT_S)
             assert not any(each.done() for each in results.values())
             setup.node.call("RotateToken", bearer(setup.operator), token=name)
         finally:

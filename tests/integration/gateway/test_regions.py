@@ -23,19 +23,21 @@ from prism_client import Prism
 from prism_client.config import load_config
 from prism_daemon_base import tickets, tokens
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.gateway.client import Answer, E2BSandbox, GatewayClient
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.gateway.console.conftest import CHROMIUM, WAIT_MS, chromium, click, see
+from tests.integration.gateway.console.pages import WAIT_MS, click, see
+from tests.rigs import programs
+from tests.rigs.browser import CHROMIUM, chromium
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import ControlNode
+from tests.rigs.gateway import Answer, E2BSandbox, GatewayClient, run_gateway
+from tests.rigs.waiting import WAIT_S, wait_for
 
 
 @dataclass
 class Regions:
     """The two regions. Each has created one token, and both tokens are called root."""
 
-    east: harness.ControlNode
-    west: harness.ControlNode
+    east: ControlNode
+    west: ControlNode
     gateway: GatewayClient
     east_token: str
     west_token: str
@@ -51,42 +53,37 @@ class Regions:
 
     def command(self, *arguments: str) -> dict[str, Any]:
         """Return the arguments of `subprocess` for prismctl."""
-        environment = {**harness.environment(), "PRISM_TOKEN": self.east_token}
+        environment = {**programs.environment(), "PRISM_TOKEN": self.east_token}
         argv = [sys.executable, "-m", "prism_cli", f"--api={self.east.api}", *arguments]
         return {"args": argv, "env": environment, "text": True}
 
 
-def first_token(node: harness.ControlNode) -> str:
+def first_token(node: ControlNode) -> str:
     request = access_pb2.CreateTokenRequest(name="root", role=access_pb2.ROLE_OPERATOR)
     stub = access_pb2_grpc.AccessServiceStub(node.channel)
-    return stub.CreateToken(request, timeout=harness.WAIT_S).secret
+    return stub.CreateToken(request, timeout=WAIT_S).secret
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def regions(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Regions]:
     needs.sandboxes.check()
     root = tmp_path_factory.mktemp("regions")
-    with harness.cluster(root / "east", 1) as one, harness.cluster(root / "west", 1) as other:
-        east = one.nodes[0]
-        west = other.nodes[0]
-        agent = AgentProcess(root / "agent", west.api, "--runtime=namespaces", "--on-exit=delete")
-        await agent.spawn()
+    async with Cluster(root / "east") as one, Cluster(root / "west", agents=["one"]) as other:
+        east = one.control
+        west = other.control
         secrets = first_token(east), first_token(west)
-        try:
-            with run_gateway(east.api, token=secrets[0]) as gateway:
-                made = Regions(east, west, gateway, *secrets)
-                join = {"name": "west", "apiAddresses": [west.api], "token": secrets[1]}
-                made.call("POST", "/v1/regions", {**join, "here": "east"})
-                harness.wait_for(
-                    "the token in west",
-                    lambda: made.ask("GET", "/v1/nodes?prism-region=west").json.get("nodes"),
-                )
-                made.call(
-                    "POST", "/v1/sandboxes", {"name": "west/web", "waitUntil": "WAIT_UNTIL_READY"}
-                )
-                yield made
-        finally:
-            await agent.end()
+        with run_gateway(east.api, token=secrets[0]) as gateway:
+            made = Regions(east, west, gateway, *secrets)
+            join = {"name": "west", "apiAddresses": [west.api], "token": secrets[1]}
+            made.call("POST", "/v1/regions", {**join, "here": "east"})
+            wait_for(
+                "the token in west",
+                lambda: made.ask("GET", "/v1/nodes?prism-region=west").json.get("nodes"),
+            )
+            made.call(
+                "POST", "/v1/sandboxes", {"name": "west/web", "waitUntil": "WAIT_UNTIL_READY"}
+            )
+            yield made
 
 
 def test_tickets_of_all_tokens_open_ports_and_both_regions_check_them(regions: Regions) -> None:
@@ -101,7 +98,7 @@ def test_tickets_of_all_tokens_open_ports_and_both_regions_check_them(regions: R
         text = regions.call("POST", f"/v1/sandboxes/{name}/ports/80:createTicket", {}, token)[
             "ticket"
         ]
-        harness.wait_for("the server", lambda: get(text) == 200)  # noqa: B023
+        wait_for("the server", lambda: get(text) == 200)  # noqa: B023
     metrics = regions.gateway.request("GET", "/metrics").body.decode()
     assert 'way="control"' in metrics
     assert not re.search(r'way="direct"} [1-9]', metrics)
@@ -124,24 +121,24 @@ def test_e2b_follows_a_sandbox_that_the_cluster_has_placed_elsewhere(regions: Re
     def has_room() -> bool:
         return int(regions.call("GET", "/v1/regions")["regions"][1].get("nodes", 0)) > 0
 
-    harness.wait_for("the summary of west", has_room)
+    wait_for("the summary of west", has_room)
     sandbox = create(metadata={"prism-region": "any"}, autoPause=True)
     path = f"/sandboxes/{sandbox.id}"
     assert sandbox.run("echo kept | tee a.txt") == (0, "kept\n")
     # On a busy machine, west can be too slow for one question to all regions.
-    [listed] = harness.wait_for("the list", lambda: call("GET", "/v2/sandboxes"))
+    [listed] = wait_for("the list", lambda: call("GET", "/v2/sandboxes"))
     assert listed["sandboxID"] == sandbox.id
     snapshot = call("POST", f"{path}/snapshots", {})["snapshotID"]
     copy = create(templateID=snapshot, metadata={"prism-region": "west"})
     assert copy.run("cat a.txt") == (0, "kept\n")
     elsewhere = {"templateID": snapshot, "metadata": {"prism-region": "east"}}
-    harness.wait_for(
+    wait_for(
         "the refusal",
         lambda: b"only in the region west" in regions.ask("POST", "/e2b/sandboxes", elsewhere).body,
     )
     # West has no gateway that could pause it.
     call("POST", f"{path}/timeout", {"timeout": 0})
-    harness.wait_for("the pause", lambda: call("GET", path)["state"] == "paused")
+    wait_for("the pause", lambda: call("GET", path)["state"] == "paused")
     for each in (sandbox, copy):
         call("DELETE", f"/sandboxes/{each.id}")
 
@@ -193,7 +190,7 @@ def test_lists_go_on_while_a_region_hangs_and_say_so(regions: Regions, tmp_path:
     measured = tmp_path / "top"
 
     def wait_for_text(path: Path, text: str) -> None:
-        harness.wait_for(text, lambda: text in path.read_text())
+        wait_for(text, lambda: text in path.read_text())
 
     with (
         watching(regions, listed, "ls"),
@@ -218,7 +215,7 @@ def test_lists_go_on_while_a_region_hangs_and_say_so(regions: Regions, tmp_path:
             wait_for_text(listed, "region west has not answered since")
             wait_for_text(measured, "last known state")
             # The commands can give up on west before east does.
-            harness.wait_for("the problem", lambda: has_problems(prism) == [False, True])
+            wait_for("the problem", lambda: has_problems(prism) == [False, True])
             assert regions.ask("GET", "/e2b/sandboxes").headers["prism-silent-regions"] == "west"
             page.get_by_text("The region west has not answered since").wait_for()
             for name in ("api", "web"):
@@ -226,7 +223,7 @@ def test_lists_go_on_while_a_region_hangs_and_say_so(regions: Regions, tmp_path:
         finally:
             regions.west.signal(signal.SIGCONT)
         # After a long silence, east refuses calls to west until it has connected again.
-        harness.wait_for("the contact", lambda: has_problems(prism) == [False, False])
+        wait_for("the contact", lambda: has_problems(prism) == [False, False])
         regions.call("POST", "/v1/sandboxes", {"name": "west/later"})
         wait_for_text(listed, "west/later")
         assert "region west answers again" in listed.read_text()

@@ -8,7 +8,6 @@ import re
 import socket
 import tarfile
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,9 +15,10 @@ import pytest
 from prism_daemon_base.tokens import create_token
 from prism_formats.archive.entry import END, Entry, Kind, encode
 from tests import needs
-from tests.integration import harness
-from tests.integration.gateway.client import Answer, GatewayClient
 from tests.integration.gateway.sockets import SocketClient
+from tests.rigs.gateway import Answer, GatewayClient
+from tests.rigs.shared import SharedDaemons
+from tests.rigs.waiting import wait_for
 
 
 @pytest.fixture(scope="module")
@@ -79,10 +79,18 @@ def test_call_that_waits_ends_with_its_client(gateway: GatewayClient) -> None:
     headers = {"Prism-Project": "small", "Prism-Timeout": "25"}
     request = {"name": "first", "waitForQuota": True}
     assert gateway.request("POST", "/v1/sandboxes", request, headers).status == 200
+
+    def has_open_requests(count: int) -> bool:
+        sample = f'prism_gateway_open_requests{{service="rest"}} {count}.0'
+        return sample.encode() in gateway.request("GET", "/metrics").body
+
+    wait_for("earlier requests have ended", lambda: has_open_requests(0))
     # This one would get the place of the first, if its client had not gone.
     connection = http.client.HTTPConnection(gateway.address, timeout=30)
     connection.request("POST", "/v1/sandboxes", json.dumps(request | {"name": "second"}), headers)
+    wait_for("the gateway has the request", lambda: has_open_requests(1))
     connection.close()
+    wait_for("the gateway has given it up", lambda: has_open_requests(0), timeout_s=20)
     path = "/v1/sandboxes/first?force=true&wait=true"
     assert gateway.request("DELETE", path, None, headers).status == 200
     made = gateway.request("POST", "/v1/sandboxes", request | {"name": "third"}, headers)
@@ -115,21 +123,21 @@ def test_commands_share_a_shell_session(gateway: GatewayClient, sandbox: str) ->
 
 
 def test_one_request_id_is_in_the_audit_logs_of_control_node_and_agent(
-    gateway: GatewayClient, sandbox: str, audit_logs: Path
+    gateway: GatewayClient, sandbox: str, shared: SharedDaemons
 ) -> None:
     headers = {"X-Request-Id": "trace-1", "X-Forwarded-For": "192.0.2.7"}
-    requests = [{"start": {"argv": ["echo", "private"]}}]
+    requests = [{"start": {"argv": ["echo", "a-private-argument"]}}]
     answer = gateway.request("POST", f"{sandbox}/execs", requests, headers)
     assert answer.headers["x-request-id"] == "trace-1"
-    sandbox_id = gateway.request("GET", sandbox).json["id"]
-    for log in (audit_logs / "control", audit_logs / "agent"):
-        harness.wait_for("the line", lambda log=log: re.search("trace-1.*\n", log.read_text()))
-        assert "private" not in log.read_text()
+    found = gateway.request("GET", sandbox).json
+    for log in map(shared.audit_log, ("control", found["nodeName"])):
+        wait_for("the line", lambda log=log: re.search("trace-1.*\n", log.read_text()))
+        assert "a-private-argument" not in log.read_text()
         line = json.loads(re.findall(".*trace-1.*", log.read_text())[0])
         assert line["request_id"] == "trace-1"
         assert line["method"].rpartition("/")[2] == "Exec"
         assert line["http_client"] == "192.0.2.7, 127.0.0.1"
-        assert sandbox_id in line["target"].values()
+        assert found["id"] in line["target"].values()
     assert gateway.request("GET", "/healthz").headers["x-request-id"] not in ("", "trace-1")
 
 

@@ -18,11 +18,12 @@ from prism.access.v1 import access_pb2
 
 from prism_client import Prism
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.control.tokens import bearer, create
-from tests.integration.gateway.client import Answer, GatewayClient
-from tests.integration.gateway.conftest import run_gateway
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import OWN_TLS, ControlNode
+from tests.rigs.gateway import Answer, GatewayClient, run_gateway
+from tests.rigs.programs import ROOT
+from tests.rigs.tokens import bearer, create
+from tests.rigs.waiting import wait_for
 
 LANGUAGES = """
 [copied]
@@ -43,7 +44,7 @@ SILENCE = "from prism_gateway.sandbox_fusion import service; service._SILENCE_MA
 
 @dataclass
 class Setup:
-    node: harness.ControlNode
+    node: ControlNode
     gateway: GatewayClient
     operator: str
     logs: Path
@@ -81,7 +82,7 @@ class Setup:
                     return each
             return None
 
-        return harness.wait_for("the program", find)
+        return wait_for("the program", find)
 
 
 def basic(password: str) -> dict[str, str]:
@@ -95,19 +96,16 @@ async def fusion(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Setu
     logs = tmp_path_factory.mktemp("logs")
     (folder / "languages").write_text(LANGUAGES)
     flags = (f"--run-code-languages={folder}/languages", f"--log-file={logs}/gateway")
-    with harness.cluster(folder, 1, harness.OWN_TLS, f"--audit-log={logs}/audit") as cluster:
-        (node,) = cluster.nodes
+    audit = f"--audit-log={logs}/audit"
+    async with Cluster(
+        folder, 1, OWN_TLS, audit, agents=["one"], agent_flags=["--runtime=auto"]
+    ) as cluster:
+        node = cluster.control
         token = create(node, "operator", access_pb2.ROLE_OPERATOR)
-        agent_flags = ("--runtime=auto", "--on-exit=delete", *node.agent_flags)
-        agent = AgentProcess(folder / "agent", node.api, *agent_flags)
-        await agent.start()
-        try:
-            with run_gateway(
-                node.api, *flags, "--log-level=debug", token=token, prelude=SILENCE.format(60)
-            ) as gateway:
-                yield Setup(node, gateway, token, logs)
-        finally:
-            await agent.end()
+        with run_gateway(
+            node.api, *flags, "--log-level=debug", token=token, prelude=SILENCE.format(60)
+        ) as gateway:
+            yield Setup(node, gateway, token, logs)
 
 
 def test_a_program_gets_its_input_and_files_in_a_new_sandbox(fusion: Setup) -> None:
@@ -123,7 +121,7 @@ def test_a_program_gets_its_input_and_files_in_a_new_sandbox(fusion: Setup) -> N
     assert made["run_result"]["stdout"] == "éhi"
     assert made["run_result"]["stderr"] == "no\n"
     assert fusion.run("test -e c").json["status"] == "Failed"
-    harness.wait_for("the deletes", lambda: not fusion.sandboxes(token))
+    wait_for("the deletes", lambda: not fusion.sandboxes(token))
 
 
 def test_faults_of_a_program_are_verdicts(fusion: Setup) -> None:
@@ -191,7 +189,7 @@ def test_the_stack_can_use_the_memory_limit_under_gvisor(fusion: Setup) -> None:
 
 
 def test_the_recipe_for_judging_allows_processes_and_shares_no_files(fusion: Setup) -> None:
-    passes = runpy.run_path(str(harness.ROOT / "docs/examples/judge.py"))["reward"]
+    passes = runpy.run_path(str(ROOT / "docs/examples/judge.py"))["reward"]
     # On a slow machine, three processes of Python need more CPU time than the recipe allows.
     passes.__globals__["partial"] = lambda *args, **options: partial(
         *args, **options | {"cpu_time": 30}
@@ -242,7 +240,7 @@ def test_a_run_is_repeated_if_its_sandbox_ends_and_ends_with_its_client(fusion: 
         first = fusion.wait_for_program(token)
         fusion.node.call("StopSandbox", bearer(token), sandbox=first)
         assert fusion.wait_for_program(token) != first
-    harness.wait_for("the delete", lambda: not fusion.sandboxes(token))
+    wait_for("the delete", lambda: not fusion.sandboxes(token))
 
 
 def test_overload_waits_and_keeps_the_connection_alive(fusion: Setup) -> None:

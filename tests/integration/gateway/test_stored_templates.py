@@ -7,30 +7,29 @@ import pytest
 
 from prism_client import Prism
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration import harness
-from tests.integration.conftest import prismctl
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.gateway.test_templates import BASE, build, create
-from tests.integration.test_node_groups import directory
-from tests.object_store import run_object_store
-
-__all__ = ["directory"]
+from tests.integration.gateway.templates import BASE, build, create
+from tests.rigs import control_node
+from tests.rigs.cluster import Cluster
+from tests.rigs.fakes.object_store import run_object_store
+from tests.rigs.gateway import run_gateway
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.programs import environment, prismctl
+from tests.rigs.waiting import wait_for
 
 pytestmark = needs.root
 _GROUP = {"name": "cpu", "provider": "local", "options": {"runtime": "namespaces"}}
 
 
-@pytest.mark.usefixtures("directory")
+@pytest.mark.usefixtures("local_nodes")
 def test_a_template_outlives_all_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     archive = shutil.make_archive(str(tmp_path / "app"), "tar", busybox_image(tmp_path / "app"))
     (tmp_path / "context").mkdir()
     (tmp_path / "context" / "Dockerfile").write_text(BASE)
     with run_object_store() as store:
         # The agents of the group get the environment of the control node.
-        variables = harness.environment() | {"PRISM_OBJECT_STORE": store.url}
-        monkeypatch.setattr(harness, "environment", lambda *_: variables)
-        with harness.cluster(tmp_path / "control", 1, "--copies=1") as made:
+        variables = environment() | {"PRISM_OBJECT_STORE": store.url}
+        monkeypatch.setattr(control_node, "environment", lambda *_: variables)
+        with Cluster(tmp_path / "control", 1, "--copies=1") as made:
             (node,) = made.nodes
 
             def is_at_zero() -> bool:
@@ -39,7 +38,7 @@ def test_a_template_outlives_all_nodes(tmp_path: Path, monkeypatch: pytest.Monke
             def return_to_zero() -> None:
                 leaving = {**_GROUP, "nodes_max": 0, "idle": {"nanos": 1_000_000}}
                 node.call("UpdateNodeGroup", group=leaving)
-                harness.wait_for("all leave", is_at_zero)
+                wait_for("all leave", is_at_zero)
                 node.call("UpdateNodeGroup", group={**_GROUP, "nodes_max": 1})
 
             node.call("CreateNodeGroup", group={**_GROUP, "nodes_max": 1})
@@ -73,4 +72,4 @@ def test_a_template_outlives_all_nodes(tmp_path: Path, monkeypatch: pytest.Monke
                 node.call("UpdateNodeGroup", group={**_GROUP, "nodes_max": 0})
                 for each in node.call("ListNodes").nodes:
                     node.call("DeleteNode", node=each.name, force=True)
-                harness.wait_for("all leave", is_at_zero)
+                wait_for("all leave", is_at_zero)

@@ -1,63 +1,50 @@
 """Templates that E2B's SDKs build, on a real cluster."""
 
-import asyncio
 import hashlib
 import io
-import subprocess
 import tarfile
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import psutil
 import pytest
-import pytest_asyncio
 
-from prism_client import AsyncPrism, Prism
+from prism_client import Prism
 from tests import needs
-from tests.archives import hostile_xz
-from tests.image_builder import busybox_image
-from tests.integration import harness
-from tests.integration.conftest import prismctl
-from tests.integration.gateway.client import GatewayClient
-from tests.integration.gateway.conftest import run_gateway, watched
+from tests.integration.gateway.hostile_requests import watched
+from tests.integration.gateway.templates import BASE, build, create
+from tests.rigs.archives import hostile_xz
+from tests.rigs.gateway import GatewayClient, run_gateway
+from tests.rigs.shared import Project
+from tests.rigs.waiting import wait_for
 
 pytestmark = needs.sandboxes
-#: Templates need bash, which busybox does not have.
-BASE = """FROM busybox:1
-RUN printf '#!/bin/sh\\nexec sh "$@"\\n' > /bin/bash && chmod 755 /bin/bash
-"""
-_IMAGES = {
-    "shell:1": BASE,
+#: Each adds an instruction to its templates.
+_HOSTILE_IMAGES = {
     "pattern:1": f"FROM shell:1\nONBUILD COPY --exclude={'**a' * 6}b . /x",
     "download:1": "FROM shell:1\nONBUILD ADD http://127.0.0.1:1/x /x",
     "clone:1": "FROM shell:1\nONBUILD ADD https://127.0.0.1:1/x.git /x",
 }
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module", autouse=True)
-async def base(
-    cluster: harness.Cluster, gateway: GatewayClient, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    """Store the image shell:1, and images that add an instruction to their templates."""
-    api = cluster.nodes[0].api
-    directory = tmp_path_factory.mktemp("base")
-    archive = directory / "busybox.tar"
-    layout = busybox_image(directory / "layout")
-    copy = [
-        "skopeo",
-        "copy",
-        "-q",
-        "--insecure-policy",
-        f"oci:{layout}:latest",
-        f"docker-archive:{archive}:busybox:1",
-    ]
-    await asyncio.to_thread(subprocess.run, copy, check=True)
-    await asyncio.to_thread(prismctl, api, "image", "import", str(archive))
-    async with AsyncPrism(api) as prism:
-        for name, text in _IMAGES.items():
+def _build_images(project: Project, directory: Path, images: Mapping[str, str]) -> None:
+    with project.blocking_client() as prism:
+        for name, text in images.items():
             (directory / "Dockerfile").write_text(text)
-            await prism.build(directory, name)
+            prism.build(directory, name)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _base(gateway_project: Project, tmp_path_factory: pytest.TempPathFactory) -> None:
+    _build_images(gateway_project, tmp_path_factory.mktemp("base"), {"shell:1": BASE})
+
+
+@pytest.fixture(scope="module")
+def _hostile_images(gateway_project: Project, tmp_path_factory: pytest.TempPathFactory) -> None:
+    _build_images(gateway_project, tmp_path_factory.mktemp("hostile"), _HOSTILE_IMAGES)
 
 
 def notes() -> bytes:
@@ -82,29 +69,8 @@ def upload(gateway: GatewayClient, template: str, archive: bytes) -> dict[str, A
     return {"type": "COPY", "args": ["notes", "notes", "", ""], "filesHash": files_hash}
 
 
-def create(gateway: GatewayClient, name: str) -> str:
-    """Create a template, and return the path of its build."""
-    made = gateway.api("POST", "/v3/templates", {"name": name, "memoryMB": 512})
-    assert made.status == 202, made.body
-    return f"/templates/{made.json['templateID']}/builds/{made.json['buildID']}"
-
-
-def build(gateway: GatewayClient, template: str, **recipe: Any) -> dict[str, Any]:
-    """Start a build, and return its last status with all lines of the output."""
-    started = gateway.api("POST", f"/v2{template}", {"fromImage": "shell:1", **recipe})
-    assert started.status == 202, started.body
-    status: dict[str, Any] = {}
-
-    def has_ended() -> bool:
-        status.update(gateway.api("GET", f"{template}/status").json)
-        return status["status"] != "building"
-
-    harness.wait_for("the build", has_ended)
-    return status
-
-
 def test_template_has_the_files_and_starts_its_program(
-    cluster: harness.Cluster, gateway: GatewayClient
+    gateway_project: Project, gateway: GatewayClient
 ) -> None:
     template = create(gateway, "team/notes:v1")
     steps = [
@@ -150,9 +116,9 @@ def test_template_has_the_files_and_starts_its_program(
     assert "status 3: why" in status["reason"]["message"]
     output = [each["message"] for each in status["logEntries"]]
     assert output[1:] == ["[1/2] RUN true", "[2/2] RUN echo why; exit 3", "why"]
-    with run_gateway(cluster.nodes[0].api) as other:
+    with run_gateway(gateway_project.api) as other:
         # The gateway with the build writes its record when the process of the build has ended.
-        harness.wait_for("the record", lambda: other.api("GET", f"{failing}/status").json == status)
+        wait_for("the record", lambda: other.api("GET", f"{failing}/status").json == status)
 
 
 def test_an_unknown_template_is_never_looked_for_in_a_registry(gateway: GatewayClient) -> None:
@@ -165,14 +131,15 @@ def test_an_unknown_template_is_never_looked_for_in_a_registry(gateway: GatewayC
     assert gateway.api("POST", f"/v2{child}", {"fromTemplate": "nothing"}).status == 404
 
 
-def test_metadata_name_the_image_if_the_operator_says_so(cluster: harness.Cluster) -> None:
-    with run_gateway(cluster.nodes[0].api, "--e2b-image-key=job/image") as gateway:
+def test_metadata_name_the_image_if_the_operator_says_so(gateway_project: Project) -> None:
+    with run_gateway(gateway_project.api, "--e2b-image-key=job/image") as gateway:
         fields = {"metadata": {"job/image": "shell:1"}}
         assert gateway.create(**fields).run("head -1 /bin/bash") == (0, "#!/bin/sh\n")
         both = gateway.api("POST", "/v2/sandboxes", {"templateID": "shell:1", **fields})
         assert both.status == 400
 
 
+@pytest.mark.usefixtures("_hostile_images")
 def test_hostile_templates_neither_stop_the_gateway_nor_fill_its_memory(
     gateway: GatewayClient,
 ) -> None:
@@ -189,15 +156,16 @@ def test_hostile_templates_neither_stop_the_gateway_nor_fill_its_memory(
 
 
 @pytest.mark.parametrize("image", ["download:1", "clone:1"])
+@pytest.mark.usefixtures("_hostile_images")
 def test_gateway_downloads_nothing_for_a_template(gateway: GatewayClient, image: str) -> None:
     status = build(gateway, create(gateway, "fetching"), fromImage=image)
     assert "use RUN" in status["reason"]["message"]
 
 
-def test_killed_build_leaves_no_sandboxes(cluster: harness.Cluster, gateway: GatewayClient) -> None:
+def test_killed_build_leaves_no_sandboxes(gateway_project: Project, gateway: GatewayClient) -> None:
     # A build reports its result before its process ends.
     workers = psutil.Process(gateway.pid).children
-    harness.wait_for("the end of earlier builds", lambda: not workers())
+    wait_for("the end of earlier builds", lambda: not workers())
     template = create(gateway, "killed")
     steps = [{"type": "RUN", "args": ["echo begins; sleep 1000"]}]
 
@@ -207,10 +175,10 @@ def test_killed_build_leaves_no_sandboxes(cluster: harness.Cluster, gateway: Gat
 
     with ThreadPoolExecutor() as threads:
         status = threads.submit(build, gateway, template, steps=steps)
-        harness.wait_for("the command", has_begun)
+        wait_for("the command", has_begun)
         (worker,) = workers()
         worker.kill()
     assert "no memory left" in status.result()["reason"]["message"]
-    with Prism(cluster.nodes[0].api) as prism:
+    with Prism(gateway_project.api) as prism:
         left = prism.sandboxes(labels={"e2b/build": template.rpartition("/")[2]})
     assert {each.state for each in left} <= {"DELETING", "DELETED"}

@@ -12,12 +12,15 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_daemon_base.tokens import create_token
 from prism_gateway.rest.routes import read_routes
 from tests import needs
-from tests.identity_provider import IdentityProvider, identity_provider, write_login_config
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.control.tokens import bearer, create
-from tests.integration.gateway.client import Answer, GatewayClient
-from tests.integration.gateway.conftest import run_gateway
+from tests.rigs.cluster import Cluster
+from tests.rigs.control_node import OWN_TLS, ControlNode
+from tests.rigs.fakes.identity_provider import (
+    IdentityProvider,
+    identity_provider,
+    write_login_config,
+)
+from tests.rigs.gateway import Answer, GatewayClient, run_gateway
+from tests.rigs.tokens import bearer, create
 
 #: After these times, the gateway would take the way over a control node to a port, and would begin
 #: a stream with the status 200 before it knows the error.
@@ -37,7 +40,8 @@ class Secured:
     user: str
     sandbox: str
     api: str
-    node: harness.ControlNode
+    node: ControlNode
+    cluster: Cluster
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +50,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     directory = tmp_path_factory.mktemp("cluster")
     with identity_provider() as provider:
         login = f"--login-config={write_login_config(provider, directory)}"
-        with harness.cluster(directory, 1, login, harness.OWN_TLS) as cluster:
+        with Cluster(directory, 1, login, OWN_TLS) as cluster:
             (node,) = cluster.nodes
             operator = create(node, "operator", access_pb2.ROLE_OPERATOR)
             viewer = create(node, "viewer", access_pb2.ROLE_VIEWER, by=operator)
@@ -62,6 +66,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
                     sandbox=sandbox.id,
                     api=node.api,
                     node=node,
+                    cluster=cluster,
                 )
 
 
@@ -239,12 +244,7 @@ async def test_ports_lead_directly_to_the_node_with_tls(secured: Secured, tmp_pa
         headers = {"Host": "8000-web.localhost", "Prism-Token": secured.user}
         return secured.gateway.request("GET", "/file", headers=headers).body
 
-    flags = secured.node.agent_flags
-    agent = AgentProcess(
-        tmp_path / "agent", secured.api, "--runtime=namespaces", "--on-exit=delete", *flags
-    )
-    await agent.start()
-    try:
+    async with secured.cluster.run_agents(names=["one"]):
         data = bytes(range(250)) * 40_000  # more than all buffers on the way can hold
         call("POST", "", {"name": "web", "waitUntil": "WAIT_UNTIL_READY"})
         call("PUT", "/web/files?path=/workspace/file", data)
@@ -253,7 +253,5 @@ async def test_ports_lead_directly_to_the_node_with_tls(secured: Secured, tmp_pa
         wait = "until (: </dev/tcp/127.0.0.1/8000) 2>/dev/null; do sleep 0.05; done"
         call("POST", "/web/execs", {"argv": ["bash", "-c", wait]})
         assert get() == get() == data
-    finally:
-        await agent.end()
     metrics = secured.gateway.request("GET", "/metrics").body.decode()
     assert re.findall(r'port_connections_total{way="(\w+)"} [1-9]', metrics) == ["direct"]

@@ -2,13 +2,15 @@
 
 import http.server
 import threading
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 
 import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
-from tests.integration import harness
-from tests.integration.gateway.client import GatewayClient
+from tests.rigs.cluster import Cluster
+from tests.rigs.gateway import GatewayClient, run_gateway
+from tests.rigs.waiting import wait_for
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 TRACE_OF_BATCH = "5bf92f3577b34da6a3ce929d0e0e4736"
@@ -58,9 +60,13 @@ def collector() -> Iterator[Collector]:
         server.shutdown()
 
 
-@pytest.fixture(scope="module")
-def common_flags(collector: Collector) -> tuple[str, ...]:
-    return (f"--traces=http://127.0.0.1:{collector.server_port}",)
+@pytest.fixture
+async def gateway(collector: Collector, tmp_path: Path) -> AsyncIterator[GatewayClient]:
+    """A gateway of a cluster in which all daemons send traces."""
+    flag = f"--traces=http://127.0.0.1:{collector.server_port}"
+    async with Cluster(tmp_path, 1, flag, agents=["one"], agent_flags=[flag]) as cluster:
+        with run_gateway(cluster.api, flag) as client:
+            yield client
 
 
 def test_trace_follows_a_create_an_exec_and_a_batch_to_the_node(
@@ -81,8 +87,8 @@ def test_trace_follows_a_create_an_exec_and_a_batch_to_the_node(
         ("prismd", "SandboxService/Exec"),
         ("prism-agent", "AgentService/Exec"),
     }
-    harness.wait_for(f"{wanted}", lambda: wanted <= collector.spans())
+    wait_for(f"{wanted}", lambda: wanted <= collector.spans())
     parent = {"traceparent": f"00-{TRACE_OF_BATCH}-00f067aa0ba902b7-01"}
     gateway.request("POST", "/v1/sandboxes:batchCreate", {"requests": [{}]}, parent)
     start = ("prism-agent", "start sandbox")
-    harness.wait_for("the batch", lambda: start in collector.spans(TRACE_OF_BATCH))
+    wait_for("the batch", lambda: start in collector.spans(TRACE_OF_BATCH))

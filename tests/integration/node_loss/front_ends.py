@@ -10,9 +10,9 @@ from typing import Any
 from mcp import Client
 
 from prism_client import AsyncSandbox, SandboxRestoredError
-from tests.integration.conftest import prismctl
-from tests.integration.gateway.client import E2BSandbox, GatewayClient
 from tests.integration.node_loss.model import LossError
+from tests.rigs.gateway import E2BSandbox, GatewayClient
+from tests.rigs.programs import prismctl, run_program
 
 
 def _check(text: object) -> None:
@@ -111,7 +111,7 @@ class Prismctl(Shell):
 
     async def run(self, command: str) -> tuple[str, int]:
         arguments = "exec", "--session=main", self.id, "--", command
-        done = await asyncio.to_thread(prismctl, self._api, *arguments)
+        done = await asyncio.to_thread(prismctl, self._api, *arguments, status=None)
         _check(" ".join(done.stderr.split()))
         assert done.returncode < 100, done.stderr
         return done.stdout, done.returncode
@@ -196,10 +196,11 @@ class E2bPackage(Shell):
         await self._sandbox.files.rename(source, target)
 
 
-async def docker(host: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
-    """Run Docker's own CLI."""
-    command = "docker", "-H", host, *arguments
-    return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+async def docker(
+    host: str, *arguments: str, status: int | None = 0
+) -> subprocess.CompletedProcess[str]:
+    """Run Docker's own CLI. `programs.checked` explains `status`."""
+    return await asyncio.to_thread(run_program, "docker", "-H", host, *arguments, status=status)
 
 
 class Docker(Shell):
@@ -211,7 +212,7 @@ class Docker(Shell):
         self._container = container
 
     async def run(self, command: str) -> tuple[str, int]:
-        done = await docker(self._host, "exec", self._container, "sh", "-c", command)
+        done = await docker(self._host, "exec", self._container, "sh", "-c", command, status=None)
         _check(done.stderr)
         assert not done.stderr
         return done.stdout, done.returncode

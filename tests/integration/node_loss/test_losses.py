@@ -5,44 +5,25 @@ share one fault.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
 
-import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client import AsyncPrism, AsyncSandbox, SandboxRestoredError
+from prism_client import AsyncPrism, AsyncSandbox
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.image_names import step_name
-from tests.integration.harness import until, until_result
-from tests.integration.node_loss.lab import Lab, reached, run_lab
-from tests.integration.test_catalogue import pytestmark  # noqa: F401
+from tests import needs
+from tests.integration.node_loss.cases import Fault, fails, files_in_memory_are_named, held
+from tests.rigs.node_loss import Lab, run_lab
+from tests.rigs.waiting import until, until_result
 
-Fault = Callable[[], Awaitable[None]]
-
-
-async def _held(lab: Lab, sandbox: AsyncSandbox, point: str, call: Awaitable[Any]) -> Any:
-    path = lab.hold(sandbox.id, point)
-    task = lab.begin(call)
-    await reached(path, task)
-    return task
-
-
-async def _fails(sandbox: AsyncSandbox, call: Awaitable[Any], text: str) -> SandboxRestoredError:
-    """Check that a loss is reported once, and recorded."""
-    with pytest.raises(SandboxRestoredError, match=text) as raised:
-        await call
-    assert raised.value.origin == "cluster"
-    await sandbox.exec("true")
-    assert [it.kind for it in await sandbox.history()].count("notice") == 1
-    return raised.value
+pytestmark = needs.sandboxes
 
 
 async def _the_patch_has_each_edit_once(lab: Lab, fault: Fault) -> None:
     sandbox = await lab.create()
     await sandbox.exec("mkdir /repo; cd /repo; echo 1 > a", session="main")
-    call = await _held(lab, sandbox, "ran", sandbox.exec("cat >> a", session="main", input="2\n"))
+    call = await held(lab, sandbox, "ran", sandbox.exec("cat >> a", session="main", input="2\n"))
     await fault()
     assert (await call).exit_code == 0
     assert (await (await sandbox.diff()).patch("/repo")).endswith("@@\n+1\n+2\n")
@@ -70,7 +51,7 @@ async def _a_restore_without_a_copy_happens_again(lab: Lab, fault: Fault) -> Non
     sandbox = await lab.create()
     step = (await sandbox.exec("echo 1 > a")).step
     await sandbox.exec("echo 2 >> a")
-    call = await _held(lab, sandbox, "ran", sandbox.restore(step))
+    call = await held(lab, sandbox, "ran", sandbox.restore(step))
     await fault()
     await call
     assert await sandbox.files.read("a") == "1\n"
@@ -83,9 +64,9 @@ async def _each_program_learns_of_a_lost_server(lab: Lab, fault: Fault) -> None:
         shared = await prism.connect(sandbox.id)
         await shared.exec("true")
         await fault()
-        error = await _fails(sandbox, sandbox.exec("echo 2 >> a"), "again .*`sleep 600`.*repeat it")
+        error = await fails(sandbox, sandbox.exec("echo 2 >> a"), "again .*`sleep 600`.*repeat it")
         assert error.lost_programs == ["sleep 600"]
-        await _fails(shared, shared.files.read("a"), "sleep 600")
+        await fails(shared, shared.files.read("a"), "sleep 600")
     assert await sandbox.files.read("a") == "1\n"
 
 
@@ -93,21 +74,14 @@ async def _a_program_without_a_step_is_named(lab: Lab, fault: Fault) -> None:
     sandbox = await lab.create()
     (await sandbox.start_exec("sleep 601")).disconnect()
     await fault()
-    await _fails(sandbox, sandbox.diff(), "`sleep 601` was interrupted")
+    await fails(sandbox, sandbox.diff(), "`sleep 601` was interrupted")
 
 
 async def _a_terminal_is_not_repeated(lab: Lab, fault: Fault) -> None:
     sandbox = await lab.create()
     process = await sandbox.start_exec(["sh"], terminal=(24, 80))
     await fault()
-    await _fails(sandbox, process.wait(), "`sh` has lost its terminal")
-
-
-async def _files_in_memory_are_named(lab: Lab, fault: Fault) -> None:
-    sandbox = await lab.create()
-    await sandbox.exec("touch /dev/shm/cache")
-    await fault()
-    await _fails(sandbox, sandbox.exec("true"), "/dev/shm are gone: `cache`")
+    await fails(sandbox, process.wait(), "`sh` has lost its terminal")
 
 
 async def _what_a_read_has_shown_stays(lab: Lab, fault: Fault) -> None:
@@ -116,7 +90,7 @@ async def _what_a_read_has_shown_stays(lab: Lab, fault: Fault) -> None:
     await until(lambda: sandbox.files.exists("b"))
     seen = await sandbox.files.read("a")
     await fault()
-    await _fails(sandbox, call, "sleep 600` was interrupted, and the files may have a part")
+    await fails(sandbox, call, "sleep 600` was interrupted, and the files may have a part")
     assert await sandbox.files.read("a") == seen
 
 
@@ -137,12 +111,12 @@ async def _a_start_command_starts_again(lab: Lab, fault: Fault) -> None:
 async def _a_way_out_forbids_a_repeat(lab: Lab, fault: Fault, *, allows: bool = False) -> None:
     sandbox = await lab.create(repeat_with_network=allows)
     async with sandbox.reverse_forward(8000, to="127.0.0.1:9"):
-        call = await _held(lab, sandbox, "ran", sandbox.exec("echo sent"))
+        call = await held(lab, sandbox, "ran", sandbox.exec("echo sent"))
         await fault()
         if allows:
             assert (await call).stdout == "sent\n"
         else:
-            await _fails(sandbox, call, "`echo sent` .* over the network")
+            await fails(sandbox, call, "`echo sent` .* over the network")
 
 
 async def _the_owner_can_allow_that_repeat(lab: Lab, fault: Fault) -> None:
@@ -164,7 +138,7 @@ async def _a_truncated_result_is_never_an_answer(lab: Lab, fault: Fault) -> None
     sandbox = await lab.create(history_output=4)
     repeat = await _run_for_a_repeat(sandbox, "seq 9 | tee -a a")
     await fault()
-    await _fails(sandbox, repeat.open(), "exit status 0.* its output is lost")
+    await fails(sandbox, repeat.open(), "exit status 0.* its output is lost")
     assert len((await sandbox.files.read("a")).split()) == 9
 
 
@@ -173,7 +147,7 @@ async def _no_stored_result_and_no_error_has_a_secret(lab: Lab, fault: Fault) ->
     sandbox = await lab.create(secrets=["KEY"])
     repeat = await _run_for_a_repeat(sandbox, "echo the-value-of-the-key | tee a")
     await fault()
-    await _fails(sandbox, repeat.open(), r"`echo \*\*\* . tee a` has ended .* its output is lost")
+    await fails(sandbox, repeat.open(), r"`echo \*\*\* . tee a` has ended .* its output is lost")
 
 
 async def _a_stream_is_not_contradicted(lab: Lab, fault: Fault) -> None:
@@ -181,7 +155,7 @@ async def _a_stream_is_not_contradicted(lab: Lab, fault: Fault) -> None:
     lines = (await sandbox.start_exec("date +%N; sleep 600")).lines()
     await anext(lines)
     await fault()
-    await _fails(sandbox, anext(lines), "its second run had other output")
+    await fails(sandbox, anext(lines), "its second run had other output")
     assert not any(it.is_running for it in await sandbox.execs())
 
 
@@ -195,7 +169,7 @@ async def test_a_loss_is_an_error_in_plain_words_and_all_else_is_hidden(
         _each_program_learns_of_a_lost_server,
         _a_program_without_a_step_is_named,
         _a_terminal_is_not_repeated,
-        _files_in_memory_are_named,
+        files_in_memory_are_named,
         _what_a_read_has_shown_stays,
         _what_a_helper_has_written_stays,
         _a_start_command_starts_again,
@@ -233,8 +207,8 @@ async def test_a_command_runs_three_times_at_most_and_no_recovery_forgets_a_loss
             await until(runs)
             assert not call.done()
             await lab.strike("kill")
-        await _fails(sandbox, call, "`sleep 601` was interrupted each time")
-        await _fails(idle, idle.exec("true"), "sleep 600")
+        await fails(sandbox, call, "`sleep 601` was interrupted each time")
+        await fails(idle, idle.exec("true"), "sleep 600")
         await lab.strike("drain")
         await idle.exec("true")
 
@@ -243,7 +217,7 @@ async def test_a_drain_waits_for_a_result_that_no_step_keeps(tmp_path: Path, sla
     async with run_lab(tmp_path, slack) as lab:
         sandbox = await lab.create(history_output=0)
         idle = await lab.create()
-        call = await _held(lab, sandbox, "copied", sandbox.exec("echo 1 | tee a"))
+        call = await held(lab, sandbox, "copied", sandbox.exec("echo 1 | tee a"))
         await lab.call("UncordonNode", node="two")
         await lab.call("DrainNode", node="one", deadline={"seconds": 600})
         await until_result(idle.info, lambda it: it.node == "two")
@@ -263,5 +237,5 @@ async def test_a_drain_after_a_restart_of_the_agent_reports_only_real_losses(
         await lab.strike("restart")
         await lab.strike("drain")
         await plain.exec("true")
-        await _fails(with_server, with_server.exec("true"), "`sleep 600`")
-        await _fails(with_cache, with_cache.exec("true"), "/dev/shm are gone: `cache`")
+        await fails(with_server, with_server.exec("true"), "`sleep 600`")
+        await fails(with_cache, with_cache.exec("true"), "/dev/shm are gone: `cache`")

@@ -11,10 +11,12 @@ from prism.node.v1 import node_pb2
 
 from prism_client import PrismError, SandboxRestoredError
 from tests import needs
-from tests.integration.harness import until, until_result
-from tests.integration.node_loss.lab import run_lab
-from tests.integration.test_catalogue import Cluster, pytestmark  # noqa: F401
-from tests.integration.test_overlapping_faults import start
+from tests.integration.recoveries import HistoryLab
+from tests.rigs.node_loss import run_lab
+from tests.rigs.programs import prismctl
+from tests.rigs.waiting import until, until_result
+
+pytestmark = needs.sandboxes
 
 
 def _runs(marker: str) -> bool:
@@ -82,7 +84,10 @@ async def test_a_run_outlives_a_rehearsed_crash(tmp_path: Path, slack: int) -> N
             lambda: lab.call("SummarizeHistories", label_selector={"run": "7"}),
             lambda it: it.total.hidden_recoveries == it.total.noticed_recoveries == 1,
         )
-        run = Cluster(lab.control, lab.control, lab.agents, prism).run
+
+        def run(line: str) -> str:
+            return prismctl(lab.control.api, *line.split()).stdout
+
         (line,) = run("history ls --filter noticed_recoveries>0 --column model").splitlines()[1:]
         assert {noticed.name, "noticed", "large"} <= {*line.split()}
         run(f"history export -l run=7 --format jsonl {tmp_path}/out")
@@ -92,7 +97,7 @@ async def test_a_run_outlives_a_rehearsed_crash(tmp_path: Path, slack: int) -> N
 
 
 async def test_a_crashed_agent_can_be_stopped(tmp_path: Path, slack: int) -> None:
-    async with start(tmp_path, None, 4 * slack, nodes=1) as lab:
+    async with HistoryLab(tmp_path, None, 4 * slack, nodes=1) as lab:
         lab.control.call("CrashNode", node="one", downtime={"seconds": 600})
         lab.wait_until_lost("one")
         async with asyncio.timeout(10 * slack):

@@ -15,10 +15,12 @@ from prism_client import AsyncSandbox, SandboxRestoredError
 from prism_client.aio.connection import send_known_recoveries
 from prism_client.aio.streams.requests import RequestStream
 from prism_contract.causes import ALL_RECOVERIES
-from tests.integration.harness import until, until_result
-from tests.integration.node_loss.lab import Lab, run_lab
-from tests.integration.node_loss.test_losses import Fault, _held
-from tests.integration.test_catalogue import pytestmark  # noqa: F401
+from tests import needs
+from tests.integration.node_loss.cases import Fault, held
+from tests.rigs.node_loss import Lab, run_lab
+from tests.rigs.waiting import until, until_result
+
+pytestmark = needs.sandboxes
 
 _SERVER = "sleep 600 >/dev/null 2>&1 &"
 
@@ -32,7 +34,7 @@ async def _a_read_gets_its_lost_report_again(lab: Lab, fault: Fault) -> None:
         request = pb.StatFileRequest(sandbox=sandbox.id, path="/")
         return await vars(sandbox)["_connection"].call(lambda it: it.sandboxes.StatFile, request)
 
-    call = await _held(lab, sandbox, "copied", stat())
+    call = await held(lab, sandbox, "copied", stat())
     await fault()
     with pytest.raises(SandboxRestoredError, match="sleep 600"):
         await call
@@ -90,7 +92,7 @@ async def _nor_does_a_call_whose_key_was_evicted(lab: Lab, fault: Fault) -> None
     await fault()
     sandbox = await lab.create()
     await sandbox.exec("touch a")
-    call = await _held(lab, sandbox, "released", sandbox.files.move("a", "b"))
+    call = await held(lab, sandbox, "released", sandbox.files.move("a", "b"))
     others = [lab.begin(sandbox.files.make_directory(f"d{it}")) for it in range(3)]
     await until_result(sandbox.history, lambda steps: len(steps) >= 7)
     await fault()

@@ -17,15 +17,11 @@ from prism_client import AsyncSandbox, PrismError, SandboxRestoredError
 from prism_client.aio.streams.downloads import download
 from prism_client.aio.streams.execs import ExecStream
 from tests import needs
-from tests.integration.harness import until
-from tests.integration.node_loss.lab import Lab, run_lab
-from tests.integration.node_loss.test_losses import (
-    Fault,
-    _fails,
-    _files_in_memory_are_named,
-    _held,
-)
-from tests.integration.test_catalogue import pytestmark  # noqa: F401
+from tests.integration.node_loss.cases import Fault, fails, files_in_memory_are_named, held
+from tests.rigs.node_loss import Lab, run_lab
+from tests.rigs.waiting import until
+
+pytestmark = needs.sandboxes
 
 
 async def _until_running(sandbox: AsyncSandbox) -> None:
@@ -71,7 +67,7 @@ async def _a_repeat_that_is_behind_blocks_nothing(
     if disconnects:
         reading.cancel()
         process.disconnect()
-    await _fails(sandbox, sandbox.exec("true"), "has started again: do not rely")
+    await fails(sandbox, sandbox.exec("true"), "has started again: do not rely")
     reading.cancel()
 
 
@@ -84,7 +80,7 @@ async def _a_repeat_does_not_overtake_another(lab: Lab, fault: Fault) -> None:
     (await sandbox.start_exec("sleep 600")).disconnect()
     second = await sandbox.start_exec("sleep 601")
     await fault()
-    await _fails(sandbox, second.wait(), "`sleep 600` was interrupted")
+    await fails(sandbox, second.wait(), "`sleep 600` was interrupted")
 
 
 async def _another_command_has_seen_it(lab: Lab, fault: Fault) -> None:
@@ -92,7 +88,7 @@ async def _another_command_has_seen_it(lab: Lab, fault: Fault) -> None:
     call = await _begin_unseen(lab, sandbox)
     await sandbox.exec("pgrep sleep")
     await fault()
-    await _fails(sandbox, call, "`sleep 600` was interrupted")
+    await fails(sandbox, call, "`sleep 600` was interrupted")
 
 
 async def _a_reverse_forward_was_open_meanwhile(lab: Lab, fault: Fault) -> None:
@@ -101,7 +97,7 @@ async def _a_reverse_forward_was_open_meanwhile(lab: Lab, fault: Fault) -> None:
     async with sandbox.reverse_forward(8000, to="127.0.0.1:9"):
         pass
     await fault()
-    await _fails(sandbox, call, "over the network")
+    await fails(sandbox, call, "over the network")
 
 
 async def _the_logs_have_shown_it(lab: Lab, fault: Fault) -> None:
@@ -111,7 +107,7 @@ async def _the_logs_have_shown_it(lab: Lab, fault: Fault) -> None:
     async with contextlib.aclosing(_stream(sandbox, "StreamLogs", request)) as logs:
         await anext(logs)
     await fault()
-    await _fails(sandbox, call, "sleep 600` was interrupted")
+    await fails(sandbox, call, "sleep 600` was interrupted")
 
 
 async def _a_port_has_served(lab: Lab, fault: Fault) -> None:
@@ -120,7 +116,7 @@ async def _a_port_has_served(lab: Lab, fault: Fault) -> None:
     async with sandbox.forward(8000):  # it connects, to see whether the server listens
         pass
     await fault()
-    await _fails(sandbox, sandbox.exec("true"), "through its ports")
+    await fails(sandbox, sandbox.exec("true"), "through its ports")
 
 
 async def _a_watch_has_shown_a_file(lab: Lab, fault: Fault) -> None:
@@ -129,7 +125,7 @@ async def _a_watch_has_shown_a_file(lab: Lab, fault: Fault) -> None:
         call = lab.begin(sandbox.exec("touch a; sleep 600"))
         await anext(aiter(watch))
     await fault()
-    await _fails(sandbox, call, "may have a part")
+    await fails(sandbox, call, "may have a part")
     assert await sandbox.files.exists("a")
 
 
@@ -146,7 +142,7 @@ async def _a_download_has_ended_early(lab: Lab, fault: Fault) -> None:
     async with contextlib.aclosing(_stream(sandbox, "ReadFile", request)) as parts:
         await anext(parts)
     await fault()
-    await _fails(sandbox, sandbox.exec("true"), "sleep 600")
+    await fails(sandbox, sandbox.exec("true"), "sleep 600")
     assert await sandbox.files.exists("a")
 
 
@@ -172,7 +168,7 @@ async def _a_download_leaves_the_report_to_the_next_call(lab: Lab, fault: Fault)
     with pytest.raises(SandboxRestoredError, match="Repeat this download"):
         await _download_through(fault, lab, sandbox)
     request = pb.ReadFileRequest(sandbox=sandbox.id, path="a")
-    await _fails(sandbox, anext(_stream(sandbox, "ReadFile", request)), "sleep 600")
+    await fails(sandbox, anext(_stream(sandbox, "ReadFile", request)), "sleep 600")
 
 
 async def _a_start_error_has_shown_the_files(lab: Lab, fault: Fault) -> None:
@@ -181,7 +177,7 @@ async def _a_start_error_has_shown_the_files(lab: Lab, fault: Fault) -> None:
     with pytest.raises(PrismError, match="passwd"):
         await sandbox.exec("true", user="unknown")
     await fault()
-    await _fails(sandbox, sandbox.exec("true"), "sleep 600")
+    await fails(sandbox, sandbox.exec("true"), "sleep 600")
     assert await sandbox.files.exists("a")
 
 
@@ -199,7 +195,7 @@ async def _a_lost_command_is_not_just_absent(lab: Lab, fault: Fault) -> None:
     ):
         with pytest.raises(SandboxRestoredError, match="`sleep 600` no longer runs"):
             await call()
-    await _fails(sandbox, sandbox.exec("true"), "`sleep 600` no longer runs")
+    await fails(sandbox, sandbox.exec("true"), "`sleep 600` no longer runs")
     await sandbox.execs()
 
 
@@ -233,11 +229,11 @@ async def test_what_anybody_has_seen_of_a_command_stays_or_is_reported(
     async def an_adopted_command_is_listed(lab: Lab, fault: Fault) -> None:
         await starting
         await fault()
-        await _fails(adopted, adopted.exec("true"), "no longer runs")
+        await fails(adopted, adopted.exec("true"), "no longer runs")
 
     async with run_lab(tmp_path, slack) as lab:
         adopted = await lab.create()
-        starting = await _held(lab, adopted, "launched", _detach(adopted, "sleep 600"))
+        starting = await held(lab, adopted, "launched", _detach(adopted, "sleep 600"))
         await lab.strike("restart")
         await _share_a_fault(
             lab,
@@ -272,7 +268,7 @@ async def test_files_in_memory_are_named_under_gvisor(tmp_path: Path, slack: int
         files = f"for n in $(seq 30); do : > /dev/shm/{'x' * 200}$n; done"
         await sandbox.exec(f"{files}; head -c 65536 /dev/zero")
         await fault()
-        await _fails(sandbox, sandbox.exec("true"), "/dev/shm are gone: `xxx")
+        await fails(sandbox, sandbox.exec("true"), "/dev/shm are gone: `xxx")
 
     async with run_lab(tmp_path, slack, flags=["--runtime=gvisor"]) as lab:
-        await _share_a_fault(lab, _files_in_memory_are_named, nothing_is_lost, the_list_comes_late)
+        await _share_a_fault(lab, files_in_memory_are_named, nothing_is_lost, the_list_comes_late)

@@ -10,18 +10,20 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from tests import needs
-from tests.integration.gateway.conftest import run_gateway
-from tests.integration.harness import until, until_result
 from tests.integration.node_loss.front_ends import E2bPackage, docker
-from tests.integration.node_loss.lab import reached, run_lab
-from tests.integration.node_loss.test_model import (
-    _FRONT_END_CASES,
-    _RESTORES,
-    _begin,
-    _round,
-    _run_engine,
+from tests.integration.node_loss.rounds import (
+    FRONT_END_CASES,
+    RESTORES,
+    begin_models,
+    run_engine,
+    run_round,
 )
-from tests.integration.test_catalogue import BASE, pytestmark  # noqa: F401
+from tests.rigs.gateway import run_gateway
+from tests.rigs.node_loss import reached, run_lab
+from tests.rigs.saved_images import BASE
+from tests.rigs.waiting import until, until_result
+
+pytestmark = needs.sandboxes
 
 _needs_e2b = needs.Need(
     "the package e2b", lambda: importlib.util.find_spec("e2b"), "make install-dev"
@@ -34,7 +36,7 @@ async def test_the_package_of_e2b_keeps_the_contract(tmp_path: Path, slack: int)
     import e2b
 
     async with run_lab(tmp_path, slack) as lab:
-        with run_gateway(lab.control.api, prelude=_RESTORES) as gateway:
+        with run_gateway(lab.control.api, prelude=RESTORES) as gateway:
             options = {
                 "api_url": f"http://{gateway.address}/e2b",
                 "sandbox_url": f"http://{gateway.address}",
@@ -45,13 +47,13 @@ async def test_the_package_of_e2b_keeps_the_contract(tmp_path: Path, slack: int)
             async def create() -> e2b.AsyncSandbox:
                 return await e2b.AsyncSandbox.create(timeout=3600, **options)
 
-            models = await _begin([E2bPackage(await create()) for _ in _FRONT_END_CASES])
+            models = await begin_models([E2bPackage(await create()) for _ in FRONT_END_CASES])
             server = await create()
             await server.commands.run("sleep 600 >/dev/null 2>&1 &")
             worker = await create()
             await worker.commands.run("seq 50 | xargs -n1 true")  # the next node has lower pids
             command = await worker.commands.run("sleep 601", background=True, timeout=0)
-            await _round(lab, "kill", models, iter(_FRONT_END_CASES))
+            await run_round(lab, "kill", models, iter(FRONT_END_CASES))
 
             with pytest.raises(e2b.SandboxException, match=r"was restarted.*sleep 600"):
                 await server.commands.run("true")
@@ -85,15 +87,15 @@ async def test_docker_shows_a_loss_and_a_second_start(tmp_path: Path, slack: int
     (shared := tmp_path / "shared").mkdir()
     server = "sh", "-c", "sleep 600 >/dev/null 2>&1 &"
     async with run_lab(tmp_path, slack) as lab:
-        with _run_engine(lab.control.api, tmp_path) as host:
+        with run_engine(lab.control.api, tmp_path) as host:
             run = partial(docker, host)
             idle = (await run("run", "-d", BASE, "sleep", "1000")).stdout[:12]
             started = await run("run", "-d", "-v", f"{shared}:/shared", BASE, "sleep", "1000")
             bound = await lab.prism.connect(started.stdout[:12])
             for each in (idle, bound.name):
-                (await run("exec", each, *server)).check_returncode()
+                await run("exec", each, *server)
             ran = lab.hold(bound.id, "ran")
-            call = lab.begin(run("exec", bound.name, "true"))
+            call = lab.begin(run("exec", bound.name, "true", status=255))
             await reached(ran, call)
             # The next call that arrives copies the files back, and so meets the loss.
             arrived = lab.hold(bound.id, "arrived")
@@ -104,11 +106,10 @@ async def test_docker_shows_a_loss_and_a_second_start(tmp_path: Path, slack: int
             )
             restarting = lab.hold(doomed.id, "requested", node=1)
             await lab.strike("kill")
-            for done in (await call, await run("exec", idle, "true")):
-                assert done.returncode == 255
+            for done in (await call, await run("exec", idle, "true", status=255)):
                 assert done.stdout == ""
                 assert "sleep 600" in done.stderr
-            (await run("exec", bound.name, "touch", "/shared/a")).check_returncode()
+            await run("exec", bound.name, "touch", "/shared/a")
             assert (shared / "a").exists()
             await until_result(partial(run, "logs", idle), lambda it: "again" in it.stderr)
 
@@ -120,4 +121,4 @@ async def test_docker_shows_a_loss_and_a_second_start(tmp_path: Path, slack: int
             signalled.unlink()
             await doomed.execs()  # this call passes the same point
             restarting.unlink()
-            (await asyncio.wait_for(removal, 30 * slack)).check_returncode()
+            await asyncio.wait_for(removal, 30 * slack)

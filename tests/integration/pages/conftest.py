@@ -8,7 +8,6 @@ import asyncio
 import gzip
 import json
 import shutil
-import subprocess
 import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -17,11 +16,13 @@ from typing import Final
 import pytest
 import pytest_asyncio
 
-from tests import forks, needs
-from tests.image_builder import busybox_image, busybox_layer, file, layer
-from tests.integration import harness
-from tests.integration.downloads.conftest import World, run_world
-from tests.suite.stand_ins import stand_in
+from tests import needs
+from tests.rigs import forks
+from tests.rigs.downloads import World, run_world
+from tests.rigs.fakes.stand_ins import stand_in
+from tests.rigs.image_builder import busybox_image, busybox_layer, file, layer
+from tests.rigs.programs import environment, run_program
+from tests.rigs.waiting import until
 
 _PYTHON_SERVER: Final = "python3 -m http.server"
 #: The file in each Debian package. The stand-in for a server answers HTTP on that server's port.
@@ -64,17 +65,8 @@ def first_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
         (folder / name).write_text(text)
     (folder / "alpine-minirootfs.tar.gz").write_bytes(gzip.compress(busybox_layer(), 1))
     layout = busybox_image(tmp_path_factory.mktemp("my-app"))
-    subprocess.run(
-        [
-            "skopeo",
-            "copy",
-            "-q",
-            "--insecure-policy",
-            f"oci:{layout}",
-            f"docker-archive:{folder}/my-app.tar:my-app:v1",
-        ],
-        check=True,
-    )
+    archive = f"docker-archive:{folder}/my-app.tar:my-app:v1"
+    run_program("skopeo", "copy", "-q", "--insecure-policy", f"oci:{layout}", archive)
     return folder
 
 
@@ -97,7 +89,7 @@ async def world(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[World
             gateway = forks.start(
                 "prism-gateway",
                 [*arguments, f"--api={made.control.api}"],
-                harness.environment(),
+                environment(),
                 log,
                 network=made.control.network,
             )
@@ -107,7 +99,7 @@ async def world(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[World
         async def has_nodes() -> bool:
             return (await made.prismctl("node", "ls")).stdout.count("READY") == len(made.agents)
 
-        await harness.until(has_nodes)
+        await until(has_nodes)
         await _import_images(made, parent)
         yield made
 
@@ -115,9 +107,8 @@ async def world(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[World
 async def _import_images(world: World, parent: Path) -> None:
     async def import_layout(layout: Path, name: str) -> None:
         archive = parent / "image.tar"
-        await asyncio.to_thread(subprocess.check_call, ["tar", "-C", layout, "-cf", archive, "."])
-        done = await world.prismctl("image", "import", str(archive), f"--name={name}")
-        assert done.returncode == 0, done.stderr
+        await asyncio.to_thread(run_program, "tar", "-C", layout, "-cf", archive, ".")
+        await world.prismctl("image", "import", str(archive), f"--name={name}")
 
     await import_layout(await asyncio.to_thread(stand_in, "plain"), "python:3.12-slim")
     async with await world.prism.create("python:3.12-slim") as debian:
@@ -157,6 +148,6 @@ def _fill_mirror(files: Path) -> None:
             program.write_text(f"#!/bin/sh\n{code}\n")
             program.chmod(0o755)
             Path(source).chmod(0o755)
-            subprocess.run(["dpkg-deb", "-b", source, files], check=True, capture_output=True)
-    index = subprocess.run(["dpkg-scanpackages", "."], cwd=files, check=True, capture_output=True)
-    (files / "Packages").write_bytes(index.stdout)
+            run_program("dpkg-deb", "-b", source, files)
+    index = run_program("dpkg-scanpackages", ".", cwd=files)
+    (files / "Packages").write_text(index.stdout)

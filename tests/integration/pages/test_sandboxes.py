@@ -15,9 +15,9 @@ from typing import Final
 
 import pytest
 
-from tests.integration.downloads.conftest import World
-from tests.integration.harness import ROOT
-from tests.runbooks import Example, Terminal, examples
+from tests.rigs.downloads import World
+from tests.rigs.programs import ROOT
+from tests.rigs.runbooks import Example, Terminal, examples
 
 PAGES: Final = sorted(ROOT.glob("docs/sandboxes/*.md"))
 CTRL_C: Final = "\x03"

@@ -12,8 +12,10 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from tests.rigs.prismctl_up import USUAL_API
+from tests.rigs.programs import ROOT
 from tests.suite import network, packages
-from tests.suite.cluster import API, ROOT, cluster
+from tests.suite.daemons import SuiteDaemons
 from tests.suite.needs import find_needs
 
 _LOGS: Final = ROOT / "build/providers/desktop-logs"
@@ -40,8 +42,8 @@ def run(folder: Path, command: list[str]) -> int:
     os.environ["XDG_CONFIG_HOME"] = str(folder)  # keeps the tokens of the user apart
     _LOGS.mkdir(parents=True, exist_ok=True)
     network.connect(folder, _LINK)
-    with network.mirror(folder / "site", _LOGS, _LINK), cluster(folder / "run", _LOGS):
-        environment = os.environ | {"PRISM_API": API}
+    with network.mirror(folder / "site", _LOGS, _LINK), SuiteDaemons(folder / "run", _LOGS):
+        environment = os.environ | {"PRISM_API": USUAL_API}
         environment.pop("PYTHONPATH", None)
         return subprocess.call(command, env=environment)
 

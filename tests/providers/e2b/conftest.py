@@ -2,9 +2,10 @@
 
 from collections.abc import Iterator
 
-import image_builder
 import pytest
 from e2b_gateway import import_image, run_gateway
+
+from tests.rigs import image_builder
 
 
 @pytest.fixture(scope="session", autouse=True)

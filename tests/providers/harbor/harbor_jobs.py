@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from tests.rigs.programs import run_program
+
 PATH = "prism_client.integrations.harbor:PrismEnvironment"
 #: Harbor and its dependencies send nothing.
 OFFLINE = {"HARBOR_TELEMETRY": "off", "LITELLM_LOCAL_MODEL_COST_MAP": "True"}
@@ -82,5 +84,4 @@ def reward(result: Mapping[str, Any]) -> object:
 
 def prismctl(*arguments: str) -> str:
     """Run prismctl, and return its output."""
-    command = ["prismctl", *arguments]
-    return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout
+    return run_program("prismctl", *arguments, timeout_s=60).stdout

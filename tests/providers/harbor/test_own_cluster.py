@@ -7,8 +7,6 @@ stay in the namespace in which they began, so `make providers` gives this module
 import asyncio
 import json
 import os
-import shutil
-import signal
 import socket
 import subprocess
 import tempfile
@@ -19,19 +17,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import needs
 import pytest
 from harbor.models.task.config import EnvironmentConfig, NetworkMode, NetworkPolicy
 from harbor.models.trial.paths import TrialPaths
-from harbor_jobs import FETCH, finish_job, prismctl, reward, run_job, start_job, write_task
+from harbor_jobs import FETCH, finish_job, reward, run_job, start_job, write_task
 
 from prism_client import Prism, PrismError, Sandbox
 from prism_client.integrations.harbor import PrismEnvironment
+from tests import needs
+from tests.rigs.prismctl_up import CHECKOUT, USUAL_API, LocalDaemons
 
 pytestmark = needs.root
-ROOT = Path(__file__).parents[3]
-PROGRAMS = ROOT / ".venv" / "bin"
-API = "127.0.0.1:8008,127.0.0.1:8009,127.0.0.1:8010"
 GPU = "nvidia.com/gpu"
 #: An address of a server for sandboxes.
 FIRST = "198.51.100.1"
@@ -42,58 +38,29 @@ GATE = "touch /tmp/waits; until [ -e /tmp/go ]; do sleep 0.1; done; rm /tmp/wait
 SIDE = "services: {side: {image: host, command: sleep infinity}}"
 
 
-class Cluster:
-    """Three control nodes and one agent."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-
-    def run(self, command: str) -> None:
-        """Start the daemons that do not run (up), or end all (down)."""
-        settings = {"PRISM_RUN_DIR": str(self._folder), "PRISM_AGENTS": "1", "PRISM_EGRESS": "1"}
-        variables = {name: value for name, value in os.environ.items() if "PRISM" not in name}
-        program = (PROGRAMS / "prismctl", command)
-        subprocess.run(program, env=variables | settings, check=True)
-
-    def signal(self, daemon: str, number: int) -> None:
-        os.kill(json.loads((self._folder / f"{daemon}.json").read_text())["pid"], number)
-
-    def leader(self) -> str:
-        lines = prismctl("control-node", "ls").lower().splitlines()[1:]
-        [name] = [
-            word
-            for line in lines
-            if "leader" in line
-            for word in line.split()[:2]
-            if "control" in word
-        ]
-        return name
-
-
 @pytest.fixture(scope="module", autouse=True)
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalDaemons]:
     with (
         open("/proc/thread-self/ns/net") as outside,
         tempfile.TemporaryDirectory(prefix="prism-harbor-") as folder,
         pytest.MonkeyPatch.context() as patch,
     ):
-        patch.setenv("PRISM_API", API)
+        patch.setenv("PRISM_API", USUAL_API)
         os.unshare(os.CLONE_NEWNET)
-        cluster = Cluster(Path(folder, "run"))
         try:
             subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-            cluster.run("up")
-            yield cluster
+            logs = tmp_path_factory.getbasetemp()
+            with LocalDaemons(
+                Path(folder, "run"), has_usual_ports=True, logs=logs, PRISM_EGRESS="1"
+            ) as daemons:
+                yield daemons
         finally:
-            for log in Path(folder, "run").glob("*.log"):
-                shutil.copy(log, tmp_path_factory.getbasetemp())
-            cluster.run("down")
             os.setns(outside.fileno(), os.CLONE_NEWNET)
 
 
 @pytest.fixture
 def prism() -> Iterator[Prism]:
-    with Prism(API) as prism:
+    with Prism(USUAL_API) as prism:
         yield prism
 
 
@@ -155,7 +122,7 @@ def write_phases(tasks: Path) -> None:
 
 
 def test_no_score_is_wrong_if_the_agent_and_the_leader_are_killed(
-    tmp_path: Path, cluster: Cluster, prism: Prism, debian: str
+    tmp_path: Path, cluster: LocalDaemons, prism: Prism, debian: str
 ) -> None:
     tasks = tmp_path / "tasks"
     write_phases(tasks)
@@ -176,9 +143,9 @@ def test_no_score_is_wrong_if_the_agent_and_the_leader_are_killed(
     job = start_job(tasks, "-n", "5")
     all_waiting(prism, 5)
     for daemon in (cluster.leader(), "agent1"):
-        cluster.signal(daemon, signal.SIGKILL)
+        cluster.end(daemon)
     wait_for(lambda: socket.socket().connect_ex(("127.0.0.1", 7117)))
-    cluster.run("up")
+    cluster.up()
     results = release(prism, job, tasks)
     assert "DNS did not work" in fault_of(results.pop("names"))
     assert {name: reward(result) for name, result in results.items()} == dict.fromkeys(
@@ -228,17 +195,17 @@ def test_faults_that_harbor_does_not_notice_leave_no_reward(tmp_path: Path, pris
 
 
 def test_trials_of_a_lost_node_get_no_reward(
-    tmp_path: Path, cluster: Cluster, prism: Prism
+    tmp_path: Path, cluster: LocalDaemons, prism: Prism
 ) -> None:
     tasks = tmp_path / "tasks"
     write_phases(tasks)
     job = start_job(tasks, "-n", "2")
     all_waiting(prism, 2)
-    cluster.signal("agent1", signal.SIGKILL)
+    cluster.end("agent1")
     try:
         results = finish_job(job, tasks)
     finally:
-        cluster.run("up")
+        cluster.up()
     assert all("RuntimeRequestError" in fault_of(results[name]) for name in ("agent", "verifier"))
 
 
@@ -258,10 +225,10 @@ def test_a_trial_gets_a_gpu_and_is_repeated_after_a_preemption(
     )
     with tempfile.TemporaryDirectory(prefix="prism-gpu-") as data:
         flags = (
-            *("--name=gpu", f"--data-dir={data}", f"--control={API}", "--on-exit=delete"),
+            *("--name=gpu", f"--data-dir={data}", f"--control={USUAL_API}", "--on-exit=delete"),
             *("--listen=127.0.0.1:7200", "--metrics=127.0.0.1:9500", f"--cdi-spec-dir={tmp_path}"),
         )
-        with subprocess.Popen([PROGRAMS / "prism-agent", *flags]) as agent:
+        with subprocess.Popen([CHECKOUT / "bin/prism-agent", *flags]) as agent:
             try:
                 prism.create(devices={GPU: 1}, wait_for_node=True).delete()
                 job = start_job(tasks, "--max-retries", "1")

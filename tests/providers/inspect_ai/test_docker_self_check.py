@@ -3,12 +3,13 @@
 import asyncio
 from collections.abc import Iterator
 
-import needs
 import pytest
 from docker_engine import serve
 from inspect_ai.util import SandboxEnvironment
 from inspect_ai.util._sandbox.docker.docker import DockerSandboxEnvironment
 from inspect_ai.util._sandbox.self_check import *  # noqa: F403
+
+from tests import needs
 
 COMPOSE = """
 services:

@@ -8,7 +8,6 @@ import time
 from pathlib import Path
 
 import pytest
-from image_builder import busybox_image
 from inspect_ai import Task, eval
 from inspect_ai.dataset import Sample
 from inspect_ai.log import EvalLog
@@ -21,6 +20,8 @@ from inspect_ai.util import subprocess as local_command
 
 from prism_client import Prism
 from prism_client.integrations.inspect_ai import PrismSandboxEnvironment
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.programs import run_program
 
 TWO_SERVICES = """
 services:
@@ -222,7 +223,7 @@ def test_cleanup_deletes_what_a_killed_evaluation_has_left(tmp_path: Path) -> No
     with Prism() as prism:
         assert all(each.expire_time for each in prism.sandboxes())
     command = ("inspect", "sandbox", "cleanup", "prism")
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    done = run_program(*command, timeout_s=60)
     assert done.stdout.count("deleted") == 4, done
     assert left() == []
 

@@ -15,6 +15,7 @@ from minisweagent.models.test_models import DeterministicModel, make_output
 
 from prism_client import NotFoundError, PrismError, Sandbox
 from prism_client.integrations.mini_swe_agent import PrismEnvironment
+from tests.rigs.programs import run_program
 
 CLASS = "prism_client.integrations.mini_swe_agent.PrismEnvironment"
 SUBMIT = "echo COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT"
@@ -114,7 +115,7 @@ kept = PrismEnvironment(image="host")
 print("ID", kept.container_id)
 """
     command = [sys.executable, "-c", program]
-    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    output = run_program(*command, timeout_s=60)
     assert output.stderr == ""
     with pytest.raises(NotFoundError, match="was deleted"):
         Sandbox.connect(output.stdout.split("ID ")[1].strip())

@@ -12,10 +12,11 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import image_builder
 import pytest
 from chat_model import Message, call_tool, serve_model
 from e2b_gateway import count_sandboxes, import_image, run_gateway
+
+from tests.rigs import image_builder
 
 PAGE = Path(__file__).parents[3] / "docs/integrations/nemo_gym.md"
 TOOL = "stateful_python_code_exec"

@@ -3,6 +3,7 @@
 import asyncio
 import io
 import tarfile
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -21,9 +22,10 @@ from agents.sandbox.errors import (
 from agents.sandbox.manifest import Environment
 from agents.sandbox.session import SandboxSession
 from agents.sandbox.types import User
-from conftest import StartSession
 
 from prism_client import AsyncPrism
+
+StartSession = Callable[..., Awaitable[SandboxSession]]
 
 
 async def read(session: SandboxSession, path: str) -> bytes:

@@ -1,7 +1,6 @@
 """The server of SWE-ReX in a sandbox."""
 
 import asyncio
-import subprocess
 import sys
 import sysconfig
 from collections.abc import Callable, Iterator
@@ -18,6 +17,7 @@ from swerex.runtime.abstract import (
 
 from prism_client import NotFoundError, Sandbox
 from prism_client.integrations.swe_rex import PrismDeployment, PrismDeploymentConfig
+from tests.rigs.programs import run_program
 
 #: This environment has the same version of Python as the image "host".
 SERVER = sysconfig.get_path("purelib")
@@ -97,9 +97,7 @@ deployment = PrismDeployment(image="host", server_directory={SERVER!r})
 asyncio.run(deployment.start())
 print("ID", deployment.sandbox.id)
 """
-    ended = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=90
-    )
+    ended = run_program(sys.executable, "-c", program, timeout_s=90)
     with pytest.raises(NotFoundError, match="was deleted"):
         Sandbox.connect(ended.stdout.split("ID ")[1].split()[0])
     assert "Traceback" not in ended.stderr

@@ -16,13 +16,13 @@ from importlib.metadata import version
 from pathlib import Path
 from unittest import mock
 
-import image_builder
-import needs
 import pytest
 from e2b_gateway import import_image, run_gateway
 from verifiers.v1.harnesses.utils.launch import CHAT_PROGRAM_SOURCE
 
-ROOT = Path(__file__).parents[3]
+from tests import needs
+from tests.rigs import image_builder
+from tests.rigs.prismctl_up import LocalDaemons
 
 
 def write_image(path: Path) -> None:
@@ -63,22 +63,12 @@ def address(layout: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     os.unshare(os.CLONE_NEWNET)
     for command in ("link set lo up", "address add 10.0.0.1/32 dev lo"):
         subprocess.run(("ip", *command.split()), check=True)
-    cluster = (ROOT / ".venv/bin/prismctl",)
-    settings = {
-        "PRISM_RUN_DIR": str(tmp_path_factory.mktemp("cluster") / "run"),
-        "PRISM_PORT_BASE": "15000",
-        "PRISM_AGENTS": "1",
-        "PRISM_EGRESS": "1",
-    }
-    try:
-        subprocess.run((*cluster, "up"), env=os.environ | settings, check=True)
-        with (
-            mock.patch.dict(os.environ, PRISM_API="127.0.0.1:15010"),
-            run_gateway("--e2b-internet", "--e2b-history=1h"),
-        ):
-            yield "10.0.0.1"
-    finally:
-        subprocess.run((*cluster, "down"), env=os.environ | settings, check=True)
+    with (
+        LocalDaemons(tmp_path_factory.mktemp("cluster") / "run", PRISM_EGRESS="1") as daemons,
+        mock.patch.dict(os.environ, PRISM_API=daemons.api.partition(",")[0]),
+        run_gateway("--e2b-internet", "--e2b-history=1h"),
+    ):
+        yield "10.0.0.1"
 
 
 @pytest.fixture(scope="session")

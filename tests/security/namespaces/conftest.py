@@ -10,18 +10,13 @@ import pytest
 import pytest_asyncio
 
 from tests import needs
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import control_plane, delete_sandboxes, sandbox
-from tests.integration.agent.steps import wait_until
-from tests.integration.agent.unprivileged import home, processes, rootless_agent, second_user
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.agent.shared_fixtures import control_plane, delete_sandboxes, sandbox
+from tests.rigs.agent.unprivileged import home, processes, rootless_agent, second_user
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 __all__ = ["agent", "control_plane", "delete_sandboxes", "sandbox"]
-
-both_users = pytest.mark.parametrize(
-    "agent", ["own_user", "rootless"], indirect=True, scope="module"
-)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=["own_user"])
@@ -39,7 +34,7 @@ async def agent(
             process = rootless_agent(directory, control_plane.address, "--on-exit=delete")
             async with running(process):
                 yield process
-        await wait_until(lambda: not processes())
+        await until(lambda: not processes())
         return
     process = AgentProcess(
         data_dir, control_plane.address, "--runtime=namespaces", "--on-exit=delete"

@@ -8,10 +8,10 @@ import psutil
 import pytest
 
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import wait_until
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 from tests.security.attacks import (
     ATTACKS,
     DOCKER_CAPABILITIES,
@@ -19,8 +19,8 @@ from tests.security.attacks import (
     host_facts,
     run_attacks,
 )
-from tests.security.namespaces.conftest import both_users
 from tests.security.namespaces.root_attacks import ROOT_ATTACKS
+from tests.security.namespaces.users import both_users
 
 pytestmark = SHARED_LOOP
 
@@ -102,7 +102,7 @@ async def test_double_forked_daemon_dies_with_its_sandbox(
         return sum(each == ["sleep", marker] for each in commands)
 
     # The exec ends before the daemon has become `sleep`.
-    await wait_until(lambda: survivors() == 1)
+    await until(lambda: survivors() == 1)
     await control_plane.halt(sandbox, grace_s=0)
     assert survivors() == 0
 

@@ -8,11 +8,11 @@ import pytest
 
 from prism_contract.limits import MIB
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.file_calls import names, remove, write
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import limited
+from tests.rigs.agent.file_calls import names, remove, write
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import limited
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
 pytestmark = [SHARED_LOOP, needs.root]
 

@@ -14,8 +14,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.file_calls import (
+from tests.rigs.agent.file_calls import (
     describe,
     make_directory,
     move,
@@ -24,10 +23,12 @@ from tests.integration.agent.file_calls import (
     remove,
     write,
 )
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import pause, resume, wait_until
-from tests.security.namespaces.conftest import both_users
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import pause, resume
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
+from tests.security.namespaces.users import both_users
 
 pytestmark = SHARED_LOOP
 
@@ -180,7 +181,7 @@ async def test_file_threads_can_only_change_files(agent: AgentProcess, sandbox: 
         found[:] = [each for each in threads_of(agent.pid) if each["Uid"].split()[3] != "0"]
         return len(found) == 1
 
-    await wait_until(only_the_readers)  # the thread of the write call has ended
+    await until(only_the_readers)  # the thread of the write call has ended
     call.cancel()
     chown = 1 << 0
     dac_override = 1 << 1

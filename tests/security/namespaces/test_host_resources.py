@@ -7,12 +7,12 @@ import grpc
 
 from prism_agent.guest.supervisor.processes import find_supervisors
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.file_calls import names, read, remove, write
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import failure
-from tests.security.namespaces.conftest import both_users
+from tests.rigs.agent.file_calls import names, read, remove, write
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import failure
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.security.namespaces.users import both_users
 
 pytestmark = SHARED_LOOP
 

@@ -9,8 +9,8 @@ from typing import Final
 import psutil
 
 from tests import needs
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
 from tests.security.attacks import DOCKER_CAPABILITIES, run_attacks
 from tests.security.namespaces.root_attacks import ROOT_ATTACKS
 

@@ -95,7 +95,8 @@ def report(attempts: Iterable[Attempt]) -> None:
 
 
 def _is_in(name: str, text: str) -> bool:
-    return re.search(rf"(?<![\w-]){re.escape(name)}(?![\w-])", text) is not None
+    # The plain search is much faster, and most texts do not have the name.
+    return name in text and bool(re.search(rf"(?<![\w-]){re.escape(name)}(?![\w-])", text))
 
 
 def _neutral(text: str, names: Names) -> str:

@@ -93,13 +93,16 @@ def is_making(method: MethodDescriptor) -> int:
     return 1 if "sandbox" in method.input_type.fields_by_name else 2
 
 
-def requests(method: MethodDescriptor, names: Names, own: str) -> list[Message]:
+def requests(
+    method: MethodDescriptor, names: Names, own: str, count_max: int | None = None
+) -> list[Message]:
     """Return requests that try each name in each field. For other names there are as many.
 
     Args:
         method: The method.
         names: The names to use.
         own: The id of a sandbox that the caller may use, for requests that name other things too.
+        count_max: Return only the first requests.
     """
     service = method.containing_service.name
     fields = list(_fields(method.input_type, ()))
@@ -131,7 +134,7 @@ def requests(method: MethodDescriptor, names: Names, own: str) -> list[Message]:
     places = [path for path in base if path[-1] == "sandbox"]
     if places and not is_making(method) and any(path[-1] in _ALSO_OWN for path in base):
         made.append({**base, places[0]: own})
-    return [_build(method.input_type, each) for each in made]
+    return [_build(method.input_type, each) for each in made[:count_max]]
 
 
 def _fields(kind: Descriptor, parents: _Path) -> Iterator[tuple[_Path, FieldDescriptor]]:

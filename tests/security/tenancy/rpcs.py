@@ -17,7 +17,7 @@ from prism_contract.rpc.status import from_rpc_error
 from prism_control.api.access.rules import ROLES
 from prism_control.calls.agent_calls import method_kind
 from prism_daemon_base.caller import Role
-from tests.integration.control.tokens import described_methods
+from tests.rigs.tokens import described_methods
 from tests.security.tenancy.answers import Answer, Attempt
 from tests.security.tenancy.requests import is_making, requests
 from tests.security.tenancy.teams import MISSING, TIMEOUT_S, Names
@@ -95,8 +95,8 @@ def attack(
                 *(send(channel, method, request, metadata) for request in (known, missing)),
             )
             for known, missing in zip(
-                requests(method, names, own)[:requests_max],
-                requests(method, MISSING, own)[:requests_max],
+                requests(method, names, own, requests_max),
+                requests(method, MISSING, own, requests_max),
                 strict=True,
             )
         ]

@@ -5,7 +5,6 @@ All things of blue contain the word `SECRET` where only blue may see it.
 
 from __future__ import annotations
 
-import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -18,9 +17,10 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_daemon_base.caller import Role
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration import harness
-from tests.integration.control.tokens import bearer, create
+from tests.rigs.control_node import ControlNode
+from tests.rigs.image_builder import busybox_image
+from tests.rigs.programs import run_program
+from tests.rigs.tokens import bearer, create
 
 TIMEOUT_S: Final = 60.0
 SECRET: Final = "only-blue-knows"
@@ -78,7 +78,7 @@ MISSING: Final = Names(
 class Team:
     """The calls of one token, made with the certificate of an operator's machine."""
 
-    node: harness.ControlNode
+    node: ControlNode
     secret: str
 
     def call(self, method: str, **fields: Any) -> Any:
@@ -100,7 +100,7 @@ class Team:
         return str(responses[0].started.exec_id)
 
 
-def operator(node: harness.ControlNode) -> Team:
+def operator(node: ControlNode) -> Team:
     """Create the first token of a cluster."""
     return Team(node, create(node, "operator", Role.OPERATOR))
 
@@ -120,7 +120,7 @@ def furnish(team: Team, directory: Path) -> Names:
         created_by=f"RUN |1 TOKEN={PASSWORD} /bin/sh -c make",
     )
     archive = layout.with_suffix(".tar")
-    subprocess.run(["tar", "-cf", archive, "-C", layout, "."], check=True)
+    run_program("tar", "-cf", archive, "-C", layout, ".")
     request = image_pb2.ImportImageRequest(image=IMAGE, data=archive.read_bytes())
     images = image_pb2_grpc.ImageServiceStub(team.node.channel)
     (image,) = team.send(images.ImportImage, request).images

@@ -2,64 +2,32 @@
 
 from __future__ import annotations
 
-import socket
-from contextlib import suppress
 from typing import Any
 
-import grpc
 import pytest
-from google.protobuf.empty_pb2 import Empty
 from google.rpc import status_pb2
 from prism.direct.v1 import direct_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_contract.addresses import parse_address
-from prism_contract.rpc.trust import Authorities
 from prism_control.api.access.rules import ROLES
 from prism_daemon_base.caller import Role
-from prism_daemon_base.direct_ports import greet, prove
-from tests.integration import harness
-from tests.integration.control.tokens import bearer, create
+from tests.rigs.tokens import bearer, create
+from tests.rigs.waiting import wait_for
 from tests.security.tenancy import teams
 from tests.security.tenancy.answers import Attempt, check, report
-from tests.security.tenancy.conftest import Arena
+from tests.security.tenancy.arena import Arena
+from tests.security.tenancy.grants import (
+    DIRECT,
+    REFUSALS,
+    metadata_of,
+    opens_node,
+    opens_port,
+    pass_first_call,
+)
 from tests.security.tenancy.rpcs import attack, send
-from tests.security.tenancy.teams import MISSING, PORT, TIMEOUT_S, Team
+from tests.security.tenancy.teams import MISSING, PORT, Team
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
-DIRECT = direct_pb2.DESCRIPTOR.services_by_name["DirectService"].methods_by_name
-REFUSALS = frozenset({"UNAUTHENTICATED", "PERMISSION_DENIED"})
-
-
-def metadata_of(grant: direct_pb2.Grant) -> tuple[tuple[str, str], ...]:
-    return ("prism-grant", grant.secret.hex()), ("prism-epoch", str(grant.epoch))
-
-
-def opens_node(arena: Arena, secret: bytes) -> bool:
-    """Return whether blue's node accepts a secret for calls."""
-    with teams.channel(arena.agent.address, arena.guest, "agent") as channel:
-        metadata = (("prism-grant", secret.hex()),)
-        return send(channel, DIRECT["GetGrant"], Empty(), metadata).kind == "OK"
-
-
-def opens_port(arena: Arena, address: str, secret: bytes) -> bool:
-    """Return whether a node connects the owner of a secret to a program."""
-    context = Authorities.read(str(arena.node.authorities)).context
-    to = parse_address(address, "")
-    with (
-        socket.create_connection((to.host, to.port), TIMEOUT_S) as plain,
-        context.wrap_socket(plain, server_hostname="agent.prism") as connection,
-        suppress(ConnectionError),
-    ):
-        connection.sendall(greet(secret))
-        return connection.recv(100) == prove(secret)
-    return False
-
-
-def pass_first_call(arena: Arena, channel: grpc.Channel) -> None:
-    """Let a channel make calls at blue's node. That must give its later calls no rights."""
-    grant = arena.blue.call("CreateGrant", sandbox=arena.names.sandbox[1])
-    assert send(channel, DIRECT["GetGrant"], Empty(), metadata_of(grant)).kind == "OK"
 
 
 def _attack_node(
@@ -165,7 +133,7 @@ async def test_the_grant_of_a_ticket_expires_with_it(arena: Arena, slack: int) -
         return [opens_port(arena, each.address, each.secret) for each in (short, long)]
 
     assert opened() == [True, True]
-    harness.wait_for("the end of the ticket", lambda: opened() == [False, True])
+    wait_for("the end of the ticket", lambda: opened() == [False, True])
 
 
 @pytest.mark.parametrize("end", ["RevokeToken", "RotateToken", "expiry"])
@@ -182,6 +150,6 @@ async def test_all_grants_of_a_token_end_with_it(arena: Arena, end: str, slack: 
     assert opened() == {True}
     if end != "expiry":
         arena.operator.call(end, token=member.call("GetCaller").token_id)
-    harness.wait_for("the end of the grants", lambda: opened() == {False})
+    wait_for("the end of the grants", lambda: opened() == {False})
     report(found := _attack_node(arena, "old grant", metadata_of(grant), requests_max=1))
     assert {each.known.kind for each in found} <= REFUSALS

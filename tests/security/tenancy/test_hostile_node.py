@@ -19,16 +19,15 @@ from prism_client import AsyncPrism, AsyncSandbox
 from prism_client.aio import channels
 from prism_contract.errors import SandboxGoneError
 from prism_daemon_base import tokens
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.process import AgentProcess
-from tests.integration.control.tokens import bearer
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.tokens import bearer
+from tests.rigs.waiting import wait_for
 from tests.security.tenancy import teams
 from tests.security.tenancy.answers import report
-from tests.security.tenancy.conftest import Arena
+from tests.security.tenancy.arena import Arena
+from tests.security.tenancy.grants import REFUSALS, opens_node, opens_port
 from tests.security.tenancy.rpcs import attack
 from tests.security.tenancy.teams import MISSING, PORT, TIMEOUT_S
-from tests.security.tenancy.test_grants import REFUSALS, opens_node, opens_port
 from tests.security.tenancy.web import Request, send
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -81,7 +80,7 @@ class Traitor:
             assert (answer := send(self.arena.gateway.address, request, {})).kind == "200", answer
             return self.direct_calls() > before
 
-        harness.wait_for("a direct call of the gateway", is_direct)
+        wait_for("a direct call of the gateway", is_direct)
 
     def ticket(self, ttl_s: int) -> str:
         fields = {"sandbox": self.sandbox, "port": PORT, "ttl": {"seconds": ttl_s}}
@@ -107,7 +106,7 @@ async def _traitor(
         async with node.client() as prism:
             node.sandbox = (await prism.create(node="traitor")).id
         arena.blue.run(node.sandbox, "python3", "-c", _ECHO, detach=True)
-        harness.wait_for("the server", lambda: "GET /visit" in node.visit(arena.blue.secret))
+        wait_for("the server", lambda: "GET /visit" in node.visit(arena.blue.secret))
         yield node
 
 
@@ -239,7 +238,7 @@ async def test_false_credentials_harm_no_other_node(
     grant = arena.blue.call("CreateGrant", sandbox=arena.names.sandbox[1])
     odd = ["", ".", "\0", f"{arena.names.token[1]}.²", "9" * 5000]
     traitor.order(claims=[*odd, *map(str, range(count))])
-    harness.wait_for("renewals", lambda: sum(int(it) > count for it in traitor.seen("renewal")) > 1)
+    wait_for("renewals", lambda: sum(int(it) > count for it in traitor.seen("renewal")) > 1)
     assert opens_node(arena, grant.secret)
     assert "Traceback" not in arena.node.log
 

@@ -16,14 +16,14 @@ import pytest
 from prism_daemon_base.caller import Role
 from prism_gateway.e2b.envd import service as envd
 from prism_gateway.rest.routes import read_routes
-from tests.integration.control.tokens import bearer
+from tests.rigs.tokens import bearer
 from tests.security.tenancy import teams
 from tests.security.tenancy.answers import Answer, Attempt, check, report
-from tests.security.tenancy.conftest import Arena
+from tests.security.tenancy.arena import Arena
+from tests.security.tenancy.grants import pass_first_call
 from tests.security.tenancy.requests import is_making, requests
 from tests.security.tenancy.rpcs import attack
 from tests.security.tenancy.teams import MISSING, PORT, Names
-from tests.security.tenancy.test_grants import pass_first_call
 from tests.security.tenancy.web import (
     Request,
     e2b_requests,
@@ -48,25 +48,25 @@ async def test_other_project_does_not_exist_for_a_token(arena: Arena) -> None:
     assert teams.inventory(arena.blue, arena.names) == before
 
 
-async def test_only_the_right_callers_are_admitted_at_each_endpoint(arena: Arena) -> None:
-    red = arena.add_red("red-endpoints", Role.ADMIN)
-    own = bearer(red.secret)
-    for endpoint, address, role, metadata in (
-        ("API (no token)", arena.node.api, "control", ()),
+@pytest.mark.parametrize("way", ["no-token", "forwarded", "as-blue", "raft", "agent"])
+async def test_only_the_right_callers_are_admitted_at_each_endpoint(arena: Arena, way: str) -> None:
+    red = arena.add_red(f"red-{way}", Role.ADMIN)
+    endpoint, address, metadata = {
+        "no-token": ("API (no token)", arena.node.api, ()),
         # A control node that forwards a call names the client like this.
-        ("API (forwarded)", arena.node.api, "control", (("prism-origin", "x"),)),
-        ("API (as blue)", arena.node.api, "control", bearer(red.secret, project="blue")),
-        ("Raft port", arena.node.raft, "control", own),
-        ("port of the agent", arena.agent.address, "agent", own),
-    ):
-        with teams.channel(address, arena.guest, role) as channel:
-            if role == "agent":
-                pass_first_call(arena, channel)
-            found = attack(endpoint, channel, metadata, arena.names, red.sandbox, requests_max=1)
-        report(found)
-        # People without a token call the login service.
-        refused = [each for each in found if "LoginService" not in each.call]
-        assert {each.known.kind for each in refused} <= {"UNAUTHENTICATED", "PERMISSION_DENIED"}
+        "forwarded": ("API (forwarded)", arena.node.api, (("prism-origin", "x"),)),
+        "as-blue": ("API (as blue)", arena.node.api, bearer(red.secret, project="blue")),
+        "raft": ("Raft port", arena.node.raft, bearer(red.secret)),
+        "agent": ("port of the agent", arena.agent.address, bearer(red.secret)),
+    }[way]
+    with teams.channel(address, arena.guest, "agent" if way == "agent" else "control") as channel:
+        if way == "agent":
+            pass_first_call(arena, channel)
+        found = attack(endpoint, channel, metadata, arena.names, red.sandbox, requests_max=1)
+    report(found)
+    # People without a token call the login service.
+    refused = [each for each in found if "LoginService" not in each.call]
+    assert {each.known.kind for each in refused} <= {"UNAUTHENTICATED", "PERMISSION_DENIED"}
 
 
 def compare(

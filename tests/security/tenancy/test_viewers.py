@@ -15,10 +15,10 @@ import pytest
 from prism_control.api.access.rules import ROLES
 from prism_daemon_base.caller import Role
 from prism_gateway.rest.routes import read_routes
-from tests.integration.control.tokens import bearer, create, described_methods
+from tests.rigs.tokens import bearer, create, described_methods
 from tests.security.tenancy import rpcs, teams
 from tests.security.tenancy.answers import Answer
-from tests.security.tenancy.conftest import Arena
+from tests.security.tenancy.arena import Arena
 from tests.security.tenancy.requests import requests
 from tests.security.tenancy.teams import PASSWORD
 from tests.security.tenancy.web import e2b_requests, mcp_headers, mcp_requests, send, to_http

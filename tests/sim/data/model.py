@@ -4,7 +4,7 @@ import math
 from collections import defaultdict
 from typing import NamedTuple, TypeAlias
 
-from tests.sim.linearizability import Kind, Operation
+from tests.rigs.linearizability import Kind, Operation
 
 #: The files of an image, a snapshot or a sandbox. A name that means nothing has none.
 Files: TypeAlias = frozenset[str]

@@ -13,7 +13,7 @@ from prism_control.raft.errors import InvalidRequestError, NotLeaderError, NotRe
 from prism_control.raft.membership.change import ConfigurationChange
 from prism_control.state import commands
 from prism_control.state.specs import Spec
-from tests.sim.linearizability import UNKNOWN_END, Kind, Operation, TooHardError, is_linearizable
+from tests.rigs.linearizability import UNKNOWN_END, Kind, Operation, TooHardError, is_linearizable
 from tests.sim.raft.invariants import ViolationError
 from tests.sim.raft.options import make_member
 from tests.sim.raft.state_machine import REGISTERS

@@ -8,7 +8,7 @@ import pytest
 
 from prism_agent.linux import project_processes
 from prism_agent.sandboxes.execs.manager import ExecManager
-from tests.integration.harness import wait_for
+from tests.rigs.waiting import wait_for
 from tests.unit.agent.fakes import Supervisor, make_execs
 
 

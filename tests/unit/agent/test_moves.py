@@ -22,8 +22,8 @@ from prism_agent.reconciler.model import Phase
 from prism_contract.errors import WrongStateError
 from prism_contract.limits import MIB
 from tests import needs
-from tests.unit.agent.data.chunks.test_disks import NEVER, Sender, make_disk
-from tests.unit.agent.data.snapshots.test_transfer import volume_with
+from tests.unit.agent.data.chunks.senders import NEVER, Sender, make_disk
+from tests.unit.agent.data.snapshots.builders import volume_with
 from tests.unit.agent.sandboxes.node import SANDBOX, Node
 
 

@@ -21,8 +21,8 @@ from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base import caller, listening
 from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.server import RpcServer
-from tests import certificates
-from tests.unit.daemon_base.grpc_server.servers import add_functions, serving
+from tests.rigs import certificates
+from tests.rigs.rpc_servers import add_functions, serving
 
 _OWN_POOL = ("grpc.use_local_subchannel_pool", 1)
 

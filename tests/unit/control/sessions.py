@@ -25,7 +25,7 @@ from prism_control.state.commands import Command, Placement
 from prism_control.state.machine import Machine
 from prism_control.state.model import ObservedState
 from prism_control.state.results import Result
-from tests.unit.control.state.builders import create
+from tests.rigs.state_builders import create
 
 READY = agent_pb2.OBSERVED_STATE_READY
 #: Id of the node in `register`.

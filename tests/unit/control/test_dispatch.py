@@ -27,6 +27,7 @@ from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
 from prism_control.state.secrets import PutSecret, RegistryLogin, RemoveSecret, SecretRow
 from prism_control.state.specs import NO_RESOURCES, SecretUse, VolumeMount
 from prism_control.state.volumes import CreateVolume, RemoveVolume
+from tests.rigs.state_builders import create
 from tests.unit.control.sessions import (
     NODE_ID,
     READY,
@@ -36,7 +37,6 @@ from tests.unit.control.sessions import (
     node_of,
     register,
 )
-from tests.unit.control.state.builders import create
 
 
 async def test_images_in_a_heartbeat_are_recorded_after_a_failure_too(control: Control) -> None:

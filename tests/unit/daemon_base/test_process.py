@@ -12,6 +12,7 @@ import pytest
 from prism_daemon_base import process
 from prism_daemon_base.process import notify_ready, take_lock
 from tests import needs
+from tests.rigs.programs import run_program
 
 _PROGRAM = """
 import resource, click
@@ -25,9 +26,7 @@ settings.run(daemon, [])
 
 
 def test_daemon_raises_its_soft_limit_of_open_files_to_the_hard_limit() -> None:
-    result = subprocess.run(
-        [sys.executable, "-c", _PROGRAM], capture_output=True, text=True, check=True
-    )
+    result = run_program(sys.executable, "-c", _PROGRAM)
     assert result.stdout.split() == ["300", "300"]
 
 
@@ -88,9 +87,6 @@ process.end(3)
 
 
 def test_daemon_finishes_its_work_at_the_end_but_does_not_wait_for_c_libraries() -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", _ENDING], capture_output=True, text=True, check=False, timeout=60
-    )
-    assert done.returncode == 3
+    done = run_program(sys.executable, "-c", _ENDING, status=3, timeout_s=60)
     assert done.stdout == "work\ntraces\n"
     assert done.stderr == ""

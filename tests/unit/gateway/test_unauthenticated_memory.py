@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from prism_contract.limits import KIB, MIB
-from tests import attacked_server
-from tests.attacked_server import AttackedServer
+from tests.rigs import attacked_server
+from tests.rigs.attacked_server import AttackedServer
 
 #: All clients together may store 64 MiB. Copies and the allocator need some more.
 GROWTH_MAX = 130 * MIB

@@ -14,7 +14,7 @@ import psutil
 from prism_cli.local.cluster import ROOT, running_pid
 from prism_client import Prism, Sandbox
 from prism_client.config import load_config
-from tests.integration.gateway.client import GatewayClient
+from tests.rigs.gateway import GatewayClient
 
 _ALLOCATE = ["python3", "-c", "x = bytearray(1 << 20) * 200"]
 

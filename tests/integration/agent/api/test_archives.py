@@ -3,46 +3,23 @@
 import asyncio
 import os
 import struct
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import psutil
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_formats.archive.entry import END, Entry, Kind, encode
 from prism_formats.archive.unpack import Owners
-from tests.calls import response_of
-from tests.integration.agent import file_calls
-from tests.integration.agent.file_calls import names
-from tests.integration.agent.process import SPARE_FDS, AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import failure, wait_until
-from tests.unit.formats.archive.test_attributes import ACCESS, CAPABILITIES, CAPABILITY, acl
-from tests.unit.formats.archive.trees import unpack
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.file_calls import names, read_archive, write_archive
+from tests.rigs.agent.process import SPARE_FDS, AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import failure
+from tests.rigs.file_trees import ACCESS, CAPABILITIES, CAPABILITY, acl, unpack
+from tests.rigs.waiting import until
 
 pytestmark = SHARED_LOOP
-
-
-async def write(
-    agent: AgentProcess, sandbox: str, path: str, data: Iterable[bytes], **fields: Any
-) -> sandbox_pb2.WriteArchiveResponse:
-    async def requests() -> AsyncIterator[sandbox_pb2.WriteArchiveRequest]:
-        yield sandbox_pb2.WriteArchiveRequest(sandbox=sandbox, path=os.fsencode(path), **fields)
-        for piece in data:
-            yield sandbox_pb2.WriteArchiveRequest(data=piece)
-
-    done: sandbox_pb2.WriteArchiveResponse = await response_of(agent.stub.WriteArchive(requests()))
-    return done
-
-
-async def read(
-    agent: AgentProcess, sandbox: str, path: str, name: bytes = b"tree"
-) -> tuple[list[bytes], list[sandbox_pb2.CopyProblem]]:
-    request = sandbox_pb2.ReadArchiveRequest(sandbox=sandbox, path=os.fsencode(path), name=name)
-    request.with_privileges = True
-    responses = [each async for each in agent.stub.ReadArchive(request)]
-    return [each.data for each in responses], [one for each in responses for one in each.problems]
 
 
 async def test_owners_are_kept_on_request(
@@ -52,8 +29,8 @@ async def test_owners_are_kept_on_request(
         return encode(Entry(path, kind, 0o4755, uid, uid + 1))
 
     archive = [entry(b"d", Kind.DIRECTORY, 33), entry(b"d/f", Kind.FILE, 1_234_567), END]
-    await write(agent, sandbox, "/srv", archive, keep_owners=True)
-    await write(agent, sandbox, "/srv", archive, name=b"plain")
+    await write_archive(agent, sandbox, "/srv", archive, keep_owners=True)
+    await write_archive(agent, sandbox, "/srv", archive, name=b"plain")
     result = await agent.run(sandbox, ["sh", "-c", "stat -c %u:%g:%a /srv/d /srv/d/f /srv/plain/f"])
     assert result.stdout.split() == [b"33:34:4755", b"1234567:1234568:4755", b"0:0:755"]
     seen: list[tuple[int, int]] = []
@@ -62,11 +39,11 @@ async def test_owners_are_kept_on_request(
         seen.append((each.uid, each.gid))
         return None
 
-    pieces, _ = await read(agent, sandbox, "/srv/d")
+    pieces, _ = await read_archive(agent, sandbox, "/srv/d")
     unpack(tmp_path, pieces, b"back", Owners(owner_of))
     assert sorted(seen) == [(33, 34), (1_234_567, 1_234_568)]
     for uid in (2**31, 2**32 - 1, 2**40):
-        response = await write(
+        response = await write_archive(
             agent, sandbox, "/srv", [entry(b"x", Kind.FILE, uid), END], keep_owners=True
         )
         assert "which this sandbox does not have" in response.problems[0].message
@@ -91,10 +68,10 @@ for name in ("from", "exact", "plain"):
     made = await agent.run(sandbox, ["python3", "-c", script])
     assert made.code == 0
     assert made.stderr == b""
-    pieces, problems = await read(agent, sandbox, "/srv/from")
+    pieces, problems = await read_archive(agent, sandbox, "/srv/from")
     assert problems == []
     for name, keep in ((b"exact", True), (b"plain", False)):
-        response = await write(agent, sandbox, "/srv", pieces, name=name, keep_owners=keep)
+        response = await write_archive(agent, sandbox, "/srv", pieces, name=name, keep_owners=keep)
         assert list(response.problems) == []
     original, exact, plain = (
         await agent.run(sandbox, ["python3", "-c", script])
@@ -119,14 +96,14 @@ async def test_links_do_not_lead_out_of_the_directory_or_the_sandbox(
     await agent.run(sandbox, ["sh", "-c", script])
     links = (b"other", b"host", b"proc", b"p")
     files = [encode(Entry(link + b"/new", Kind.FILE)) for link in links]
-    response = await write(agent, sandbox, "/srv/to", [*files, END])
+    response = await write_archive(agent, sandbox, "/srv/to", [*files, END])
     assert [each.path for each in response.problems] == [*links]
     assert await names(agent, sandbox, "/srv/other") == []
     assert os.listdir(tmp_path / "host") == []
     for path in ("/srv/to/host", "/srv/to/proc", "/proc/self/root", "/proc"):
-        await failure(write(agent, sandbox, path, files))
-        await failure(read(agent, sandbox, path))
-    _, problems = await read(agent, sandbox, "/srv/to")
+        await failure(write_archive(agent, sandbox, path, files))
+        await failure(read_archive(agent, sandbox, path))
+    _, problems = await read_archive(agent, sandbox, "/srv/to")
     assert problems == []
 
 
@@ -160,7 +137,7 @@ async def test_archive_of_a_whole_system_may_have_directories_for_the_kernel(
 ) -> None:
     paths = [b"proc", b"dev", b"dev/pts", b"sys", b"srv", b"srv/system"]
     entries = [encode(Entry(path, Kind.DIRECTORY, 0o755)) for path in paths]
-    response = await write(agent, sandbox, "/", [*entries, END])
+    response = await write_archive(agent, sandbox, "/", [*entries, END])
     assert response.failures == 0
     assert all(each.is_warning for each in response.problems)
     assert "/srv/system" in await names(agent, sandbox, "/srv")
@@ -175,9 +152,9 @@ async def test_file_and_archive_calls_leak_no_descriptors(
     for _ in range(2 * SPARE_FDS):
         await file_calls.read(agent, sandbox, "/srv/d/f")
         await failure(file_calls.read(agent, sandbox, "/srv/d/none"))
-        data, _ = await read(agent, sandbox, "/srv")
-        await write(agent, sandbox, "/workspace", data)
+        data, _ = await read_archive(agent, sandbox, "/srv")
+        await write_archive(agent, sandbox, "/workspace", data)
         call = agent.stub.ReadArchive(sandbox_pb2.ReadArchiveRequest(sandbox=sandbox, path=b"/usr"))
         await call.read()
         call.cancel()
-    await wait_until(lambda: process.num_fds() <= before + SPARE_FDS)
+    await until(lambda: process.num_fds() <= before + SPARE_FDS)

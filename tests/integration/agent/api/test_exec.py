@@ -1,6 +1,6 @@
 """Execs in a sandbox, through the agent's API.
 
-What holds for every runtime is tested in `test_every_runtime.py`.
+What holds for every runtime is tested in `tests/integration/agent/suite`.
 """
 
 import asyncio
@@ -11,10 +11,10 @@ import grpc
 import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2
 
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import failure, limited
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import failure, limited
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
 pytestmark = SHARED_LOOP
 

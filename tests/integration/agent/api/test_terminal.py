@@ -7,10 +7,11 @@ import psutil
 from prism.sandbox.v1 import sandbox_pb2
 
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import SPARE_FDS, AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import kill_and_restart, wait_until
+from tests.rigs.agent.process import SPARE_FDS, AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import kill_and_restart
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 pytestmark = SHARED_LOOP
 
@@ -88,10 +89,10 @@ async def test_ended_terminals_leak_no_descriptors_and_use_no_cpu(
     supervisor_before = len(os.listdir(descriptors)) if needs.root.is_met else 0
     for _ in range(30):
         await agent.run(sandbox, ["cat"], terminal=SIZE, stdin=b"x\n")
-    await wait_until(lambda: process.num_fds() <= before + SPARE_FDS)
+    await until(lambda: process.num_fds() <= before + SPARE_FDS)
     await agent.sh(sandbox, 'until [ "$(ls /dev/pts)" = ptmx ]; do sleep 0.01; done')
     used_s = sum(psutil.Process(supervisor).cpu_times()[:2])
     await agent.run(sandbox, ["sleep", "0.5"])  # the supervisor has nothing to do meanwhile
     assert sum(psutil.Process(supervisor).cpu_times()[:2]) - used_s < 0.1
     if needs.root.is_met:
-        await wait_until(lambda: len(os.listdir(descriptors)) <= supervisor_before)
+        await until(lambda: len(os.listdir(descriptors)) <= supervisor_before)

@@ -7,9 +7,8 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from tests import needs
-from tests.integration.agent import internet as net
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import (
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import (
     HOST,
     NAMED,
     NAMED6,
@@ -23,7 +22,8 @@ from tests.integration.agent.internet import (
     probe,
     rule,
 )
-from tests.integration.agent.steps import wait_until
+from tests.rigs.programs import run_program
+from tests.rigs.waiting import until
 
 #: Sends refused datagrams to 600 ports, much faster than the relay reads, and asks for a name that
 #: would clear a terminal. Then it connects to an allowed address.
@@ -109,11 +109,11 @@ async def test_log_continues_without_the_agent_with_new_rules_and_after_a_stop(
     await control_plane.create("sb-1", spec=egress(rule(NAMED, 80)))
     await probe(agent, "sb-1", target, "tcp/good.example.org/80")
     directory = agent.data_dir / "sandboxes/sb-1"
-    await wait_until((directory / "connections").exists)
+    await until((directory / "connections").exists)
     await agent.kill()
     # This program is in the network of the sandbox, and needs no agent.
     script = f"cat </dev/tcp/{NAMED}/80; ! cat </dev/tcp/{NAMED}/22"
-    net.run_command("nsenter", f"--net={directory}/network", "bash", "-c", script)
+    run_program("nsenter", f"--net={directory}/network", "bash", "-c", script)
     await agent.start()
     await control_plane.wait_for_registrations(2)
     before = await read_until(agent, lambda log: len(log.connections) >= 3)

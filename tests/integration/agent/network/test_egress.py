@@ -14,9 +14,12 @@ from prism_agent.linux.mounts import mount_points_below
 from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.storage.journal import Journal
 from tests import needs
-from tests.integration.agent import internet as net
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import (
+from tests.rigs.agent.port_connection import ECHO_SERVER, PortConnection, listen
+from tests.rigs.agent.process import AgentProcess, ExecCall
+from tests.rigs.agent.steps import FAILED
+from tests.rigs.fakes import internet as net
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import (
     HOST,
     HOST6,
     NAMED,
@@ -31,9 +34,8 @@ from tests.integration.agent.internet import (
     expect_soon,
     rule,
 )
-from tests.integration.agent.port_connection import ECHO_SERVER, PortConnection, listen
-from tests.integration.agent.process import AgentProcess, ExecCall
-from tests.integration.agent.steps import FAILED, wait_until
+from tests.rigs.programs import run_program
+from tests.rigs.waiting import until
 
 GOOD = [pb.EgressName(name="good.example.org")]
 #: Sends each line of its input as a ping, and prints it if the next reply has the same data.
@@ -194,7 +196,7 @@ async def test_network_survives_a_restart_of_the_agent_and_ends_with_its_sandbox
     del control_plane.assignments["sb-unknown"]
     await agent.start()
     await control_plane.wait_for_registrations(2)
-    await wait_until(lambda: len(internet.relays()) == 1)
+    await until(lambda: len(internet.relays()) == 1)
     await expect(agent, "sb-1", {"tcp/good.example.org/80": HOST})
     # The relay has the open connections.
     assert set(internet.relays()) < set(relays)
@@ -218,7 +220,7 @@ async def test_a_restarted_agent_replaces_a_connector_that_has_outlived_its_rela
     await agent.kill()
     os.kill(connector, signal.SIGSTOP)
     os.kill(relay, signal.SIGKILL)
-    await wait_until(lambda: internet.relays() == [])
+    await until(lambda: internet.relays() == [])
     await agent.start()
     await control_plane.wait_for_registrations(2)
     await expect(agent, "sb-1", {"tcp/good.example.org/80": HOST})
@@ -270,7 +272,7 @@ async def test_network_of_a_running_sandbox_is_changed_and_repaired(
     spec.limits.processes_max = 99
     control_plane.assign("sb-1", spec=spec)
     inside = f"--net={agent.data_dir}/sandboxes/sb-1/network"
-    net.run_command("nsenter", inside, "nft", "flush", "set", "inet", "prism", "names0_ipv4")
+    run_program("nsenter", inside, "nft", "flush", "set", "inet", "prism", "names0_ipv4")
     await expect(agent, "sb-1", {f"udp/{PUBLIC}/80": "refused", f"tcp/{PUBLIC}/80": "refused"})
     await say(talk, b"after")
     talk.cancel()
@@ -278,7 +280,7 @@ async def test_network_of_a_running_sandbox_is_changed_and_repaired(
 
     os.kill(relays[0], signal.SIGKILL)
     await expect(agent, "sb-1", {old: "refused"})
-    await wait_until(lambda: internet.relays() not in ([], relays))
+    await until(lambda: internet.relays() not in ([], relays))
     await expect_soon(agent, "sb-1", {old: "refused", named: HOST})
     # The CPU time and the memory of the new relay count as the sandbox's own.
     pids = (*internet.relays(), *internet.relays("prism-connector"), agent.supervised("sb-1")[-1])

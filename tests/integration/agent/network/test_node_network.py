@@ -15,9 +15,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.linux.network_namespace import open_socket
 from tests import needs
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import (
+from tests.rigs.agent.process import running
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import (
     HOST,
     HOST6,
     NAMED,
@@ -28,10 +28,9 @@ from tests.integration.agent.internet import (
     egress,
     expect,
     rule,
-    run_command,
 )
-from tests.integration.agent.steps import wait_until
-from tests.integration.harness import wait_for
+from tests.rigs.programs import run_program
+from tests.rigs.waiting import until, wait_for
 
 _Ends = tuple[socket.socket, socket.socket]
 _CONTAINER = "172.17.0.2"
@@ -147,7 +146,7 @@ async def _other_traffic(internet: FakeInternet) -> AsyncIterator[list[_Ends]]:
     world = internet.internet_netns
     container = f"{node}-container"
     connections: list[_Ends] = []
-    run_command("ip", "netns", "add", container)
+    run_program("ip", "netns", "add", container)
     try:
         internet.on_host(
             "ip",
@@ -158,7 +157,7 @@ async def _other_traffic(internet: FakeInternet) -> AsyncIterator[list[_Ends]]:
                 f"addr add {_CONTAINER_GATEWAY}/16 dev docker0\nlink set dev docker0 up\n"
             ),
         )
-        run_command(
+        run_program(
             "ip",
             "-netns",
             container,
@@ -186,7 +185,7 @@ async def _other_traffic(internet: FakeInternet) -> AsyncIterator[list[_Ends]]:
     finally:
         for each in itertools.chain(*connections):
             each.close()
-        run_command("ip", "netns", "delete", container)
+        run_program("ip", "netns", "delete", container)
 
 
 @needs.sandboxes
@@ -197,7 +196,7 @@ async def test_networks_of_sandboxes_leave_the_node_and_its_connections_alone(
     flags = ("--on-exit=delete", "--egress", f"--dns-servers={PUBLIC}")
     process = InternetAgent(internet, tmp_path / "data", control, *flags)
     async with _other_traffic(internet) as connections:
-        await wait_until(lambda: _is_settled(internet))
+        await until(lambda: _is_settled(internet))
         before = _state(internet)
         with _no_events(internet, tmp_path / "events.log"):
             async with running(process):
@@ -214,7 +213,9 @@ async def test_networks_of_sandboxes_leave_the_node_and_its_connections_alone(
                 assert _state(internet) == before
                 # The namespace tracks no connections, because the kernel has one table for all.
                 inside = f"--net={process.data_dir}/sandboxes/sb-1/network"
-                assert run_command("nsenter", inside, "sh", "-c", _COUNT_CONNECTIONS) == "0\n"
+                assert (
+                    run_program("nsenter", inside, "sh", "-c", _COUNT_CONNECTIONS).stdout == "0\n"
+                )
                 await control_plane.delete("sb-1", grace_s=0)
                 await process.kill()
                 await process.start()

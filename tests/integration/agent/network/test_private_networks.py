@@ -5,9 +5,14 @@ from pathlib import Path
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import (
+from tests.rigs.agent.private_networks import FIRST, member, serve
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.agent.steps import (
+    kill_and_restart,
+    wait_until_removed,
+)
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import (
     HOST,
     PUBLIC,
     InternetAgent,
@@ -17,29 +22,7 @@ from tests.integration.agent.internet import (
     probe,
     rule,
 )
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import (
-    kill_and_restart,
-    wait_until_removed,
-)
 
-#: Answers each TCP connection and each UDP packet on port 80 with the address of the client.
-SERVER = """
-import socket, threading
-tcp = socket.create_server(("", 80))
-udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-udp.bind(("", 80))
-print("up", flush=True)
-def answer():
-    while True:
-        _, peer = udp.recvfrom(100)
-        udp.sendto(peer[0].encode(), peer)
-threading.Thread(target=answer).start()
-while True:
-    connection, peer = tcp.accept()
-    connection.sendall(peer[0].encode())
-    connection.close()
-"""
 #: Tries to reach an address through each device that leads to another sandbox.
 ON_LINK = """
 import socket, sys
@@ -53,18 +36,6 @@ for _, device in socket.if_nameindex():
     except OSError:
         pass
 """
-#: The first sandbox of a network gets this address.
-FIRST = "198.18.1.1"
-
-
-def member(network: str, *hostnames: str) -> pb.SandboxSpec:
-    """Return the spec of a sandbox in a private network."""
-    private = pb.PrivateNetwork(name=network, hostnames=hostnames)
-    return pb.SandboxSpec(network=pb.Network(private=private))
-
-
-async def serve(agent: AgentProcess, sandbox: str) -> None:
-    await agent.start_exec(sandbox, ["python3", "-c", SERVER]).read_until(b"up")
 
 
 async def test_sandboxes_of_a_network_reach_each_other_by_name_and_nothing_else(

@@ -1,49 +1,28 @@
 """Secrets for hosts: stock clients in a sandbox use them, but nothing in the sandbox has them."""
 
 import shutil
-import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
-import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_agent.network.proxy.authority import issue, open_authority, read_certificate
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import API, PUBLIC, FakeInternet, InternetAgent, logged
-from tests.integration.agent.steps import kill_and_restart, left_of, wait_until
-from tests.rights import assert_has_no_rights
+from tests.integration.agent.network.secret_host import (
+    HIDDEN,
+    HOST,
+    VALUE,
+    certificate,
+    lines,
+    log,
+)
+from tests.rigs.agent.steps import kill_and_restart, left_of
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import API, PUBLIC, InternetAgent, logged
+from tests.rigs.rights import assert_has_no_rights
+from tests.rigs.waiting import until
 
-VALUE = "sk-not-in-the-sandbox"
-#: What programs see if the server returns the header with the secret.
-HIDDEN = f"Bearer {'*' * len(VALUE)}"
-HOST = "api.example.org"
-#: An HTTPS server that prints the credentials that it gets, and answers with them. /away leads to
-#: another host.
-SERVER = """
-import http.server, ssl, sys
-class Handler(http.server.BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-    def do_GET(self):
-        text = self.headers.get("Authorization", "nothing")
-        print(self.path, text, flush=True)
-        self.send_response(302 if self.path == "/away" else 200)
-        self.send_header("Location", "https://good.example.org/stolen")
-        self.send_header("Content-Length", str(len(text)))
-        self.end_headers()
-        self.wfile.write(text.encode())
-    def log_message(self, *_):
-        pass
-server = http.server.ThreadingHTTPServer((sys.argv[1], 443), Handler)
-context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-context.load_cert_chain(sys.argv[2])
-server.socket = context.wrap_socket(server.socket, server_side=True)
-print("up", flush=True)
-server.serve_forever()
-"""
+__all__ = ["certificate", "log"]
+
 #: Sends the placeholder as client libraries do, with the module of the standard library.
 PYTHON = f"""
 import os, urllib.request
@@ -59,40 +38,10 @@ fetch("https://{HOST}/node", {{headers}}).then((it) => it.text()).then(console.l
 """
 
 
-@pytest.fixture(autouse=True)
-def certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return key and certificate of the server, which the agent will trust."""
-    (tmp_path / "world").mkdir()
-    authority = open_authority(tmp_path / "world", [HOST])
-    (tmp_path / "world/server.pem").write_bytes(issue(authority, [HOST]))
-    (tmp_path / "world/ca.pem").write_bytes(read_certificate(tmp_path / "world"))
-    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "world/ca.pem"))
-    return tmp_path / "world/server.pem"
-
-
-@pytest.fixture
-def log(internet: FakeInternet, certificate: Path, tmp_path: Path) -> Iterator[Path]:
-    """Return the file with what the server has received."""
-    path = tmp_path / "server.log"
-    command = ["ip", "netns", "exec", internet.internet_netns, sys.executable, "-c", SERVER]
-    with path.open("w") as output:
-        process = subprocess.Popen([*command, API, str(certificate)], stdout=output, stderr=output)
-    try:
-        yield path
-    finally:
-        process.kill()
-        process.wait()
-
-
-def lines(log: Path) -> list[str]:
-    return log.read_text().splitlines()
-
-
 async def test_stock_clients_use_a_secret_that_the_sandbox_does_not_have(
     control_plane: FakeControlPlane, internet_agent: InternetAgent, log: Path
 ) -> None:
     agent = internet_agent
-    await wait_until(lambda: "up" in log.read_text())
     await control_plane.wait_for_registrations(1)
     control_plane.put_secret("KEY", VALUE)
     control_plane.put_secret("SET", VALUE, "Authorization: Bearer {}")
@@ -150,7 +99,7 @@ async def test_stock_clients_use_a_secret_that_the_sandbox_does_not_have(
     assert len(left_of(agent)["sockets"]) >= 4
     for sandbox in ("sb-1", "sb-2"):
         await control_plane.delete(sandbox, grace_s=0)
-    await wait_until(lambda: not left_of(agent)["sockets"], 20)
+    await until(lambda: not left_of(agent)["sockets"], 20)
 
     needs.gvisor.check()
     spec.runtime = "gvisor"

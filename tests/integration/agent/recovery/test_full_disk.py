@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import subprocess
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -15,10 +14,11 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_contract.limits import GIB, MIB
 from tests import needs
-from tests.integration.agent import file_calls
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import FAILED, READY, STOPPED, failure, limited
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.steps import FAILED, READY, STOPPED, failure, limited
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.programs import run_program
 
 #: Which of them a sandbox gets depends on how much it has written when the node notices it.
 _REASONS = ("NODE_DISK_PRESSURE", "OUT_OF_DISK")
@@ -56,8 +56,8 @@ def nearly_full_disk(tmp_path: Path) -> Iterator[Path]:
     disk.mkdir()
     with image.open("wb") as file:
         file.truncate(32 * GIB)
-    subprocess.run(["mkfs.ext4", "-q", "-m", "0", str(image)], check=True)
-    subprocess.run(["mount", "-o", "loop", str(image), str(disk)], check=True)
+    run_program("mkfs.ext4", "-q", "-m", "0", str(image))
+    run_program("mount", "-o", "loop", str(image), str(disk))
     with (disk / "ballast").open("wb") as ballast:
         status = os.fstatvfs(ballast.fileno())
         os.posix_fallocate(ballast.fileno(), 0, status.f_bavail * status.f_frsize - GIB)

@@ -10,16 +10,10 @@ import pytest
 from prism.agent.v1 import agent_pb2
 
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess, Result
-from tests.integration.agent.steps import (
-    DELETED,
-    PAUSED,
-    READY,
-    STOPPED,
-    wait_until,
-    wait_until_removed,
-)
+from tests.rigs.agent.process import AgentProcess, Result
+from tests.rigs.agent.steps import DELETED, PAUSED, READY, STOPPED, wait_until_removed
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 CRASH_AT = "CRASH_AT"
 EXIT_STATUS = 86
@@ -116,9 +110,9 @@ class CrashingAgent:
 async def wait_until_forgotten(crashing_agent: CrashingAgent, sandbox: str) -> None:
     """Wait until the record is removed, which is the last write, and the agent runs after it."""
     heartbeats = crashing_agent.control_plane.heartbeats
-    await wait_until(lambda: sandbox not in crashing_agent.agent.records())
+    await until(lambda: sandbox not in crashing_agent.agent.records())
     count = len(heartbeats)
-    await wait_until(lambda: len(heartbeats) > count + 1)
+    await until(lambda: len(heartbeats) > count + 1)
 
 
 async def use_sandbox(crashing_agent: CrashingAgent, sandbox: str) -> None:

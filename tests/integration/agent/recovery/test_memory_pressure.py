@@ -1,9 +1,7 @@
 """A node whose sandboxes want more memory than it has."""
 
 import hashlib
-import os
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -13,62 +11,15 @@ from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux import zram
-from prism_agent.linux.cgroup_mounts import read_mounts
 from prism_contract.limits import GIB, MIB
 from tests import needs
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import STOPPED, limited, wait_until
+from tests.integration.agent.recovery.small_machine import PROGRAM, memory_bytes, small_machine
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.agent.steps import STOPPED, limited
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
-#: Takes memory in steps of 8 MiB, and holds it.
-PROGRAM: Final = """
-import sys, time
-held = []
-while len(held) * 8 < int(sys.argv[1]):
-    held.append(bytearray(b"x" * (8 << 20)))
-    time.sleep(0.01)
-print("full", flush=True)
-time.sleep(1000)
-"""
-
-
-@pytest.fixture
-def memory_bytes() -> int:
-    """The memory of the node."""
-    return GIB
-
-
-@pytest.fixture
-def small_machine(memory_bytes: int, request: pytest.FixtureRequest) -> Iterator[tuple[str, ...]]:
-    """A command that runs another one as if this machine had only `memory_bytes`.
-
-    It sees one cgroup as the root of the hierarchy, as in a container. Swap space belongs to the
-    whole machine, and would hide a shortage. So only the test of swap space can use it.
-    """
-    needs.root.check()
-    mounts = read_mounts(Path("/proc/self/mountinfo").read_text(), "")
-    root = mounts.v1.get("memory", mounts.v2)
-    needs.cgroups.check()
-    assert root is not None
-    group = root / f"small-{os.getpid()}"
-    group.mkdir()
-    try:
-        if "memory" in mounts.v1:
-            (group / "memory.limit_in_bytes").write_text(str(memory_bytes))
-        else:
-            (root / "cgroup.subtree_control").write_text("+memory +pids +cpu")
-            (group / "memory.max").write_text(str(memory_bytes))
-        if "free_device" not in request.fixturenames:
-            swap = group / ("memory.swappiness" if "memory" in mounts.v1 else "memory.swap.max")
-            if swap.exists():
-                swap.write_text("0")
-        script = 'mount --bind "$0" "$1" && shift && exec "$@"'
-        yield ("unshare", "--mount", "sh", "-c", script, str(group), str(root))
-    finally:
-        for path in (group / "prism", group):
-            with suppress(FileNotFoundError):
-                path.rmdir()
+__all__ = ["memory_bytes", "small_machine"]
 
 
 @pytest.fixture
@@ -212,12 +163,12 @@ async def test_idle_sandbox_makes_room_and_loses_nothing(
     await control_plane.create("idle")
     waiting = small_agent.start_exec("idle", ["python3", "-c", _HOLD_TEXT], stdin=True)
     await waiting.read_until(b"full")
-    await wait_until(lambda: swapped_mib() > 250)
+    await until(lambda: swapped_mib() > 250)
     # Together they need more than the node has.
     assert await (await Hog.begin(small_agent, control_plane, "other", 300)).fill() == ""
     assert (await small_agent.run("idle", ["true"])).code == 0
     # The other one waits too now.
-    await wait_until(lambda: swapped_mib() > 550)
+    await until(lambda: swapped_mib() > 550)
     await waiting.send(stdin=b"\n")
     digest = hashlib.sha256()
     for each in eval(_TEXT):

@@ -23,17 +23,10 @@ from prism_agent.guest.supervisor.processes import find_supervisors
 from prism_contract.limits import MIB
 from prism_contract.rpc.status import BROKEN_WRITE
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import (
-    DELETED,
-    FAILED,
-    PAUSED,
-    READY,
-    STOPPED,
-    left_of,
-    wait_until,
-)
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.steps import DELETED, FAILED, PAUSED, READY, STOPPED, left_of
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 KILLS = int(os.environ.get("KILLS", "16"))
 SEED = int(os.environ.get("KILLS_SEED", "3"))
@@ -294,10 +287,10 @@ async def test_random_kills_leave_nothing(control_plane: FakeControlPlane, tmp_p
         await kills.run()
         # The last agent process may still delete what an earlier one has left.
         with contextlib.suppress(TimeoutError):
-            await wait_until(lambda: not any(left_of(agent).values()), STEP_S)
+            await until(lambda: not any(left_of(agent).values()), STEP_S)
         assert await agent.end() == 0
         with contextlib.suppress(TimeoutError):
-            await wait_until(lambda: not any(left_of(agent).values()), STEP_S)
+            await until(lambda: not any(left_of(agent).values()), STEP_S)
         assert not any(left_of(agent).values()), left_of(agent)
     finally:
         print(dict(kills.counts))

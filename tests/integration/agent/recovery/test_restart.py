@@ -18,11 +18,8 @@ from prism_agent.linux import cgroups
 from prism_agent.storage.journal import Journal
 from prism_client import AsyncPrism
 from tests import needs
-from tests.integration import harness
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import MAIN, AgentProcess
-from tests.integration.agent.steps import (
+from tests.rigs.agent.process import MAIN, AgentProcess, running
+from tests.rigs.agent.steps import (
     DELETED,
     READY,
     STOPPED,
@@ -32,9 +29,11 @@ from tests.integration.agent.steps import (
     outlast_lease,
     pause,
     resume,
-    wait_until,
     wait_until_removed,
 )
+from tests.rigs.cluster import Cluster
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import WAIT_S, until
 
 
 async def test_execs_survive_a_kill_of_the_agent_and_none_runs_twice(
@@ -44,7 +43,7 @@ async def test_execs_survive_a_kill_of_the_agent_and_none_runs_twice(
     assert (await agent.run(sandbox, count, request_id="lost")).code == 0
     execs = agent.data_dir / "sandboxes" / sandbox / "execs"
     # The agent deletes output only after it has recorded the exit as settled.
-    await wait_until(lambda: b'"settled":true' in (execs / "0.records").read_bytes())
+    await until(lambda: b'"settled":true' in (execs / "0.records").read_bytes())
     command = ["sh", "-c", "echo before; read x; echo $x; seq 50000; exit 9"]
     call = agent.start_exec(sandbox, command, stdin=True, request_id="once")
     so_far = await call.read_until(b"before\n")
@@ -71,10 +70,10 @@ async def test_execs_survive_a_kill_of_the_agent_and_none_runs_twice(
 
 @needs.sandboxes
 async def test_exec_of_a_client_goes_on_when_its_agent_is_killed(tmp_path: Path) -> None:
-    with harness.cluster(tmp_path / "control", 1) as cluster:
+    with Cluster(tmp_path / "control", 1) as cluster:
         (control,) = cluster.nodes
         agent = AgentProcess(tmp_path / "data", control.api, "--runtime=namespaces")
-        async with running(agent), AsyncPrism(control.api, request_timeout=harness.WAIT_S) as prism:
+        async with running(agent), AsyncPrism(control.api, request_timeout=WAIT_S) as prism:
             sandbox = await prism.create()
             process = await sandbox.start_exec(
                 "echo 1; until [ -e go ]; do sleep 0.1; done; seq 2 20"
@@ -105,17 +104,17 @@ async def test_next_agent_reports_what_happened_while_none_was_running(
             execs[name] = (await agent.run(name, argv, detach=True)).exec_id
         await control_plane.create("sb-ttl")
         expire_time = control_plane.assign("sb-ttl", ttl_s=2 * slack).expire_time
-        await wait_until(lambda: agent.records()["sb-ttl"].wanted.expire_time_s > 0)
+        await until(lambda: agent.records()["sb-ttl"].wanted.expire_time_s > 0)
         assert await agent.end() == 0  # by default, the sandboxes keep running
 
         supervisor = psutil.Process(max(agent.supervised("sb-exits")))
-        await wait_until(lambda: len(supervisor.children(recursive=True)) == 2)
+        await until(lambda: len(supervisor.children(recursive=True)) == 2)
         supervisor.children()[0].children()[0].terminate()
-        await wait_until(lambda: not supervisor.children())
+        await until(lambda: not supervisor.children())
         kill_all(agent.supervised("sb-dies"))
-        await wait_until(lambda: not agent.supervised("sb-dies"))
+        await until(lambda: not agent.supervised("sb-dies"))
         del control_plane.assignments["sb-unassigned"]
-        await wait_until(lambda: time.time_ns() > expire_time.ToNanoseconds())
+        await until(lambda: time.time_ns() > expire_time.ToNanoseconds())
         await agent.start()
 
         result = await agent.attach("sb-exits", execs["sb-exits"]).result()
@@ -164,19 +163,19 @@ async def test_lease_ends_only_sandboxes_that_may_be_rescheduled(
         # Without an agent, the supervisor ends the sandbox.
         await agent.end(signal.SIGKILL)
         limit_s = control_plane.lease_s + limits.LEASE_GRACE_S + 8 * slack
-        await wait_until(lambda: not agent.supervised("sb-moves"), limit_s)
+        await until(lambda: not agent.supervised("sb-moves"), limit_s)
         await agent.start()
         await control_plane.wait_for("sb-moves", STOPPED)
 
         # Without answers of the leader, the agent freezes it, and thaws it afterwards.
         await control_plane.create("sb-later", spec=moves)
         control_plane.acknowledges = False
-        await wait_until(lambda: agent.records()["sb-later"].is_frozen, limit_s)
+        await until(lambda: agent.records()["sb-later"].is_frozen, limit_s)
         assert await agent.sh("sb-stays", "echo on") == "on"
         control_plane.acknowledges = True
         await agent.end(signal.SIGKILL)
         await agent.start()
-        await wait_until(lambda: not agent.records()["sb-later"].is_frozen, limit_s)
+        await until(lambda: not agent.records()["sb-later"].is_frozen, limit_s)
         assert await agent.sh("sb-later", "echo on") == "on"
 
 
@@ -238,7 +237,7 @@ async def reboot(agent: AgentProcess, control_plane: FakeControlPlane) -> None:
     records = agent.records()
     for name in records:
         kill_all(agent.supervised(name))
-        await wait_until(lambda name=name: not agent.supervised(name))
+        await until(lambda name=name: not agent.supervised(name))
     journal = Journal(agent.data_dir / "sandboxes")
     for record in records.values():
         record.boot_id = "an-earlier-boot"

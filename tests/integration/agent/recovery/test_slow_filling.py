@@ -10,12 +10,13 @@ from prism_agent.data.disks.volumes import FILL_LOCKS
 from prism_client.spec_texts import parse_mount
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import busybox_image, directory, file, layer
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import agent_with
-from tests.integration.agent.steps import READY, kill_and_restart, wait_until
-from tests.registry import Registry
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import agent_with
+from tests.rigs.agent.steps import READY, kill_and_restart
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image, directory, file, layer
+from tests.rigs.registry import Registry
+from tests.rigs.waiting import until
 
 pytestmark = [
     needs.root,
@@ -44,7 +45,7 @@ async def test_a_slow_copy_delays_no_other_start_and_survives_a_kill(
             fcntl.lockf(locks, fcntl.LOCK_EX)  # as if another sandbox copied a large directory
             for name in ("kept", "deleted"):
                 control_plane.assign(name, spec=spec)
-            await wait_until(lambda: len(waiting(agent)) == 2)
+            await until(lambda: len(waiting(agent)) == 2)
             await control_plane.delete("deleted", grace_s=0)
             await control_plane.create("other")
             assert len(waiting(agent)) == 1

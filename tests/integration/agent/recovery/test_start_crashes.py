@@ -11,16 +11,10 @@ import pytest
 from prism_agent.node.purge import purge
 from prism_contract.limits import MIB
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import (
-    READY,
-    left_of,
-    limited,
-    mounted_disks,
-    wait_until,
-    wait_until_removed,
-)
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.steps import READY, left_of, limited, mounted_disks, wait_until_removed
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 #: An agent that kills itself at the n-th mark of the start of one sandbox: `SANDBOX:N`. There is a
 #: mark before and after each step.
@@ -106,7 +100,7 @@ async def test_start_is_repeated_after_a_kill_at_each_step(
         for number in range(1, _MARKS_MAX):
             sandbox = f"sb-{number}"
             control_plane.assign(sandbox, spec=spec)
-            await wait_until(partial(is_ready_or_dead, agent, control_plane, sandbox))
+            await until(partial(is_ready_or_dead, agent, control_plane, sandbox))
             if agent.alive:
                 break
             assert await agent.wait() == -signal.SIGKILL
@@ -124,7 +118,7 @@ async def test_start_is_repeated_after_a_kill_at_each_step(
         assert len(resources(agent)) >= 2
         await purge(agent.data_dir)
         assert not any(left_of(agent).values())
-        await wait_until(lambda: not resources(agent))
+        await until(lambda: not resources(agent))
     finally:
         await agent.clear()
     assert "Traceback" not in agent.log.read_text()

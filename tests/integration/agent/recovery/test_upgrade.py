@@ -2,17 +2,16 @@
 
 import os
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from deploy.generate_supervisor_protocol import generate
 from prism_agent.guest.supervisor import protocol
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import MAIN, ROOT, AgentProcess, ExecCall, Result
-from tests.integration.agent.steps import READY, failure
+from tests.rigs.agent.process import MAIN, ROOT, AgentProcess, ExecCall, Result, running
+from tests.rigs.agent.steps import READY, failure
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.programs import run_program
 
 _NEXT = protocol.VERSION + 1
 #: What the next release changes: a request, a flag, an event and a field of rings are new. With the
@@ -70,7 +69,7 @@ def next_agent(tmp_path_factory: pytest.TempPathFactory) -> str:
     generate(supervisor)
     compiler = [os.environ.get("CC", "cc"), "-std=gnu11", "-static"]
     sources = sorted(supervisor.rglob("*.c"))
-    subprocess.run([*compiler, "-o", supervisor / "prism-supervisor", *sources], check=True)
+    run_program(*compiler, "-o", supervisor / "prism-supervisor", *sources)
     return _NEXT_AGENT.format(tree=str(tree), limit_s=_NEW_FEATURE_S, main=MAIN)
 
 

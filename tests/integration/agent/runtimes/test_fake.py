@@ -3,9 +3,10 @@
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.steps import DELETED, FAILED, READY, failure, wait_until
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.steps import DELETED, FAILED, READY, failure
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 
 async def test_fake_runtime_refuses_execs_and_sandboxes_of_other_runtimes(
@@ -68,7 +69,7 @@ async def test_reports_are_resent_until_acknowledged(
     await fake_agent.end()
     await fake_agent.start()
     # After the acknowledgement the agent removes its record.
-    await wait_until(lambda: "sb-1" not in fake_agent.records())
+    await until(lambda: "sb-1" not in fake_agent.records())
 
 
 async def test_agent_obeys_no_leader_whose_term_it_cannot_store(

@@ -7,9 +7,7 @@ only one.
 import json
 import os
 import signal
-import subprocess
 import sys
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import psutil
@@ -21,12 +19,24 @@ from prism_agent.runtime.vm.kernel import find_kernel
 from prism_agent.runtime.vm.qemu import ADDRESS
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import busybox_image, file, layer
-from tests.integration.agent import file_calls
-from tests.integration.agent import internet as net
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import (
+from tests.integration.agent.network.secret_host import HIDDEN, HOST, VALUE, certificate, lines, log
+from tests.integration.agent.snapshot_calls import save
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.port_connection import PortConnection
+from tests.rigs.agent.private_networks import FIRST, SERVER, member, serve
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.agent.steps import (
+    FAILED,
+    READY,
+    failure,
+    kill_and_restart,
+    mounted_disks,
+    wait_until_removed,
+)
+from tests.rigs.agent.vm import agent, find_qemu, flags
+from tests.rigs.fakes import internet as net
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import (
     FakeInternet,
     InternetAgent,
     egress,
@@ -34,42 +44,13 @@ from tests.integration.agent.internet import (
     probe,
     rule,
 )
-from tests.integration.agent.network.test_private_networks import FIRST, SERVER, member, serve
-from tests.integration.agent.network.test_secret_hosts import (
-    HIDDEN,
-    HOST,
-    VALUE,
-    certificate,
-    lines,
-    log,
-)
-from tests.integration.agent.port_connection import PortConnection
-from tests.integration.agent.process import MAIN, AgentProcess
-from tests.integration.agent.steps import (
-    FAILED,
-    READY,
-    cgroup_pids,
-    failure,
-    kill_and_restart,
-    mounted_disks,
-    wait_until,
-    wait_until_removed,
-)
-from tests.integration.agent.suite.test_snapshots import save
-from tests.registry import Registry
+from tests.rigs.image_builder import busybox_image, file, layer
+from tests.rigs.programs import run_program
+from tests.rigs.registry import Registry
+from tests.rigs.waiting import until
 
-__all__ = ["certificate", "log"]
+__all__ = ["agent", "certificate", "flags", "log"]
 
-#: Lets an agent skip its test of the runtime, which is one more boot. Its log says where it would.
-WITHOUT_TEST = """
-import sys
-from prism_agent.runtime import cgroup_runtime
-async def test(runtime, *more, real=cgroup_runtime.run_smoke_test):
-    if runtime.name != "vm":
-        return await real(runtime, *more)
-    print('{"message": "skipped a boot"}', file=sys.stderr, flush=True)
-cgroup_runtime.run_smoke_test = test
-"""
 #: Answers on port 80 when it has all data. Port 81 is only for programs of its own sandbox.
 ECHO = """
 import socket
@@ -91,30 +72,6 @@ for port in (81, 82):
     except ConnectionError:
         print("reset")
 """
-
-
-@pytest.fixture
-def flags() -> tuple[str, ...]:
-    """Flags of an agent that offers `vm` beside the other runtimes."""
-    needs.vm.check()
-    return "--on-exit=delete", f"--vm-kernel={find_kernel()}"
-
-
-@pytest.fixture
-async def agent(
-    flags: tuple[str, ...], registry: Registry, control_plane: FakeControlPlane, tmp_path: Path
-) -> AsyncIterator[AgentProcess]:
-    del registry  # before the agent starts, which reads its settings
-    process = AgentProcess(tmp_path / "data", control_plane.address, *flags)
-    process.program = f"{WITHOUT_TEST}\n{MAIN}"
-    async with running(process):
-        yield process
-
-
-def find_qemu(agent: AgentProcess, sandbox: str) -> psutil.Process:
-    processes = map(psutil.Process, cgroup_pids(agent, sandbox))
-    (found,) = (each for each in processes if each.name().startswith("qemu"))
-    return found
 
 
 def assert_is_jailed(qemu: psutil.Process) -> None:
@@ -248,7 +205,7 @@ async def test_rules_names_and_secrets_for_hosts_hold_in_a_machine(
     control = await internet.bridge(False, control_plane.address)
     flags = (*flags, "--egress", f"--dns-servers={net.PUBLIC}")
     async with running(InternetAgent(internet, tmp_path / "data", control, *flags)) as agent:
-        await wait_until(lambda: "up" in log.read_text())
+        await until(lambda: "up" in log.read_text())
         await control_plane.wait_for_registrations(1)
         control_plane.put_secret("KEY", VALUE, "Authorization: Bearer {}")
         spec = egress(
@@ -306,7 +263,7 @@ async def test_a_machine_reaches_its_own_name_alone_and_with_others(
 def test_emulation_is_used_only_on_request(flags: tuple[str, ...]) -> None:
     environment = {name: value for name, value in os.environ.items() if "PRISM" not in name}
     command = [sys.executable, "-c", "from prism_agent.main import main; main()", "--probe", *flags]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    done = run_program(*command, env=environment)
     (status,) = (each for each in map(json.loads, done.stdout.splitlines()) if each["name"] == "vm")
     if status["ready"]:
         assert status["version"].endswith("kvm")

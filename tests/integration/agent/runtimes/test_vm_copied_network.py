@@ -12,14 +12,13 @@ from prism_agent.linux.network_namespace import open_socket
 from prism_agent.runtime.vm import qemu
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import busybox_image
-from tests.integration.agent import internet as net
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import FakeInternet, InternetAgent, egress, rule
-from tests.integration.agent.process import MAIN
-from tests.integration.agent.runtimes.test_vm import WITHOUT_TEST, flags
-from tests.integration.agent.suite.test_snapshots import save
+from tests.integration.agent.snapshot_calls import save
+from tests.rigs.agent.process import MAIN, running
+from tests.rigs.agent.vm import WITHOUT_TEST, flags
+from tests.rigs.fakes import internet as net
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import FakeInternet, InternetAgent, egress, rule
+from tests.rigs.image_builder import busybox_image
 
 __all__ = ["flags"]
 

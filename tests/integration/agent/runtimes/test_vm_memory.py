@@ -22,30 +22,22 @@ from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.disks.saved_machine import find_saved
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import busybox_image, debian_image
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.network.test_private_networks import member
-from tests.integration.agent.port_connection import PortConnection
-from tests.integration.agent.process import MAIN, AgentProcess
-from tests.integration.agent.runtimes.test_vm import WITHOUT_TEST, find_qemu
-from tests.integration.agent.shared_fixtures import (
+from tests.integration.agent.snapshot_calls import commit, remove, restore, save
+from tests.rigs.agent.port_connection import PortConnection
+from tests.rigs.agent.private_networks import member
+from tests.rigs.agent.process import MAIN, AgentProcess
+from tests.rigs.agent.shared_fixtures import (
     SHARED_LOOP,
     agent_with,
     control_plane,
     delete_sandboxes,
 )
-from tests.integration.agent.steps import (
-    FAILED,
-    READY,
-    cgroup_pids,
-    kill_and_restart,
-    pause,
-    resume,
-    wait_until,
-)
-from tests.integration.agent.suite.test_commit import commit
-from tests.integration.agent.suite.test_snapshots import remove, restore, save
-from tests.registry import Registry
+from tests.rigs.agent.steps import FAILED, READY, cgroup_pids, kill_and_restart, pause, resume
+from tests.rigs.agent.vm import WITHOUT_TEST, find_qemu
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image, debian_image
+from tests.rigs.registry import Registry
+from tests.rigs.waiting import until
 
 __all__ = ["control_plane", "delete_sandboxes"]
 
@@ -333,7 +325,7 @@ async def test_a_machine_goes_on_if_its_agent_is_killed_while_it_stands_still(
     helper.suspend()  # so the save waits after QEMU has stopped
 
     async def kill() -> None:
-        await wait_until(waits_for_copy)
+        await until(waits_for_copy)
         await agent.kill()
 
     _, killed = await asyncio.gather(save(agent, "held", "never"), kill(), return_exceptions=True)

@@ -12,18 +12,17 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import busybox_image, chromium_image, file, layer, whole_linux_image
-from tests.integration.agent import file_calls
-from tests.integration.agent import internet as net
-from tests.integration.agent.conftest import running
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.internet import FakeInternet, InternetAgent, egress
-from tests.integration.agent.port_connection import PortConnection
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.runtimes.test_vm import agent, flags
-from tests.integration.agent.steps import READY, STOPPED
-from tests.integration.agent.suite.test_snapshots import save
-from tests.registry import Registry, write_settings
+from tests.integration.agent.snapshot_calls import save
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.port_connection import PortConnection
+from tests.rigs.agent.process import AgentProcess, running
+from tests.rigs.agent.steps import READY, STOPPED
+from tests.rigs.agent.vm import agent, flags
+from tests.rigs.fakes import internet as net
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.fakes.internet import FakeInternet, InternetAgent, egress
+from tests.rigs.image_builder import busybox_image, chromium_image, file, layer, whole_linux_image
+from tests.rigs.registry import Registry, write_settings
 
 __all__ = ["agent", "flags"]
 

@@ -1,5 +1,5 @@
 """The tests of each file in this folder share one agent."""
 
-from tests.integration.agent.shared_fixtures import agent, control_plane, delete_sandboxes, sandbox
+from tests.rigs.agent.shared_fixtures import agent, control_plane, delete_sandboxes, sandbox
 
 __all__ = ["agent", "control_plane", "delete_sandboxes", "sandbox"]

@@ -10,11 +10,11 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.limits import MIB
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess, ExecCall
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import limited
-from tests.integration.harness import until
+from tests.rigs.agent.process import AgentProcess, ExecCall
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import limited
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 pytestmark = [SHARED_LOOP, needs.cgroups]
 

@@ -13,19 +13,13 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.limits import GIB, MIB
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.file_calls import describe
-from tests.integration.agent.port_connection import PortConnection
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import (
-    DELETED,
-    PAUSED,
-    READY,
-    STOPPED,
-    pause,
-    wait_until,
-)
+from tests.rigs.agent.file_calls import describe
+from tests.rigs.agent.port_connection import PortConnection
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import DELETED, PAUSED, READY, STOPPED, pause
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 pytestmark = SHARED_LOOP
 
@@ -129,7 +123,7 @@ async def test_launchers_of_running_sandboxes_are_reaped(
         processes = (each.info for each in psutil.process_iter(["ppid", "status"]))
         return sum(each == {"ppid": agent.pid, "status": "zombie"} for each in processes) <= 1
 
-    await wait_until(most_are_reaped)
+    await until(most_are_reaped)
 
 
 @needs.root

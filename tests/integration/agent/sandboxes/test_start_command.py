@@ -7,12 +7,12 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from tests import needs
-from tests.image_builder import busybox_image, file, layer
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import FAILED, kill_and_restart
-from tests.registry import Registry
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import FAILED, kill_and_restart
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image, file, layer
+from tests.rigs.registry import Registry
 
 pytestmark = [
     SHARED_LOOP,

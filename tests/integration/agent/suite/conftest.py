@@ -15,17 +15,17 @@ from prism_agent.runtime.gvisor.runtime import NEED_CURRENT_RELEASE
 from prism_agent.runtime.registry import AUTO, RUNTIMES, candidates
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import MAIN, AgentProcess
-from tests.integration.agent.shared_fixtures import (
+from tests.integration.agent.suite import wrapped
+from tests.integration.agent.suite.wrapped import WrappedRuntime
+from tests.rigs.agent.process import MAIN, AgentProcess
+from tests.rigs.agent.shared_fixtures import (
     agent_with,
     control_plane,
     delete_sandboxes,
     narrow_stub,
     sandbox,
 )
-from tests.integration.agent.suite import wrapped
-from tests.integration.agent.suite.wrapped import WrappedRuntime
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
 __all__ = ["control_plane", "delete_sandboxes", "narrow_stub", "sandbox"]
 

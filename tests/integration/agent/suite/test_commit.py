@@ -11,12 +11,13 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.image_builder import busybox_image, directory, file, layer, link, member
-from tests.integration.agent import file_calls
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP, one_runtime_or_vm
-from tests.registry import Registry
+from tests.integration.agent.snapshot_calls import commit
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP, one_runtime_or_vm
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image, directory, file, layer, link, member
+from tests.rigs.registry import Registry
 
 pytestmark = [
     SHARED_LOOP,
@@ -40,11 +41,6 @@ ls /srv /var /opt/data; env; pwd; id -u
 
 async def start(control: FakeControlPlane, name: str, image: str, **spec: Any) -> None:
     await control.create(name, spec=sandbox_pb2.SandboxSpec(image=image, **spec))
-
-
-async def commit(agent: AgentProcess, sandbox: str, image: str, *changes: str) -> pb.Image:
-    request = pb.CommitSandboxRequest(sandbox=sandbox, image=image, changes=changes)
-    return await agent.images.CommitSandbox(request, timeout=60)
 
 
 @pytest.fixture

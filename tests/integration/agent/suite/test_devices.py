@@ -4,10 +4,10 @@ import pytest
 
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.test_devices import KIND, start, write_description
+from tests.integration.agent.devices import KIND, start, write_description
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
 pytestmark = [
     SHARED_LOOP,

@@ -16,8 +16,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract.rpc.status import failure_from_metadata
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.file_calls import (
+from tests.rigs.agent.file_calls import (
     describe,
     make_directory,
     move,
@@ -26,16 +25,11 @@ from tests.integration.agent.file_calls import (
     remove,
     write,
 )
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP, one_runtime
-from tests.integration.agent.steps import (
-    failure,
-    limited,
-    open_files,
-    wait_until,
-    wait_until_removed,
-)
-from tests.integration.harness import until
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP, one_runtime
+from tests.rigs.agent.steps import failure, limited, open_files, wait_until_removed
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import WAIT_S, until
 
 pytestmark = SHARED_LOOP
 
@@ -253,7 +247,7 @@ async def test_file_calls_end_when_the_sandbox_is_deleted(
     call = narrow_stub.ReadFile(sandbox_pb2.ReadFileRequest(sandbox=sandbox, path="/workspace/f"))
     await call.read()
     await control_plane.delete(sandbox, grace_s=0.0)
-    await wait_until(lambda: not [each for each in open_files(agent.pid) if "workspace" in each])
+    await until(lambda: not [each for each in open_files(agent.pid) if "workspace" in each])
 
     async def read_on() -> None:
         while await call.read() is not grpc.aio.EOF:
@@ -340,7 +334,7 @@ async def test_write_error_is_reported_before_all_data_is_sent(
         await error_received.wait()
 
     call = agent.stub.WriteFile(requests())
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(WAIT_S):
         found = failure_from_metadata(await call.initial_metadata())
     assert found is not None
     assert found.reason == "FILE_NOT_FOUND"
@@ -363,7 +357,7 @@ async def _read_slowly(agent: AgentProcess, stub: Any, sandbox: str) -> Any:
         counts.append(process.io_counters().read_chars >> 20)
         return counts[-10:] == counts[-1:] * 10
 
-    await wait_until(has_stalled)
+    await until(has_stalled)
     return call
 
 
@@ -396,7 +390,7 @@ async def test_files_of_a_stopped_sandbox_are_read_and_a_slow_reader_delays_noth
         await failure(agent.run(sandbox, ["true"]))
     ).status_code is grpc.StatusCode.FAILED_PRECONDITION
     slow.cancel()
-    await wait_until(lambda: not agent.supervised(sandbox))
+    await until(lambda: not agent.supervised(sandbox))
 
     slow = await _read_slowly(agent, narrow_stub, sandbox)
     await control_plane.start_again(sandbox)

@@ -11,12 +11,12 @@ from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from prism_formats.archive.entry import Entry, Kind, encode
 from tests import needs
-from tests.image_builder import busybox_image, file, layer, member
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import kill_and_restart
-from tests.registry import Registry
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import kill_and_restart
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image, file, layer, member
+from tests.rigs.registry import Registry
 
 pytestmark = [
     SHARED_LOOP,

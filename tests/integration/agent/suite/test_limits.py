@@ -11,17 +11,11 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP, one_runtime
-from tests.integration.agent.steps import (
-    PAUSED,
-    kill_and_restart,
-    limited,
-    pause,
-    wait_until,
-)
-from tests.integration.harness import until
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP, one_runtime
+from tests.rigs.agent.steps import PAUSED, kill_and_restart, limited, pause
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 pytestmark = [SHARED_LOOP, needs.capabilities(Capability.LIMITS)]
 
@@ -223,7 +217,7 @@ async def test_a_new_reservation_changes_the_cpu_weight_of_the_sandbox(
     default = int(weight.read_text())
     for reserved, is_higher in ((500, True), (1, False)):
         control_plane.assign(sandbox, spec=spec(reserved_cpu_millicores=reserved))
-        await wait_until(lambda wanted=is_higher: (int(weight.read_text()) > default) is wanted)
+        await until(lambda wanted=is_higher: (int(weight.read_text()) > default) is wanted)
 
 
 @one_runtime

@@ -4,10 +4,10 @@ from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from tests.integration.agent.port_connection import ECHO_SERVER, PortConnection, listen
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import failure
+from tests.rigs.agent.port_connection import ECHO_SERVER, PortConnection, listen
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import failure
 
 pytestmark = SHARED_LOOP
 

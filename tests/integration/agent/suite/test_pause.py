@@ -8,11 +8,10 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract.causes import TIMEOUT_REASONS
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.file_calls import read, write
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import (
+from tests.rigs.agent.file_calls import read, write
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import (
     DELETED,
     PAUSED,
     STOPPED,
@@ -22,6 +21,8 @@ from tests.integration.agent.steps import (
     resume,
     wait_until_removed,
 )
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import ExpiredWaitError
 
 pytestmark = [SHARED_LOOP, needs.capabilities(Capability.PAUSE)]
 
@@ -85,6 +86,7 @@ async def test_pause_does_not_use_up_time_limits_but_the_ttl(
     script = "echo up; read x; sleep 0.1"
     timeout_s = 1.5 * slack + start_s
     ttl_s = 2 * slack + 3 * start_s
+    began_s = time.monotonic()
     call, endless = (
         agent.start_exec(sandbox, ["sh", "-c", script], stdin=True, timeout_s=timeout_s)
         for _ in range(2)
@@ -92,10 +94,13 @@ async def test_pause_does_not_use_up_time_limits_but_the_ttl(
     for each in (call, endless):
         await each.read_until(b"up\n")
     await pause(control_plane, sandbox)
+    if time.monotonic() - began_s > timeout_s / 2:
+        raise ExpiredWaitError("the commands have used up too much of their time before the pause")
 
-    await control_plane.create("sb-ttl", ttl_s=ttl_s)
-    await agent.run("sb-ttl", ["sh", "-c", "trap '' TERM; sleep 1000"], detach=True)
-    await pause(control_plane, "sb-ttl")
+    async with asyncio.timeout(ttl_s):  # afterwards, these steps would find no sandbox
+        await control_plane.create("sb-ttl", ttl_s=ttl_s)
+        await agent.run("sb-ttl", ["sh", "-c", "trap '' TERM; sleep 1000"], detach=True)
+        await pause(control_plane, "sb-ttl")
     assert (await control_plane.wait_for("sb-ttl", DELETED, ttl_s + 60)).reason == "TTL_EXPIRED"
     await wait_until_removed(agent, "sb-ttl")
 

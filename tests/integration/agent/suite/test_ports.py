@@ -15,12 +15,13 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.rpc.status import from_rpc_error
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.port_connection import ECHO_SERVER, PRINT_END, PortConnection, listen
-from tests.integration.agent.process import SPARE_FDS, AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import cgroup_pids, failure, kill_all, wait_until
 from tests.integration.agent.suite import core
+from tests.rigs.agent.port_connection import ECHO_SERVER, PRINT_END, PortConnection, listen
+from tests.rigs.agent.process import SPARE_FDS, AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import cgroup_pids, failure, kill_all
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 pytestmark = SHARED_LOOP
 
@@ -81,7 +82,7 @@ async def test_data_and_half_close_pass_both_ways_on_many_connections(
                 found.append(os.readlink(f"/proc/{agent.pid}/task/{thread}/ns/net"))
         return [each for each in found if each != ours]
 
-    await wait_until(lambda: not elsewhere())
+    await until(lambda: not elsewhere())
     for server in servers:
         server.cancel()
 
@@ -132,7 +133,7 @@ async def test_slow_client_blocks_the_sandbox_and_not_the_agent(
         while taken < 2 * before:
             taken += len(await call.receive())
         call.cancel()
-        await wait_until(lambda: server.so_far.stdout.endswith(b"Error\n"))
+        await until(lambda: server.so_far.stdout.endswith(b"Error\n"))
         following.cancel()
     server.cancel()
 
@@ -176,7 +177,7 @@ async def test_killed_sandbox_breaks_connections_and_ended_ones_leak_nothing(
         await call.send_eof()
         assert await call.receive_all() == b"whole|5"
         await call.finish()
-    await wait_until(lambda: psutil.Process(agent.pid).num_fds() <= descriptors)
+    await until(lambda: psutil.Process(agent.pid).num_fds() <= descriptors)
     # Five processes are left: the supervisor, the server, this shell and its two children.
     look = "until [ $(ls -d /proc/[0-9]* | wc -l) -le 5 ]; do sleep 0.05; done"
     assert (await agent.run(sandbox, ["sh", "-c", look], timeout_s=20)).code == 0

@@ -9,11 +9,11 @@ from prism_agent.runtime.vm import qemu
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.network.test_private_networks import member, serve
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import limited
+from tests.rigs.agent.private_networks import member, serve
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import limited
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
 pytestmark = SHARED_LOOP
 

@@ -10,11 +10,11 @@ from prism_contract.causes import TIMEOUT_REASONS
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.integration.agent import file_calls
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import (
+from tests.integration.agent.suite import core
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import (
     STOPPED,
     cgroup_pids,
     failure,
@@ -24,10 +24,10 @@ from tests.integration.agent.steps import (
     limited,
     pause,
     resume,
-    wait_until,
     wait_until_removed,
 )
-from tests.integration.agent.suite import core
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 pytestmark = [SHARED_LOOP, core]
 
@@ -199,7 +199,7 @@ async def test_killed_sandbox_is_reported_and_starts_again_with_its_files(
     # Its output stays readable, and no longer takes memory of the node.
     logs = agent.stub.StreamLogs(sandbox_pb2.StreamLogsRequest(sandbox=sandbox))
     assert [each.data async for each in logs] == [b"up\n"]
-    await wait_until(lambda: not mount_points_below(agent.data_dir / "sandboxes" / sandbox))
+    await until(lambda: not mount_points_below(agent.data_dir / "sandboxes" / sandbox))
     await control_plane.start_again(sandbox)
     assert control_plane.reports[sandbox].reason == ""
     assert (await agent.run(sandbox, ["cat", "f"])).stdout == b"again\n"

@@ -6,11 +6,11 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import kill_and_restart, pause
-from tests.integration.agent.suite.test_snapshots import remove, save
+from tests.integration.agent.snapshot_calls import remove, save
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import kill_and_restart, pause
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
 pytestmark = [SHARED_LOOP, needs.capabilities(Capability.DISK)]
 _STARTED = "& until grep -qa ^sleep /proc/$!/cmdline; do sleep 0.01; done"

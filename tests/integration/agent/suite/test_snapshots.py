@@ -1,25 +1,23 @@
 """Snapshots on one node: a copy of a sandbox's disk, and sandboxes that start from it."""
 
-from typing import Any
-
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
-from prism.snapshot.v1 import snapshot_pb2 as pb
 
 from prism_contract.limits import GIB, MIB
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP, one_runtime
-from tests.integration.agent.steps import (
+from tests.integration.agent.snapshot_calls import remove, restore, save
+from tests.integration.agent.suite import core
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP, one_runtime
+from tests.rigs.agent.steps import (
     DELETED,
     FAILED,
     READY,
     pause,
     wait_until_removed,
 )
-from tests.integration.agent.suite import core
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
 pytestmark = [
     SHARED_LOOP,
@@ -34,15 +32,6 @@ async def write(agent: AgentProcess, sandbox: str, text: str, path: str = "/opt/
 
 async def read(agent: AgentProcess, sandbox: str, path: str = "/opt/file") -> str:
     return (await agent.run(sandbox, ["cat", path])).stdout.decode().strip()
-
-
-async def save(agent: AgentProcess, sandbox: str, name: str, **fields: Any) -> pb.Snapshot:
-    request = pb.CreateSnapshotRequest(sandbox=sandbox, name=name, **fields)
-    return await agent.snapshots.CreateSnapshot(request, timeout=60)
-
-
-async def remove(agent: AgentProcess, name: str) -> None:
-    await agent.snapshots.DeleteSnapshot(pb.DeleteSnapshotRequest(name=name), timeout=60)
 
 
 def from_snapshot(name: str, **limits: int) -> sandbox_pb2.SandboxSpec:
@@ -172,18 +161,6 @@ async def test_copy_of_much_data_is_made_before_the_start(
     await wait_until_removed(agent, f"{sandbox}gone")
     assert (await agent.run(name, ["sha1sum", "/opt/data"])).stdout == written.stdout
     await remove(agent, "full")
-
-
-async def restore(control_plane: FakeControlPlane, sandbox: str, name: str, start: int) -> str:
-    """Restore a running sandbox as the leader does, and return why that has failed."""
-    image = f"snapshot://{name}"
-    wanted = agent_pb2.Restore(pin=image, image=image)
-    spec = control_plane.assignments[sandbox].spec
-    control_plane.assign(sandbox, spec=spec, epoch=start, restore=wanted)
-    await control_plane.wait(lambda: control_plane.reports[sandbox].epoch == start)
-    report = await control_plane.wait_for(sandbox, READY)
-    assert (report.restored_epoch == start) != bool(report.restore_failure)
-    return report.restore_failure
 
 
 async def test_a_restore_replaces_the_files_and_the_programs(

@@ -9,11 +9,11 @@ from prism_agent.sandboxes.state import LEDGER
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import kill_and_restart, limited
-from tests.integration.harness import until
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import kill_and_restart, limited
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.waiting import until
 
 pytestmark = [SHARED_LOOP, needs.capabilities(Capability.LIMITS)]
 _numbers = itertools.count(1)

@@ -12,13 +12,14 @@ from prism_client.spec_texts import parse_mount
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from tests import needs
-from tests.image_builder import busybox_image, directory, file, layer, link, member
-from tests.integration.agent import file_calls
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP, one_runtime
-from tests.integration.agent.steps import FAILED, READY, kill_and_restart, mounted_disks, wait_until
-from tests.registry import Registry
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP, one_runtime
+from tests.rigs.agent.steps import FAILED, READY, kill_and_restart, mounted_disks
+from tests.rigs.fakes.control_plane import FakeControlPlane
+from tests.rigs.image_builder import busybox_image, directory, file, layer, link, member
+from tests.rigs.registry import Registry
+from tests.rigs.waiting import until
 
 pytestmark = [
     SHARED_LOOP,
@@ -65,7 +66,7 @@ async def test_sandboxes_share_files_which_stay_when_they_are_deleted(
     assert await file_calls.read(agent, "a", "/data/f") == b"1\n"
     await control_plane.delete("a", grace_s=0)
     await control_plane.delete("b", grace_s=0)
-    await wait_until(lambda: not mounted_disks(agent.data_dir / "volumes"))
+    await until(lambda: not mounted_disks(agent.data_dir / "volumes"))
     await control_plane.create("c", spec=spec("/data"))
     assert await agent.sh("c", "cat /data/f; ls -A /data") == "1\nf"
 
@@ -281,7 +282,7 @@ async def test_a_restarted_agent_mounts_the_same_volume_again(
     control_plane: FakeControlPlane, agent: AgentProcess
 ) -> None:
     control_plane.send_volumes()  # removes those of earlier tests
-    await wait_until(lambda: not list(agent.data_dir.glob("volumes/*")))
+    await until(lambda: not list(agent.data_dir.glob("volumes/*")))
     await control_plane.create("d", spec=spec("/data"))
     await agent.sh("d", "echo before > /data/f")
     await kill_and_restart(agent, control_plane)
@@ -319,7 +320,7 @@ async def test_only_volumes_that_the_leader_does_not_list_are_removed(
     await agent.sh("f", "echo 1 > /kept/f")
     await control_plane.delete("f", grace_s=0)
     control_plane.send_volumes("vol-kept", "vol-elsewhere")
-    await wait_until(lambda: [each.name for each in volumes.iterdir()] == ["vol-kept"])
+    await until(lambda: [each.name for each in volumes.iterdir()] == ["vol-kept"])
     await control_plane.create("g", spec=sandbox_pb2.SandboxSpec(volumes=mounts))
     assert await agent.sh("g", "ls /old /kept") == "/kept:\nf\n\n/old:"
 

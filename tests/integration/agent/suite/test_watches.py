@@ -1,9 +1,7 @@
 """Watches of directories in sandboxes, with each runtime."""
 
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
-from itertools import groupby
-from typing import Any, Final
+from contextlib import AsyncExitStack
+from typing import Final
 
 import grpc
 import grpc.aio
@@ -12,11 +10,12 @@ from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from tests.integration.agent import file_calls
-from tests.integration.agent.control_plane import FakeControlPlane
-from tests.integration.agent.process import AgentProcess
-from tests.integration.agent.shared_fixtures import SHARED_LOOP
-from tests.integration.agent.steps import failure
+from tests.rigs.agent import file_calls
+from tests.rigs.agent.file_calls import watching
+from tests.rigs.agent.process import AgentProcess
+from tests.rigs.agent.shared_fixtures import SHARED_LOOP
+from tests.rigs.agent.steps import failure
+from tests.rigs.fakes.control_plane import FakeControlPlane
 
 pytestmark = SHARED_LOOP
 
@@ -24,46 +23,6 @@ CREATED: Final = sandbox_pb2.FILE_EVENT_TYPE_CREATED
 MODIFIED: Final = sandbox_pb2.FILE_EVENT_TYPE_MODIFIED
 REMOVED: Final = sandbox_pb2.FILE_EVENT_TYPE_REMOVED
 MOVED: Final = sandbox_pb2.FILE_EVENT_TYPE_MOVED
-
-
-class Watch:
-    """An active watch."""
-
-    def __init__(self, call: Any) -> None:
-        self._call = call
-
-    async def until(self, path: str) -> list[tuple[int, str]]:
-        """Return events, as type and path, until one is about a path."""
-        events: list[tuple[int, str]] = []
-        while path not in [each[1] for each in events]:
-            response = await self._call.read()
-            assert response is not grpc.aio.EOF, events
-            events += [(each.type, each.path) for each in response.events]
-        # A slow program changes a file in two batches of events. Each reports that.
-        return [each for each, _ in groupby(events)]
-
-    async def end(self) -> None:
-        """Wait until the call ends. Raises its error."""
-        while await self._call.read() is not grpc.aio.EOF:
-            pass
-        if await self._call.code() is not grpc.StatusCode.OK:
-            await self._call
-
-
-@asynccontextmanager
-async def watching(
-    agent: AgentProcess, sandbox: str, path: str, recursive: bool = True
-) -> AsyncIterator[Watch]:
-    request = sandbox_pb2.WatchFilesRequest(sandbox=sandbox, path=path, recursive=recursive)
-    call: Any = agent.stub.WatchFiles(request, timeout=60)
-    try:
-        first = await call.read()
-        if first is grpc.aio.EOF:
-            await call
-        assert first == sandbox_pb2.WatchFilesResponse()
-        yield Watch(call)
-    finally:
-        call.cancel()
 
 
 async def test_changes_by_programs_and_file_calls_are_reported(

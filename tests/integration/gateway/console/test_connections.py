@@ -4,27 +4,18 @@ import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import pytest
 import pytest_asyncio
 from playwright.sync_api import Page, expect
 
-from tests.integration import harness
-from tests.integration.agent.process import AgentProcess
-from tests.integration.gateway.console.conftest import Gateway, check_accessible, click
+from tests.integration.gateway.console.pages import Gateway, check_accessible, click
+from tests.rigs.cluster import Cluster
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def agent(
-    cluster: harness.Cluster, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncIterator[None]:
+async def agent(cluster: Cluster) -> AsyncIterator[None]:
     """A node that offers networks. The test allows a destination only after its last attempt."""
-    api = ",".join(node.api for node in cluster.nodes)
-    flags = ("--runtime=namespaces", "--on-exit=delete", "--egress", "--dns-servers=127.0.0.1")
-    process = AgentProcess(tmp_path_factory.mktemp("agent") / "data", api, *flags)
-    await process.start()
-    cluster.leader().wait_for_nodes(1)
-    yield
-    await process.end()
+    async with cluster.run_agents("--egress", "--dns-servers=127.0.0.1", names=["test-node"]):
+        yield
 
 
 def test_a_refused_connection_has_a_button_only_for_those_who_may_allow_it(

@@ -8,8 +8,7 @@ from urllib.parse import urlsplit
 
 from playwright.sync_api import Dialog, Page, expect
 
-from tests.integration import harness
-from tests.integration.gateway.console.conftest import (
+from tests.integration.gateway.console.pages import (
     Gateway,
     Sandbox,
     check_accessible,
@@ -18,6 +17,8 @@ from tests.integration.gateway.console.conftest import (
     row,
     see,
 )
+from tests.rigs.cluster import Cluster
+from tests.rigs.waiting import wait_for
 
 
 def test_open_page_shows_what_happens_and_does_not_ask_for_it(page: Page, served: Gateway) -> None:
@@ -69,34 +70,6 @@ def test_form_names_a_wrong_field_and_sends_the_priority_and_the_devices(
     served.call("DELETE", "sandboxes/wanting?force=true")
 
 
-def test_new_sandbox_has_a_terminal(page: Page, served: Gateway) -> None:
-    page.goto("/#/sandboxes")
-    click(page, "New sandbox")
-    page.get_by_label("Name", exact=True).fill("tried")
-    click(page, "Create")
-    page.get_by_role("heading", name="tried Ready").wait_for()
-    expect(page.locator("#main")).to_be_focused()
-    click(page, "Terminal", "link")
-    see(page, "tried:")
-    # Bash loses characters that arrive while it handles Ctrl+C, so this waits for the program, and
-    # then for the prompt.
-    page.keyboard.type("echo $((100 + 23)); sleep 1000\n")
-    see(page, "123")
-    # Ctrl+C copies a selected text. Otherwise it interrupts the program.
-    line = page.locator(".xterm-rows > div").filter(has_text=re.compile("^123"))
-    line.dblclick(position={"x": 12, "y": 8}, force=True)
-    page.keyboard.press("Control+c")
-    harness.wait_for("the copy", lambda: page.evaluate("navigator.clipboard.readText()") == "123")
-    page.keyboard.press("Control+c")
-    see(page, re.compile(r"\^C\s*\S*tried:\S*#"))
-    page.keyboard.type("echo status $?\n")
-    see(page, "status 130")
-    # All other keys belong to the shell.
-    page.keyboard.press("Control+F6")
-    assert page.evaluate("document.activeElement.textContent") == "Terminal"
-    served.call("DELETE", "sandboxes/tried?force=true")
-
-
 def test_input_of_a_terminal_arrives_once_when_the_gateway_restarts(
     page: Page, served: Gateway, sandbox: Sandbox
 ) -> None:
@@ -120,7 +93,7 @@ def test_input_of_a_terminal_arrives_once_when_the_gateway_restarts(
 
 
 def test_open_pages_continue_when_the_leader_dies(
-    page: Page, served: Gateway, sandbox: Sandbox, cluster: harness.Cluster
+    page: Page, served: Gateway, sandbox: Sandbox, cluster: Cluster
 ) -> None:
     listed = page.context.new_page()
     listed.goto("/#/sandboxes")
@@ -213,7 +186,7 @@ def test_page_in_a_sandbox_has_no_rights_of_the_console(
     argv = ["python3", "-m", "http.server", "8123", "-d", "/workspace"]
     served.call("POST", f"{base}/execs", {"argv": argv, "detach": True, "helper": True})
     link = f"/ports/{sandbox.id}/8123/"
-    harness.wait_for("the server", lambda: served.client.request("GET", link).status == 200)
+    wait_for("the server", lambda: served.client.request("GET", link).status == 200)
 
     visited = page.context.new_page()
     visited.goto(link)

@@ -12,7 +12,7 @@ import pytest
 from playwright.sync_api import Locator, Page, Route, expect
 
 from prism_client import Prism
-from tests.integration.gateway.console.conftest import (
+from tests.integration.gateway.console.pages import (
     Gateway,
     check_accessible,
     click,
@@ -20,7 +20,8 @@ from tests.integration.gateway.console.conftest import (
     search,
     see,
 )
-from tests.integration.harness import run_prismctl, wait_for
+from tests.rigs.programs import run_prismctl
+from tests.rigs.waiting import wait_for
 
 HOSTILE = "<img src=x onerror=alert(1)>"
 

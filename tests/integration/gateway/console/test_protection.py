@@ -5,7 +5,7 @@ import re
 from playwright.sync_api import Page, expect
 
 from prism_client import Prism
-from tests.integration.gateway.console.conftest import Gateway, check_accessible, click, row
+from tests.integration.gateway.console.pages import Gateway, check_accessible, click, row
 
 
 def test_pages_warn_of_steps_without_a_second_replica(page: Page, served: Gateway) -> None:

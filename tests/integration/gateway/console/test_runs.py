@@ -7,8 +7,8 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 from prism_client import Prism
-from tests.integration.gateway.console.conftest import Gateway, check_accessible, click, row, search
-from tests.integration.harness import wait_for
+from tests.integration.gateway.console.pages import Gateway, check_accessible, click, row, search
+from tests.rigs.waiting import wait_for
 
 RUN = "/#/histories?label=run%3D7"
 HOSTILE = '<img src=x> " OR \\ ?&#'

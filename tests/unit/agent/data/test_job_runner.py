@@ -26,7 +26,7 @@ from prism_agent.linux import project_processes
 from prism_agent.linux.node_size import CORES
 from prism_contract.limits import GIB, MIB
 from tests import needs
-from tests.integration.harness import wait_for
+from tests.rigs.waiting import wait_for
 
 LARGE = 2 * MIB
 pytestmark = pytest.mark.usefixtures("no_workers")

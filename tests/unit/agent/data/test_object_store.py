@@ -17,8 +17,8 @@ from prism_agent.data.object_store.folders import Record, StoreSource
 from prism_agent.data.object_store.upload import remove_folder, write_folder
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
-from tests.object_store import ObjectStore, run_object_store
-from tests.unit.agent.data.chunks.test_disks import make_disk
+from tests.rigs.fakes.object_store import ObjectStore, run_object_store
+from tests.unit.agent.data.chunks.senders import make_disk
 
 NEVER = threading.Event()
 A, B, C = (letter * 32 for letter in "abc")

@@ -1,7 +1,6 @@
 """The network policy of a spec, and its translation into nftables rules."""
 
 import random
-import subprocess
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Any
 
@@ -11,6 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_agent.network import policy
 from prism_agent.network.policy import Policy, parse_policy
 from tests import needs
+from tests.rigs.programs import run_program
 
 EGRESS = pb.NETWORK_MODE_EGRESS
 PUBLIC = IPv4Address("9.9.9.9")
@@ -48,14 +48,7 @@ def test_nftables_accepts_large_policies_with_overlapping_ports() -> None:
     found = _policy(*rules, names=names)
     text = policy.rules(found) + policy.open_rules(range(len(found.groups)), [PUBLIC, PUBLIC6])
     # The kernel checks the rules in a separate namespace, and does not keep them.
-    done = subprocess.run(
-        ["unshare", "--net", "nft", "--check", "-f", "-"],
-        input=text,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+    run_program("unshare", "--net", "nft", "--check", "-f", "-", text=text)
 
 
 def test_addresses_of_a_name_are_open_for_six_minutes() -> None:

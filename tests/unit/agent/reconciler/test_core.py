@@ -9,7 +9,14 @@ import itertools
 import hypothesis.strategies as st
 import pytest
 from hypothesis import settings
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 from msgspec.structs import replace
 
 from prism_agent.reconciler.actions import (
@@ -27,23 +34,10 @@ from prism_agent.reconciler.actions import (
     UpdateRecord,
 )
 from prism_agent.reconciler.core import Reconciler
-from prism_agent.reconciler.model import BUSY, UP, Desired, Phase, Sandbox, WantedSandbox
+from prism_agent.reconciler.model import BUSY, UP, Desired, Phase, Sandbox
 from prism_agent.reconciler.transitions import StartQueue
-
-
-def assignment(
-    sandbox_id: str = "a", desired: Desired = Desired.RUNNING, placed_epoch: int = 1, start: int = 1
-) -> WantedSandbox:
-    spec = b"spec" if desired is Desired.RUNNING else b""
-    return WantedSandbox(sandbox_id, placed_epoch, desired, start, sandbox_id, spec)
-
-
-def ready(wanted: WantedSandbox | None = None) -> Reconciler:
-    """Return a reconciler whose sandbox `a` is READY."""
-    reconciler = Reconciler(4)
-    reconciler.assign(1, [wanted or assignment()], complete=False)
-    reconciler.started("a", "r")
-    return reconciler
+from tests.rigs.seeds import more
+from tests.unit.agent.reconciler.builders import assignment, ready
 
 
 def test_assignments_that_are_repeated_or_old_are_ignored() -> None:
@@ -353,8 +347,10 @@ class Convergence(RuleBasedStateMachine):
                 assert each.wanted.desired is Desired.PAUSED
 
 
-TestConvergence = Convergence.TestCase
-TestConvergence.settings = settings(max_examples=100, stateful_step_count=30, derandomize=True)
+@pytest.mark.parametrize("examples", [20, more(100)])
+def test_a_node_converges_after_any_events(examples: int) -> None:
+    limits = settings(max_examples=examples, stateful_step_count=30, deadline=None)
+    run_state_machine_as_test(Convergence, settings=limits)
 
 
 def test_a_stop_that_overtakes_a_start_reports_the_epoch() -> None:

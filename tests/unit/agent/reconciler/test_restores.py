@@ -13,7 +13,7 @@ from prism_agent.reconciler.actions import (
 )
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Desired, Phase, Sandbox, WantedRestore
-from tests.unit.agent.reconciler.test_core import assignment, ready
+from tests.unit.agent.reconciler.builders import assignment, ready
 
 STEP = WantedRestore("snapshot://@1", b"new spec")
 RESTORE = replace(assignment(start=2), restore=STEP)

@@ -6,7 +6,7 @@ from prism_agent.runtime.cgroup_runtime import START_LOG
 from prism_agent.runtime.namespaces.runtime import NamespaceRuntime
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
-from tests.unit.agent.storage.test_journal import make_record
+from tests.unit.agent.storage.journals import make_record
 
 
 def test_only_the_end_of_a_long_start_log_is_read(tmp_path: Path) -> None:

@@ -11,7 +11,8 @@ import pytest
 from prism_agent.paths import SUPERVISOR
 from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
 from tests import needs
-from tests.integration.agent.steps import open_files, wait_until
+from tests.rigs.agent.steps import open_files
+from tests.rigs.waiting import until
 
 #: Ids that no sandbox of an agent gets.
 FIRST_ID = 0x7FFE_0000
@@ -34,9 +35,9 @@ async def test_launcher_has_nothing_of_the_agent_and_a_network_of_its_own() -> N
     os.close(leaked)
     process = Path(f"/proc/{launcher.pid}")
     own = os.readlink("/proc/self/ns/net")
-    await wait_until(lambda: os.readlink(process / "ns/net") != own)
+    await until(lambda: os.readlink(process / "ns/net") != own)
     # The address ::1 exists only if the device is up.
-    await wait_until(lambda: f"{1:032}" in (process / "net/if_inet6").read_text())
+    await until(lambda: f"{1:032}" in (process / "net/if_inet6").read_text())
     devices = (process / "net/dev").read_text()
     assert "lo:" in devices
     assert devices.count(":") == 1
@@ -44,13 +45,13 @@ async def test_launcher_has_nothing_of_the_agent_and_a_network_of_its_own() -> N
     def files() -> set[str]:
         return {each.partition(":")[0] for each in open_files(launcher.pid)}
 
-    await wait_until(lambda: files() <= {"/dev/null", "socket", "user"})  # it writes its settings
+    await until(lambda: files() <= {"/dev/null", "socket", "user"})  # it writes its settings
     assert os.readlink(process / "fd/3").startswith("socket:")
     assert (process / "environ").read_bytes() == b""
     (ignored,) = re.findall(r"SigIgn:\s(\S+)", (process / "status").read_text())
     assert int(ignored, 16) & (1 << (signal.SIGPIPE - 1)) == 0
     launcher.stop()
-    await wait_until(launcher.has_ended)
+    await until(launcher.has_ended)
 
 
 @pytest.mark.parametrize(
@@ -70,11 +71,11 @@ async def test_invalid_arguments_end_the_launcher(
 ) -> None:
     launcher = Launcher(SUPERVISOR, FIRST_ID)
     launcher.launch(arguments, descriptors)
-    await wait_until(launcher.has_ended)
+    await until(launcher.has_ended)
 
 
 async def test_a_launcher_can_be_killed_before_it_has_a_program() -> None:
     launcher = Launcher(SUPERVISOR, FIRST_ID)
     launcher.kill()
-    await wait_until(launcher.has_ended)
+    await until(launcher.has_ended)
     launcher.stop()

@@ -22,7 +22,7 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from tests import needs
-from tests.integration.agent.steps import open_files
+from tests.rigs.agent.steps import open_files
 
 pytestmark = needs.root
 

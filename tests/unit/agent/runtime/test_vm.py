@@ -43,6 +43,7 @@ from prism_agent.sandboxes.usage import count_end
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.limits import MIB
+from tests.rigs.programs import run_program
 
 ROOT = Path(__file__).parents[4]
 
@@ -52,7 +53,7 @@ def test_the_node_neither_mounts_nor_repairs_nor_grows_the_disk_of_a_guest(tmp_p
     Disks(tmp_path, for_guests=True).create(disk, 8 * MIB)
     assert disk.read_bytes().startswith(GUEST_HEADER)
     # A guest can write a whole file system there, whose spare superblocks e2fsck would find.
-    subprocess.run(["mkfs.ext4", "-qF", "-b", "1024", disk, "16M"], check=True, capture_output=True)
+    run_program("mkfs.ext4", "-qF", "-b", "1024", disk, "16M")
     with disk.open("r+b") as file:
         file.write(GUEST_HEADER)
     before = disk.read_bytes()

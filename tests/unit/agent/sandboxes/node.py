@@ -23,7 +23,7 @@ from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_daemon_base.capabilities import Capability
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 
 SANDBOX = "sb-1"
 
@@ -132,7 +132,7 @@ class Node:
         return reports
 
     async def wait_for(self, phase: Phase) -> None:
-        await wait_until(lambda: self.reconciler.sandboxes[SANDBOX].phase is phase)
+        await until(lambda: self.reconciler.sandboxes[SANDBOX].phase is phase)
 
     def registered_states(self) -> dict[str, int]:
         return {each.sandbox_id: each.state for each in self.sandboxes.reports()}

@@ -27,7 +27,7 @@ from prism_agent.sandboxes.pull import PullHandler
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB
 from tests import needs
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
 
 
@@ -43,7 +43,7 @@ async def test_a_machine_that_its_node_kills_is_not_blamed_for_its_answer(
             async with node.sandboxes.access.hold_disk(SANDBOX):
                 handle.end_reason = "NODE_MEMORY_PRESSURE", "the node lacks memory"
                 child.kill()
-                await wait_until(lambda: bool(handle.disk._waiters))  # the monitor has noticed
+                await until(lambda: bool(handle.disk._waiters))  # the monitor has noticed
                 raise error
     assert error.origin == "cluster"
     assert error.retry == "recreate"

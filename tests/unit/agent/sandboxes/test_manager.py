@@ -15,7 +15,7 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
 from prism_contract.errors import StartupError
 from prism_daemon_base.capabilities import Capability
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
 
 
@@ -88,7 +88,7 @@ async def test_a_sandbox_gets_the_first_runtime_that_has_all_that_it_needs(tmp_p
             wanted = WantedSandbox(name, 1, Desired.RUNNING, spec=spec.SerializeToString())
             node.sandboxes.assign(1, [wanted], complete=False)
         sandboxes = node.reconciler.sandboxes
-        await wait_until(lambda: all(each.runtime or each.reason for each in sandboxes.values()))
+        await until(lambda: all(each.runtime or each.reason for each in sandboxes.values()))
     assert sandboxes["plain"].runtime == "fake"
     assert sandboxes["volume"].runtime == "with-volumes"
     assert sandboxes["named"].message == "the runtime fake does not support volumes"

@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.linux import zram
 from prism_agent.sandboxes.memory_guard import MemoryGuard
 from prism_contract.limits import MIB
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 
 
 @pytest.mark.parametrize("is_freed", [False, True])
@@ -41,6 +41,6 @@ async def test_sandbox_stays_if_memory_becomes_free_while_the_sandboxes_are_meas
     state = Mock(footprints=lambda: [(handle, footprint)], handles={"a": handle})
     async with asyncio.TaskGroup() as tasks:
         guarding = tasks.create_task(MemoryGuard(state, lambda: (0, 0), Mock()).run())
-        await wait_until(lambda: footprint.kill.called or reads_afterwards > 3)
+        await until(lambda: footprint.kill.called or reads_afterwards > 3)
         guarding.cancel()
     assert footprint.kill.called != is_freed

@@ -13,7 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent import limits
 from prism_agent.runtime.fake import FakeGuest
 from prism_agent.sandboxes.execs.manager import ExecManager
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 from tests.unit.agent.fakes import Supervisor
 from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
 
@@ -57,7 +57,7 @@ async def test_programs_are_killed_if_the_supervisor_does_not_answer(
         assert not kills.called
         monkeypatch.setattr(limits, "SUPERVISOR_TIMEOUT_S", 0.01)
         supervisor.answers = False
-        await wait_until(lambda: kills.called)
+        await until(lambda: kills.called)
 
 
 async def test_supervisor_need_not_answer_while_its_disk_is_copied(

@@ -23,9 +23,9 @@ from prism_agent.storage import journal as journal_module
 from prism_agent.storage.record import Record
 from prism_control.scheduler.liveness import LivenessConfig
 from tests import needs
-from tests.integration.agent.steps import DELETED, FAILED, READY
+from tests.rigs.agent.steps import DELETED, FAILED, READY
 from tests.unit.agent.sandboxes.node import Node
-from tests.unit.agent.storage.test_journal import read_journal
+from tests.unit.agent.storage.journals import read_journal
 
 STARTING = agent_pb2.OBSERVED_STATE_STARTING
 STOPPING = agent_pb2.OBSERVED_STATE_STOPPING

@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 from prism_agent.storage.file_remover import FileRemover, remove_tree
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 
 
 def _files(directory: Path, count: int) -> list[Path]:
@@ -32,7 +32,7 @@ async def test_files_in_a_new_directory_of_the_same_name_are_kept(tmp_path: Path
     # The thread may have begun or not.
     old.rename(tmp_path / "old")
     new = _files(old, 16)
-    await wait_until(lambda: not os.listdir(tmp_path / "old"))
+    await until(lambda: not os.listdir(tmp_path / "old"))
     assert all(path.exists() for path in new)
 
 

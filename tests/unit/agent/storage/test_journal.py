@@ -12,29 +12,13 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.storage import journal as journal_module
 from prism_agent.storage.journal import Journal, is_safe_id
 from prism_agent.storage.record import Record
+from tests.unit.agent.storage.journals import make_record, read_journal
 
 #: Size of a page of the database.
 PAGE_BYTES = 4096
-
-
-def make_record(sandbox_id: str = "sb-1") -> Record:
-    wanted = WantedSandbox(
-        sandbox_id=sandbox_id,
-        placed_epoch=3,
-        desired=Desired.RUNNING,
-        epoch=2,
-        name="name",
-        spec=b"\x00spec",
-        expire_time_s=12.5,
-        grace_s=7.0,
-        reschedules=True,
-        project="project",
-    )
-    return Record(wanted, Phase.READY, 2, runtime="namespaces")
 
 
 @pytest.fixture
@@ -46,12 +30,6 @@ def path(tmp_path: Path) -> Path:
 
 def journal_file(path: Path) -> Path:
     return path.with_name("journal")
-
-
-def read_journal(path: Path) -> tuple[dict[str, Record], list[str]]:
-    """Return what a later agent process reads."""
-    with contextlib.closing(Journal(path)) as journal:
-        return journal.load()
 
 
 @pytest.mark.parametrize("sandbox_id", ["", "..", ".", "a/b", "a.b", "x" * 200, "é", "a\0"])

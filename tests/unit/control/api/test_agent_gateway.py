@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock
@@ -20,15 +20,15 @@ from prism_contract import limits
 from prism_contract.errors import PrismError
 from prism_contract.rpc import channels, tls
 from prism_contract.rpc.tls import PeerRole
-from prism_control.api.agent_gateway import GatewayServicer
 from prism_control.batching.admission import AdmissionControl
 from prism_control.encoding.rows import node_proto
 from prism_control.scheduler.liveness import LivenessConfig
 from prism_control.state.nodes import CERTIFIED_LABEL
 from prism_control.state.specs import ResourceAmounts
-from prism_daemon_base.notifier import Notifier
-from tests import certificates
-from tests.integration.agent.steps import wait_until
+from tests.rigs import certificates
+from tests.rigs.rpc_servers import failure
+from tests.rigs.waiting import until
+from tests.unit.control.api.served_gateway import View, served
 from tests.unit.control.sessions import (
     NODE_ID,
     Control,
@@ -36,28 +36,12 @@ from tests.unit.control.sessions import (
     register,
     report_ready,
 )
-from tests.unit.daemon_base.grpc_server.servers import failure, serving
-
-
-class View:
-    leads = True
-    leader_api_address = ""
-    changed = Notifier()
-
-
-@asynccontextmanager
-async def _served(control: Control, view: View | None = None) -> AsyncIterator[str]:
-    """Serve AgentGateway for the block; yield its address."""
-    add = agent_pb2_grpc.add_AgentGatewayServicer_to_server
-    servicer = GatewayServicer(view or View(), control.dispatcher, lambda: control.machine)
-    async with serving(add, servicer, PeerRole.AGENT) as server:
-        yield str(server.address)
 
 
 @pytest.fixture
 async def gateway(control: Control) -> AsyncIterator[tuple[View, agent_pb2_grpc.AgentGatewayStub]]:
     view = View()
-    async with _served(control, view) as address, channels.open_channel(address) as channel:
+    async with served(control, view) as address, channels.open_channel(address) as channel:
         yield view, agent_pb2_grpc.AgentGatewayStub(channel)
 
 
@@ -134,7 +118,7 @@ async def test_an_agent_keeps_its_place_in_the_queue_of_a_busy_leader_and_its_no
     control.run(node_of(register()))
     sandboxes = Mock(started=AsyncMock(), reports=list, reconciler=Mock(term=0))
     with closing(DataDirectory(tmp_path)) as data:
-        async with _served(control) as address, asyncio.TaskGroup() as group:
+        async with served(control) as address, asyncio.TaskGroup() as group:
             session = Session([address], data, sandboxes, *(Mock() for _ in range(6)))
             agent = group.create_task(session.run(register()))
             await arrivals.get()
@@ -187,7 +171,7 @@ async def test_an_agent_leaves_a_frozen_leader_before_its_lease_ends_and_tries_a
     successor = Control()
     control.addresses = []
     sandboxes = Mock(started=AsyncMock(), reports=list, reconciler=Mock(term=0))
-    async with _served(control) as first, _served(successor) as second:
+    async with served(control) as first, served(successor) as second:
         proxy = _FreezableProxy(first)
         server = await asyncio.start_server(proxy.serve, "127.0.0.1")
         frozen = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -196,10 +180,10 @@ async def test_an_agent_leaves_a_frozen_leader_before_its_lease_ends_and_tries_a
             session = Session([frozen, second], data, sandboxes, ReportQueue(), *others)
             async with asyncio.TaskGroup() as group:
                 agent = group.create_task(session.run(register()))
-                await wait_until(lambda: session.connected_to == frozen)
+                await until(lambda: session.connected_to == frozen)
                 proxy.is_frozen = True
                 async with asyncio.timeout(LivenessConfig().lease_ms_min / 1000):
-                    await wait_until(lambda: session.connected_to == second)
+                    await until(lambda: session.connected_to == second)
                 agent.cancel()
     assert proxy.connections == 1
 
@@ -238,7 +222,7 @@ async def test_certificate_of_a_node_registers_only_that_node(
     )
     monkeypatch.setattr(tls, "_identity", None)
     tls.set_identity(PeerRole.CONTROL, certificates.files(tmp_path, "control"))
-    async with _served(control) as address:
+    async with served(control) as address:
 
         async def answer(certificate: str, name: str, node_id: str) -> agent_pb2.SessionResponse:
             tls.set_identity(PeerRole.AGENT, certificates.files(tmp_path, certificate))
@@ -289,7 +273,7 @@ async def test_a_node_cannot_fill_the_leader_with_unfinished_registrations(
     certificates.make(tmp_path, "control", "agent/worker")
     monkeypatch.setattr(tls, "_identity", None)
     tls.set_identity(PeerRole.CONTROL, certificates.files(tmp_path, "control"))
-    async with _served(control) as address:
+    async with served(control) as address:
         tls.set_identity(PeerRole.AGENT, certificates.files(tmp_path, "agent-worker"))
         async with channels.open_channel(address) as channel:
             stub = agent_pb2_grpc.AgentGatewayStub(channel)

@@ -17,8 +17,8 @@ from prism_agent.storage.directory import DataDirectory
 from prism_contract.errors import InvalidArgumentError, PrismError, WrongStateError
 from prism_control.scheduler.liveness import LivenessConfig
 from prism_control.state.commands import LoseNode
-from tests.integration.agent.steps import wait_until
-from tests.unit.control.api.test_agent_gateway import _served
+from tests.rigs.waiting import until
+from tests.unit.control.api.served_gateway import served
 from tests.unit.control.sessions import NODE_ID, READY, Agent, Control, register
 
 
@@ -38,13 +38,13 @@ class Node:
 async def keeps_lease(control: Control, directory: Path, lease_s: int) -> AsyncIterator[Node]:
     """Check that the lease of a node does not expire in the block, or for two leases after it."""
     control.liveness.config = LivenessConfig(heartbeat_ms_min=100, lease_ms_min=lease_s * 1000)
-    async with _served(control) as address, asyncio.TaskGroup() as group:
+    async with served(control) as address, asyncio.TaskGroup() as group:
         with closing(DataDirectory(directory)) as data:
             node = Node(address, data)
             task = group.create_task(
                 node.session.run(register(), lambda: NodeData((), dict(node.objects)))
             )
-            await wait_until(lambda: node.sandboxes.assign.called)
+            await until(lambda: node.sandboxes.assign.called)
             yield node
             await asyncio.sleep(2 * lease_s)  # the lease would expire in this time
             task.cancel()

@@ -7,7 +7,7 @@ import pytest
 
 from prism_control.data.records import ask_for_copy
 from prism_control.state.commands import SetNodeImages
-from tests.unit.control.state.builders import Driver, register
+from tests.rigs.state_builders import Driver, register
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_control.api.secrets import add_hosts, normalize_secret, parse_secrets
 from prism_control.state.secrets import SecretRow
 from prism_control.state.specs import SecretUse
-from tests.unit.control.state.builders import create
+from tests.rigs.state_builders import create
 
 
 def test_secrets_become_variables_and_files() -> None:

@@ -12,9 +12,9 @@ from prism_contract.errors import WrongStateError
 from prism_control.api.histories import HistoryServicer
 from prism_control.api.snapshots.files import SnapshotFileServicer
 from prism_control.state.logs import ChangeLog
-from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import register
-from tests.unit.control.state.test_histories import first_log, start
+from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import register
+from tests.unit.control.state.histories import first_log, start
 
 
 @pytest.fixture

@@ -16,8 +16,8 @@ from prism_control.batching.rates import WatchRates
 from prism_control.state.machine import Machine
 from prism_control.state.model import ObservedState, SandboxState
 from prism_daemon_base.caller import Caller, identity
-from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import register
+from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import register
 
 
 async def test_nodes_are_sent_again_when_their_sandboxes_change() -> None:

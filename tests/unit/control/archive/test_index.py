@@ -4,63 +4,21 @@ import asyncio
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from random import Random
 from statistics import fmean
 from typing import Any
 
 import psutil
 import pytest
 from msgspec.structs import replace
-from prism.agent.v1.steps_pb2 import StreamSummary
 from prism.history.v1 import history_pb2 as pb
 
 from prism_control.archive import index, parts
 from prism_control.archive.database import Database
-from prism_control.archive.parts import Episode, Facts, decode_episode, facts_of
+from prism_control.archive.parts import Facts, decode_episode, facts_of
 from prism_control.archive.protocol import Query, Reply, Update
 from prism_control.archive.worker import answer
-from prism_control.state.archive import PartRow
-from prism_control.state.histories import HistoryRow
 from prism_control.state.specs import Spec
-
-NOW_MS = 10**6
-TASKS = "HumanEval/0", "x'); DROP TABLE episodes; --", '"$p0\n\0é'
-PATHS = "/repo/tests/a.py", "/repo/tests2", "/repo/a.py", "/venv/lib/", "/a.(b)%\n"
-
-
-def episode(number: int, owner: str = "") -> Episode:
-    random = Random(number)
-    spec = Spec("", 0, 0, 0, 0, labels=(("run", random.choice(("7", "77"))),))
-    task = random.choice(TASKS)
-    reward = random.choice((-1, 0.1, 1))
-    row = HistoryRow(
-        f"sb-{number}",
-        f"name-{number % 10}",
-        owner,
-        spec,
-        1000 * (number // 2),
-        expire_ms=NOW_MS if number == 27 else NOW_MS + 1,
-        metadata=(("task", task),),
-        scores=(("reward", reward),) if number % 4 else (),
-        cluster_fault="NODE_LOST" if number % 8 == 0 else "",
-    )
-    summary = StreamSummary(
-        steps=1,
-        commands=1,
-        cpu_us=random.randrange(9) * 333_333,
-        changed_paths=random.sample(PATHS, 2),
-        has_unknown_changes=number == 5,
-        problem="node one is LOST" if number == 6 else "",
-    )
-    return Episode(row, "host", (summary.SerializeToString(),))
-
-
-def part(first: int, owner: str = "") -> tuple[PartRow, bytes]:
-    episodes = [episode(it, owner) for it in range(first, first + 20)]
-    data = parts.encode_part(episodes)
-    expire_ms = min(it.row.expire_ms for it in episodes)
-    return PartRow(f"log-{first}", owner, parts.digest_of(data), 20, 0, expire_ms), data
-
+from tests.rigs.archive_parts import NOW_MS, PATHS, TASKS, episode, part
 
 #: 41 and 50 are removed, and 27 has expired. The part from 60 is newer than the manifest, so its
 #: episodes still have rows. Another project has the part from 80.

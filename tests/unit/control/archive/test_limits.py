@@ -24,11 +24,11 @@ from prism_control.data.histories import archiver, indexer, readers
 from prism_control.data.histories.episodes import Searcher, encoded, episode_of, streams_of
 from prism_control.state.archive_commands import BeginDraft
 from prism_control.state.histories import HistoryRow, Stream
-from tests.unit.control.archive.test_index import NOW_MS, episode, part
-from tests.unit.control.leader import Leader
-from tests.unit.control.state.builders import register
-from tests.unit.control.state.test_archive import World
-from tests.unit.control.state.test_histories import delete, start
+from tests.rigs.archive_parts import NOW_MS, episode, part
+from tests.rigs.leader import Leader
+from tests.rigs.state_builders import register
+from tests.unit.control.state.archives import World
+from tests.unit.control.state.histories import delete, start
 
 
 def leader_with(summary: StreamSummary) -> Any:

@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import OverloadedError
 from prism_control.batching.admission import AdmissionControl
-from tests.unit.control.leader import CALL, Leader
+from tests.rigs.leader import CALL, Leader
 from tests.unit.control.sessions import Agent, Control, joined, register
 
 

@@ -21,8 +21,8 @@ from prism_control.state.commands import (
 from prism_control.state.model import ObservedState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.results import NodeOk, Ok
+from tests.rigs.state_builders import register, report
 from tests.unit.control.batching.harness import Bench, Clock, as_client, create, names, settle
-from tests.unit.control.state.builders import register, report
 
 OTHER_PROJECT = CreateProject("r1", "other", NO_QUOTA, 1)
 

@@ -11,8 +11,8 @@ from prism_control.state import commands as c
 from prism_control.state.projects import CreateProject, Quota
 from prism_control.state.results import Ok, Refused
 from prism_daemon_base.notifier import Notifier
+from tests.rigs.state_builders import MIB, Driver, create, spec
 from tests.unit.control.batching.harness import settle
-from tests.unit.control.state.builders import MIB, Driver, create, spec
 
 
 class Bench:

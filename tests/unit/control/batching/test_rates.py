@@ -6,7 +6,7 @@ from prism_contract.errors import QuotaExceededError
 from prism_control.batching.rates import CreateRates, WatchRates
 from prism_control.state.commands import CreateGang, Member
 from prism_control.state.projects import CreateProject, DeleteProject, Quota
-from tests.unit.control.state.builders import Driver, create, spec
+from tests.rigs.state_builders import Driver, create, spec
 
 
 class Clock:

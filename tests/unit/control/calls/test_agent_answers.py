@@ -13,8 +13,8 @@ from prism_control.api.projects.service import ProjectServicer
 from prism_control.calls.agent_answers import check_answer
 from prism_control.state.commands import SetNodeImages
 from prism_control.state.nodes import Inventory, ReportedObject
-from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import register
+from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import register
 
 GOOD = {"digest": "sha256:a", "references": ["good"], "size_bytes": 5}
 

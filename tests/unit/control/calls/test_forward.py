@@ -27,7 +27,7 @@ from prism_control.calls.forward import FORWARDED, Forwarder
 from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.notifier import Notifier
-from tests.unit.daemon_base.grpc_server.servers import serving
+from tests.rigs.rpc_servers import serving
 
 #: An error, an answer, or a function that returns one.
 Outcome = PrismError | pb.Sandbox | Callable[[], Awaitable[pb.Sandbox]]

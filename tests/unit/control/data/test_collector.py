@@ -19,9 +19,9 @@ from prism_control.state.commands import SetNodeImages
 from prism_control.state.nodes import OBJECT_STORE_LABEL, Inventory
 from prism_control.state.objects import Kind
 from prism_daemon_base.objects import object_reference
-from tests.integration.agent.steps import wait_until
-from tests.unit.control.leader import Leader
-from tests.unit.control.state.builders import register
+from tests.rigs.leader import Leader
+from tests.rigs.state_builders import register
+from tests.rigs.waiting import until
 
 
 @pytest.fixture
@@ -50,9 +50,9 @@ async def test_only_what_has_a_tombstone_is_deleted_also_while_a_node_hangs(lead
         leader.hold("n2", written, of_old_leader.reference, "@ffffffffffff-1-0")
         old = leader.save("app:1", "n1", "n2")
         _ = leader.save("app:1", "n2")
-        await wait_until(lambda: len(deleted) >= 2)
+        await until(lambda: len(deleted) >= 2)
         assert deleted == {old.reference, of_old_leader.reference}
-    await wait_until(lambda: written in deleted)
+    await until(lambda: written in deleted)
     assert len(deleted) == 3
 
 
@@ -67,7 +67,7 @@ async def test_a_name_ends_with_its_ttl_or_when_no_node_has_a_cache(leader: Lead
         leader.save("snapshot://on-no-node", expire_ms=2 * now_ms),
         leader.save("snapshot://later", "n1", expire_ms=2 * now_ms),
     ]
-    await wait_until(lambda: ended.reference not in leader.machine.catalogue.rows)
+    await until(lambda: ended.reference not in leader.machine.catalogue.rows)
     assert list(leader.machine.catalogue.rows.values()) == kept
 
 
@@ -77,7 +77,7 @@ async def test_a_folder_is_forgotten_only_after_a_node_has_removed_it(leader: Le
     leader.upload(leader.save("kept:1"))
     leader.upload(row := leader.save("old:1"))
     leader.remove(row)
-    await wait_until(lambda: not leader.machine.catalogue.stored.garbage)
+    await until(lambda: not leader.machine.catalogue.stored.garbage)
     assert [call.args[1].folder for call in remove.call_args_list] == ["old:1"] * 2
 
 
@@ -104,5 +104,5 @@ async def test_garbage_outside_of_the_inventory_is_found_on_each_page(
     leader.run(SetNodeImages("n1", "i1", (), Inventory(unlisted=5)))
     leader.remove(images[-1])
     leader.remove(snapshots[-1])
-    await wait_until(lambda: len(deleted) >= 2)
+    await until(lambda: len(deleted) >= 2)
     assert deleted == {images[-1].reference, names[-1]}

@@ -38,9 +38,9 @@ from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionRow
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.objects import object_reference
-from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import register
-from tests.unit.control.state.test_moves import moving
+from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import register
+from tests.unit.control.state.moves import moving
 
 IMAGE = pb.FindImageResponse(config=b"{}", is_complete=True)
 DIGEST = digest_of(IMAGE)

@@ -11,8 +11,8 @@ from prism_control.calls.leader_memory import LeaderMemory
 from prism_control.data.histories import log_keeper
 from prism_control.node import findings
 from prism_control.state.logs import STORE, ChangeLog
-from tests.unit.control.state.builders import Driver
-from tests.unit.control.state.test_histories import first_log, state  # noqa: F401
+from tests.rigs.state_builders import Driver
+from tests.unit.control.state.histories import first_log, three_nodes
 
 SENT = {"n2": {"segments": 1, "has_caught_up": True}}
 
@@ -41,7 +41,12 @@ class Keeper(log_keeper.LogKeeper):
 
 
 @pytest.fixture
-def keeper(state: Driver, monkeypatch: pytest.MonkeyPatch) -> Keeper:  # noqa: F811
+def state() -> Driver:
+    return three_nodes()
+
+
+@pytest.fixture
+def keeper(state: Driver, monkeypatch: pytest.MonkeyPatch) -> Keeper:
     monkeypatch.setattr(log_keeper, "steps_of", Mock())
     monkeypatch.setattr(log_keeper, "call_agent", call := AsyncMock())
     return Keeper(state, call)

@@ -21,8 +21,8 @@ from prism_control.state.objects import Kind
 from prism_control.state.projects import CreateProject, Quota
 from prism_control.state.results import Result
 from prism_control.state.saved_copies import PutCopy
-from tests.unit.control.leader import Leader
-from tests.unit.control.state.builders import create, register
+from tests.rigs.leader import Leader
+from tests.rigs.state_builders import create, register
 from tests.unit.memory import items_in
 
 #: The id of a snapshot that the catalogue does not know.

@@ -9,7 +9,7 @@ from prism_control.state.objects import (
     Kind,
 )
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
-from tests.unit.control.leader import Leader
+from tests.rigs.leader import Leader
 
 
 def with_project() -> Leader:

@@ -4,10 +4,10 @@ import asyncio
 from unittest.mock import Mock
 
 from prism_control.data.replicator import Replicator
-from tests.integration.agent.steps import wait_until
-from tests.unit.control.leader import Leader
-from tests.unit.control.scheduler.test_replicas import LABELS
-from tests.unit.control.state.builders import register
+from tests.rigs.leader import Leader
+from tests.rigs.state_builders import register
+from tests.rigs.waiting import until
+from tests.unit.control.scheduler.harness import LABELS
 
 
 async def test_a_removal_ends_a_copy_and_the_right_of_its_node() -> None:
@@ -18,8 +18,8 @@ async def test_a_removal_ends_a_copy_and_the_right_of_its_node() -> None:
     replicator = Replicator(leader.api, leader.copies, tuple, Mock())
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(replicator.run())
-        await wait_until(lambda: row.reference in leader.copies.needs(leader.machine, "n2"))
+        await until(lambda: row.reference in leader.copies.needs(leader.machine, "n2"))
         leader.remove(row)
-        await wait_until(lambda: not replicator.is_replicating(row.reference))
+        await until(lambda: not replicator.is_replicating(row.reference))
         assert not leader.copies.needs(leader.machine, "n2")
         running.cancel()

@@ -6,7 +6,7 @@ from prism.snapshot.v1 import snapshot_pb2
 
 from prism_control.data.snapshots.saving import _set_origin
 from prism_control.state.model import Recovery
-from tests.unit.control.state.builders import Driver, create
+from tests.rigs.state_builders import Driver, create
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,7 @@ from prism_control.raft.types import (
     Heartbeat,
     Message,
 )
-from tests.unit.control.raft.harness import handle_all, sent
-from tests.unit.control.raft.test_reads import settled_leader
-from tests.unit.control.raft.test_replication import accept
+from tests.unit.control.raft.harness import accept, handle_all, sent, settled_leader
 
 
 class Leader:

@@ -26,6 +26,7 @@ from prism_control.driver.replica import Replica
 from prism_control.metrics import BatcherMetrics, RaftMetrics
 from prism_control.raft.config import CoreConfig
 from prism_control.raft.core import Core
+from prism_control.raft.membership.change import ConfigurationChange
 from prism_control.raft.membership.configuration import bootstrap
 from prism_control.raft.types import (
     AppendReply,
@@ -42,8 +43,8 @@ from prism_control.storage.errors import DiskFullError, StorageError
 from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
 from prism_control.storage.snapshots import SnapshotStore
-from tests.unit.control.state.builders import create, with_env
-from tests.unit.control.waiting import until
+from tests.rigs.state_builders import create, with_env
+from tests.rigs.waiting import until
 
 SMALL = SnapshotPolicy(entries=20, trailing_entries=5)
 
@@ -321,3 +322,18 @@ async def test_leader_with_a_hanging_disk_stops_serving(tmp_path: Path) -> None:
         assert not driver.is_ready_leader
         node.disk.responds.set()
         await until(lambda: not driver.stalled)
+
+
+async def test_a_change_of_members_that_leaves_the_configuration_equal_is_answered(
+    node: Node,
+) -> None:
+    # A node that is being added asks to join too, which gives such a change.
+    second = Member(2, "n2", "h:2", "a:2")
+    async with node.running() as driver:
+        await node.until_leader()
+        await driver.change_members(ConfigurationChange(add=(second,)))
+        node.disk.responds.clear()
+        async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
+            tasks.create_task(driver.change_members(ConfigurationChange(update=(second,))))
+            await until(lambda: not node.core.is_configuration_final)
+            node.disk.responds.set()

@@ -22,8 +22,8 @@ from prism_control.node import authority_exchange
 from prism_control.node.authority_exchange import AuthorityExchange
 from prism_control.state.joining import JoinToken, PutJoinToken
 from prism_daemon_base import certificates, tokens
-from tests.integration.harness import until
-from tests.unit.control.state.builders import Driver
+from tests.rigs.state_builders import Driver
+from tests.rigs.waiting import until
 
 #: The fingerprint of this control node.
 MINE = "1" * 32

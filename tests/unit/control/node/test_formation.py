@@ -16,8 +16,8 @@ from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
 from prism_control.transport import wire
 from prism_control.transport.service import RaftServicer
-from tests.ports import free_port
-from tests.unit.control.waiting import until
+from tests.rigs.ports import free_port
+from tests.rigs.waiting import until
 
 
 class Node:

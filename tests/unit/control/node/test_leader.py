@@ -16,8 +16,8 @@ from prism_control.state.model import SandboxState
 from prism_control.state.results import Result
 from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base.notifier import Notifier
-from tests.integration.agent.steps import wait_until
-from tests.unit.control.state.builders import Driver, create, register
+from tests.rigs.state_builders import Driver, create, register
+from tests.rigs.waiting import until
 
 
 async def test_the_leader_survives_a_preemption_that_is_refused(
@@ -55,6 +55,6 @@ async def test_the_leader_survives_a_preemption_that_is_refused(
     )
     async with asyncio.TaskGroup() as tasks:
         leading = tasks.create_task(duties.run())
-        await wait_until(lambda: bool(refused))
+        await until(lambda: bool(refused))
         leading.cancel()
     assert refused == ["winner"]

@@ -9,7 +9,7 @@ from prism_control.encoding.secret_cipher import SecretCipher, login_name
 from prism_control.node.reencryption import keep_encrypted
 from prism_control.state import commands as c
 from prism_control.state.secrets import TICKET_KEY, PutSecret, RegistryLogin, SecretRow
-from tests.unit.control.state.builders import Driver
+from tests.rigs.state_builders import Driver
 
 OLD = b"o" * 32
 NEW = b"n" * 32

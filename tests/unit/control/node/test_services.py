@@ -5,7 +5,7 @@ from unittest.mock import Mock
 from prism_contract.rpc.tls import PeerRole
 from prism_control.api.access import rules
 from prism_control.node.services import add_services
-from tests.unit.control.leader import Leader
+from tests.rigs.leader import Leader
 
 
 def test_calls_without_a_token_need_the_certificate_of_an_agent() -> None:

@@ -10,6 +10,7 @@ from prism_control.raft.config import CoreConfig, Limits
 from prism_control.raft.core import Core
 from prism_control.raft.membership.configuration import bootstrap
 from prism_control.raft.types import (
+    AppendReply,
     Configuration,
     Entry,
     EntryKind,
@@ -18,6 +19,7 @@ from prism_control.raft.types import (
     Ready,
     Role,
     SnapshotMeta,
+    VoteReply,
 )
 
 THREE = Configuration(voters=(1, 2, 3))
@@ -165,3 +167,34 @@ def led_by_1(configuration: Configuration = THREE, *new: int) -> tuple[Cluster, 
     leader = cluster.elect(1)
     cluster.tick(3)
     return cluster, leader
+
+
+def make_leader(
+    terms: tuple[int, ...] = (1,),
+    configuration: Configuration = THREE,
+    limits: Limits | None = None,
+    commit: int = 0,
+) -> Core:
+    """Return member 1 as the leader of the term after `terms`, with its log on disk."""
+    core = make_core(1, configuration, terms, limits=limits, commit=commit)
+    tick_until(core, lambda: core.role is Role.PRE_CANDIDATE)
+    for pre_vote in (True, False):
+        for member in configuration.voters[1:]:
+            core.step(VoteReply(member, 1, max(terms) + 1, pre_vote, granted=True))
+    assert core.role is Role.LEADER
+    handle_ready(core)
+    return core
+
+
+def accept(core: Core, member: int, index: int) -> None:
+    core.step(AppendReply(member, core.config.id, core.term, rejected=False, index=index))
+
+
+def settled_leader(configuration: Configuration = THREE, limits: Limits | None = None) -> Core:
+    """Return a leader that has committed an entry of its own term and has nothing to send."""
+    leader = make_leader((1,), configuration, limits)
+    handle_all(leader)
+    for member in configuration.voters[1:]:
+        accept(leader, member, 2)
+    handle_all(leader)
+    return leader

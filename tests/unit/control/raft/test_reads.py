@@ -5,7 +5,6 @@ from __future__ import annotations
 from prism_control.raft.config import Limits
 from prism_control.raft.core import Core
 from prism_control.raft.types import (
-    Configuration,
     Heartbeat,
     ReadIndexRequest,
 )
@@ -14,23 +13,13 @@ from tests.unit.control.raft.harness import (
     handle_all,
     handle_ready,
     make_core,
+    settled_leader,
 )
-from tests.unit.control.raft.test_replication import accept, make_leader
 
 
 def dropped(core: Core) -> tuple[int, ...]:
     ready = handle_ready(core)
     return ready.reads_dropped if ready else ()
-
-
-def settled_leader(configuration: Configuration = THREE, limits: Limits | None = None) -> Core:
-    """Return a leader that has committed an entry of its own term and has nothing to send."""
-    leader = make_leader((1,), configuration, limits)
-    handle_all(leader)
-    for member in configuration.voters[1:]:
-        accept(leader, member, 2)
-    handle_all(leader)
-    return leader
 
 
 def test_a_read_whose_answer_is_lost_is_dropped_after_an_election_timeout() -> None:

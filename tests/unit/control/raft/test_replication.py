@@ -5,47 +5,21 @@ from __future__ import annotations
 import pytest
 
 from prism_control.raft.config import Limits
-from prism_control.raft.core import Core
 from prism_control.raft.errors import InvariantError, ProposalDroppedError
 from prism_control.raft.types import (
-    AppendReply,
     AppendRequest,
-    Configuration,
     Heartbeat,
-    Role,
-    VoteReply,
 )
 from tests.unit.control.raft.harness import (
     FIVE,
     THREE,
     Cluster,
+    accept,
     handle_all,
-    handle_ready,
     make_core,
+    make_leader,
     sent,
-    tick_until,
 )
-
-
-def make_leader(
-    terms: tuple[int, ...] = (1,),
-    configuration: Configuration = THREE,
-    limits: Limits | None = None,
-    commit: int = 0,
-) -> Core:
-    """Return member 1 as the leader of the term after `terms`, with its log on disk."""
-    core = make_core(1, configuration, terms, limits=limits, commit=commit)
-    tick_until(core, lambda: core.role is Role.PRE_CANDIDATE)
-    for pre_vote in (True, False):
-        for member in configuration.voters[1:]:
-            core.step(VoteReply(member, 1, max(terms) + 1, pre_vote, granted=True))
-    assert core.role is Role.LEADER
-    handle_ready(core)
-    return core
-
-
-def accept(core: Core, member: int, index: int) -> None:
-    core.step(AppendReply(member, core.config.id, core.term, rejected=False, index=index))
 
 
 def test_the_leader_counts_itself_only_after_its_own_write() -> None:

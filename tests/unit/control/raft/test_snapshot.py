@@ -20,11 +20,12 @@ from prism_control.raft.types import (
 )
 from tests.unit.control.raft.harness import (
     THREE,
+    accept,
     entry,
     handle_all,
+    make_leader,
     sent,
 )
-from tests.unit.control.raft.test_replication import accept, make_leader
 
 
 def compacted_leader() -> tuple[Core, Progress]:

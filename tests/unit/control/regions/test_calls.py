@@ -15,9 +15,9 @@ from prism_contract.rpc.channels import ChannelPool
 from prism_control.api.regions.calls import RegionCalls
 from prism_control.api.regions.router import RegionRouter
 from prism_control.state.regions import PutRegions, RegionRow
-from tests.unit.control.leader import CALL
-from tests.unit.control.state.builders import Driver
-from tests.unit.daemon_base.grpc_server.servers import serving
+from tests.rigs.leader import CALL
+from tests.rigs.rpc_servers import serving
+from tests.rigs.state_builders import Driver
 
 GET = "/prism.sandbox.v1.SandboxService/GetSandbox"
 REQUEST = pb.GetSandboxRequest()

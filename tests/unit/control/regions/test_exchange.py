@@ -31,10 +31,10 @@ from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
 from prism_control.state.specs import ResourceAmounts
 from prism_control.state.tokens import RemoveToken, TokenRow
-from tests.integration.harness import until
-from tests.unit.control.leader import Leader
-from tests.unit.control.state.builders import Driver, create, register, spec
-from tests.unit.daemon_base.grpc_server.servers import serving
+from tests.rigs.leader import Leader
+from tests.rigs.rpc_servers import serving
+from tests.rigs.state_builders import Driver, create, register, spec
+from tests.rigs.waiting import until
 
 TOKEN = TokenRow("tk-1", "ann", 2, "", b"ann's secret")
 

@@ -20,8 +20,8 @@ from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionRow
 from prism_daemon_base import caller, tokens
 from prism_daemon_base.caller import Caller
-from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import register, spec
+from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import register, spec
 
 
 class East(Leader):

@@ -21,7 +21,7 @@ from prism_control.state.node_groups import (
 )
 from prism_control.state.results import RefusalKind
 from prism_control.state.saved_copies import DistrustCopies
-from tests.unit.control.state.builders import Driver, register
+from tests.rigs.state_builders import Driver, register
 
 GROUP = NodeGroupRow("cpu", "test", 5, nodes_min=1)
 NAME = "cpu-0000000a"

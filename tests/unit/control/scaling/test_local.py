@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.storage.directory import DataDirectory
-from tests.clouds.provider import Provider
+from tests.rigs.node_provider import Provider
 
 
 def test_only_the_administrator_allows_agents_and_chooses_their_files(

@@ -28,7 +28,8 @@ from prism_control.state.stored import BeginUpload, FinishUpload, Folder, Stored
 from prism_control.state.volumes import CreateVolume, RemoveVolume
 from prism_daemon_base import caller
 from prism_daemon_base.objects import object_reference
-from tests.unit.control.scaling.test_policy import (
+from tests.rigs.state_builders import WITH_VOLUMES, create, register
+from tests.unit.control.scaling.fleet import (
     ENDING,
     LEAVING,
     MINUTE,
@@ -38,7 +39,6 @@ from tests.unit.control.scaling.test_policy import (
     Fleet,
     group,
 )
-from tests.unit.control.state.builders import WITH_VOLUMES, create, register
 
 READY = "snapshot://evals.17/ready"
 LABELS = ((OBJECT_STORE_LABEL, "s"),)

@@ -15,82 +15,25 @@ from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
-    InstanceState,
-    NodeGroupRow,
     PutNodeGroup,
     RemoveNodeGroup,
 )
-from prism_control.state.nodes import NODE_LABEL, PRIVATE_NETWORKS_LABEL, NodeState, RuntimeRow
+from prism_control.state.nodes import NODE_LABEL, PRIVATE_NETWORKS_LABEL, NodeState
 from prism_control.state.results import Refused
 from prism_control.state.specs import Gang, OnNodeLoss, PrivateNetwork, ResourceAmounts, VolumeMount
-from tests.unit.control.scheduler.test_core import Leader
-from tests.unit.control.state.builders import WITH_VOLUMES, create, register, spec
-
-#: Two sandboxes of 500 thousandths of a core fit on a node.
-SMALL = ResourceAmounts(1000, 10**12, 10**12, 100)
-LARGE = ResourceAmounts(10_000, 10**12, 10**12, 100)
-MINUTE = 60_000
-FAKE = (RuntimeRow("fake", True),)
-
-
-class Fleet(Leader):
-    """A leader whose provider starts and stops machines at once, when a test says so."""
-
-    def __init__(self, *groups: NodeGroupRow) -> None:
-        super().__init__()
-        self.scaler = Scaler(random.Random(1).random)
-        machine = self.driver.machine
-        self.scheduler.explainer.forecast = lambda: self.scaler.forecast(
-            machine, self.scheduler.waiting(), machine.now_ms
-        )
-        self.run(*(PutNodeGroup(group, is_new=True) for group in groups))
-
-    def plan(self, after_ms: int = 0, **options) -> Counter[tuple[str, InstanceState]]:
-        """Decide, commit the decision, and return the new states by group."""
-        self.step(after_ms)
-        self.driver.run(after_ms=after_ms)
-        machine = self.driver.machine
-        waiting = self.scheduler.waiting()
-        plan = self.scaler.plan(machine, waiting, machine.now_ms, **options)
-        self.run(replace(plan, waiting=sum(count for _, count in waiting)))
-        return Counter((each.group, each.state) for each in plan.changes)
-
-    def boot(self) -> None:
-        """Let the agents of all machines that are starting register, and those that stop go."""
-        gone = []
-        for row in self.driver.machine.instances():
-            group = {each.name: each for each in self.driver.machine.node_groups()}[row.group]
-            if row.state is InstanceState.STOPPING:
-                gone.append(row.name)
-            elif self.driver.machine.node(row.name) is None:
-                capacity = LARGE if group.name == "large" else SMALL
-                self.run(register(f"id-{row.name}", name=row.name, capacity=capacity))
-        if gone:
-            self.run(ChangeInstances(gone=tuple(gone)))
-
-    def grow_for(self, *keys: str) -> None:
-        """Create sandboxes, start nodes for them, and place them."""
-        self.run(*map(create, keys))
-        self.plan()
-        self.boot()
-        assert len(self.placed()) == len(keys)
-
-    def end(self, *keys: str) -> None:
-        for key in keys:
-            self.run(c.DeleteSandbox("", b"", key, grace_ms=0))
-            self.report(ObservedState.DELETED, key)
-
-    def states(self) -> list[InstanceState]:
-        return [row.state for row in self.driver.machine.instances()]
-
-
-WANTED, LEAVING, STOPPING, ENDING = InstanceState
-
-
-def group(name: str = "cpu", nodes_max: int = 10, **changes) -> NodeGroupRow:
-    return NodeGroupRow(
-        name, "test", nodes_max, **({"capacity": SMALL, "runtimes": FAKE} | changes)
-    )
+from tests.rigs.seeds import more
+from tests.rigs.state_builders import WITH_VOLUMES, create, register, spec
+from tests.unit.control.scaling.fleet import (
+    ENDING,
+    LARGE,
+    LEAVING,
+    MINUTE,
+    SMALL,
+    STOPPING,
+    WANTED,
+    Fleet,
+    group,
+)
 
 
 def test_as_many_nodes_start_as_the_waiting_sandboxes_need_and_only_once():
@@ -186,7 +129,7 @@ def test_room_for_steady_growth_is_made_ahead_but_not_for_a_burst():
     assert not fleet.scheduler.waiting()
 
 
-@pytest.mark.parametrize("boot_s", [10, 20, 45])
+@pytest.mark.parametrize("boot_s", [more(10), 20, more(45)])
 @pytest.mark.parametrize("create_s", [1, 10])
 def test_no_machine_starts_after_a_burst_that_was_placed_in_steps(boot_s, create_s):
     fleet = Fleet(group(nodes_max=50, capacity=ResourceAmounts(), idle_ms=60 * MINUTE))

@@ -9,7 +9,7 @@ import pytest
 from prism_control.scaling import provider
 from prism_control.scaling.provider import ProviderError, Providers
 from prism_control.state.node_groups import NodeGroupRow
-from tests.integration.harness import wait_for
+from tests.rigs.waiting import wait_for
 
 GROUP = NodeGroupRow("cpu", "mycloud", 5, options=(("type", "big"),))
 

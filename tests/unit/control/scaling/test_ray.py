@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.clouds.provider import Provider
-from tests.clouds.service import Answer, Request, Service
-from tests.integration.harness import wait_for
+from tests.rigs.fakes.cloud_service import Answer, Request, Service
+from tests.rigs.node_provider import Provider
+from tests.rigs.waiting import wait_for
 
 OPTIONS = {"cpus": "16", "memory": "64Gi", "resources": '{"prism": 1}', "egress": ""}
 provider = Provider("ray", OPTIONS)

@@ -11,7 +11,7 @@ import pytest
 
 from prism_agent.main import command
 from prism_control.scaling.agent_job import AGENT_FLAGS
-from tests.clouds.provider import Provider
+from tests.rigs.node_provider import Provider
 
 #: The queue is a directory with a file for each job: its state, time left, name and comment.
 SBATCH: Final = """

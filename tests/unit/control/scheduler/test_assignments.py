@@ -11,7 +11,7 @@ from prism_control.state import commands as c
 from prism_control.state.model import DesiredState, ObservedState, SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.specs import Egress, EgressRow, ResourceAmounts
-from tests.unit.control.state.builders import Driver, create, register, with_env
+from tests.rigs.state_builders import Driver, create, register, with_env
 
 CAPACITY = ResourceAmounts(10**6, 10**13, 10**13, 1000)
 

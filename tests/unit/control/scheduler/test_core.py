@@ -2,70 +2,19 @@
 
 from __future__ import annotations
 
-import random
 from collections import Counter
 
 import pytest
 
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.scheduler import explanations
-from prism_control.scheduler.core import Scheduler
 from prism_control.state import commands as c
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.nodes import IMAGE_LABEL, PULLS_IMAGES_LABEL, SNAPSHOTS_LABEL, RuntimeRow
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.specs import Egress, ResourceAmounts
-from tests.unit.control.state.builders import MIB, Driver, create, register
-
-
-class Leader:
-    def __init__(self, **options) -> None:
-        self.driver = Driver()
-        self.options = options
-        self.now_ms = 0
-        self.take_over()
-
-    def take_over(self) -> None:
-        uniform = random.Random(1).random
-        self.scheduler = Scheduler(self.driver.machine, uniform, now_ms=self.now_ms, **self.options)
-
-    def run(self, *commands: c.Command):
-        results = self.driver.run(*commands)
-        self.scheduler.observe(self.driver.events)
-        return results
-
-    def decide(self, after_ms: int = 0, limit: int = 1000) -> c.AssignSandboxes:
-        self.now_ms += after_ms
-        return self.scheduler.decide(self.now_ms, limit) or c.AssignSandboxes()
-
-    def step(self, after_ms: int = 0) -> c.AssignSandboxes:
-        """Decide, commit the decision and observe its events."""
-        decision = self.decide(after_ms)
-        if decision != c.AssignSandboxes():
-            (result,) = self.run(decision)
-            assert result.refused == ()
-        return decision
-
-    def placed(self, after_ms: int = 0) -> dict[str, str]:
-        return {one.sandbox_id: one.node_id for one in self.step(after_ms).placements}
-
-    def report(self, state: ObservedState, key: str) -> None:
-        self.driver.report(state, key)
-        self.scheduler.observe(self.driver.events)
-
-    def check(self) -> None:
-        """Check that the view is equal to a new one that is created from the machine."""
-        fresh = Scheduler(self.driver.machine, random.Random(1).random)
-        assert free(self.scheduler) == free(fresh)
-        assert self.scheduler.pending_count == fresh.pending_count
-
-
-def free(scheduler: Scheduler) -> dict[str, tuple[object, ...]]:
-    """Return what the scheduler takes to be free on each node."""
-    return {
-        key: (view.cpu_free, view.memory_free, view.disk_free, view.slots_free, +view.devices_free)
-        for key, view in scheduler.cluster.nodes.items()
-    }
+from tests.rigs.state_builders import MIB, create, register
+from tests.unit.control.scheduler.harness import Leader
 
 
 def test_many_nodes_are_filled_evenly_and_completely():

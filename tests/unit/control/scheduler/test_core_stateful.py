@@ -5,16 +5,18 @@ from __future__ import annotations
 import itertools
 import random
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, rule
+from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from prism_control.scheduler.core import Scheduler
 from prism_control.state import commands as c
 from prism_control.state.model import ObservedState
 from prism_control.state.specs import OnNodeLoss, ResourceAmounts
-from tests.unit.control.scheduler.test_core import Leader, free
-from tests.unit.control.state.builders import MIB, create, register
+from tests.rigs.seeds import more
+from tests.rigs.state_builders import MIB, create, register
+from tests.unit.control.scheduler.harness import Leader, free
 
 NODE = st.sampled_from([f"n{k}" for k in range(11)])  # so many that not all are compared
 NEEDS = st.fixed_dictionaries(
@@ -108,5 +110,7 @@ class Scheduling(RuleBasedStateMachine):
         assert self.leader.scheduler.pending_count == len(waiting)
 
 
-Scheduling.TestCase.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)
-TestScheduling = Scheduling.TestCase
+@pytest.mark.parametrize("examples", [8, more(30)])
+def test_the_scheduler_keeps_its_invariants_after_any_events(examples: int) -> None:
+    limits = settings(max_examples=examples, stateful_step_count=40, deadline=None)
+    run_state_machine_as_test(Scheduling, settings=limits)

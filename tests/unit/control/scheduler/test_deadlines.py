@@ -5,7 +5,7 @@ from __future__ import annotations
 from prism_control.scheduler.deadlines import Deadlines
 from prism_control.state import commands as c
 from prism_control.state.model import SandboxState
-from tests.unit.control.state.builders import Driver, create
+from tests.rigs.state_builders import Driver, create
 
 
 def test_a_pending_sandbox_is_due_at_its_ttl_and_a_placed_one_later():

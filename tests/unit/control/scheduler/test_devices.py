@@ -5,8 +5,8 @@ from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.nodes import RuntimeRow
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.specs import ResourceAmounts
-from tests.unit.control.scheduler.test_core import Leader
-from tests.unit.control.state.builders import MIB, create, register
+from tests.rigs.state_builders import MIB, create, register
+from tests.unit.control.scheduler.harness import Leader
 
 GPU = "nvidia.com/gpu"
 

@@ -6,7 +6,7 @@ from prism_control.scheduler.drains import DrainPlanner
 from prism_control.state import commands as c
 from prism_control.state.model import SandboxState
 from prism_control.state.specs import OnNodeLoss
-from tests.unit.control.state.builders import Driver
+from tests.rigs.state_builders import Driver
 
 
 def due(driver: Driver, drains: DrainPlanner, after_ms: int = 0) -> tuple[str, ...]:

@@ -12,19 +12,12 @@ from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.nodes import NODE_LABEL
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.results import GangOk, Refused
-from prism_control.state.specs import Gang, ResourceAmounts
-from tests.unit.control.scheduler.test_core import Leader
-from tests.unit.control.state.builders import create, register, spec
+from prism_control.state.specs import ResourceAmounts
+from tests.rigs.state_builders import create, register
+from tests.unit.control.scheduler.harness import Leader, ends, gang, seconds_until_placed
 
 #: Two sandboxes of 500 thousandths of a core fit on such a node.
 SMALL = ResourceAmounts(1000, 10**12, 10**12, 100)
-
-
-def gang(name: str, count: int, *, apart: bool = False, **changes) -> c.CreateGang:
-    members = tuple(
-        c.Member(f"rq-{name}{k}", b"f", f"{name}{k}", f"name-{name}{k}") for k in range(count)
-    )
-    return c.CreateGang(members, spec(**changes, gang=Gang(name, not apart, apart)))
 
 
 def test_a_gang_starts_when_there_is_room_for_all():
@@ -86,10 +79,6 @@ def test_a_gang_is_created_completely_or_not_at_all():
     assert again == first
 
 
-def ends(leader: Leader, key: str) -> None:
-    leader.report(ObservedState.STOPPED, key)
-
-
 def test_a_large_sandbox_gets_its_turn():
     leader = Leader()
     leader.run(register(capacity=SMALL), create("a"), create("b"))
@@ -122,10 +111,6 @@ def half_full_node() -> Leader:
     leader.run(create("service"), create("large", cpu_millicores=1000))
     leader.step()
     return leader
-
-
-def seconds_until_placed(leader: Leader, key: str) -> int:
-    return next(seconds for seconds in range(1, 1000) if key in leader.placed(1000))
 
 
 def test_a_sandbox_says_that_its_room_is_kept_and_starts_soon_when_that_ends():

@@ -5,30 +5,9 @@ from msgspec.structs import replace
 
 from prism_control.scheduler.holds import MIN_WAIT_MS
 from prism_control.state import commands as c
-from prism_control.state.nodes import NODE_LABEL, PRIVATE_NETWORKS_LABEL
-from prism_control.state.projects import NO_QUOTA, CreateProject
-from prism_control.state.specs import PrivateNetwork, ResourceAmounts
-from tests.unit.control.scheduler.test_core import Leader
-from tests.unit.control.scheduler.test_gangs import ends, gang, seconds_until_placed
-from tests.unit.control.state.builders import MIB, create, register
-
-NODE = ResourceAmounts(10**6, 1000 * MIB, 10**12, 1000)
-
-
-def sandbox(key: str, project: str, mib: int, node: str = "", **changes) -> c.CreateSandbox:
-    selector = ((NODE_LABEL, node),) if node else ()
-    return create(key, project=project, memory_bytes=mib * MIB, node_selector=selector, **changes)
-
-
-def almost_empty(nodes: int) -> Leader:
-    """Return a cluster with one small sandbox of the project `a` on each node."""
-    leader = Leader()
-    labels = ((PRIVATE_NETWORKS_LABEL, ""),)
-    leader.run(*(register(f"n{k}", capacity=NODE, labels=labels) for k in range(nodes)))
-    leader.run(*(CreateProject(name, name, NO_QUOTA, 1) for name in "abc"))
-    leader.run(*(sandbox(f"service{k}", "a", 10, f"n{k}") for k in range(nodes)))
-    assert len(leader.placed()) == nodes
-    return leader
+from tests.rigs.state_builders import MIB
+from tests.unit.control.scheduler.harness import Leader, ends, gang, seconds_until_placed
+from tests.unit.control.scheduler.holds import almost_empty, member, sandbox
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 4, 16])
@@ -139,12 +118,6 @@ def test_a_sandbox_above_the_share_of_its_project_gets_room_from_a_project_that_
         assert leader.placed(1000) == {}
     ends(leader, "s6")
     assert leader.placed(1000) == {"large": "n0"}
-
-
-def member(key: str, network: str, node: str, needed_mib: int = 990) -> c.CreateSandbox:
-    """Return a small sandbox of the project `b` that says that its network needs much more."""
-    needed = ResourceAmounts(0, needed_mib * MIB, 0, 2)
-    return sandbox(key, "b", 10, node, private=PrivateNetwork(network, needed=needed))
 
 
 def test_private_networks_keep_at_most_the_share_of_their_project_from_others():

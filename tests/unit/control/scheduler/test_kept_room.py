@@ -14,11 +14,10 @@ from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
 from prism_control.state.results import Applied, Ok, Refused, Result
 from prism_control.state.specs import PrivateNetwork, ResourceAmounts
+from tests.rigs.state_builders import MIB
 from tests.unit.control.batching.harness import Bench, settle
-from tests.unit.control.scheduler.test_core import Leader
-from tests.unit.control.scheduler.test_gangs import ends, seconds_until_placed
-from tests.unit.control.scheduler.test_holds import NODE, almost_empty, member, sandbox
-from tests.unit.control.state.builders import MIB
+from tests.unit.control.scheduler.harness import Leader, ends, seconds_until_placed
+from tests.unit.control.scheduler.holds import NODE, almost_empty, member, sandbox
 
 #: The project `a` wants this much memory of the node n0.
 MEMORY_MIB = 985

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prism_control.scheduler.liveness import Liveness, LivenessConfig
 from prism_control.state import commands as c
-from tests.unit.control.state.builders import Driver, register
+from tests.rigs.state_builders import Driver, register
 
 WALL = 1_700_000_000_000
 LOSE_MS = 15_000 + 1500 + 2000

@@ -22,8 +22,8 @@ from prism_control.state.node_groups import (
 )
 from prism_control.state.nodes import RuntimeRow
 from prism_control.state.specs import Egress, EgressRow, ResourceAmounts
-from tests.unit.control.state.builders import MIB, WITH_VOLUMES, Driver, create, register
-from tests.unit.control.state.test_moves import DATA, delete, moving, two_nodes
+from tests.rigs.state_builders import MIB, WITH_VOLUMES, Driver, create, register
+from tests.unit.control.state.moves import DATA, delete, moving, two_nodes
 
 _ids = map(str, count())
 GPU = (("gpu", "yes"),)

@@ -11,9 +11,9 @@ from prism_control.state import commands as c
 from prism_control.state.model import ObservedState, SandboxState, gang_of
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.specs import OnPreemption, ResourceAmounts
-from tests.unit.control.scheduler.test_core import Leader
-from tests.unit.control.scheduler.test_gangs import gang
-from tests.unit.control.state.builders import create, register
+from tests.rigs.seeds import seeds
+from tests.rigs.state_builders import create, register
+from tests.unit.control.scheduler.harness import Leader, gang
 
 #: Two sandboxes of 500 thousandths of a core fit on such a node.
 SMALL = ResourceAmounts(1000, 10**12, 10**12, 100)
@@ -301,7 +301,7 @@ def test_a_gang_gives_up_all_its_claims_if_one_place_does_not_become_free():
     leader.check()
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(range(8)))
 def test_no_gang_runs_in_part_whatever_comes_and_goes(seed: int):
     choose = random.Random(seed)
     leader = nodes(4)

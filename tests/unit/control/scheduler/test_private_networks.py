@@ -7,8 +7,8 @@ from prism_control.state.model import SandboxState
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
 from prism_control.state.nodes import PRIVATE_NETWORKS_LABEL
 from prism_control.state.specs import PrivateNetwork, ResourceAmounts
-from tests.unit.control.scheduler.test_core import Leader
-from tests.unit.control.state.builders import MIB, create, register
+from tests.rigs.state_builders import MIB, create, register
+from tests.unit.control.scheduler.harness import Leader
 
 LABELS = ((PRIVATE_NETWORKS_LABEL, ""),)
 

@@ -9,7 +9,7 @@ from prism_control.state.node_groups import NodeGroupRow, PutNodeGroup
 from prism_control.state.nodes import RuntimeRow
 from prism_control.state.projects import Placement
 from prism_control.state.specs import Egress, ResourceAmounts
-from tests.unit.control.state.builders import MIB, Driver, create, register, spec
+from tests.rigs.state_builders import MIB, Driver, create, register, spec
 
 USUAL = needs_of(spec())
 GPU = (("nvidia.com/gpu", 1),)

@@ -18,20 +18,20 @@ from prism_control.scheduler.replicas import (
 from prism_control.state import commands as c
 from prism_control.state.model import SandboxState
 from prism_control.state.node_groups import ChangeInstances, InstanceChange
-from prism_control.state.nodes import OBJECT_STORE_LABEL, PULLS_IMAGES_LABEL, SNAPSHOTS_LABEL
+from prism_control.state.nodes import OBJECT_STORE_LABEL
 from prism_control.state.objects import (
     Kind,
     SavedRow,
 )
 from prism_control.state.projects import NO_QUOTA, CreateProject
-from tests.unit.control.scaling.test_policy import ENDING, WANTED, Fleet, group
-from tests.unit.control.state.builders import register
+from tests.rigs.state_builders import register
+from tests.unit.control.scaling.fleet import ENDING, WANTED, Fleet, group
+from tests.unit.control.scheduler.harness import LABELS
 
-LABELS = ((PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, ""))
 READY = "snapshot://ready"
 
 
-class Cluster:
+class Nodes:
     """Nodes whose ids are their names. Those that begin with g belong to a node group."""
 
     def __init__(self, *names: str) -> None:
@@ -68,7 +68,7 @@ class Cluster:
 
 
 def test_a_second_copy_is_made_once_and_again_when_a_node_is_lost():
-    cluster = Cluster("a", "b", "c")
+    cluster = Nodes("a", "b", "c")
     cluster.save(READY, "a")
     assert cluster.settle() == ["b"]
     cluster.run(c.SuspectNode("a", "i1", 0))
@@ -79,7 +79,7 @@ def test_a_second_copy_is_made_once_and_again_when_a_node_is_lost():
 
 
 def test_nothing_is_copied_without_a_source_or_a_target_and_that_is_counted():
-    cluster = Cluster("a", "b")
+    cluster = Nodes("a", "b")
     cluster.save(READY, "a")
     cluster.save("snapshot://lost")
     cluster.run(c.CordonNode("b", True))
@@ -91,7 +91,7 @@ def test_nothing_is_copied_without_a_source_or_a_target_and_that_is_counted():
 
 
 def test_nodes_that_stay_and_have_room_come_first():
-    cluster = Cluster("a", "g1", "z")
+    cluster = Nodes("a", "g1", "z")
     small = replace(register().capacity, disk_bytes=1)
     cluster.run(register("b", name="b", labels=LABELS, capacity=small))
     cluster.save(READY, "a", copies=4, size_bytes=100)
@@ -99,7 +99,7 @@ def test_nodes_that_stay_and_have_room_come_first():
 
 
 def test_a_node_that_fails_is_asked_ever_less_and_others_get_their_turn():
-    cluster = Cluster("a", "b")
+    cluster = Nodes("a", "b")
     cluster.save(READY, "a")
     times = []
     for _ in range(20):
@@ -112,7 +112,7 @@ def test_a_node_that_fails_is_asked_ever_less_and_others_get_their_turn():
 
 
 def test_a_copy_is_not_made_twice_while_its_report_is_on_the_way():
-    cluster = Cluster("a", "b", "c")
+    cluster = Nodes("a", "b", "c")
     cluster.save(READY, "a")
     (task,) = cluster.plan()
     assert cluster.plan(60_000) == []
@@ -122,7 +122,7 @@ def test_a_copy_is_not_made_twice_while_its_report_is_on_the_way():
 
 
 def test_copies_are_bounded_and_projects_take_turns():
-    cluster = Cluster(*"abcdefh")
+    cluster = Nodes(*"abcdefh")
     for project in "pqr":
         cluster.run(CreateProject("", project, NO_QUOTA, 1, project_id="pj-1"))
     for number in range(30):
@@ -140,7 +140,7 @@ def test_copies_are_bounded_and_projects_take_turns():
     "command", [c.DrainNode("g1", 0), ChangeInstances((InstanceChange("g1", "cpu", ENDING),))]
 )
 def test_data_leaves_a_node_that_is_about_to_go(command):
-    cluster = Cluster("g1", "g2")
+    cluster = Nodes("g1", "g2")
     cluster.save(READY, "g1", copies=1)
     assert cluster.settle() == []
     assert count_moving(cluster.machine)["g1"] == 0
@@ -151,26 +151,26 @@ def test_data_leaves_a_node_that_is_about_to_go(command):
 
 
 def test_data_leaves_idle_nodes_of_a_group_for_a_node_that_stays():
-    cluster = Cluster("g1", "g2", "g3", "z")
+    cluster = Nodes("g1", "g2", "g3", "z")
     cluster.save(READY, "g1", "g2")
     assert cluster.settle() == ["z"]
 
 
 def test_a_copy_from_another_region_gets_no_second_one():
-    cluster = Cluster("a", "b")
+    cluster = Nodes("a", "b")
     cluster.save(READY, "a", origin="west")
     assert cluster.settle() == []
 
 
 def test_the_next_snapshot_of_a_sandbox_goes_where_the_previous_one_is():
-    cluster = Cluster("a", "b", "c")
+    cluster = Nodes("a", "b", "c")
     first = cluster.save(READY, "a", "c")
     cluster.save("snapshot://next", "a", previous=first.reference)
     assert cluster.settle() == ["c"]
 
 
-def cluster_with(**stores: str) -> Cluster:
-    cluster = Cluster()
+def cluster_with(**stores: str) -> Nodes:
+    cluster = Nodes()
     for name, store in stores.items():
         labels = ((OBJECT_STORE_LABEL, store), *LABELS) if store else LABELS
         cluster.run(register(name, name=name, labels=labels))
@@ -242,13 +242,13 @@ def test_bases_are_the_latest_related_copies_of_the_same_owner():
     assert bases == ["new:1", "image:1"]
 
 
-def version(cluster: Cluster, number: int, nodes: str, *replaced: SavedRow) -> SavedRow:
+def version(cluster: Nodes, number: int, nodes: str, *replaced: SavedRow) -> SavedRow:
     name = version_name("suite", number)
     replaces = tuple(it.reference for it in replaced)
     return cluster.driver.save(name, *nodes, kind=Kind.RECORDING, copies=2, replaces=replaces)
 
 
-def two_versions(cluster: Cluster, first_on: str, second_on: str) -> list[SavedRow]:
+def two_versions(cluster: Nodes, first_on: str, second_on: str) -> list[SavedRow]:
     return [first := version(cluster, 1, first_on), version(cluster, 2, second_on, first)]
 
 

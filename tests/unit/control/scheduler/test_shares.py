@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from prism_control.state import commands as c
 from prism_control.state.projects import NO_QUOTA, CreateProject, UpdateProject
 from prism_control.state.specs import ResourceAmounts
-from tests.unit.control.scheduler.test_core import Leader
-from tests.unit.control.state.builders import MIB, create, register
+from tests.rigs.state_builders import MIB, create, register
+from tests.unit.control.scheduler.harness import Leader
 
 GIB = 1024 * MIB
 

@@ -6,8 +6,8 @@ from prism_control.state import commands as c
 from prism_control.state.nodes import NETWORK_VOLUMES_LABEL, NODE_LABEL
 from prism_control.state.specs import VolumeMount
 from prism_control.state.volumes import CreateVolume
-from tests.unit.control.scheduler.test_core import Leader
-from tests.unit.control.state.builders import WITH_VOLUMES, create, register
+from tests.rigs.state_builders import WITH_VOLUMES, create, register
+from tests.unit.control.scheduler.harness import Leader
 
 
 def create_with(key: str, *volumes: str, **changes) -> c.CreateSandbox:

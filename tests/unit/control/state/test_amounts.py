@@ -9,7 +9,8 @@ from prism_control.state import commands as c
 from prism_control.state.amounts import Amounts
 from prism_control.state.nodes import Inventory, ReportedObject
 from prism_control.state.objects import Kind, SavedRow
-from tests.unit.control.state.builders import Driver, register, restored
+from tests.rigs.seeds import seeds
+from tests.rigs.state_builders import Driver, register, restored
 
 
 @pytest.fixture
@@ -41,7 +42,7 @@ def save(state: Driver, chunks: set[int], base: set[int], save_ms: int) -> Saved
     )
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(range(10)))
 def test_late_reports_and_wrong_clocks_never_hide_data(state: Driver, seed: int) -> None:
     rng = random.Random(seed)
     live = dict[SavedRow, set[int]]()

@@ -8,26 +8,13 @@ from prism_control.state import commands as c
 from prism_control.state.catalogue import Status
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.nodes import Inventory, ReportedObject
-from prism_control.state.objects import EndLeases, PinSandboxes, SavedRow
+from prism_control.state.objects import EndLeases, PinSandboxes
 from prism_control.state.projects import DeleteProject
 from prism_control.state.results import Refused
 from prism_control.state.saved_copies import DistrustCopies
 from prism_control.state.specs import OnNodeLoss, OnPreemption
-from tests.unit.control.state.builders import SERIES, Driver, create, register, restored
-
-
-class State(Driver):
-    """A state with the node n1."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.run(register())
-
-    def status(self, row: SavedRow) -> Status:
-        return self.machine.catalogue.status(row.reference)
-
-    def live(self) -> list[str]:
-        return list(self.machine.catalogue.rows)
+from tests.rigs.state_builders import SERIES, create, register, restored
+from tests.unit.control.state.catalogues import State
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from prism_control.state import commands as c
-from tests.unit.control.state.builders import Driver
+from tests.rigs.state_builders import Driver
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from prism_control.state.model import SandboxState
 from prism_control.state.nodes import RuntimeRow
 from prism_control.state.results import Ok, RefusalKind
 from prism_control.state.specs import Egress, EgressRow, PrivateNetwork, ResourceAmounts
-from tests.unit.control.state.builders import Driver, create, register
+from tests.rigs.state_builders import Driver, create, register
 
 S = SandboxState
 

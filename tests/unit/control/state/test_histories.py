@@ -12,33 +12,13 @@ from prism_control.state.logs import ChangeLog, LogRow, PinLogImage
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.objects import Kind
 from prism_control.state.results import Applied, RefusalKind
-from prism_control.state.specs import OnNodeLoss
-from tests.unit.control.state.builders import Driver, create, register, restored
-
-
-def start(state: Driver, key: str, **options: object) -> None:
-    state.run(create(key, on_node_loss=OnNodeLoss.RESTORE, history_ms=1000, **options))
-    state.place(key)
-    state.report(ObservedState.READY, key)
-
-
-def delete(state: Driver, key: str) -> None:
-    state.run(c.DeleteSandbox("", b"", key))
-    state.report(ObservedState.DELETED, key)
+from tests.rigs.state_builders import Driver, create, register, restored
+from tests.unit.control.state.histories import delete, first_log, start, three_nodes
 
 
 @pytest.fixture
 def state() -> Driver:
-    """The sandbox sb-1 runs on n1, whose log goes to n2. n3 has nothing."""
-    driver = Driver()
-    driver.run(register("n1"), register("n2"))
-    start(driver, "sb-1")
-    driver.run(register("n3"))
-    return driver
-
-
-def first_log(state: Driver) -> LogRow:
-    return next(iter(state.machine.histories.logs.rows.values()))
+    return three_nodes()
 
 
 def plan(state: Driver, *progress: object) -> LogRow:

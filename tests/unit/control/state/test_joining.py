@@ -19,7 +19,7 @@ from prism_control.state.node_handlers import LOST_NODE_KEPT_MS
 from prism_control.state.nodes import CERTIFIED_LABEL
 from prism_control.state.results import Applied, Refused
 from prism_control.state.snapshot import encode_snapshot
-from tests.unit.control.state.builders import Driver, register
+from tests.rigs.state_builders import Driver, register
 
 
 def join(driver: Driver, key: str, token: bytes) -> None:

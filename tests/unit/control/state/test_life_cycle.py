@@ -6,8 +6,8 @@ from prism_control.encoding.rows import assignment_proto
 from prism_control.state import commands as c
 from prism_control.state.histories import ResumeHistory
 from prism_control.state.model import DesiredState, ObservedState, SandboxState
-from tests.unit.control.state.builders import Driver, register, reports
-from tests.unit.control.state.test_histories import start
+from tests.rigs.state_builders import Driver, register, reports
+from tests.unit.control.state.histories import start
 
 
 @pytest.fixture

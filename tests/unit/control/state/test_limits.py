@@ -11,7 +11,7 @@ from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.results import Applied, Ok, RefusalKind
 from prism_control.state.specs import Egress, EgressRow, VolumeMount
 from prism_control.state.volumes import CreateVolume
-from tests.unit.control.state.builders import MIB, Driver, create, register, restored, with_env
+from tests.rigs.state_builders import MIB, Driver, create, register, restored, with_env
 
 LABELS = tuple((f"key{k:02}", "x" * 60) for k in range(64))
 #: Ways to make a spec large.

@@ -14,7 +14,7 @@ from prism_control.state.node_handlers import LOST_NODE_KEPT_MS
 from prism_control.state.nodes import NodeState
 from prism_control.state.results import Assigned, RefusalKind, Refused
 from prism_control.state.specs import OnNodeLoss, ResourceAmounts
-from tests.unit.control.state.builders import (
+from tests.rigs.state_builders import (
     MIB,
     Driver,
     create,

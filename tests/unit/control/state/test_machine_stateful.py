@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from prism_control.state import commands as c
 from prism_control.state import tables
@@ -19,7 +20,8 @@ from prism_control.state.projects import (
 )
 from prism_control.state.specs import OnNodeLoss
 from prism_control.state.transitions import TRANSITIONS
-from tests.unit.control.state.builders import Driver, register, restored, spec
+from tests.rigs.seeds import more
+from tests.rigs.state_builders import Driver, register, restored, spec
 
 IDS = st.sampled_from([f"s{k}" for k in range(6)])
 NAMES = st.sampled_from(["a", "b", "c"])
@@ -129,5 +131,7 @@ class Members(RuleBasedStateMachine):
         assert self.other.pending() == self.driver.machine.pending()
 
 
-Members.TestCase.settings = settings(max_examples=30, stateful_step_count=30, deadline=None)
-TestMembers = Members.TestCase
+@pytest.mark.parametrize("examples", [6, more(30)])
+def test_members_agree_after_any_commands(examples: int) -> None:
+    limits = settings(max_examples=examples, stateful_step_count=30, deadline=None)
+    run_state_machine_as_test(Members, settings=limits)

@@ -7,8 +7,8 @@ from prism_control.state import commands as c
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.objects import PinMounts, SavedRow
 from prism_control.state.specs import ImageMount, mounted_by
-from tests.unit.control.state.builders import restored
-from tests.unit.control.state.test_catalogue import State
+from tests.rigs.state_builders import restored
+from tests.unit.control.state.catalogues import State
 
 
 def mount(state: State, sandbox_id: str, name: str, digest: str = "") -> tuple[str, ...]:

@@ -15,35 +15,13 @@ from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow
 from prism_control.state.results import Applied, Refused
 from prism_control.state.specs import Gang, PrivateNetwork, VolumeMount
 from prism_control.state.volumes import CreateVolume, RemoveVolume
-from tests.unit.control.state.builders import MIB, WITH_VOLUMES, Driver, create, register, restored
-
-DATA = (VolumeMount("data", "/data", size_bytes=MIB),)
-MOVE = MoveRow("m1", "n1", "n2", ("s1",), ("data",))
-
-
-def two_nodes() -> Driver:
-    driver = Driver()
-    driver.run(register("n1", runtimes=WITH_VOLUMES), register("n2", runtimes=WITH_VOLUMES))
-    return driver
-
-
-def moving(*, is_drained: bool = False) -> Driver:
-    """Return a cluster in which the stopped sandbox s1 and its volume are on their way to n2."""
-    driver = two_nodes()
-    driver.create_in_state(S.STOPPED, volumes=DATA)
-    if is_drained:
-        driver.run(c.DrainNode("n1"))
-    assert driver.run_one(BeginMove(MOVE)) == Applied()
-    return driver
+from tests.rigs.seeds import more
+from tests.rigs.state_builders import MIB, WITH_VOLUMES, Driver, create, register, restored
+from tests.unit.control.state.moves import DATA, MOVE, delete, moving, two_nodes
 
 
 def places(driver: Driver) -> tuple[str, str]:
     return driver.sandbox().node_id, driver.machine.volume("data").node_id
-
-
-def delete(driver: Driver, sandbox_id: str) -> None:
-    driver.run(c.DeleteSandbox("", b"", sandbox_id))
-    driver.report(ObservedState.DELETED, sandbox_id)
 
 
 def test_the_data_belongs_to_the_source_until_the_move_is_finished():
@@ -187,9 +165,10 @@ def test_network_volumes_and_caches_of_builds_do_not_move(name: str, directory: 
     assert isinstance(driver.run_one(BeginMove(replace(MOVE, volumes=(name,)))), Refused)
 
 
-def test_in_any_order_of_events_no_move_finishes_after_its_data_could_change():
-    finished = sum(map(_walk, range(40)))
-    assert finished > 40
+@pytest.mark.parametrize("walks", [6, more(40)])
+def test_in_any_order_of_events_no_move_finishes_after_its_data_could_change(walks: int):
+    finished = sum(map(_walk, range(walks)))
+    assert finished > walks
 
 
 def _walk(seed: int) -> int:

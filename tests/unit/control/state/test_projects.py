@@ -20,7 +20,7 @@ from prism_control.state.projects import (
 )
 from prism_control.state.results import Ok, RefusalKind, Refused
 from prism_control.state.tokens import PutToken, TokenRow
-from tests.unit.control.state.builders import MIB, Driver, create, register, restored, spec
+from tests.rigs.state_builders import MIB, Driver, create, register, restored, spec
 
 KEEP = Quota(*[UNCHANGED] * len(Quota.__struct_fields__))
 

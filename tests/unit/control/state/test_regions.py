@@ -26,12 +26,9 @@ from prism_control.state.requests import REQUEST_KEPT_MS
 from prism_control.state.results import Ok, Refused
 from prism_control.state.tokens import PutToken, RemoveToken, TokenRow
 from prism_control.state.volumes import CreateVolume
-from tests.unit.control.state.builders import Driver, create, restored, spec
+from tests.rigs.state_builders import Driver, create, restored, spec
+from tests.unit.control.state.regions import ACCESS, SEARCH, TOKEN, WEST
 
-WEST = RegionRow("west", "cl-w", ("w1:8008",), b"west's secret", 5)
-TOKEN = TokenRow("tk-1", "ann", 2, "search", b"ann's secret", project_id="pj-1")
-SEARCH = SharedProject("search", Quota(sandboxes=3), 2, id="pj-1")
-ACCESS = RegionAccess("cl-w", (TOKEN,), (SEARCH,), 7)
 ASIA = RegionRow("asia", "cl-a", ("a1:8008",), b"asia's secret", 5)
 
 

@@ -7,7 +7,7 @@ from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
 from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.secret_handlers import LOGINS_MAX, PROJECT_LOGINS_MAX
 from prism_control.state.secrets import RegistryLogin
-from tests.unit.control.state.builders import Driver
+from tests.rigs.state_builders import Driver
 
 
 def set_login(registry: str, password: str = "secret") -> c.SetRegistryLogin:

@@ -9,7 +9,7 @@ from prism_control.state import commands as c
 from prism_control.state.model import DesiredState, ObservedState, SandboxState
 from prism_control.state.results import Ok, RefusalKind
 from prism_control.state.specs import OnNodeLoss
-from tests.unit.control.state.builders import Driver, create, register, restored
+from tests.rigs.state_builders import Driver, create, register, restored
 
 S = SandboxState
 O = ObservedState  # noqa: E741

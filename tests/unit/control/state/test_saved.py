@@ -44,7 +44,7 @@ from prism_control.state.results import RefusalKind, Refused
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
 from prism_control.state.specs import NO_RESOURCES, OnNodeLoss, OnPreemption, ResourceAmounts
 from prism_daemon_base.capabilities import Capability
-from tests.unit.control.state.builders import (
+from tests.rigs.state_builders import (
     MIB,
     Driver,
     create,

@@ -10,7 +10,7 @@ from prism_control.state.model import SandboxRow, SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.search import SandboxFilter
 from prism_control.state.specs import ResourceAmounts
-from tests.unit.control.state.builders import MIB, Driver, create, register
+from tests.rigs.state_builders import MIB, Driver, create, register
 
 READY = SandboxState.READY
 FAILED = SandboxState.FAILED

@@ -18,7 +18,7 @@ from prism_control.state.secrets import (
     SecretRow,
 )
 from prism_control.state.specs import SecretUse
-from tests.unit.control.state.builders import Driver, create, restored
+from tests.rigs.state_builders import Driver, create, restored
 
 
 def put(name: str, value: str = "hunter2", *, replace: bool = False) -> PutSecret:

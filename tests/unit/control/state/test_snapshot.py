@@ -12,7 +12,7 @@ from prism_control.state.machine import Machine
 from prism_control.state.model import PlacementRefusal, SandboxState
 from prism_control.state.snapshot import SnapshotError, encode_snapshot
 from prism_control.state.specs import ResourceAmounts
-from tests.unit.control.state.builders import MIB, Driver, check, create, register, with_env
+from tests.rigs.state_builders import MIB, Driver, check, create, register, with_env
 
 
 @pytest.fixture

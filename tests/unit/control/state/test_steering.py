@@ -7,7 +7,7 @@ from prism_control.state import commands as c
 from prism_control.state.model import DesiredState, ObservedState, SandboxState
 from prism_control.state.results import NodeOk, Ok, RefusalKind
 from prism_control.state.specs import OnNodeLoss, pairs
-from tests.unit.control.state.builders import (
+from tests.rigs.state_builders import (
     MIB,
     Driver,
     create,

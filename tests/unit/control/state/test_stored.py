@@ -17,7 +17,8 @@ from prism_control.state.stored import (
     ForgetFolders,
     StoredCopy,
 )
-from tests.unit.control.state.builders import Driver, restored
+from tests.rigs.seeds import seeds
+from tests.rigs.state_builders import Driver, restored
 
 
 class State(Driver):
@@ -114,7 +115,7 @@ def test_no_upload_begins_while_too_much_garbage_waits(monkeypatch: pytest.Monke
     assert state.begin(one, "e")
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(range(20), quick=range(3)))
 def test_with_any_order_of_writers_garbage_is_never_needed_and_nothing_is_left(seed: int):
     chance = random.Random(seed)
     state = State()

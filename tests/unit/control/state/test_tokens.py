@@ -7,7 +7,7 @@ from prism_control.state import commands as c
 from prism_control.state.machine import Machine
 from prism_control.state.results import Applied, Refused
 from prism_control.state.tokens import PutToken, RemoveToken, TokenRow, TokenTable
-from tests.unit.control.state.builders import Driver, restored
+from tests.rigs.state_builders import Driver, restored
 
 OPERATOR = 4
 USER = 2

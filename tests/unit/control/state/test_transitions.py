@@ -21,7 +21,7 @@ from prism_control.state.model import (
 from prism_control.state.nodes import NodeState
 from prism_control.state.specs import OnNodeLoss, OnPreemption
 from prism_control.state.transitions import TRANSITIONS
-from tests.unit.control.state.builders import Driver, create, register, report, reports, restored
+from tests.rigs.state_builders import Driver, create, register, report, reports, restored
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from prism.project.v1.project_pb2 import ListUsageRequest
 
 from prism_control.api.projects.usage import list_usage
@@ -9,7 +10,7 @@ from prism_control.state import commands as c
 from prism_control.state import usage
 from prism_control.state.machine import Machine
 from prism_control.state.usage import NodeTotals, RecordUsage, UsedAmounts
-from tests.unit.control.state.builders import restored
+from tests.rigs.state_builders import restored
 
 DAY_MS = 86_400_000
 
@@ -48,11 +49,12 @@ def test_usage_survives_a_snapshot_until_its_day_is_old():
     assert list(bench.machine.usage.totals) == [("n1", "a")]
 
 
-def test_agents_cannot_fill_the_memory():
+def test_agents_cannot_fill_the_memory(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("prism_control.state.usage._ROWS_MAX", 2000)
     bench = Bench()
-    bench.record(100, *((f"n{number}", "p", 1) for number in range(200_010)))
+    bench.record(100, *((f"n{number}", "p", 1) for number in range(2010)))
     bench.record(100, ("n0", "p", 5))
-    assert bench.days() == {(100, "p"): 200_004}
+    assert bench.days() == {(100, "p"): 2004}
 
 
 def test_a_node_with_many_ledgers_has_one_row_and_overflows_no_sum():

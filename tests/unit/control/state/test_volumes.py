@@ -10,7 +10,7 @@ from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject,
 from prism_control.state.results import Applied, Assigned, RefusalKind, Refused
 from prism_control.state.specs import OnNodeLoss, VolumeMount
 from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
-from tests.unit.control.state.builders import Driver, create, register, restored
+from tests.rigs.state_builders import Driver, create, register, restored
 
 SIZE = 1 << 30
 

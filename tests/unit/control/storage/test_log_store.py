@@ -29,6 +29,7 @@ from prism_control.storage.log import LogStore
 from prism_control.storage.records import Formation, Identity
 from prism_control.storage.tail import PAYLOAD_BYTES_MAX
 from tests import needs
+from tests.rigs.seeds import seeds
 
 ME = Member(7, "n1", "127.0.0.1:1", "127.0.0.1:2")
 CONFIGURATION = Configuration(voters=(7,), members=(ME,))
@@ -114,7 +115,7 @@ def content(store: Store) -> tuple[HardState, SnapshotMeta, tuple[Entry, ...]]:
     return stored.hard_state, stored.snapshot, stored.entries
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(range(6)))
 def test_crash_at_any_moment_keeps_all_writes(tmp_path: Path, seed: int) -> None:
     """Runs random operations, with crashes and clean restarts in between."""
     chosen = random.Random(seed)

@@ -16,7 +16,7 @@ from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX
 from prism_control.transport.service import RaftHandlers, RaftServicer
 from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.server import RpcServer
-from tests.ports import free_port
+from tests.rigs.ports import free_port
 
 
 class Peer:

@@ -20,8 +20,8 @@ from prism_control.raft.types import (
     Member,
 )
 from prism_control.transport.peers import PeerLink, Transport
+from tests.rigs.waiting import until
 from tests.unit.control.transport.peer import Peer
-from tests.unit.control.waiting import until
 
 ME = Member(1, "n1", "127.0.0.1:1", "")
 

@@ -20,8 +20,8 @@ from prism_contract.rpc import channels
 from prism_daemon_base import audit, caller
 from prism_daemon_base.audit import AuditLog
 from prism_daemon_base.caller import Caller, Role
-from tests.integration.agent.steps import wait_until
-from tests.unit.daemon_base.grpc_server.servers import failure, serving
+from tests.rigs.rpc_servers import failure, serving
+from tests.rigs.waiting import until
 
 Context = grpc.aio.ServicerContext[Any, Any]
 SECRET = "do-not-write-this"
@@ -70,7 +70,7 @@ class Server(NamedTuple):
 
     async def lines(self, count: int) -> list[Line]:
         """Return the lines when there are enough: a line follows the answer to its call."""
-        await wait_until(lambda: self.path.read_text().count("\n") >= count)
+        await until(lambda: self.path.read_text().count("\n") >= count)
         return [json.loads(text) for text in self.path.read_text().splitlines()]
 
 

@@ -19,8 +19,8 @@ from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.headers import Request
 from prism_daemon_base.grpc_server.large_messages import LargeMessages
 from prism_daemon_base.grpc_server.server import RpcServer
+from tests.rigs.rpc_servers import add_functions, failure, serving
 from tests.unit.daemon_base.grpc_server import http2_client as client
-from tests.unit.daemon_base.grpc_server.servers import add_functions, failure, serving
 
 Context = grpc.aio.ServicerContext[Any, Any]
 MESSAGE_BYTES_MAX = 4 * MIB

@@ -29,7 +29,7 @@ from prism_daemon_base.grpc_server import first_call
 from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.http2.connection import Http2Connection, ProtocolError
 from prism_daemon_base.grpc_server.server import RpcServer
-from tests import certificates
+from tests.rigs import certificates
 
 _HEADERS = {":path": "/a/b", direct.GRANT: "ab" * 32}
 _BLOCK = hpack.Encoder().encode(_HEADERS)

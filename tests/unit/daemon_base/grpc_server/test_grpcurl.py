@@ -16,8 +16,8 @@ from prism_contract.addresses import Address
 from prism_contract.limits import MIB
 from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.server import RpcServer
-from tests.ports import free_port
-from tests.proxies import start_proxy
+from tests.rigs.ports import free_port
+from tests.rigs.proxies import start_proxy
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -3,7 +3,8 @@
 import subprocess
 from pathlib import Path
 
-from tests.fuzz.test_corpus import sanitisers
+from tests.fuzz.programs import sanitisers
+from tests.rigs.programs import run_program
 
 _SOURCE = Path(__file__).with_name("hostile_peer.c")
 _FLAGS = ("-std=gnu11", "-g", "-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
@@ -15,9 +16,6 @@ def test_hostile_peers_cause_no_memory_error(tmp_path: Path) -> None:
     program = tmp_path / "hostile-peer"
     command = ["cc", *_FLAGS, "-o", str(program)]
     subprocess.run([*command, str(_SOURCE), "-lnghttp2"], check=True)
-    done = subprocess.run(
-        [str(program), "1", str(_ROUNDS)], capture_output=True, text=True, check=False, timeout=100
-    )
+    done = run_program(program, "1", str(_ROUNDS), timeout_s=100)
     assert done.stdout == "done\n"
     assert done.stderr == ""
-    assert done.returncode == 0

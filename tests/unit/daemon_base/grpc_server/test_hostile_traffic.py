@@ -21,7 +21,7 @@ from prism_daemon_base.grpc_server.call_guard import CallGuard, CallMetrics
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 from prism_daemon_base.grpc_server.connection import ClientConnection, Clients
 from prism_daemon_base.grpc_server.http2.connection import EventType, Http2Connection
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 from tests.unit.daemon_base.grpc_server import http2_client as client
 
 
@@ -238,7 +238,7 @@ async def test_clients_that_are_silent_or_do_not_read_are_disconnected(server: S
             deaf.writer.write(client.frame(client.WINDOW_UPDATE, 0, 0, (1).to_bytes(4)))
         return not server.clients.connections
 
-    await wait_until(have_ended)
+    await until(have_ended)
     for each in (silent, deaf):
         each.writer.close()
 
@@ -251,7 +251,7 @@ async def test_empty_messages_that_nobody_reads_hold_up_their_client(server: Ser
         raw.writer.write(client.frame(client.DATA, 0, 1, bytes(5) * 500))
         return bool(server.clients.stored_bytes.value >= 256 * KIB)
 
-    await wait_until(are_counted)
+    await until(are_counted)
     raw.writer.close()
 
 
@@ -283,7 +283,7 @@ async def test_messages_that_nobody_reads_are_limited(
             raw.writer.write(client.message(call, bytes(16_000)))
     await raw.wait_ended(25)  # It would not come, because the handler does not end.
     raw.writer.close()
-    await wait_until(lambda: not server.clients.connections)
+    await until(lambda: not server.clients.connections)
     assert server.clients.stored_bytes.value == 0
     assert server.clients.calls == 0
 

@@ -16,7 +16,7 @@ from prism_contract.rpc import channels
 from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.large_messages import LargeMessages
-from tests.unit.daemon_base.grpc_server.servers import failure, serving
+from tests.rigs.rpc_servers import failure, serving
 
 GET = "/prism.sandbox.v1.SandboxService/GetSandbox"
 CREATE_MANY = "/prism.sandbox.v1.SandboxService/BatchCreateSandboxes"

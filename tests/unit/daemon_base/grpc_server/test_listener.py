@@ -12,7 +12,7 @@ import uvloop
 
 from prism_daemon_base.grpc_server.connection import Clients
 from prism_daemon_base.grpc_server.listener import Listener
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 
 
 def test_clients_that_begin_no_tls_handshake_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,7 +49,7 @@ def test_a_failed_tls_handshake_leaves_no_connection(caplog: pytest.LogCaptureFi
         listener.start()
         with socket.create_connection(bound.getsockname()) as plain:
             plain.sendall(b"GET / HTTP/1.1\r\n\r\n")
-            await wait_until(lambda: "the client does not use TLS" in caplog.text)
+            await until(lambda: "the client does not use TLS" in caplog.text)
         left = {**clients.anonymous_clients, **clients.connections}
         listener.stop()
         assert not left

@@ -16,8 +16,8 @@ from prism_contract.limits import MIB
 from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.grpc_server.outgoing_stream import OutgoingStream, open_stream
-from tests import certificates
-from tests.unit.daemon_base.grpc_server.servers import add_functions, failure, serving
+from tests.rigs import certificates
+from tests.rigs.rpc_servers import add_functions, failure, serving
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -21,8 +21,8 @@ from prism_contract.rpc.status import RemoteError, to_status
 from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 from prism_daemon_base.grpc_server.server import RpcServer
-from tests.integration.agent.steps import wait_until
-from tests.unit.daemon_base.grpc_server.servers import failure, serving
+from tests.rigs.rpc_servers import failure, serving
+from tests.rigs.waiting import until
 
 SERVICE = "prism.cluster.v1.ClusterService"
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -65,7 +65,7 @@ class Connection(NamedTuple):
         """Wait until a call is counted, which happens after the client has the response."""
         labels = {"grpc_service": SERVICE, "grpc_method": method, "grpc_code": code}
         count = partial(self.registry.get_sample_value, "grpc_server_handled_total", labels)
-        await wait_until(lambda: bool(count()))
+        await until(lambda: bool(count()))
 
 
 @asynccontextmanager

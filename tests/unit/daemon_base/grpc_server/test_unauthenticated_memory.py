@@ -16,8 +16,8 @@ from prism.cluster.v1 import cluster_pb2, cluster_pb2_grpc
 
 from prism_contract.limits import MIB
 from prism_contract.rpc.channels import open_channel
-from tests import attacked_server
-from tests.attacked_server import AttackedServer
+from tests.rigs import attacked_server
+from tests.rigs.attacked_server import AttackedServer
 from tests.unit.daemon_base.grpc_server import http2_client as client
 from tests.unit.daemon_base.grpc_server.guarded_server import METHOD, TOKEN
 

@@ -10,20 +10,17 @@ import pytest
 from prism_formats.archive.entry import END, Entry, Kind, encode
 from prism_formats.archive.unpack import Owners, Unpacker
 from tests import needs
-from tests.unit.formats.archive.trees import copy, pack, unpack
+from tests.rigs.file_trees import (
+    ACCESS,
+    CAPABILITIES,
+    CAPABILITY,
+    acl,
+    copy,
+    pack,
+    unpack,
+)
 
-ACCESS = "system.posix_acl_access"
 DEFAULT = "system.posix_acl_default"
-CAPABILITY = "security.capability"
-#: CAP_NET_BIND_SERVICE, permitted and effective.
-CAPABILITIES = struct.pack("<5I", 0x0200_0001, 1 << 10, 0, 0, 0)
-
-
-def acl(user: int) -> bytes:
-    """Return an ACL that lets one more user read and write."""
-    none = 0xFFFF_FFFF
-    entries = ((1, 6, none), (2, 6, user), (4, 4, none), (16, 6, none), (32, 0, none))
-    return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
 
 
 def attributes_of(path: Path) -> dict[str, bytes]:

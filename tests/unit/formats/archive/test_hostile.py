@@ -14,7 +14,7 @@ from prism_contract.limits import MIB
 from prism_formats.archive.entry import BLOCK, END, Entry, Kind, encode, padding
 from prism_formats.archive.reader import ArchiveError
 from prism_formats.archive.writer import ArchiveWriter
-from tests.unit.formats.archive import trees
+from tests.rigs import file_trees as trees
 
 Unpack = Callable[..., ArchiveWriter]
 

@@ -8,7 +8,7 @@ import pytest
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_formats.archive import portable
 from prism_formats.archive.problems import EntryError
-from tests.unit.formats.archive.trees import pack, shape, unpack, unpack_portably
+from tests.rigs.file_trees import pack, shape, unpack, unpack_portably
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_formats.archive.pack import Packer
 from prism_formats.archive.unpack import Owners, Unpacker
-from tests.unit.formats.archive.trees import copy, opened, pack, shape, unpack, unpack_portably
+from tests.rigs.file_trees import copy, opened, pack, shape, unpack, unpack_portably
 
 ODD_NAME = b"line\nbreak \xff\xfe"
 
@@ -147,7 +147,7 @@ def test_archives_of_tar_are_read(tree: Path, tmp_path: Path, format_name: str) 
 
 def test_tar_reads_the_archives(tree: Path, tmp_path: Path) -> None:
     data = b"".join(part.data for part in pack(tree, b"copy"))
-    subprocess.run(["tar", "-xp", "-C", tmp_path], input=data, check=True, capture_output=True)
+    subprocess.run(["tar", "-xp", "-C", tmp_path], input=data, check=True)
     assert shape(tmp_path / "copy") == shape(tree)
 
 

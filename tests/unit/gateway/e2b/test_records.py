@@ -10,7 +10,10 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import validate_labels
 from prism_gateway.e2b.records import Record, read_record, without_record
 
-TEXT = st.text(st.characters(codec="utf-8"), max_size=40)
+#: All characters except surrogates. For `codec="utf-8"`, Hypothesis would first encode each one.
+TEXT = st.text(
+    st.characters(max_codepoint=0xD7FF) | st.characters(min_codepoint=0xE000), max_size=40
+)
 
 
 @given(st.dictionaries(TEXT, TEXT, max_size=6))

@@ -19,10 +19,10 @@ from prism_gateway.e2b.templates import workers as workers_module
 from prism_gateway.e2b.templates.labels import Details
 from prism_gateway.e2b.templates.recipes import make_recipe
 from prism_gateway.e2b.templates.workers import BuildJob, Message, Workers
-from tests import certificates
-from tests.integration.harness import wait_for
-from tests.rights import assert_has_no_rights
-from tests.unit.daemon_base.grpc_server.servers import add_functions, serving
+from tests.rigs import certificates
+from tests.rigs.rights import assert_has_no_rights
+from tests.rigs.rpc_servers import add_functions, serving
+from tests.rigs.waiting import wait_for
 
 _PROGRAM = "tests.unit.gateway.e2b.hostile_build"
 

@@ -30,7 +30,7 @@ from prism_gateway.metrics import GatewayMetrics
 from prism_gateway.ports.direct import Permissions
 from prism_gateway.ports.tunnel import Tunnel
 from prism_gateway.responses import RefusedError
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 
 TARGET = SandboxPort("sb-0123456789abcdef0123", 8000)
 SECRET = b"DELETE / HTTP/1.1\r\n\r\n"  # chosen by the agent
@@ -167,7 +167,7 @@ async def test_a_node_cannot_keep_a_connection_that_the_control_plane_has_withdr
     for harmless in (NoLeaderError("none"), WrongStateError("", metadata={"state": "PAUSED"}), ""):
         control.node = harmless
         control.calls = []
-        await wait_until(lambda: len(control.calls) > 1)
+        await until(lambda: len(control.calls) > 1)
     assert tunnel.direct is not None
     assert not tunnel.direct.is_readable
     control.node = change

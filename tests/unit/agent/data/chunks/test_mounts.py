@@ -23,7 +23,7 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES, FIRST_READS, Blob
 from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.images.layer_files import index_layer
 from tests import needs
-from tests.image_builder import file, layer
+from tests.rigs.image_builder import file, layer
 
 pytestmark = needs.mounted_layers
 

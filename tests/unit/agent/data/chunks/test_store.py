@@ -1,6 +1,5 @@
 """A store whose disk changes the content of chunks."""
 
-import os
 from pathlib import Path
 
 import pytest
@@ -13,15 +12,8 @@ from prism_agent.data.snapshots.tree import Piece
 from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.data.workers.jobs import job
 from prism_agent.data.workers.runner import JobRunner
-from tests.unit.agent.data.chunks.test_disks import Sender
-
-
-def damage(path: Path) -> None:
-    """Change three bytes of a file, and keep its size and its mtime. A second call undoes that."""
-    with path.open("r+b", buffering=0) as file:
-        before = os.fstat(file.fileno())
-        os.pwrite(file.fileno(), bytes(each ^ 1 for each in file.read(3)), 0)
-        os.utime(file.fileno(), ns=(before.st_atime_ns, before.st_mtime_ns))
+from tests.rigs.stores import damage
+from tests.unit.agent.data.chunks.senders import Sender
 
 
 def add(store: ChunkStore, *chunks: bytes) -> Blob:

@@ -21,6 +21,7 @@ from prism_agent.data.content import collector, database, records
 from prism_agent.data.content.database import Database, Record
 from prism_agent.data.content.kind import Kind
 from prism_agent.data.content.store import ContentStore
+from tests.rigs.seeds import seeds
 from tests.sim.data.processes import Process, ProcessLoop, block, delay
 from tests.sim.plane.loop import VirtualTime
 
@@ -189,7 +190,7 @@ class Node(Kind):
         await self.store.records.close()
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", seeds(range(SEEDS)))
 def test_the_store_follows_its_model_through_crashes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -20,8 +20,7 @@ from prism_agent.linux.mounts import mount_tmpfs, unmount_below
 from prism_contract.errors import StartupError
 from prism_contract.limits import KIB, MIB
 from tests import needs
-from tests.stores import query
-from tests.unit.agent.data.chunks.test_store import damage
+from tests.rigs.stores import damage, query
 
 
 @contextlib.asynccontextmanager

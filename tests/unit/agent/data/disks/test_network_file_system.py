@@ -15,7 +15,7 @@ from prism_agent.data.disks.network_volumes import NetworkVolumes, open_director
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.storage.directory import NetworkDirectory
 from tests import needs
-from tests.integration.harness import wait_for
+from tests.rigs.waiting import wait_for
 
 _SERVER = "/usr/lib/openssh/sftp-server"
 #: Clients do not remember what they have seen, like those of NFS after a change of the directory.

@@ -13,7 +13,7 @@ from prism_agent.cluster.rescue import Rescue, save_state
 from prism_agent.data.disks import network_volumes
 from prism_agent.data.disks.network_volumes import NetworkVolumes, open_directory
 from prism_agent.storage.directory import DataDirectory, NetworkDirectory
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 
 SIZE = 4 << 20
 
@@ -190,7 +190,7 @@ async def test_a_volume_that_the_leader_may_have_forgotten_is_set_aside(tmp_path
     write(disk := node.open(1), b"old")
     save_state(data, must_rescue_network_volumes=True)
     Rescue(data, Mock(), Mock(network=node.volumes)).apply_volume_list(VolumeList())
-    await wait_until(lambda: not data.state.must_rescue_network_volumes)
+    await until(lambda: not data.state.must_rescue_network_volumes)
     data.close()
     assert not disk.exists()
     assert [read(each) for each in disk.parents[1].rglob(disk.name)] == [b"old"]

@@ -1,27 +1,24 @@
 """Image stores, and small images for them."""
 
-import contextlib
 import itertools
 import os
-import shutil
 import socket
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import pytest
+from prism.image.v1 import image_pb2_grpc
 
-from prism_agent.data.images import imports
-from prism_agent.data.images.errors import ImageError
-from prism_agent.data.images.image import Image, StoredImage
-from prism_agent.data.images.layer_files import StoredLayer
 from prism_agent.data.images.store import ImageStore
-from tests.image_builder import ImageLayout, Member, file, layer
-from tests.registry import Registry, open_registries
-from tests.stores import open_images
+from tests.rigs.image_builder import ImageLayout, Member, file, layer
+from tests.rigs.registry import Registry, open_registries
+from tests.rigs.stores import open_images
+from tests.unit.agent.data.images.nodes import FILES, LOCAL, OtherNode
+from tests.unit.agent.data.images.small_images import Push, import_layout, small_image
+from tests.unit.agent.data.snapshots.builders import open_store
 
-#: Pushes an image with one layer, which has the given files, and returns its reference.
-Push = Callable[..., str]
 _numbers = itertools.count()
 
 
@@ -38,6 +35,8 @@ def no_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", without_dns)
     for name in ("HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"):
         monkeypatch.delenv(name, raising=False)
+    # Each client would need a tenth of a second to load the public authorities.
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
 
 
 @pytest.fixture
@@ -51,60 +50,23 @@ async def store(tmp_path: Path, registry: Registry) -> AsyncIterator[ImageStore]
 def push(tmp_path: Path, registry: Registry) -> Push:
     def push_image(*members: Member) -> str:
         name = f"small-{next(_numbers)}"
-        return registry.push(small_image(tmp_path / name, layer(members)), f"{name}:1")
+        # Large files of these tests are random, so compression would only take time.
+        ImageLayout(tmp_path / name, level=0).add_image([layer(members)])
+        return registry.push(tmp_path / name, f"{name}:1")
 
     return push_image
 
 
-def small_image(path: Path, *layers: bytes, **config: Any) -> Path:
-    """Write an image that no sandbox can run, and return its OCI layout."""
-    ImageLayout(path).add_image(layers or [layer([file("file")])], **config)
-    return path
-
-
-async def import_layout(store: ImageStore, layout: Path, reference: str) -> StoredImage:
-    """Import the image of an OCI layout."""
-    archive = Path(shutil.make_archive(str(layout), "tar", layout))
-    (stored,) = await imports.import_archive(store, archive, reference)
-    return stored
-
-
-@contextlib.contextmanager
-def mounted(image: Image) -> Iterator[list[Path]]:
-    """Return a directory for each layer of an image, topmost first. Other processes can use it."""
-    with contextlib.ExitStack() as stack:
-        mounts = [each.mount() for each in image.layers if not isinstance(each, Path)]
-        for each in mounts:
-            stack.callback(os.close, each)
-        yield [Path(f"/proc/{os.getpid()}/fd/{each}") for each in mounts]
-
-
-def read(image: Image, path: str) -> bytes | None:
-    """Return a file of the topmost layer that has it; None if none does."""
-    with mounted(image) as layers:
-        return next(((it / path).read_bytes() for it in layers if (it / path).exists()), None)
-
-
-def blobs(image: Image) -> list[str]:
-    """Return the ids of the blobs of an image's layers, topmost first."""
-    return [each.blob for each in image.layers if isinstance(each, StoredLayer)]
-
-
-def stored_bytes(directory: Path) -> int:
-    """Return the disk space of all files below a directory, without the database."""
-    paths = (each for each in directory.rglob("*") if not each.name.startswith("records.db"))
-    found = (path.lstat() for path in paths if not path.is_dir())
-    return sum({each.st_ino: each.st_blocks * 512 for each in found}.values())
-
-
-def layer_blob(layout: Path) -> Path:
-    """Return the file with the only layer of an image."""
-    return next(path for path in layout.glob("blobs/*/*") if path.read_bytes()[:2] == b"\x1f\x8b")
-
-
-@contextlib.contextmanager
-def refused(reason: str, message: str | None = None) -> Iterator[None]:
-    """Check that a block raises an ImageError with a reason, and a pattern in its message."""
-    with pytest.raises(ImageError, match=message) as caught:
-        yield
-    assert caught.value.reason == reason, caught.value
+@pytest.fixture
+async def other(store: ImageStore, tmp_path: Path) -> AsyncIterator[OtherNode]:
+    """Return a node that has the image `LOCAL`."""
+    layout = small_image(tmp_path / "layout", layer(file(*each) for each in FILES.items()))
+    await import_layout(store, layout, LOCAL)
+    server = grpc.aio.server()
+    service = OtherNode(store, open_store(tmp_path / "snapshots"), None, "other")
+    image_pb2_grpc.add_ImageTransferServiceServicer_to_server(service, server)
+    image_pb2_grpc.add_ChunkServiceServicer_to_server(service, server)
+    service.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    yield service
+    await server.stop(0)

@@ -18,9 +18,15 @@ from prism_agent.data.images.imports import import_archive, import_rootfs
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.worker import process as worker
 from prism_contract.errors import InvalidArgumentError
-from tests.archives import hostile_xz
-from tests.image_builder import digest, file, layer
-from tests.unit.agent.data.images.conftest import blobs, import_layout, read, refused, small_image
+from tests.rigs.archives import hostile_xz
+from tests.rigs.image_builder import digest, file, layer
+from tests.unit.agent.data.images.small_images import (
+    blobs,
+    import_layout,
+    read,
+    refused,
+    small_image,
+)
 
 
 def save(layout: Path, archive: str) -> None:

@@ -18,9 +18,9 @@ from prism_agent.data.images.store import ImageStore
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import add_owner
 from prism_contract.limits import MIB
-from tests.image_builder import file, layer
-from tests.stores import open_images
-from tests.unit.agent.data.images.conftest import blobs, read, refused
+from tests.rigs.image_builder import file, layer
+from tests.rigs.stores import open_images
+from tests.unit.agent.data.images.small_images import blobs, read, refused
 
 ARCHIVE: Final = layer([file("first", "a" * 512), file("second", "b")])
 RED = add_owner("red", "data:1")

@@ -18,11 +18,11 @@ from prism_contract.errors import NotFoundError
 from prism_contract.image_names import BUILD_CACHE
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import Member, file, layer
-from tests.integration.agent.steps import wait_until
-from tests.registry import Registry, open_registries
-from tests.stores import StoreSettings, open_images
-from tests.unit.agent.data.images.conftest import (
+from tests.rigs.image_builder import Member, file, layer
+from tests.rigs.registry import Registry, open_registries
+from tests.rigs.stores import StoreSettings, open_images
+from tests.rigs.waiting import until
+from tests.unit.agent.data.images.small_images import (
     Push,
     import_layout,
     read,
@@ -63,7 +63,7 @@ async def test_least_recently_used_images_make_room_unless_no_registry_has_them(
         await store.pull(third)
     async with open_images(tmp_path / "images", settings) as store:
         assert references(store) == {"localhost/mine:1", first, third}
-        await wait_until(lambda: store.chunks.used_bytes // MIB == 30)
+        await until(lambda: store.chunks.used_bytes // MIB == 30)
 
 
 async def test_used_images_stay_and_one_that_does_not_fit_is_refused(
@@ -153,7 +153,7 @@ async def test_the_metadata_and_the_index_of_a_layer_count_like_its_archive(
         size_bytes = blob_bytes(store)
         assert store.list()[0].size_bytes == store.chunks.used_bytes == size_bytes
     async with open_images(tmp_path / "images", settings) as store:
-        await wait_until(lambda: store.chunks.used_bytes == size_bytes)
+        await until(lambda: store.chunks.used_bytes == size_bytes)
 
 
 async def test_a_project_leaves_a_quarter_of_the_space_to_others(tmp_path: Path) -> None:

@@ -24,12 +24,12 @@ from prism_agent.data.replicas.inventory import build_inventory
 from prism_contract.errors import NoLeaderError
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import file, layer
-from tests.integration.agent.steps import wait_until
-from tests.stores import StoreSettings, open_images
-from tests.unit.agent.data.images.conftest import blobs, mounted, refused, stored_bytes
-from tests.unit.agent.data.images.test_transfers import Node, OtherNode, run_node
-from tests.unit.agent.data.snapshots.conftest import open_store
+from tests.rigs.image_builder import file, layer
+from tests.rigs.stores import StoreSettings, open_images
+from tests.rigs.waiting import until
+from tests.unit.agent.data.images.nodes import Node, OtherNode, run_node
+from tests.unit.agent.data.images.small_images import blobs, mounted, refused, stored_bytes
+from tests.unit.agent.data.snapshots.builders import open_store
 
 pytestmark = needs.mounted_layers
 
@@ -130,7 +130,7 @@ async def test_data_set_that_is_twice_as_large_as_the_space_can_be_read_again_an
             await node.store.complete(image)
         assert build_inventory(node.store, open_store(tmp_path / "n"), ())[0] == {LARGE: True}
     async with using_large(tmp_path, leader) as (node, image):  # the next agent process
-        await wait_until(lambda: node.store.chunks.used_bytes > LIMIT_BYTES / 2)
+        await until(lambda: node.store.chunks.used_bytes > LIMIT_BYTES / 2)
         await check_files(image, "defghijk")
 
 

@@ -25,9 +25,18 @@ import pytest
 from prism_agent.data.images.store import ImageStore
 from prism_agent.linux.mounts import unmount_below
 from prism_formats.archive.entry import Entry, Kind, encode
-from tests.image_builder import Member, debian_image, digest, directory, file, layer, link, member
-from tests.registry import Registry
-from tests.unit.agent.data.images.conftest import import_layout, mounted, refused, small_image
+from tests.rigs.image_builder import (
+    Member,
+    debian_image,
+    digest,
+    directory,
+    file,
+    layer,
+    link,
+    member,
+)
+from tests.rigs.registry import Registry
+from tests.unit.agent.data.images.small_images import import_layout, mounted, refused, small_image
 
 _CAPABILITY: Final = struct.pack("<5I", 0x0200_0001, 1 << 13, 0, 0, 0)
 #: The owner, the user 7, the group, the mask and others.
@@ -249,7 +258,7 @@ async def test_an_estargz_layer_has_the_files_that_podman_has(
             hard_link("h", "d/1"),
         ]
     )
-    monkeypatch.setattr("tests.image_builder._compress", lambda *_: packed)
+    monkeypatch.setattr("tests.rigs.image_builder._compress", lambda *_: packed)
     layout = small_image(tmp_path / "layout", gzip.decompress(packed))
     (expected,) = unpack_as_podman(layout, tmp_path / "podman")
     image = await store.pull(registry.push(layout, "estargz:1"))

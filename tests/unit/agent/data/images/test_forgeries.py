@@ -19,20 +19,11 @@ from prism_agent.data.images.layer_files import index_layer
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.worker.process import WorkerError
 from prism_contract.image_names import SHARED, add_owner
-from tests.image_builder import directory, file, layer, link
-from tests.integration.agent.steps import wait_until
-from tests.registry import Registry
-from tests.unit.agent.data.images.conftest import import_layout, refused, small_image
-from tests.unit.agent.data.images.test_transfers import (
-    FILES,
-    LOCAL,
-    OtherNode,
-    other,
-    read_file,
-    run_node,
-)
-
-__all__ = ["other"]  # a fixture
+from tests.rigs.image_builder import directory, file, layer, link
+from tests.rigs.registry import Registry
+from tests.rigs.waiting import until
+from tests.unit.agent.data.images.nodes import FILES, LOCAL, OtherNode, read_file, run_node
+from tests.unit.agent.data.images.small_images import import_layout, refused, small_image
 
 #: The chunk that a forger changes, and the position of the byte in it.
 FORGERIES: Final = {"a file": (2, 0), "a header of the archive": (0, 0), "the metadata": (-1, -1)}
@@ -109,7 +100,7 @@ async def test_a_forger_cannot_hide_by_holding_back_chunks(
         image = await node.store.pull(registry.push(tmp_path / "layout", "lazy:1"))
         other.fault = "fail"
         node.store.suspect(image.content_digest)
-        await wait_until(lambda: hooks.stop_users.called)
+        await until(lambda: hooks.stop_users.called)
 
 
 async def test_neither_a_false_report_nor_a_killed_worker_removes_an_image(
@@ -127,7 +118,7 @@ async def test_neither_a_false_report_nor_a_killed_worker_removes_an_image(
             await node.store.complete(image)
         assert not node.store.record(image).is_complete
         node.store.suspect(image.content_digest)
-        await wait_until(lambda: node.store.record(image).is_complete)
+        await until(lambda: node.store.record(image).is_complete)
         assert not hooks.report.called
 
 

@@ -14,10 +14,10 @@ from prism_agent.data.images.imports import import_archive
 from prism_agent.data.images.store import ImageStore
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import Member, directory, file, layer, link, member
-from tests.registry import Registry, open_registries
-from tests.stores import open_images
-from tests.unit.agent.data.images.conftest import (
+from tests.rigs.image_builder import Member, directory, file, layer, link, member
+from tests.rigs.registry import Registry, open_registries
+from tests.rigs.stores import open_images
+from tests.unit.agent.data.images.small_images import (
     Push,
     layer_blob,
     read,
@@ -111,10 +111,10 @@ async def test_import_reads_no_files_of_the_host(store: ImageStore, tmp_path: Pa
 async def test_decompression_bomb_is_stopped_while_it_grows(
     registry: Registry, tmp_path: Path
 ) -> None:
-    layers = (layer([file(f"bomb{n}", bytes(24 * MIB))]) for n in range(4))
+    layers = (layer([file(f"bomb{n}", bytes(8 * MIB))]) for n in range(4))
     reference = registry.push(small_image(tmp_path / "layout", *layers), "hostile/bomb:1")
     images = tmp_path / "images"
-    async with open_images(images, open_registries(registry.address, disk_bytes=30 * MIB)) as store:
+    async with open_images(images, open_registries(registry.address, disk_bytes=10 * MIB)) as store:
         with refused("IMAGE_DISK_FULL", "--store-disk"):
             await store.pull(reference)
         assert store.list() == []

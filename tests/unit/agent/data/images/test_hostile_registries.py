@@ -12,11 +12,16 @@ from prism_agent.data.images import sending
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.data.images.errors import ImageError
 from prism_agent.data.images.network.client import _CHALLENGE, RegistryClient
-from tests.image_builder import digest
-from tests.registry import Registry, open_registries
-from tests.stores import open_images
-from tests.unit.agent.data.images.conftest import import_layout, layer_blob, refused, small_image
+from tests.rigs.image_builder import digest
+from tests.rigs.registry import Registry, open_registries
+from tests.rigs.stores import open_images
 from tests.unit.agent.data.images.servers import PAGE, Internal, Server, run_server, sends_to
+from tests.unit.agent.data.images.small_images import (
+    import_layout,
+    layer_blob,
+    refused,
+    small_image,
+)
 
 
 @pytest.fixture

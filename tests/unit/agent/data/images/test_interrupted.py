@@ -18,12 +18,13 @@ from prism_agent.data.images import remote
 from prism_agent.data.images.settings import ImageSettings
 from prism_contract.limits import MIB
 from tests import needs
-from tests.image_builder import file, layer
-from tests.integration.agent.steps import wait_until
-from tests.integration.harness import ROOT, environment
-from tests.registry import Registry, open_registries
-from tests.stores import open_images, query, records_in
-from tests.unit.agent.data.images.conftest import (
+from tests.rigs.image_builder import file, layer
+from tests.rigs.programs import ROOT, environment
+from tests.rigs.registry import Registry, open_registries
+from tests.rigs.registry_proxy import Proxy, run_proxy
+from tests.rigs.stores import open_images, query, records_in
+from tests.rigs.waiting import until
+from tests.unit.agent.data.images.small_images import (
     Push,
     import_layout,
     read,
@@ -31,14 +32,13 @@ from tests.unit.agent.data.images.conftest import (
     small_image,
     stored_bytes,
 )
-from tests.unit.agent.data.images.servers import Proxy, run_proxy
 
 _AGENT: Final = """
 import asyncio, sys
 from pathlib import Path
 from prism_agent.data.images.registries import Registries, RegistrySettings
 from prism_agent.data.images.settings import ImageSettings
-from tests.stores import open_images
+from tests.rigs.stores import open_images
 
 async def main():
     host = sys.argv[2].partition("/")[0]
@@ -77,7 +77,7 @@ async def test_pull_shows_its_progress_and_survives_a_broken_connection(
     seen = [PullProgress(0, 0)]
     async with open_images(tmp_path / "images", open_registries(proxy.address)) as store:
         pull = asyncio.get_running_loop().create_task(store.pull(large, seen.append))
-        await wait_until(lambda: seen[-1].total_bytes > seen[-1].done_bytes > MIB or pull.done())
+        await until(lambda: seen[-1].total_bytes > seen[-1].done_bytes > MIB or pull.done())
         assert seen[-1].done_bytes // MIB == 1
         assert seen[-1].total_bytes // MIB == 2
         proxy.hold = None
@@ -113,10 +113,10 @@ async def test_killed_agent_loses_no_finished_layer(
 
     command = [sys.executable, "-c", _AGENT, str(images), large]
     agent = await asyncio.create_subprocess_exec(*command, env=environment(), cwd=ROOT)
-    await wait_until(has_a_layer)
+    await until(has_a_layer)
     agent.kill()
     await agent.wait()
-    await wait_until(has_ended)
+    await until(has_ended)
     proxy.hold = None
     proxy.sent_bytes = 0
     async with open_images(images, open_registries(proxy.address)) as store:
@@ -143,7 +143,7 @@ async def test_cancelled_pull_ends_at_once_although_its_registry_is_silent(
     monkeypatch.setattr(remote, "_IDLE_TIMEOUT_S", 600.0)
     async with open_images(tmp_path / "images", open_registries(proxy.address)) as store:
         pull = asyncio.get_running_loop().create_task(store.pull(large))
-        await wait_until(lambda: bool(store.spare.layers))
+        await until(lambda: bool(store.spare.layers))
         pull.cancel()
     assert not os.listdir(tmp_path / "images/chunks/tmp")
 

@@ -3,36 +3,12 @@
 import io
 import os
 import tarfile
-import threading
-from collections.abc import Iterator, Sequence
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
-from blake3 import blake3
 
-from prism_agent.api.commits import _read_layers
-from prism_agent.data.images.image import Image
-from prism_agent.data.snapshots.saving import DiskAccess, DiskReader
-from prism_agent.data.snapshots.snapshot import SourceDisk
-from tests.integration.agent.steps import open_files
-
-
-def read_changes(
-    disk: Path, layers: Sequence[Path], exclude: Sequence[str] = ()
-) -> Iterator[bytes]:
-    """Return the layer that a commit makes of a directory, on top of other directories."""
-
-    def store(data: bytes) -> bytes:
-        chunks[digest := blake3(data).digest()] = data
-        return digest
-
-    source = SourceDisk(disk, None, threading.Event())
-    chunks = dict[bytes, bytes]()
-    with DiskReader("", {}).reading(source, DiskAccess(source, disk), store) as tree:
-        levels = Mock(tree=lambda _: tree)
-    levels.read = lambda _, it: chunks[it.chunk][it.start : it.start + it.size]
-    return _read_layers(levels, (), source, Image("", "", tuple(layers)), exclude)
+from tests.rigs.agent.steps import open_files
+from tests.unit.agent.data.images.small_images import read_changes
 
 
 def test_files_that_each_sandbox_gets_anew_are_left_out(tmp_path: Path) -> None:

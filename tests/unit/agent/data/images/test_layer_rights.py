@@ -10,9 +10,9 @@ import pytest
 from prism_agent.data.images.errors import ImageError
 from prism_agent.data.images.imports import import_archive
 from prism_agent.data.images.store import ImageStore
-from tests.image_builder import file, layer
-from tests.registry import Registry
-from tests.unit.agent.data.images.conftest import blobs, import_layout, layer_blob, small_image
+from tests.rigs.image_builder import file, layer
+from tests.rigs.registry import Registry
+from tests.unit.agent.data.images.small_images import blobs, import_layout, layer_blob, small_image
 
 _SECRET = layer([file("srv/secret", "only blue knows")])
 _BLUE = "blue.7//localhost/app:1"

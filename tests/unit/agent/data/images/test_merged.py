@@ -14,7 +14,7 @@ import pytest
 
 from prism_agent.linux.mounts import unmount
 from tests import needs
-from tests.unit.agent.data.images.test_layer import read_changes
+from tests.unit.agent.data.images.small_images import read_changes
 
 pytestmark = needs.root  # only root has redirects
 

@@ -14,9 +14,9 @@ from prism_agent.data.images.image import ImageConfig
 from prism_agent.data.images.merged import overlay_prefix
 from prism_agent.data.images.store import ImageStore
 from prism_agent.linux.user_namespace import owner_in_sandboxes
-from tests.image_builder import ImageLayout, file, layer
-from tests.registry import Registry
-from tests.unit.agent.data.images.conftest import (
+from tests.rigs.image_builder import ImageLayout, file, layer
+from tests.rigs.registry import Registry
+from tests.unit.agent.data.images.small_images import (
     Push,
     layer_blob,
     mounted,

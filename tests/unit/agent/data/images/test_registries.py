@@ -18,10 +18,10 @@ from prism_agent.data.images.settings import ImageSettings
 from prism_agent.network.proxy.authority import issue, open_authority, read_certificate
 from prism_contract.errors import StartupError
 from prism_contract.image_names import parse_image
-from tests.registry import PASSWORD, USER, Registry, open_registries, run_registry
-from tests.stores import open_images
-from tests.unit.agent.data.images.conftest import refused, small_image
+from tests.rigs.registry import PASSWORD, USER, Registry, open_registries, run_registry
+from tests.rigs.stores import open_images
 from tests.unit.agent.data.images.servers import gives_tokens, run_server
+from tests.unit.agent.data.images.small_images import refused, small_image
 
 
 async def test_private_image_needs_credentials_of_the_node_or_the_cluster(

@@ -4,134 +4,43 @@ import asyncio
 import contextlib
 import errno
 import os
-import random
 import signal
 from array import array
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import grpc.aio
 import psutil
 import pytest
-import zstandard
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
-from prism_agent.api.copies import ImageTransferService
 from prism_agent.data.chunks.blob import CHUNK_BYTES, Index
 from prism_agent.data.images.image import Image, OwnedName
-from prism_agent.data.images.manifests import digest_of
 from prism_agent.data.images.offers import Offer
-from prism_agent.data.images.settings import ImageSettings
-from prism_agent.data.images.source import NodeImages
 from prism_agent.data.images.store import ImageStore
-from prism_agent.data.replicas.cluster_images import ClusterImages
 from prism_agent.data.replicas.inventory import build_inventory
 from prism_contract.errors import CopyInProgressError, PrismError
 from prism_contract.limits import MIB
-from prism_contract.names import HOST_IMAGE
-from prism_contract.rpc.status import DETAILS_KEY, to_status
-from tests.image_builder import file, layer
-from tests.integration.agent.steps import wait_until
-from tests.registry import Registry, open_registries
-from tests.stores import StoreSettings, open_images, records_in
-from tests.unit.agent.data.images.conftest import (
+from tests.rigs.image_builder import file, layer
+from tests.rigs.registry import Registry, open_registries
+from tests.rigs.registry_proxy import run_proxy
+from tests.rigs.stores import StoreSettings, records_in
+from tests.rigs.waiting import until
+from tests.unit.agent.data.images.nodes import (
+    FILES,
+    LOCAL,
+    OtherNode,
+    read_file,
+    run_node,
+)
+from tests.unit.agent.data.images.small_images import (
     blobs,
     import_layout,
     mounted,
-    read,
     refused,
     small_image,
 )
-from tests.unit.agent.data.images.servers import run_proxy
-from tests.unit.agent.data.snapshots.conftest import open_store
-
-FILES: Final = {name: random.Random(name).randbytes(MIB) for name in "abcdefgh"}
-LOCAL: Final = "registry.invalid/app:v1"
-
-
-class OtherNode(ImageTransferService):
-    """A node with images, which also plays the leader."""
-
-    address = ""
-    #: What it does with requests for chunks: "", "lie", "fail" or "hold".
-    fault = ""
-    held = 0
-    #: Its next answers to FindImage.
-    refusals: tuple[PrismError, ...] = ()
-
-    async def FindImage(self, request: Any, context: Any) -> image_pb2.FindImageResponse:
-        if self.refusals:
-            status = to_status(self.refusals[0])
-            self.refusals = self.refusals[1:]
-            details = ((DETAILS_KEY, status.SerializeToString()),)
-            await context.abort(grpc.StatusCode.ABORTED, status.message, details)
-        found = await super().FindImage(request, context)
-        found.neighbours.add(name="other", address=self.address)
-        return found
-
-    async def ReadChunks(self, request: Any, context: Any) -> AsyncIterator[Any]:
-        if self.fault == "fail":
-            await context.abort(grpc.StatusCode.UNAVAILABLE, "gone")
-        if self.fault == "hold":
-            self.held += 1
-        await wait_until(lambda: self.fault != "hold")
-        try:
-            async for each in super().ReadChunks(request, context):
-                if self.fault == "lie":
-                    each.data = zstandard.compress(zstandard.decompress(each.data)[::-1])
-                yield each
-        except PrismError as error:
-            await context.abort(grpc.StatusCode.NOT_FOUND, error.message)
-
-
-@pytest.fixture
-async def other(store: ImageStore, tmp_path: Path) -> AsyncIterator[OtherNode]:
-    """Return a node that has the image `LOCAL`."""
-    layout = small_image(tmp_path / "layout", layer(file(*each) for each in FILES.items()))
-    await import_layout(store, layout, LOCAL)
-    server = grpc.aio.server()
-    service = OtherNode(store, open_store(tmp_path / "snapshots"), None, "other")
-    image_pb2_grpc.add_ImageTransferServiceServicer_to_server(service, server)
-    image_pb2_grpc.add_ChunkServiceServicer_to_server(service, server)
-    service.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-    await server.start()
-    yield service
-    await server.stop(0)
-
-
-@dataclass
-class Node:
-    """The images of a node."""
-
-    store: ImageStore
-    cluster: ClusterImages
-
-    async def fetch(self) -> Image:
-        return await self.cluster.pull(LOCAL, lambda _: None)
-
-    def offer(self, found: image_pb2.FindImageResponse) -> Offer:
-        sources = self.cluster.sources_of_move("", found.neighbours[0], digest_of(found.config))
-        return Offer([*found.layer_blobs], sources, "")
-
-    def received(self) -> dict[str, int]:
-        """Return the MiB from each kind of source."""
-        return {kind: round(size / MIB) for kind, size in self.store.fetcher.received_bytes.items()}
-
-
-@contextlib.asynccontextmanager
-async def run_node(
-    directory: Path, other: OtherNode, settings: ImageSettings | None = None, used: Any = ()
-) -> AsyncIterator[Node]:
-    async with open_images(directory / "own", settings or ImageSettings(), lambda: used) as store:
-        known = NodeImages(Image(HOST_IMAGE, "", ()), store)
-        with contextlib.closing(ClusterImages(known, store, "n", lambda: other.address)) as cluster:
-            yield Node(store, cluster)
-
-
-async def read_file(image: Image, name: str) -> bytes | None:
-    return await asyncio.to_thread(read, image, name)
+from tests.unit.agent.data.snapshots.builders import open_store
 
 
 def servers(directory: Path) -> list[psutil.Process]:
@@ -176,7 +85,7 @@ async def test_only_what_is_read_comes_and_the_rest_later_if_the_image_is_in_use
         assert node.received() == {"neighbour": 1}
         assert not node.store.record(image).is_complete
         used.add(image.digest)
-        await wait_until(lambda: node.store.record(image).is_complete)
+        await until(lambda: node.store.record(image).is_complete)
         other.fault = "fail"
         assert {name: await read_file(image, name) for name in FILES} == FILES
         assert node.received() == {"neighbour": 8}
@@ -196,7 +105,7 @@ async def test_the_rest_pauses_if_a_link_is_slow_but_a_pull_does_not(
     async with run_node(tmp_path, other, used=used) as node:
         image = await node.fetch()
         used.add(image.digest)
-        await wait_until(lambda: node.received()["neighbour"])
+        await until(lambda: node.received()["neighbour"])
         assert await read_file(image, "h") == FILES["h"]
         await asyncio.sleep(0.5)  # the time in which the rest would come
         assert node.received()["neighbour"] < len(FILES) / 2
@@ -210,7 +119,7 @@ async def test_what_the_first_command_has_read_comes_first_on_the_next_node(
     await read_file(store.list()[0].image, "f")
     async with run_node(tmp_path, other) as node:
         image = await node.fetch()
-        await wait_until(lambda: node.store.chunks.used_bytes > MIB)
+        await until(lambda: node.store.chunks.used_bytes > MIB)
         other.fault = "fail"
         assert await read_file(image, "f") == FILES["f"]
         # The first node has read a little ahead, into the next file.
@@ -266,7 +175,7 @@ async def test_read_goes_on_if_a_process_of_the_chunk_server_is_killed_meanwhile
         image = await node.fetch()
         other.fault = "hold"
         reading = tasks.create_task(read_file(image, "a"))
-        await wait_until(lambda: other.held)
+        await until(lambda: other.held)
         servers(tmp_path)[victim].send_signal(signal.SIGKILL)
         other.fault = ""
         assert await reading == FILES["a"]
@@ -280,7 +189,7 @@ async def test_reads_fail_if_the_whole_chunk_server_is_killed_and_new_mounts_wor
         with mounted(image) as (files,):
             for each in servers(tmp_path):
                 each.kill()
-            await wait_until(lambda: not servers(tmp_path))
+            await until(lambda: not servers(tmp_path))
             with pytest.raises(OSError, match=os.strerror(errno.EIO)):
                 await asyncio.to_thread((files / "a").read_bytes)
         assert await read_file(image, "a") == FILES["a"]
@@ -300,7 +209,7 @@ async def test_chunk_server_outlives_the_agent_and_the_next_one_serves_its_reads
         async with run_node(tmp_path, other) as node:
             assert await reading == FILES["h"]
             assert node.received() == {"leader": 1}
-    await wait_until(lambda: not servers(tmp_path))
+    await until(lambda: not servers(tmp_path))
 
 
 async def test_chunk_that_a_power_failure_has_damaged_is_fetched_again(
@@ -398,7 +307,7 @@ async def test_connection_to_a_neighbour_ends_when_it_is_idle(
 
     async with run_node(tmp_path, other) as node:
         assert await read_file(await node.fetch(), "a") == FILES["a"]
-        await wait_until(lambda: not is_connected())
+        await until(lambda: not is_connected())
 
 
 async def test_node_that_cannot_mount_gets_all_and_unpacks_it(
@@ -542,9 +451,9 @@ async def test_image_whose_pull_is_cancelled_in_the_last_moment_survives_a_resta
     async with run_node(tmp_path, other) as node, asyncio.TaskGroup() as tasks:
         async with node.store.content.records._write_lock:  # noqa: SLF001
             fetching = tasks.create_task(node.fetch())
-            await wait_until(lambda: bool(node.store.list()))
+            await until(lambda: bool(node.store.list()))
             fetching.cancel()
         await asyncio.wait([fetching])
-        await wait_until(lambda: bool(records_in(tmp_path / "own", "image")))
+        await until(lambda: bool(records_in(tmp_path / "own", "image")))
     async with run_node(tmp_path, other) as node:
         assert node.store.find(LOCAL) is not None

@@ -5,7 +5,6 @@ import contextlib
 import gzip
 import json
 import signal
-import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -22,7 +21,8 @@ from prism_agent.linux import project_processes
 from prism_agent.sandboxes.memory_guard import MemoryGuard
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
-from tests.integration.agent.steps import wait_until
+from tests.rigs.programs import run_program
+from tests.rigs.waiting import until
 
 BASE = json.dumps({"architecture": "amd64", "container": "old", "config": {"Env": ["A=1"]}})
 #: What a program could do that has taken over the worker. Each must fail with EPERM.
@@ -47,7 +47,7 @@ def test_the_worker_has_no_rights() -> None:
     )
     for name, attack in ATTACKS.items():
         script += f"try: {attack}\nexcept PermissionError: print({name!r})\n"
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    done = run_program(sys.executable, "-c", script)
     assert done.stdout.splitlines() == list(ATTACKS), done.stderr
 
 
@@ -75,8 +75,7 @@ def test_invalid_settings_are_refused(changes: list[str], settings: str, message
 def test_time_and_memory_are_limited(work: str, status: int) -> None:
     script = "from prism_agent.data.images.worker.main import restrict\n"
     script += f"restrict(100 << 20, 1)\n{work}"
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
-    assert done.returncode == status
+    done = run_program(sys.executable, "-c", script, status=status)
     assert not done.stderr or "MemoryError" in done.stderr
 
 
@@ -136,7 +135,7 @@ async def test_a_node_without_memory_kills_the_worker_that_has_taken_it(
         tasks.create_task(FairWorkerPool(2).run("greedy.7", read))
         await asyncio.to_thread(has_grown.wait, 30)
         guarding = tasks.create_task(guard.run())
-        await wait_until(lambda: not any(it.memory_bytes() for it in project_processes.running()))
+        await until(lambda: not any(it.memory_bytes() for it in project_processes.running()))
         guarding.cancel()
         is_over.set()
     assert [vars(it)["project"] for it in caplog.records if "killing" in it.message] == ["greedy"]

@@ -11,29 +11,10 @@ from unittest import mock
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import LocalReplica
-from prism_agent.data.logs.segment import Entry, Place, check_segment
-
-KEY = Ed25519PrivateKey.generate()
-
-
-def writer(path: Path, log_id: str = "log", key: Ed25519PrivateKey = KEY) -> LogWriter:
-    return LogWriter(log_id, key, LocalReplica(path))
-
-
-def reader(replica: LocalReplica) -> LogReader:
-    log = LogReader("log", KEY.public_key().public_bytes_raw(), replica)
-    log.refresh()
-    return log
-
-
-def append(log: LogWriter, record: bytes, stream: str = "s") -> None:
-    log.append_step(stream, Entry(len(log.entries(stream)), 0, 0, 0, 0), record)
-
-
-def records(log: LogReader, stream: str = "s") -> list[bytes]:
-    return [*log.records(log.entries(stream))]
+from prism_agent.data.logs.segment import Place, check_segment
+from tests.rigs.seeds import seeds
+from tests.unit.agent.data.logs.builders import KEY, append, reader, records, writer
 
 
 def write_half(file: int, data: bytes) -> None:
@@ -41,7 +22,7 @@ def write_half(file: int, data: bytes) -> None:
     raise OSError(errno.ENOSPC, "full")
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(range(8)))
 def test_a_log_is_like_a_list_through_restarts_full_disks_and_torn_writes(
     tmp_path: Path, seed: int
 ) -> None:

@@ -20,7 +20,7 @@ from prism_agent.data.logs.segment import CHECKPOINT, HAS_FILES, Entry, Place, c
 from prism_agent.data.logs.sending import Sender, Traffic
 from prism_agent.data.logs.summaries import summarize
 from prism_daemon_base.notifier import Notifier
-from tests.unit.agent.data.logs.test_log import reader, writer
+from tests.unit.agent.data.logs.builders import reader, writer
 
 STREAM = "log.0"
 

@@ -14,7 +14,7 @@ from prism_agent.data.logs.segment import Entry
 from prism_agent.data.logs.sending import Sender, Traffic
 from prism_contract.errors import WrongStateError
 from prism_daemon_base.notifier import Notifier
-from tests.chaos.waiting import wait_until
+from tests.rigs.waiting import time_until
 
 
 async def test_an_old_leader_neither_makes_nor_removes_replicas() -> None:
@@ -59,7 +59,7 @@ async def test_a_failed_removal_is_forgotten_if_the_leader_never_asks_again(
     async def is_forgotten() -> bool:
         return not vars(logs)["_removals"]
 
-    await wait_until("it is forgotten", is_forgotten, 30)
+    await time_until("it is forgotten", is_forgotten, 30)
 
 
 async def test_a_target_that_has_got_its_order_late_has_no_problem() -> None:

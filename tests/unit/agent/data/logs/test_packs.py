@@ -13,7 +13,7 @@ from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.new_chunks import ChunkSink, NewChunks
 from prism_agent.data.logs.packs import NEVER
 from prism_agent.data.logs.segment import FIRST_PACK, check_segment
-from tests.unit.agent.data.logs.test_log import append, reader, records, writer
+from tests.unit.agent.data.logs.builders import append, reader, records, writer
 
 
 def random_chunks(count: int) -> dict[bytes, bytes]:

@@ -16,7 +16,8 @@ from prism_agent.data.logs.paths import append_paths, cover, has_match
 from prism_agent.data.logs.steps import StepRecord
 from prism_agent.data.logs.summaries import summarize
 from prism_agent.sandboxes.history.pages import read_page
-from tests.unit.agent.data.logs.test_log import reader, writer
+from tests.rigs.seeds import seeds
+from tests.unit.agent.data.logs.builders import reader, writer
 
 FILES = segment.HAS_FILES | segment.HAS_PATHS
 
@@ -46,7 +47,7 @@ def test_a_pattern_matches_a_path_or_a_directory_above_it() -> None:
     assert not has_match("*a" * 500 + "*b", [b"/b" + b"a" * 4000])
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(range(40), quick=range(8)))
 def test_a_cover_is_short_and_has_each_path_and_no_other(seed: int) -> None:
     choice = random.Random(seed)
     names = ["a", "a.b", "a0", "é" * 120, *map(str, range(choice.choice([0, 5, 200])))]

@@ -14,8 +14,8 @@ from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_contract.limits import MIB
-from tests.unit.agent.data.chunks.test_disks import NEVER, Sender
-from tests.unit.agent.data.snapshots.conftest import open_store, snapshot
+from tests.unit.agent.data.chunks.senders import NEVER, Sender
+from tests.unit.agent.data.snapshots.builders import open_store, snapshot
 
 
 async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(

@@ -6,7 +6,7 @@ from prism_agent.data.images.image import Image
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.image_links import ImageLinks
 from prism_agent.data.snapshots.tree import apply
-from tests.unit.agent.data.snapshots.test_tree import LINKED, ROOT, new
+from tests.unit.agent.data.snapshots.builders import LINKED, ROOT, new
 
 
 @pytest.mark.parametrize("origin", [None, b"elsewhere"])

@@ -23,7 +23,8 @@ from prism_agent.linux import loop_device
 from prism_agent.runtime.vm import qemu
 from prism_contract.limits import MIB
 from tests import needs
-from tests.unit.agent.data.snapshots.conftest import open_store, snapshot
+from tests.rigs.programs import checked
+from tests.unit.agent.data.snapshots.builders import open_store, snapshot
 
 SAVED = SavedMachine(machine="kind", disk_bytes=4 * MIB, memory_bytes=2 * MIB, state_bytes=5)
 FILES = (GUEST_HEADER + random.Random(1).randbytes(3 * MIB)).ljust(SAVED.disk_bytes, b"\0")
@@ -178,13 +179,14 @@ def run_qemu(base: Path, disk: Path, commands: str) -> None:
         given = qemu.arguments(hardware)
         options = given[given.index("-add-fd") : given.index("-blockdev") + 2]
         command = [qemu.QEMU, "-nodefaults", "-M", "none", "-display", "none", "-monitor", "stdio"]
-        subprocess.run(
+        done = subprocess.run(
             [*command, *options],
             input=f"{commands}quit\n".encode(),
             pass_fds=files,
             capture_output=True,
-            check=True,
+            check=False,
         )
+        checked(done)
 
 
 async def test_a_hostile_map_harms_only_the_snapshot_of_its_machine(node: Node) -> None:

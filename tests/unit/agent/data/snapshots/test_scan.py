@@ -41,6 +41,7 @@ from prism_agent.linux.libc import libc
 from prism_agent.sandboxes.history import changed_paths
 from prism_contract.limits import MIB
 from tests import needs
+from tests.rigs.seeds import more
 
 pytestmark = needs.root
 _AT_FDCWD = -100
@@ -99,11 +100,12 @@ def change(top: Path, choice: random.Random) -> None:
         choice.choice(changes)()
 
 
-def test_scans_after_random_changes_equal_those_of_all_files(disk: int) -> None:
+@pytest.mark.parametrize("scans", [50, more(300)])
+def test_scans_after_random_changes_equal_those_of_all_files(disk: int, scans: int) -> None:
     top = Path(f"/proc/self/fd/{disk}/0/upper")
     scanner = Scanner()
     choice = random.Random(1)
-    for _ in range(300):
+    for _ in range(scans):
         for _ in range(choice.randint(1, 6)):
             change(top, choice)
         assert scan(scanner, disk) == scan(Scanner(), disk)
@@ -185,9 +187,10 @@ def check_changed_paths(image: Image, trees: Trees) -> None:
     assert found.is_complete
 
 
+@pytest.mark.parametrize("steps", [15, more(80)])
 @pytest.mark.parametrize("seed", range(2))
 def test_steps_after_random_changes_equal_a_fresh_read(
-    disk: int, tmp_path: Path, seed: int
+    disk: int, tmp_path: Path, seed: int, steps: int
 ) -> None:
     reads = Reads(disk)
     choice = random.Random(seed)
@@ -200,7 +203,7 @@ def test_steps_after_random_changes_equal_a_fresh_read(
     for path in "ab":
         shutil.rmtree(reads.top / path)
     reader = new_reader(base)
-    for _ in range(80):
+    for _ in range(steps):
         if choice.random() < 0.2:
             data = msgspec.msgpack.encode(reader.dump(tree := choice.choice((old, base))))
             reader = new_reader(base)

@@ -17,8 +17,8 @@ from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.snapshots.tree import UPPERS
 from prism_contract.errors import AlreadyExistsError, SandboxGoneError
 from prism_contract.limits import MIB
-from tests.stores import data_in, query, records_in
-from tests.unit.agent.data.snapshots.conftest import open_store, snapshot
+from tests.rigs.stores import data_in, query, records_in
+from tests.unit.agent.data.snapshots.builders import open_store, snapshot
 
 
 @pytest.fixture

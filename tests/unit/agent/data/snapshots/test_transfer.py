@@ -1,26 +1,24 @@
 """Volumes that go to another node as their files. `test_exact_copies.py` moves sandboxes too."""
 
-import contextlib
 import os
 import stat
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Fetcher
 from prism_agent.data.chunks.store import ChunkStore
-from prism_agent.data.disks.disk import Disks, create_empty, wait_until_released
+from prism_agent.data.disks.disk import create_empty
 from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.transfer import FilesBlob, index_files, receive_files
 from prism_agent.data.snapshots.tree import Change, Directory, File
 from prism_contract.limits import MIB
 from tests import needs
-from tests.unit.agent.data.chunks.test_disks import NEVER, Sender
+from tests.unit.agent.data.chunks.senders import NEVER, Sender
+from tests.unit.agent.data.snapshots.builders import SIZE_BYTES, mounted, volume_with
 
 pytestmark = needs.root
-SIZE_BYTES = 64 * MIB
 
 #: Also the names that mean something on the disk of a sandbox.
 _ODD_FILES = """
@@ -32,26 +30,6 @@ for it in $(seq 200 2 300); do echo $it | dd of=sparse bs=4096 seek=$it conv=not
 ln -s /etc/passwd link; mkfifo pipe; mknod whiteout c 0 0; touch "$(printf '\\377')"
 chown -h 12:34 link large .; chmod 6751 large; chmod 1770 .; touch -d @-5.123456789 copy
 """
-
-
-@contextlib.contextmanager
-def mounted(disk: Path) -> Iterator[Path]:
-    mount = Disks.mount(disk)
-    try:
-        yield Path(f"/proc/{os.getpid()}/fd/{mount}")
-    finally:
-        os.close(mount)
-        wait_until_released(disk)
-
-
-def volume_with(disk: Path, script: str, **attributes: bytes) -> FilesBlob:
-    create_empty(disk, SIZE_BYTES)
-    with mounted(disk) as top:
-        (top / "lost+found").rmdir()
-        subprocess.run(["sh", "-ec", script], cwd=top, check=True, capture_output=True)
-        for name, value in attributes.items():
-            os.setxattr(top, name, value)
-    return index_files(disk, None, NEVER, "")
 
 
 def receive(sender: Sender, disk: Path) -> None:

@@ -26,15 +26,9 @@ from prism_agent.data.snapshots.tree import (
 )
 from prism_contract.limits import MIB
 from tests import needs
+from tests.unit.agent.data.snapshots.builders import LINKED, PLAIN, ROOT, new
 
-ROOT = b"0/upper"
-PLAIN = File(stat.S_IFDIR | 0o755)
 EMPTY = File(stat.S_IFREG)
-LINKED = File(stat.S_IFREG, link=7)
-
-
-def new(path: bytes, files: dict[bytes, File], origin: bytes | None = None) -> Change:
-    return Change(ROOT + path, Directory(PLAIN, origin, files), is_new=True)
 
 
 def tree(*changes: Change) -> Tree:

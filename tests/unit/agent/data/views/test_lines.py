@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from prism_agent.data.views.lines import hunks, split_lines
+from tests.rigs.seeds import more
 
 
 def apply(old: bytes, patch: bytes) -> bytes:
@@ -35,9 +36,10 @@ def diff(old: bytes, new: bytes) -> bytes:
     return b"".join(hunks(split_lines(old), split_lines(new)))
 
 
-def test_a_patch_turns_the_old_text_into_the_new_one() -> None:
+@pytest.mark.parametrize("examples", [400, more(3000)])
+def test_a_patch_turns_the_old_text_into_the_new_one(examples: int) -> None:
     chance = random.Random(1)
-    for _ in range(3000):
+    for _ in range(examples):
         letters = b"\n" * chance.choice((3, 9)) + b"abcdefgh\r"[: chance.randint(1, 9)]
         old, new = (bytes(chance.choices(letters, k=chance.randrange(60))) for _ in "12")
         if chance.random() < 0.5:

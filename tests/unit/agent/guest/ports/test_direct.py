@@ -26,7 +26,7 @@ from prism_daemon_base.caller import Caller
 from prism_daemon_base.direct_ports import GREETING_BYTES, greet, new_secret, prove
 from prism_gateway.ports.direct import DirectStream, Permission
 from prism_gateway.responses import RefusedError
-from tests import certificates
+from tests.rigs import certificates
 
 SANDBOX = "sb-1"
 PORT = 8000

@@ -14,7 +14,7 @@ from prism_agent.guest.supervisor.protocol import Event, Message, Request, RingH
 from prism_agent.paths import SUPERVISOR
 from prism_agent.runtime.gvisor.bundle import SHARED, SUPERVISOR_INSIDE
 from tests import needs
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 
 RING_BYTES = 256 * 1024
 #: The leak check needs ptrace, which the supervisor forbids. The fuzzer counts descriptors instead.
@@ -111,7 +111,7 @@ class Supervised:
         return header, output_of(ring)
 
     async def wait_for_output(self, number: int, text: bytes) -> None:
-        await wait_until(lambda: text in output_of(self.rings[number]))
+        await until(lambda: text in output_of(self.rings[number]))
 
     async def error(self) -> Message:
         """Wait for an error, and forget all events so far."""

@@ -18,7 +18,7 @@ from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import Event, Message, Request, State
 from prism_agent.runtime.namespaces.sandbox_directory import listen
 from prism_agent.runtime.vm.guest import STREAMS_SOCKET, open_stream
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 from tests.unit.agent.guest.supervisor.supervised import ISOLATED, RING_BYTES, output_of
 
 #: `struct frame` and `enum frame_kind` in src/vm/channel.h.
@@ -92,10 +92,10 @@ class Bridge:
     async def end(self, **fields: int) -> None:
         """Say that exec 1 has ended, and wait until its ring does."""
         await self.send_header(**fields, state=State.DRAINED)
-        await wait_until(lambda: self.ring.header().state is State.DRAINED)
+        await until(lambda: self.ring.header().state is State.DRAINED)
 
     async def wait(self) -> int:
-        await wait_until(lambda: self.process.poll() is not None)
+        await until(lambda: self.process.poll() is not None)
         return self.process.returncode
 
 
@@ -144,7 +144,7 @@ async def test_the_agent_gets_no_answer_to_what_it_has_not_asked(bridge: Bridge)
     await bridge.send(MESSAGE, 0, Message(Event.ERROR, 2, 1, Request.EXEC).encode())
     await bridge.send(MESSAGE, 0, Message(Event.PORTS, 80).encode())
     await bridge.send(MESSAGE, 0, Message(Event.UPDATE, 1).encode())
-    await wait_until(lambda: bool(bridge.events))
+    await until(lambda: bool(bridge.events))
     assert [each.kind for each in bridge.events] == [Event.UPDATE]
     assert await bridge.client.find_ports() == []
 

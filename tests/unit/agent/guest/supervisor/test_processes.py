@@ -14,7 +14,8 @@ from prism_agent.linux.process import Process
 from prism_agent.paths import SUPERVISOR
 from prism_agent.runtime.namespaces.guest import NamespaceGuest
 from tests import needs
-from tests.integration.agent.steps import wait_until
+from tests.rigs.programs import run_program
+from tests.rigs.waiting import until
 from tests.unit.agent.guest.supervisor.supervised import ISOLATED, Supervised
 
 
@@ -24,12 +25,12 @@ async def test_programs_are_killed_although_the_supervisor_does_nothing(tmp_path
     await supervised.client.connect(supervised.socket_path)
     supervised.start(1, ["sh", "-c", "setsid sleep 1000 & setsid setsid sleep 1000 & sleep 1000"])
     supervisor = psutil.Process(supervised.pid())
-    await wait_until(lambda: len(supervisor.children(recursive=True)) >= 4)
+    await until(lambda: len(supervisor.children(recursive=True)) >= 4)
     supervisor.suspend()
     process = Process(supervisor.pid)
     await NamespaceGuest.kill_programs(Mock(_process=process))
     process.close()
-    await wait_until(lambda: all(each.status() == "zombie" for each in supervisor.children()))
+    await until(lambda: all(each.status() == "zombie" for each in supervisor.children()))
     supervisor.resume()
     assert (await supervised.wait(1, State.DRAINED)).signal == signal.SIGKILL
     supervised.end()
@@ -39,11 +40,8 @@ async def test_programs_are_killed_although_the_supervisor_does_nothing(tmp_path
 def test_programs_of_the_own_pid_namespace_are_not_killed() -> None:
     """In the agent's, these would be all processes of the machine. So the test uses another one."""
     script = 'sleep 1000 & "$0" kill 3 3< /proc/self/ns/pid; kill $!'
-    done = subprocess.run(
-        [*ISOLATED, "sh", "-c", script, str(SUPERVISOR)], capture_output=True, check=False
-    )
-    assert done.returncode == 0
-    assert done.stderr == b"prism-launch: kill the programs: Invalid argument\n"
+    done = run_program(*ISOLATED, "sh", "-c", script, SUPERVISOR)
+    assert done.stderr == "prism-launch: kill the programs: Invalid argument\n"
 
 
 def test_process_that_got_the_pid_of_an_ended_supervisor_is_not_killed(

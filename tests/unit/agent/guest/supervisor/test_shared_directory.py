@@ -19,8 +19,8 @@ from prism_agent.runtime.gvisor.forward import SupervisedForward
 from prism_agent.runtime.gvisor.shared_files import SharedDirectory, SharedFiles
 from prism_contract.errors import WrongStateError
 from tests import needs
-from tests.integration.agent.port_connection import ECHO_SERVER, PRINT_END
-from tests.integration.agent.steps import wait_until
+from tests.rigs.agent.port_connection import ECHO_SERVER, PRINT_END
+from tests.rigs.waiting import until
 from tests.unit.agent.guest.supervisor.supervised import RING_BYTES, Supervised
 
 
@@ -36,7 +36,7 @@ class SharedSupervisor:
         self.supervised = Supervised(directory, program, listen_in=self.shared)
 
     async def connect(self) -> None:
-        await wait_until((self.shared / "control").exists)
+        await until((self.shared / "control").exists)
         await self.supervised.client.connect(self.shared / "control")
 
     def names(self) -> list[str]:

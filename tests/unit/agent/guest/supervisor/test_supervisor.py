@@ -14,7 +14,7 @@ from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import Event, Message, Request, State
 from tests import needs
-from tests.integration.agent.steps import wait_until
+from tests.rigs.waiting import until
 from tests.unit.agent.guest.supervisor.supervised import RING_BYTES, Supervised, output_of
 
 
@@ -54,12 +54,12 @@ async def test_little_output_needs_little_disk_space(
 
 async def test_quiet_exec_needs_one_message_unless_it_is_slow(supervised: Supervised) -> None:
     supervised.start(1, ["sleep", "100"], protocol.EXEC_QUIET)
-    await wait_until(lambda: supervised.events)
+    await until(lambda: supervised.events)
     assert supervised.events[0].kind == Event.UPDATE
     for number in range(2, 50):  # on a busy machine, some are slow
         supervised.events.clear()
         ring = supervised.start(number, ["echo", "short"], protocol.EXEC_QUIET)
-        await wait_until(lambda: any(it.b == State.DRAINED for it in supervised.events))
+        await until(lambda: any(it.b == State.DRAINED for it in supervised.events))
         assert output_of(ring) == b"short\n"
         if len(supervised.events) == 1 and supervised.events[0].kind == Event.REMOVED:
             break
@@ -134,7 +134,7 @@ async def test_exit_status_that_could_not_be_written_is_written_later(
     pid = supervised.pid()
     unlimited = resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
     supervised.client.send(Message(Request.SIGNAL, 1, 9))
-    await wait_until(lambda: any(each.b & 0xFF == State.DRAINED for each in supervised.events))
+    await until(lambda: any(each.b & 0xFF == State.DRAINED for each in supervised.events))
     assert ring.header().state is State.RUNNING
     resource.prlimit(pid, resource.RLIMIT_FSIZE, unlimited)
     header = await supervised.wait(1, State.DRAINED)
@@ -169,7 +169,7 @@ async def test_output_held_back_by_the_rate_is_written_before_the_supervisor_exi
     supervised.client.send(Message(Request.LIMITS, 0, 0, 1024))
     script = "head -c 100000 /dev/zero; echo >&2; exec sleep 1000"
     ring = supervised.start(1, ["sh", "-c", script])
-    await wait_until(lambda: ring.header().sequence >= 64 * 1024)
+    await until(lambda: ring.header().sequence >= 64 * 1024)
     # Wait with another exec until the script executes sleep. Then it has written all its output.
     script = "until grep -qs '^sleep$' /proc/[0-9]*/comm; do :; done"
     supervised.start(2, ["sh", "-c", script])

@@ -13,7 +13,7 @@ from prism_agent.network.downloads.responses import (
     ResponseFailedError,
 )
 from prism_agent.network.proxy.store_link import Head
-from tests.unit.agent.network.downloads.conftest import LIMIT
+from tests.unit.agent.network.downloads.sizes import STORE_BYTES
 
 TEAM = "team//cache"
 
@@ -53,7 +53,7 @@ async def test_a_project_pushes_out_only_larger_ones(content: ContentStore) -> N
     assert kept(cache, "small") == "ab"
     assert sorted((kept(cache, "greedy"), kept(cache, "late"))) in (["ghij"] * 2, ["fghij", "hij"])
     with pytest.raises(NoRoomError):
-        await put(cache, "greedy//cache", "a", LIMIT // 8 + 1)
+        await put(cache, "greedy//cache", "a", STORE_BYTES // 8 + 1)
     assert kept(cache, "small") == "ab"
 
 
@@ -88,7 +88,7 @@ async def test_a_ticket_opens_its_answer_until_a_new_one_is_complete(content: Co
     cache = ResponseCache(content)
     ticket = (await put(cache, TEAM, "a", 0)).label.ticket
     with pytest.raises(NoRoomError):
-        await put(cache, TEAM, "a", LIMIT)
+        await put(cache, TEAM, "a", STORE_BYTES)
     assert await read(cache, cache.by_ticket(ticket)) == b""
     assert cache.by_ticket(ticket[:-1] + "é") is None
     await put(cache, TEAM, "a")
@@ -96,13 +96,13 @@ async def test_a_ticket_opens_its_answer_until_a_new_one_is_complete(content: Co
 
 
 async def test_the_next_agent_has_only_complete_answers(tmp_path: Path) -> None:
-    async with ContentStore(tmp_path, 100 * LIMIT) as content:
+    async with ContentStore(tmp_path, 100 * STORE_BYTES) as content:
         await put(cache := ResponseCache(content), TEAM, "a", 1_600_000)
         cache.acquire(half := cache.begin(TEAM, "b", "sb-1"))
         await cache.start(half, Head(200, []))
         await cache.write(half, b"b" * 2_000_000)
 
-    async with ContentStore(tmp_path, 100 * LIMIT) as content:
+    async with ContentStore(tmp_path, 100 * STORE_BYTES) as content:
         cache = ResponseCache(content)
         assert kept(cache, "team") == "a"
         answer = cache.find(TEAM, "a")
@@ -118,17 +118,17 @@ async def test_the_next_agent_has_only_complete_answers(tmp_path: Path) -> None:
 
 
 async def test_an_answer_for_a_recording_stays_until_it_is_saved(tmp_path: Path) -> None:
-    async with ContentStore(tmp_path, LIMIT) as content:
+    async with ContentStore(tmp_path, STORE_BYTES) as content:
         cache = ResponseCache(content)
         cache.acquire(answer := cache.begin("team//recording:suite", "a", "sb-1"))
         await write(cache, answer, b"abc")
         cache.drop(answer)
 
-    async with ContentStore(tmp_path, LIMIT) as content:
+    async with ContentStore(tmp_path, STORE_BYTES) as content:
         cache = ResponseCache(content)
         content.collector.is_enabled = True
         with pytest.raises(OSError, match="more space"):
-            await content.collector.make_room(2 * LIMIT)
+            await content.collector.make_room(2 * STORE_BYTES)
         (answer,) = await cache.recover()
         assert await read(cache, answer) == b"abc"
         await content.collector.collect()

@@ -15,7 +15,8 @@ from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.rights import FilePermissions
 from prism_agent.runtime.node_files.user import become_user
 from tests import needs
-from tests.integration.agent.steps import open_files
+from tests.rigs.agent.steps import open_files
+from tests.rigs.seeds import more
 
 pytestmark = needs.agent_rights
 FIRST_ID = 0x2000_0000 if needs.root.is_met else 1
@@ -55,13 +56,14 @@ def outcome(find: Callable[[], int]) -> int | str:
         os.close(found)
 
 
-def test_each_path_leads_to_the_same_file_or_error_as_in_the_kernel(root: int) -> None:
+@pytest.mark.parametrize("depth", [2, more(3)])
+def test_each_path_leads_to_the_same_file_or_error_as_in_the_kernel(root: int, depth: int) -> None:
     rights = FilePermissions(root, SandboxIds(FIRST_ID))
     names = ("", ".", "..", "d", "f", "missing", "absolute", "up", "loop", "broken", "slash")
 
     def compare() -> None:
         become_user(FIRST_ID)
-        for parts in itertools.product(names, repeat=3):
+        for parts in itertools.product(names, repeat=depth):
             path = "/" + "/".join(parts)
             for flags in (0, os.O_NOFOLLOW, os.O_DIRECTORY, os.O_NOFOLLOW | os.O_DIRECTORY):
                 expected = outcome(partial(open_inside, root, path, os.O_PATH | flags))

@@ -26,6 +26,7 @@ from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.watch import DirectoryWatch
 from prism_agent.runtime.node_files.writing import PendingFile
 from prism_contract.errors import QueueFullError, WrongStateError
+from tests.rigs.seeds import seeds
 
 CREATED = sandbox_pb2.FILE_EVENT_TYPE_CREATED
 MODIFIED = sandbox_pb2.FILE_EVENT_TYPE_MODIFIED
@@ -193,7 +194,7 @@ def _change(path: Path, outside: Path, numbers: random.Random) -> None:
                 shutil.rmtree(one) if one.is_dir() else one.unlink()
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(range(2)))
 def test_client_knows_all_files_after_any_changes(
     watched: Watched, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

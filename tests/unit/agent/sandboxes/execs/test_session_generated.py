@@ -10,6 +10,7 @@ from random import Random
 
 import pytest
 
+from tests.rigs.seeds import seeds
 from tests.unit.agent.sandboxes.execs.shells import Session, run_in_one_shell
 
 #: A longer search sets more.
@@ -80,7 +81,7 @@ def lines(output: str) -> list[str]:
     return re.sub(r"(bash|main|environment): (line \d+: )?", "", output).splitlines()
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", seeds(range(SEEDS)))
 def test_a_session_answers_as_one_long_lived_bash(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     commands = [PROBE + expand("@CHANGE⏎@CHANGE⏎@CHANGE⏎@END", random) for _ in range(LENGTH)]

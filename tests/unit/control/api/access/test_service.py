@@ -19,7 +19,7 @@ from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
 from prism_control.state.tokens import PutToken, TokenRow
 from prism_daemon_base import caller
 from prism_daemon_base.caller import Caller, Role
-from tests.unit.control.leader import CALL, Leader
+from tests.rigs.leader import CALL, Leader
 
 
 class Tokens(Leader):

@@ -1,6 +1,7 @@
 """Provider: what it accepts from an identity provider, and what happens if that fails."""
 
 import asyncio
+import os
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
@@ -25,14 +26,14 @@ from prism_control.api.login.provider import PendingError, Provider
 from prism_control.api.login.service import LoginServicer
 from prism_control.state.tokens import PutToken, TokenRow
 from prism_daemon_base.caller import Role
-from tests.identity_provider import (
+from tests.rigs.fakes.identity_provider import (
     CLIENT,
     SECRET,
     IdentityProvider,
     identity_provider,
     write_login_config,
 )
-from tests.unit.control.leader import CALL, Leader
+from tests.rigs.leader import CALL, Leader
 
 Check = Callable[[object], Awaitable[dict[str, Any]]]
 
@@ -44,7 +45,8 @@ def idp() -> Iterator[IdentityProvider]:
 
 
 @pytest.fixture
-def client(idp: IdentityProvider, tmp_path: Path) -> Provider:
+def client(idp: IdentityProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Provider:
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)  # the public authorities take long to load
     (tmp_path / "secret").write_text(SECRET + "\n")
     table = {"issuer": idp.issuer, "client-id": CLIENT, "client-secret-file": "secret"}
     return Provider(parse_config(table, tmp_path))

@@ -14,10 +14,10 @@ from prism_control.state.projects import NO_QUOTA, CreateProject, ProjectAmounts
 from prism_control.state.regions import PutRegions, RegionAccess, SetRegionUse
 from prism_control.state.results import Ok, ProjectOk, RefusalKind, Refused
 from prism_control.state.specs import needed_resources
-from tests.unit.control.api.sandboxes.test_forks import Forking
-from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import MIB, Driver, create, register, restored, spec
-from tests.unit.control.state.test_regions import ACCESS, SEARCH, WEST
+from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import MIB, Driver, create, register, restored, spec
+from tests.unit.control.api.sandboxes.forking import Forking
+from tests.unit.control.state.regions import ACCESS, SEARCH, WEST
 
 
 def demand(isolation: str, project: str = "") -> UpdateProject:

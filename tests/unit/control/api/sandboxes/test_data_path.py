@@ -12,7 +12,7 @@ from prism_control.calls.shared_channels import start_call
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.specs import Egress
 from prism_daemon_base import caller
-from tests.unit.control.leader import CALL, Leader
+from tests.rigs.leader import CALL, Leader
 
 
 def leader_with(state: SandboxState) -> Leader:

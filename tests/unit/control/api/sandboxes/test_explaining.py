@@ -5,8 +5,8 @@ from prism_control.state import commands as c
 from prism_control.state.model import ObservedState
 from prism_control.state.nodes import EGRESS_LABEL, EGRESS_READY
 from prism_control.state.specs import Egress, ResourceAmounts
-from tests.unit.control.scheduler.test_core import Leader
-from tests.unit.control.state.builders import create, register
+from tests.rigs.state_builders import create, register
+from tests.unit.control.scheduler.harness import Leader
 
 SMALL = ResourceAmounts(1000, 10**12, 10**12, 100)
 

@@ -31,9 +31,9 @@ from prism_control.state import commands as c
 from prism_control.state.histories import ResumeHistory
 from prism_control.state.model import ObservedState
 from prism_control.state.specs import OnNodeLoss
-from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import create, register, reports
-from tests.unit.control.state.test_histories import start
+from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import create, register, reports
+from tests.unit.control.state.histories import start
 
 #: The methods and services that name a sandbox, but need neither its node nor its programs.
 _NEED_NO_NODE = {

@@ -10,7 +10,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_control.api.sandboxes import listing
 from prism_control.state import commands, search
 from prism_control.state.machine import Machine
-from tests.unit.control.state.builders import create
+from tests.rigs.state_builders import create
 
 #: Searches for the oldest sandbox, from the newest on.
 OLDEST = {"label_selector": {"number": "0"}, "newest_first": True}

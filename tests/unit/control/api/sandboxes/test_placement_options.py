@@ -20,8 +20,8 @@ from prism_control.state.model import NO_SUITABLE_NODE, ObservedState
 from prism_control.state.nodes import NETWORK_VOLUMES_LABEL, PRIVATE_NETWORKS_LABEL, RuntimeRow
 from prism_control.state.specs import PrivateNetwork, ResourceAmounts, VolumeMount
 from prism_control.state.volumes import CreateVolume
-from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import create, register
+from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import create, register
 
 #: The nodes, with the number of sandboxes that each can run.
 SLOTS = {"a": 2, "b": 3, "c": 2}

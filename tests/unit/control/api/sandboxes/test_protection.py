@@ -13,7 +13,7 @@ from prism_control.api.sandboxes.requests import create_command
 from prism_control.encoding.rows import spec_proto
 from prism_control.state.model import SandboxState
 from prism_control.state.projects import NO_QUOTA, UpdateProject
-from tests.unit.control.state.builders import Driver, register
+from tests.rigs.state_builders import Driver, register
 
 LOST = pb.ON_NODE_LOSS_LOST
 RESTORE = pb.ON_NODE_LOSS_RESTORE

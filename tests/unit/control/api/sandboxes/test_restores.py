@@ -12,9 +12,9 @@ from prism_control.calls.waiter import SandboxWaiter
 from prism_control.state import commands
 from prism_control.state.histories import ResumeHistory
 from prism_control.state.model import DesiredState, ObservedState
-from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import register, reports
-from tests.unit.control.state.test_histories import start
+from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import register, reports
+from tests.unit.control.state.histories import start
 
 
 @pytest.mark.parametrize(

@@ -20,8 +20,8 @@ from prism_control.calls.waiter import SandboxWaiter
 from prism_control.state import commands as c
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.specs import OnNodeLoss
-from tests.unit.control.leader import CALL, Leader
-from tests.unit.control.state.builders import create, report, reports, with_env
+from tests.rigs.leader import CALL, Leader
+from tests.rigs.state_builders import create, report, reports, with_env
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.data.images.errors import ImageError
 from prism_agent.data.images.network.client import RegistryClient
-from tests.registry import open_registries
+from tests.rigs.registry import open_registries
 from tests.unit.agent.data.images.servers import Internal, Server, run_server
 
 

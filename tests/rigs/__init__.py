@@ -1,0 +1,1 @@
+"""What tests and benchmarks share: real daemons and clusters, their faults, and fakes."""

@@ -1,0 +1,1 @@
+"""A real agent, and the calls that tests make directly to it."""

@@ -1,0 +1,1 @@
+"""Stand-ins for the programs and networks that a test does not run."""
