@@ -61,7 +61,7 @@ ALWAYS: Final = (
     Step("test", 4.5, 20, shows_speed=True),
     Step("install-dev", 1.5, 15),
     Step("lint", 2, 15, shows_speed=True),
-    Step("newcomer", 3, 20),
+    Step("newcomer", 4.5, 20),
     Step("soak", 4, 20),
     Step("prepare", 2, 15),
 )

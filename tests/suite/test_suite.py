@@ -22,10 +22,10 @@ from tests.suite.report import Job, describe, differences, load
 from tests.suite.run import OWN_TASKS
 
 
-def isolated(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+def isolated(*arguments: str | Path, status: int = 0) -> subprocess.CompletedProcess[str]:
     command = (*network.ISOLATED, sys.executable, *arguments)
     environment = os.environ | {"PYTHONPATH": f"{ROOT}:{ROOT}/proto"}
-    return run_program(*command, env=environment)
+    return run_program(*command, env=environment, status=status)
 
 
 @needs.root
@@ -51,7 +51,7 @@ add = lambda *where: subprocess.check_call(["ip", *where, "link", "add", "out", 
 connect = lambda: network.connect(pathlib.Path("{tmp_path}"), network.Link())
 check = network.check_isolation
 {steps}"""
-    last_line = isolated("-c", program).stderr.splitlines()[-1]
+    last_line = isolated("-c", program, status=1).stderr.splitlines()[-1]
     assert "the suite is not isolated" in last_line
     assert "out" in last_line
 
