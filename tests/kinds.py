@@ -145,6 +145,7 @@ _APT: Final = ("apt-get", "dpkg-deb")
 _QEMU: Final = ("qemu-system-x86_64",)
 _NO_RELEASE: Final = "it needs the files of a release"
 #: The order gives each short form its day in the rotation, so add new kinds at the end.
+#: The days with the longest test files have quick short forms.
 KINDS: Final = (
     Kind("lint", 15),
     Kind("test", 20),
@@ -160,12 +161,12 @@ KINDS: Final = (
     ),
     Kind("regions", 20, needs_root=True, short=Short(3), paths=("tests/regions/",)),
     Kind(
-        "nemesis",
-        20,
-        ("SECONDS=20",),
+        "package-test",
+        30,
         needs_root=True,
-        short=Short(1.5, _seeded("SECONDS=20"), "^NOT LINEARIZABLE|^traceback in "),
-        paths=("tests/nemesis/", "prism_control/raft/", "prism_control/transport/"),
+        programs=("dpkg-deb",),
+        short=Short(5),
+        paths=("tests/package/", "deploy/package/"),
     ),
     Kind(
         "kills",
@@ -176,10 +177,13 @@ KINDS: Final = (
         paths=("prism_agent/reconciler/",),
     ),
     Kind(
-        "sim",
-        60,
-        short=Short(2, _seeded("SEEDS=30")),
-        paths=("tests/sim/", "prism_control/raft/", "prism_control/state/"),
+        "vm",
+        120,
+        needs_root=True,
+        programs=_QEMU,
+        check=_kernel_missing,
+        short=Short(4, _one_file("tests/integration/agent/suite/test_*.py")),
+        paths=("prism_agent/runtime/vm/",),
     ),
     Kind(
         "providers",
@@ -217,20 +221,20 @@ KINDS: Final = (
         paths=("tests/downloads/",),
     ),
     Kind(
-        "compare-api",
-        10,
-        needs_root=True,
-        programs=_APT,
-        short=Short(2, failure="^  Docker: "),
-        paths=("tests/docker_parity/", "prism_cli/docker/"),
-    ),
-    Kind(
         "compare-builds",
         60,
         needs_root=True,
         programs=_APT,
         short=Short(3, _seeded("OPTIONS=--count 20", "ONLY=generated"), "^=== "),
         paths=("tests/docker_parity/", "prism_formats/dockerfile/"),
+    ),
+    Kind(
+        "compare-api",
+        10,
+        needs_root=True,
+        programs=_APT,
+        short=Short(2, failure="^  Docker: "),
+        paths=("tests/docker_parity/", "prism_cli/docker/"),
     ),
     Kind(
         "suite",
@@ -242,12 +246,12 @@ KINDS: Final = (
         paths=("tests/suite/",),
     ),
     Kind(
-        "package-test",
-        30,
+        "nemesis",
+        20,
+        ("SECONDS=20",),
         needs_root=True,
-        programs=("dpkg-deb",),
-        short=Short(5),
-        paths=("tests/package/", "deploy/package/"),
+        short=Short(1.5, _seeded("SECONDS=20"), "^NOT LINEARIZABLE|^traceback in "),
+        paths=("tests/nemesis/", "prism_control/raft/", "prism_control/transport/"),
     ),
     Kind(
         "image-test",
@@ -280,13 +284,10 @@ KINDS: Final = (
         short="it installs a whole system for ARM64 before its first test",
     ),
     Kind(
-        "vm",
-        120,
-        needs_root=True,
-        programs=_QEMU,
-        check=_kernel_missing,
-        short=Short(4, _one_file("tests/integration/agent/suite/test_*.py")),
-        paths=("prism_agent/runtime/vm/",),
+        "sim",
+        60,
+        short=Short(2, _seeded("SEEDS=30")),
+        paths=("tests/sim/", "prism_control/raft/", "prism_control/state/"),
     ),
     Kind(
         "cgroup2",
