@@ -24,6 +24,7 @@ from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.execs.session import make_user_directory, validate_session
 from prism_agent.sandboxes.history.calls import key_of
 from prism_agent.sandboxes.history.commands import GatedCommand
+from prism_agent.turns import run_for
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError, SandboxGoneError
 from prism_contract.names import shorten, validate_env, validate_request_id, validate_user
@@ -317,7 +318,13 @@ class AgentService(PortService):
     ) -> sandbox_pb2.ListConnectionsResponse:
         """Return the log of connections of a sandbox."""
         self._sandboxes.execs(request.sandbox, running=False)  # fails if it is not on this node
-        return await self._connections.read(request.sandbox, request.only_refused)
+        project = self._project_of([request.sandbox])
+        return await self._connections.read(request.sandbox, request.only_refused, project)
+
+    def _project_of(self, sandbox_ids: list[str]) -> str:
+        """Return the project of the first of these sandboxes that is on this node."""
+        sandboxes = self._sandboxes.reconciler.sandboxes
+        return next((sandboxes[it].wanted.project for it in sandbox_ids if it in sandboxes), "")
 
     async def MeasureSandboxes(
         self, request: sandbox_pb2.MeasureSandboxesRequest, context: _Context
@@ -337,9 +344,9 @@ class AgentService(PortService):
             raise InvalidArgumentError(
                 "with_ports: only possible for one of sandbox_ids", field="with_ports"
             )
-        usages = await asyncio.to_thread(
-            self._sandboxes.measure, list(request.sandbox_ids), with_history=request.with_history
-        )
+        ids = list(request.sandbox_ids)
+        measure = partial(self._sandboxes.measure, ids, with_history=request.with_history)
+        usages = await run_for(self._project_of(ids), measure)
         if request.with_ports and usages:
             usages[0].ports.extend(await self._sandboxes.find_ports(usages[0].sandbox_id))
             usages[0].agent_start_time.FromNanoseconds(_START_TIME_NS)

@@ -44,6 +44,9 @@ _LISTING_BYTES: Final = 32 * KIB
 #: thousand files. A hostile guest can list files forever, and would keep the agent busy while a
 #: client waits.
 _STEP_CPU_S: Final = 30.0
+#: Sends and receives of one step that need no turn: enough for 1 MiB of data. A hostile guest can
+#: cause any number, for example by answering byte by byte.
+_FREE_TRANSFERS: Final = 256
 #: `struct stat`: device, inode, links, mode, uid, gid, rdev, size, blocks, atime, mtime, ctime.
 _STATUS: Final = struct.Struct("=QQQIII4xQq8xq6q24x")
 #: `struct linux_dirent64` up to the name: its size, and the type of the file.
@@ -120,11 +123,19 @@ class GuestSystem(Kernel):
     Args:
         connection: A stream to that process, with a timeout. The caller closes it.
         may_wait: Returns whether to keep waiting after a timeout.
+        wait_for_turn: Called often during a long step, so that other threads can run.
     """
 
-    def __init__(self, connection: socket.socket, may_wait: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        connection: socket.socket,
+        may_wait: Callable[[], bool],
+        wait_for_turn: Callable[[], None] = lambda: None,
+    ) -> None:
         self._connection = connection
         self._may_wait = may_wait
+        self._wait_for_turn = wait_for_turn
+        self._transfers = 0
         self._cpu_end_s = math.inf
 
     # ── the stream ──
@@ -135,6 +146,7 @@ class GuestSystem(Kernel):
         When it is used up, calls raise WrongStateError.
         """
         self._cpu_end_s = time.thread_time() + _STEP_CPU_S
+        self._transfers = 0
 
     def begin(self, purpose: int = 0) -> None:
         """Start the process in the guest, and open its root directory. See `agent.h` for `purpose`.
@@ -167,6 +179,9 @@ class GuestSystem(Kernel):
         return bytes(data)
 
     def _transfer(self, move: Callable[[memoryview], int], view: memoryview) -> int:
+        self._transfers += 1
+        if self._transfers > _FREE_TRANSFERS:
+            self._wait_for_turn()
         while True:
             try:
                 if done := move(view):

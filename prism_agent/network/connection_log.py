@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
@@ -24,9 +25,11 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.network import reasons, relay_table
 from prism_agent.network.policy import Policy
+from prism_agent.turns import run_for
 from prism_contract.egress import Address
 from prism_contract.limits import MIB
 from prism_daemon_base.files import write_atomically
+from prism_formats.checkpoints import checkpoint
 
 logger = logging.getLogger(__name__)
 
@@ -77,6 +80,7 @@ class _Entries:
 
     def add_all(self, part: pb.ListConnectionsResponse) -> None:
         for connection in part.connections:
+            checkpoint()
             self.add(connection)
         if part.dropped.ByteSize():
             _add_counters(self.message.dropped, part.dropped, _DROPPED_COUNTER_FIELDS)
@@ -247,12 +251,15 @@ class ConnectionLogs:
                 log.names.update(dict.fromkeys(new, name))
                 log.answer_count += len(new)
 
-    async def read(self, sandbox_id: str, only_refused: bool = False) -> pb.ListConnectionsResponse:
+    async def read(
+        self, sandbox_id: str, only_refused: bool = False, project: str = ""
+    ) -> pb.ListConnectionsResponse:
         """Return the log of a sandbox. It is empty if the sandbox has never had a network."""
         async with self._lock(sandbox_id):
             log = self._open.get(sandbox_id)
             own = None if log is None else log.encode()
-            return await asyncio.to_thread(_read, self._directory(sandbox_id), own, only_refused)
+            directory = self._directory(sandbox_id)
+            return await run_for(project, partial(_read, directory, own, only_refused))
 
     async def gather(self, sandbox_id: str) -> Path | None:
         """Write the whole log of a stopped sandbox to `FILE`, and return its path.

@@ -37,6 +37,7 @@ from prism_agent.network.policy import (
 from prism_agent.network.proxy.control_channel import Note
 from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
 from prism_agent.network.proxy.manager import ProxiedSandbox, SecretProxy
+from prism_agent.turns import run_for
 from prism_contract.downloads import Mode
 from prism_contract.egress import Address, is_public
 from prism_contract.limits import KIB, MEMORY_BYTES_DEFAULT
@@ -92,6 +93,7 @@ class _Downloads:
     mode: Mode
     listener: socket.socket
     issue: Callable[[list[str]], bytes] = field(repr=False)
+    project: str
     #: Serializes the signing of certificates: a sandbox can request any number of names, and must
     #: not use up all threads.
     _issuing: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -102,7 +104,7 @@ class _Downloads:
         if port == HTTP_PORT:
             return b""
         async with self._issuing:
-            return await asyncio.to_thread(self.issue, [host])
+            return await run_for(self.project, partial(self.issue, [host]))
 
     async def serve(self, host: str, port: int, end: socket.socket) -> None:
         if self.policy.may_download(host, port):
@@ -170,7 +172,7 @@ class ProxiedHosts:
             if mode is not Mode.DIRECT and self.store is not None:
                 plain = await self._listen(sandbox_id, mode, HTTP_PORT)
                 issue = partial(authority.issue, issuer)
-                downloads = _Downloads(sandbox_id, policy, self.store, mode, plain, issue)
+                downloads = _Downloads(sandbox_id, policy, self.store, mode, plain, issue, project)
                 self._downloads[sandbox_id] = downloads
                 self.store.add(sandbox_id, spec)
             undo.pop_all()

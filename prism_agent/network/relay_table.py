@@ -20,6 +20,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.network.reasons import Reasons, Rule, Verdict, added_rules
 from prism_contract.egress import RULES_MAX, Address
+from prism_formats.checkpoints import checkpoint
 
 #: Name of the file in a sandbox's directory.
 FILE: Final = "relay-table"
@@ -144,6 +145,7 @@ def read(directory: Path) -> tuple[int, pb.ListConnectionsResponse]:
     response.dropped.refused_count = _number(refused[0])
     response.dropped.sent_bytes, response.dropped.received_bytes = map(_number, allowed[2:4])
     for *numbers, packed, port, protocol, is_ipv6, verdict, name in destinations:
+        checkpoint()
         count, failed_count, sent_bytes, received_bytes, first_ns, last_ns = map(_number, numbers)
         if not count or protocol not in _PROTOCOLS or verdict > max(Verdict):
             continue

@@ -237,6 +237,7 @@ class CgroupRuntime(Runtime):
             cgroups,
             runtime_state.cgroup,
             partial(self.final_usage, record),
+            record.wanted.project,
         )
 
     # ── kill and delete ──

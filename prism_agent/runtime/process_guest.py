@@ -28,6 +28,7 @@ from prism_agent.runtime.guest import ROOT, CpuFootprint, ExecChannel, Footprint
 from prism_agent.runtime.namespace_forward import NamespaceForward
 from prism_agent.runtime.node_files.files import NodeFiles
 from prism_agent.runtime.node_files.user_database import find_user, is_root
+from prism_agent.turns import ProjectWork
 from prism_contract.errors import NotServedError, SandboxGoneError
 
 
@@ -41,6 +42,7 @@ class SandboxLocation:
         cgroups: The cgroups of all sandboxes; None means that this one has none.
         cgroup: The name of its cgroup.
         measure: Returns its usage.
+        project: Its project; empty for the default project.
     """
 
     uid: int
@@ -48,6 +50,7 @@ class SandboxLocation:
     cgroups: Cgroups | None
     cgroup: str
     measure: Callable[[], Usage]
+    project: str = ""
 
 
 class ProcessGuest:
@@ -115,7 +118,13 @@ class ProcessGuest:
         if self._user_thread is None:
             self._user_thread = ThreadPoolExecutor(1, "prism-users")
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._user_thread, self._find_user, text)
+        work = ProjectWork(self._location.project)
+        try:
+            return await loop.run_in_executor(
+                self._user_thread, work.run, lambda: self._find_user(text)
+            )
+        finally:
+            work.stop()
 
     def _find_user(self, text: str) -> User:
         root = self._open_root()
@@ -130,7 +139,8 @@ class ProcessGuest:
 
     def open_files(self, access: FileAccess) -> Files:
         """Begin a file call under the sandbox's root directory."""
-        return NodeFiles(self._open_root(), self._location.uid, access)
+        location = self._location
+        return NodeFiles(self._open_root(), location.uid, access, project=location.project)
 
     def connect(self, link: SupervisorLink) -> PortForward:
         """Return a forward that connects inside its network namespace."""

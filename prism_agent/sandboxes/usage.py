@@ -13,6 +13,7 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.storage.usage_ledger import Reading
 from prism_contract.limits import MIB
+from prism_formats.checkpoints import checkpoint
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +39,7 @@ def measure(
     """
     usages = []
     for sandbox_id in sandbox_ids:
+        checkpoint()
         handle = state.handles.get(sandbox_id)
         if handle is not None and (running := handle.running) is not None:
             measured = _to_proto(sandbox_id, running.guest.usage(), handle.spec.limits)

@@ -15,6 +15,7 @@ from typing import Final
 
 from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.system import system
+from prism_formats.checkpoints import checkpoint
 
 #: Maximum total size of a file's attributes. They must fit into the headers that a reader accepts.
 ATTRIBUTES_BYTES_MAX: Final = 512 * 1024
@@ -84,6 +85,7 @@ def read_attributes(
         raise
     size = 0
     for name in names:
+        checkpoint()
         try:
             value = system.getxattr(file, name)
         except OSError as error:
@@ -114,6 +116,7 @@ def write_attributes(
         ValueError: An attribute is invalid.
     """
     for name, value in attributes.items():
+        checkpoint()
         if name.startswith(b"user."):
             system.setxattr(file, name, value)
         elif keep_privileges:
@@ -151,4 +154,5 @@ def _acl_entries(value: bytes, id_of: _IdMap) -> Iterator[bytes]:
     if value[: _ACL_HEADER.size] != _ACL_HEADER.pack(_ACL_VERSION) or len(body) % _ACL_ENTRY.size:
         raise ValueError("its ACL is invalid")
     for tag, permissions, number in _ACL_ENTRY.iter_unpack(body):
+        checkpoint()
         yield _ACL_ENTRY.pack(tag, permissions, id_of(number) if tag in _WITH_ID else number)

@@ -123,6 +123,7 @@ class DirectoryWalk:
 
     def close(self) -> None:
         """Close all descriptors except the root's."""
+        self.names.clear()
         while len(self._levels) > 1:
             descriptor = self._levels.pop().descriptor
             if descriptor >= 0:

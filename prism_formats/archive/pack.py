@@ -17,6 +17,7 @@ from prism_formats.archive.parts import Part, PartBuilder
 from prism_formats.archive.problems import Problem, reason
 from prism_formats.archive.reader import EXTENTS_MAX, PATH_BYTES_MAX
 from prism_formats.archive.system import system
+from prism_formats.checkpoints import checkpoint
 
 #: Files below this size are not checked for holes, so their holes are sent as zeros.
 _SPARSE_MIN: Final = 64 * KIB
@@ -108,6 +109,7 @@ class Packer(PartBuilder):
             #: still to be visited.
             waiting = [(yield from self._pack_directory(walk.descriptor, b""))]
             while waiting:
+                checkpoint()
                 if self._is_due():
                     yield from self._flush()
                 if not waiting[-1]:
@@ -156,6 +158,7 @@ class Packer(PartBuilder):
         directories: list[bytes] = []
         with system.scandir(directory) as entries:
             for child in entries:
+                checkpoint()
                 name = os.fsencode(child.name)
                 path = prefix + name
                 is_directory = False
@@ -303,6 +306,7 @@ def _find_extents(descriptor: int, size: int) -> "array[int] | None":
     extents = array("q")
     at = 0
     while at < size:
+        checkpoint()
         try:
             start = system.lseek(descriptor, at, os.SEEK_DATA)
         except OSError as error:

@@ -1,6 +1,7 @@
 """Splits a tar archive, which arrives in pieces from an untrusted sender, into its entries.
 
-Reads the pax and GNU formats, with the sparse files of both.
+Reads the pax and GNU formats, with the sparse files of both. No size is negative, so each step
+consumes input, and the time is linear in the size of the archive.
 """
 
 import re
@@ -11,12 +12,18 @@ from typing import Final, Protocol, TypeAlias
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import KIB, MIB
+from prism_contract.numerals import parse_integer
 from prism_formats.archive.attributes import is_copied
 from prism_formats.archive.entry import ATTRIBUTE, BLOCK, HEADER, Entry, Kind
+from prism_formats.checkpoints import checkpoint
 
 #: Maximum size of all extended headers of an entry, which hold its long names. They are kept in
 #: memory.
 HEADER_BYTES_MAX: Final = 1 * MIB
+#: Maximum number of global pax records. They apply to each later entry, and cost time for each.
+GLOBAL_RECORDS_MAX: Final = 32
+#: Maximum size of their keys and values together, for the same reason.
+GLOBAL_BYTES_MAX: Final = 4 * KIB
 #: Maximum length of a path. It is limited because each parent directory of a file takes memory.
 PATH_BYTES_MAX: Final = 256 * KIB
 #: Maximum number of data extents of a sparse file. Each takes 16 bytes of memory.
@@ -42,7 +49,6 @@ _KINDS: Final = {
 _RECORDS: Final = frozenset({b"path", b"linkpath", b"size", b"uid", b"gid", b"mtime"})
 _SPARSE: Final = b"GNU.sparse."
 _TIME: Final = re.compile(rb"(-?)([0-9]{1,18})(?:\.([0-9]*))?")
-_NUMBER: Final = re.compile(rb"[0-9]{1,19}")
 
 _Steps: TypeAlias = Generator[None, None, None]
 
@@ -104,7 +110,7 @@ class ArchiveReader:
         if self.is_complete or not data:
             return
         self._fed_bytes += len(data)
-        self._data = memoryview(bytes(self._data) + data if self._data else data)
+        self._data = memoryview(data)
         next(self._steps, None)
 
     def close(self) -> None:
@@ -112,14 +118,19 @@ class ArchiveReader:
         self._steps.close()
         self._data = memoryview(b"")
 
-    # Each method below is a generator that yields whenever it needs more data.
+    # Each method below is a generator that yields when it has consumed all data, and needs more.
 
     def _take(self, size: int) -> Generator[None, None, bytes]:
+        checkpoint()
+        taken = bytearray()
         while len(self._data) < size:
+            taken += self._data
+            size -= len(self._data)
+            self._data = memoryview(b"")
             yield
-        taken = bytes(self._data[:size])
+        taken += self._data[:size]
         self._data = self._data[size:]
-        return taken
+        return bytes(taken)
 
     def _take_header(self, size: int) -> Generator[None, None, bytes]:
         """Return the content of an additional header."""
@@ -149,7 +160,8 @@ class ArchiveReader:
                 records |= _parse_records((yield from self._take_header(header.size)))
             elif header.kind == b"g":
                 defaults |= _parse_records((yield from self._take_header(header.size)))
-                if sum(map(len, defaults.values())) > HEADER_BYTES_MAX:
+                size = sum(len(key) + len(value) for key, value in defaults.items())
+                if len(defaults) > GLOBAL_RECORDS_MAX or size > GLOBAL_BYTES_MAX:
                     raise ArchiveError("its global headers are too large")
             elif header.kind in (b"L", b"K"):  # GNU: long name, long link name
                 text = (yield from self._take_header(header.size)).partition(b"\0")[0]
@@ -161,7 +173,10 @@ class ArchiveReader:
 
     def _read_entry(self, header: "_Header", records: dict[bytes, bytes]) -> _Steps:
         entry = header.entry(records)
-        stored = _pax_number(records, b"size", header.size)
+        # As in GNU tar, no data follows a hard link or a directory, whatever its size field says.
+        stored = _pax_number(records, b"size", 0 if header.kind == b"1" else header.size)
+        if header.kind == b"5":
+            stored = 0
         padding = -stored % BLOCK
         if entry.kind is Kind.FILE:
             if header.kind == b"S":
@@ -213,16 +228,15 @@ class ArchiveReader:
         count = _to_number(lines[0] if lines else b"")
         if count > EXTENTS_MAX:
             raise ArchiveError(f"a sparse file has more than {EXTENTS_MAX} extents")
-        while len(lines) <= 2 * count:
+        numbers = [*map(_to_number, lines[1 : 2 * count + 1])]
+        while len(numbers) < 2 * count:
             block = yield from self._take(BLOCK)
-            *more, rest = (rest + block).split(b"\n")
-            if not more:
+            *lines, rest = (rest + block).split(b"\n")
+            if not lines:
                 raise ArchiveError("the list of extents of a sparse file is damaged")
-            lines += more
+            numbers += map(_to_number, lines[: 2 * count - len(numbers)])
             blocks += 1
-        entry.extents = _check_extents(
-            [_to_number(each) for each in lines[1 : 2 * count + 1]], entry.size
-        )
+        entry.extents = _check_extents(numbers, entry.size)
         return blocks * BLOCK
 
 
@@ -284,19 +298,20 @@ def _attributes(records: dict[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
     """Yield name and value of each extended attribute that is copied."""
     for key, value in records.items():
         if key.startswith(ATTRIBUTE):
+            checkpoint()
             name = key.removeprefix(ATTRIBUTE).replace(b"%3D", b"=").replace(b"%25", b"%")
             if is_copied(name):
                 yield name, value
 
 
 def _parse_number(text: bytes, *, can_be_negative: bool = False) -> int:
-    """Return a number of a header: octal digits, or binary if the first bit is set."""
+    """Return a number of a header: octal digits, or base 256 after the byte 0x80 or 0xFF."""
     if text[:-1].isdigit() and text[-1] == 0:  # as nearly all programs write it
         try:
             return int(text[:-1], 8)
         except ValueError:
             raise ArchiveError("a header has an invalid number") from None
-    if text and text[0] & 0x80:
+    if text[0] in (0x80, 0xFF):
         value = int.from_bytes(text, "big", signed=True)
         if text[0] == 0x80:
             value += 1 << (8 * len(text) - 1)
@@ -311,17 +326,21 @@ def _parse_number(text: bytes, *, can_be_negative: bool = False) -> int:
 
 def _octal(text: bytes) -> int | None:
     """Return an octal number; None if it is invalid. An empty field is 0."""
-    digits = text.partition(b"\0")[0]
     try:
-        return int(digits, 8)
+        return parse_integer(text.partition(b"\0")[0].strip(b" "), base=8)
     except ValueError:
-        return None if digits.strip() else 0
+        # Other programs read digits after a leading NUL, so such a field is not empty.
+        return None if text.strip(b" \0") else 0
 
 
 def _to_number(text: bytes) -> int:
-    if not _NUMBER.fullmatch(text) or int(text) > _FILE_SIZE_MAX:
-        raise ArchiveError("a header has an invalid number")
-    return int(text)
+    try:
+        number = parse_integer(text)
+    except ValueError:
+        raise ArchiveError("a header has an invalid number") from None
+    if number > _FILE_SIZE_MAX:
+        raise ArchiveError("a number is out of range")
+    return number
 
 
 def _pax_number(records: dict[bytes, bytes], key: bytes, default: int) -> int:
@@ -346,6 +365,7 @@ def _parse_records(data: bytes) -> dict[bytes, bytes]:
     records: dict[bytes, bytes] = {}
     at = 0
     while at < len(data):
+        checkpoint()
         space = data.find(b" ", at, at + 10)
         length = _to_number(data[at:space]) if space > 0 else 0
         key, equals, value = data[space + 1 : at + length - 1].partition(b"=")
@@ -372,6 +392,7 @@ def _check_extents(numbers: list[int], size: int) -> "array[int]":
     if len(numbers) % 2:
         raise ArchiveError("the list of extents of a sparse file is damaged")
     for at in range(0, len(numbers), 2):
+        checkpoint()
         if numbers[at] < end or numbers[at] + numbers[at + 1] > size:
             raise ArchiveError("the extents of a sparse file overlap or are outside of the file")
         end = numbers[at] + numbers[at + 1]

@@ -23,6 +23,7 @@ from prism_formats.archive.links import place_marked
 from prism_formats.archive.problems import EntryError, Problem, reason
 from prism_formats.archive.system import system
 from prism_formats.archive.writer import ArchiveWriter, NewFile, check_replaceable
+from prism_formats.checkpoints import StoppedError, checkpoint
 
 #: Without these bits the owner cannot add files to a directory.
 _OWNER_BITS: Final = 0o700
@@ -31,6 +32,8 @@ _SET_ID_BITS: Final = 0o6000
 #: Maximum total size of the extended attributes of the current directory and its ancestors. They
 #: are kept in memory until their directory is complete.
 _ATTRIBUTES_BYTES_MAX: Final = 16 * MIB
+#: A stopped copy still finishes this many open directories. A path can have 131,072.
+_FINISHED_DEPTH_MAX: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,24 +115,32 @@ class Unpacker(ArchiveWriter):
     def close(self) -> None:
         """Finish the open directories, and remove an incomplete file."""
         super().close()
-        with contextlib.suppress(OSError, PrismError):
+        stopped = None
+        with contextlib.closing(self._walk), contextlib.suppress(OSError, PrismError):
             while self._walk.depth:
-                self._leave()
-        self._walk.close()
+                if self._walk.depth > _FINISHED_DEPTH_MAX:
+                    checkpoint()
+                try:
+                    self._leave()
+                except StoppedError as error:  # its parents still need their owners and modes
+                    stopped = error
+        if stopped is not None:
+            raise stopped
 
     # ── Paths ──
 
     def _go_to(self, names: list[bytes]) -> None:
         """Go to a directory, and create it and its parents if they are missing."""
-        while self._walk.depth > self._walk.common_depth(names):
+        for _ in range(self._walk.depth - self._walk.common_depth(names)):
+            checkpoint()
             self._leave()
         for name in names[self._walk.depth :]:
+            checkpoint()
             self._enter(name, None)
 
     def _enter(self, name: bytes, entry: Entry | None) -> None:
         """Go to a directory in the current one, and create it if it is missing."""
         is_new = True
-        names = [*self._walk.names, name]
         try:
             try:
                 system.mkdir(name, _OWNER_BITS, dir_fd=self._walk.descriptor)
@@ -140,15 +151,14 @@ class Unpacker(ArchiveWriter):
             except NotADirectoryError:
                 raise EntryError("a file or a link has this name already") from None
         except (OSError, PrismError, EntryError):
-            self._unusable = names
+            self._unusable = [*self._walk.names, name]
             raise
         directory = self._prepare(entry, status, is_new=is_new)
         self._directories.append(directory)
         if self._attributes_bytes + directory.attributes_bytes > _ATTRIBUTES_BYTES_MAX:
             directory.attributes = {}
-            self._add_problem(
-                Problem(b"/".join(names), "its extended attributes were left out: too many")
-            )
+            path = b"/".join(self._walk.names)
+            self._add_problem(Problem(path, "its extended attributes were left out: too many"))
         self._attributes_bytes += directory.attributes_bytes
 
     def _prepare(self, entry: Entry | None, status: os.stat_result, *, is_new: bool) -> _Directory:
@@ -176,7 +186,7 @@ class Unpacker(ArchiveWriter):
         """Go to the parent directory. The directory is complete, so it gets its attributes."""
         directory = self._directories.pop()
         self._attributes_bytes -= directory.attributes_bytes
-        names = list(self._walk.names)
+        name = self._walk.names[-1]
 
         def finish(descriptor: int) -> None:
             file = path_of(descriptor)
@@ -186,15 +196,14 @@ class Unpacker(ArchiveWriter):
                 if directory.mode is not None:
                     system.chmod(file, directory.mode)
                 if problem := self._owners.write_attributes(file, directory.attributes):
-                    self._warn(names, problem)
+                    self._warn([*self._walk.names, name], problem)
                 if directory.modified_ns is not None:
                     system.utime(file, ns=(directory.modified_ns, directory.modified_ns))
             except OSError as error:
                 if directory.is_new or self._owners.are_kept:
                     message = f"its owner, permissions or time could not be set: {reason(error)}"
-                    self._add_problem(
-                        Problem(b"/".join(names), message, is_warning=not directory.is_new)
-                    )
+                    path = b"/".join([*self._walk.names, name])
+                    self._add_problem(Problem(path, message, is_warning=not directory.is_new))
 
         self._walk.leave(finish)
 
@@ -287,6 +296,7 @@ class Unpacker(ArchiveWriter):
         flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
             for name in names:
+                checkpoint()
                 parent = descriptor
                 descriptor = system.open(name, flags, dir_fd=descriptor)
                 system.close(parent)

@@ -14,6 +14,7 @@ from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.problems import EntryError, MovedError, Problem, reason
 from prism_formats.archive.reader import ArchiveReader
 from prism_formats.archive.system import system
+from prism_formats.checkpoints import checkpoint
 
 #: These errors would affect all further files too, so they end the copy.
 _FATAL: Final = frozenset(
@@ -44,6 +45,7 @@ class NewFile(ABC):
             start = self._extents[self._extent]
             size = self._extents[self._extent + 1]
             if self._extent_written_bytes == size:
+                checkpoint()
                 self._extent = self._extent + 2
                 self._extent_written_bytes = 0
                 continue

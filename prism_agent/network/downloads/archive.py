@@ -15,6 +15,7 @@ from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.network.proxy.store_link import Head
 from prism_contract.errors import WrongStateError
+from prism_formats.checkpoints import checkpoint
 
 #: Maximum total size of the `answers.json` lists of a recording, which stay in memory: about 50,000
 #: responses.
@@ -108,6 +109,7 @@ def read_list(
         answers = {}
         end = _BLOCK + info.size
         for key, text in listed:
+            checkpoint()
             if len(text) > _HEAD_BYTES_MAX:
                 raise _damaged()
             head = msgspec.json.decode(text, type=Head)

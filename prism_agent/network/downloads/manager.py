@@ -38,7 +38,7 @@ from prism_agent.network.proxy.trust import CERTIFICATES
 from prism_agent.secret_store import SecretStore
 from prism_contract.downloads import Downloads, Mode, owned_downloads
 from prism_contract.errors import NotFoundError, PermissionDeniedError, PrismError
-from prism_contract.image_names import split_owner
+from prism_contract.image_names import project_of_owner, split_owner
 from prism_daemon_base.recording_gaps import Gap
 
 logger = logging.getLogger(__name__)
@@ -181,8 +181,9 @@ class DownloadManager:
         """Add gaps for the connections of a sandbox that have not passed the proxy."""
         tcp = sandbox_pb2.CONNECTION_PROTOCOL_TCP
         udp = sandbox_pb2.CONNECTION_PROTOCOL_UDP
+        project = project_of_owner(user.downloads.owner)
         with contextlib.suppress(OSError):
-            for it in (await self._shared.logs.read(user.sandbox_id)).connections:
+            for it in (await self._shared.logs.read(user.sandbox_id, project=project)).connections:
                 is_other = it.protocol == tcp and it.port not in (HTTP_PORT, HTTPS_PORT)
                 if it.received_bytes and (is_other or it.protocol == udp):
                     why = "only the TCP ports 80 and 443 are recorded"

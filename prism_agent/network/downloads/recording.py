@@ -4,7 +4,7 @@ import asyncio
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 from prism.agent.v1 import downloads_pb2 as pb
@@ -21,8 +21,9 @@ from prism_agent.network.downloads.responses import (
     ResponseCache,
     ResponseFailedError,
 )
+from prism_agent.turns import ProjectWork
 from prism_contract.errors import QuotaExceededError, WrongStateError
-from prism_contract.image_names import split_owner
+from prism_contract.image_names import project_of_owner, split_owner
 from prism_daemon_base.recording_gaps import FIELD, GAPS_MAX, Gap, read_gaps
 
 #: Fetches the image of a version from other nodes. The image's data may be fetched later.
@@ -35,6 +36,7 @@ _LAYERS_MAX: Final = 16
 _OTHERS_BYTES_MAX: Final = 4 * archive.LISTS_BYTES_MAX
 #: Data that a thread reads at a time.
 _READ_BYTES: Final = 1024 * 1024
+_Result = TypeVar("_Result")
 
 
 class Recording:
@@ -60,6 +62,8 @@ class Recording:
         self._images = images
         self._answers = answers
         self._fetch = fetch
+        #: The owner of the versions, which pays for reading them.
+        self._owner = ""
         #: The images of the versions; None means that the leader has not named them yet.
         self.versions: list[Image] | None = None
         #: Whether some responses of the recording are only on lost nodes.
@@ -124,9 +128,17 @@ class Recording:
             lease.hold(recorded.blob_id)
             for position in range(start, end, _READ_BYTES):
                 step = self._read(recorded, position, min(position + _READ_BYTES, end))
-                parts: list[bytes] = await self._images.loader.run(list, step)
-                for data in parts:
+                for data in await self._in_thread(partial(list[bytes], step)):
                     yield data
+
+    async def _in_thread(self, step: Callable[[], _Result]) -> _Result:
+        """Run a function that may wait for other nodes, within the owner's share of the threads."""
+        work = ProjectWork(project_of_owner(self._owner))
+        async with self._images.loader.turn(self._owner):
+            try:
+                return await self._images.loader.run(work.run, step)
+            finally:
+                work.stop()
 
     def _read(self, recorded: Recorded, start: int, end: int) -> Iterator[bytes]:
         fetcher = self._images.fetcher
@@ -170,7 +182,7 @@ class Recording:
         listings = dict[str, Listing]()
         gaps = set[Gap]()
         for version in versions:
-            owner = split_owner(version.reference)[0]
+            owner = self._owner = split_owner(version.reference)[0]
             image = self._images.load(version.digest, owner) or await self._fetch(version)
             if image.content_digest != version.content_digest:
                 raise WrongStateError(
@@ -183,8 +195,8 @@ class Recording:
                     remaining_bytes = archive.LISTS_BYTES_MAX - _size_of(listings)
                     if (listing := self._listings.get(layer.blob)) is None:
                         self._check_memory_limit()
-                        listing = await self._images.loader.run(
-                            self._list, layer.blob, remaining_bytes
+                        listing = await self._in_thread(
+                            partial(self._list, layer.blob, remaining_bytes)
                         )
                         self._check_memory_limit()  # others may have been read meanwhile
                     listings[layer.blob] = listing

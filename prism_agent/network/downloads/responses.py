@@ -8,6 +8,7 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -19,9 +20,9 @@ from prism_agent.data.content.database import Record
 from prism_agent.data.content.leases import Lease
 from prism_agent.data.content.store import ContentStore
 from prism_agent.network.proxy.store_link import Head
+from prism_agent.turns import run_for
 from prism_contract.downloads import Downloads, Mode
-from prism_contract.image_names import split_owner
-from prism_daemon_base.cancellation import join_thread
+from prism_contract.image_names import project_of_owner, split_owner
 
 logger = logging.getLogger(__name__)
 
@@ -151,7 +152,8 @@ class CachedResponse:
             if start >= in_chunks:
                 parts = [bytes(self.tail[start - in_chunks : stop - in_chunks])]
             else:
-                parts = await asyncio.to_thread(list, self.read_stored(start, min(stop, in_chunks)))
+                stored = self.read_stored(start, min(stop, in_chunks))
+                parts = await run_for(project_of_owner(self.owner), partial(list[bytes], stored))
             for data in parts:
                 start += len(data)
                 yield data
@@ -390,7 +392,7 @@ class ResponseCache:
 
         with _as_no_room():
             await self._content.grow(lease, answer.size_bytes)
-            await join_thread(asyncio.get_running_loop().run_in_executor(None, write))
+            await run_for(project_of_owner(answer.owner), write)
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from prism_formats.archive.pack import Packer
 from prism_formats.archive.parts import Part
 from prism_formats.archive.system import system
 from prism_formats.archive.unpack import Owners, Unpacker
+from prism_formats.checkpoints import StoppedError
 
 
 def start_reading(
@@ -144,7 +145,12 @@ def start_writing(
     with translate_os_errors(os.fsdecode(path)):
         check(directory, system.fstat(directory))
     unpacker = make(directory, name, owners, check)
-    tree.on_close(unpacker.close)
+
+    def close() -> None:
+        with contextlib.suppress(StoppedError):
+            unpacker.close()
+
+    tree.on_close(close)
     return unpacker
 
 

@@ -12,6 +12,7 @@ from prism_agent.runtime.node_files.description import valid_text
 from prism_contract.errors import WrongStateError
 from prism_contract.limits import KIB
 from prism_formats.archive.system import system
+from prism_formats.checkpoints import checkpoint
 
 #: Maximum size of the attributes that are read. A file's description must fit in one message.
 _READ_BYTES_MAX: Final = 64 * KIB
@@ -54,6 +55,7 @@ def read_attributes(directory: int, name: str, status: os.stat_result) -> dict[s
     # The sandbox can change the file meanwhile. Some file systems have no attributes.
     with contextlib.suppress(OSError):
         for key in system.listxattr(path, follow_symlinks=follows):
+            checkpoint()
             if not key.startswith(ATTRIBUTE_PREFIX):
                 continue
             value = system.getxattr(path, key, follow_symlinks=follows)

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Concatenate, ParamSpec, TypeVar
@@ -12,7 +11,9 @@ from prism_agent.guest.files.base import FileAccess
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.user import become_user
+from prism_agent.turns import ProjectWork
 from prism_contract.errors import SandboxGoneError
+from prism_formats.checkpoints import StoppedError
 
 _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
@@ -29,6 +30,7 @@ class FileCall:
         uid: User on the host that the sandbox runs as; 0 if the agent does not run as root.
         access: The user and the directories of the call.
         ids: The ids of the sandbox's files, if their range does not begin at `uid`.
+        project: The sandbox's project, whose threads take turns.
 
     Attributes:
         at_end: Closed when the call ends.
@@ -38,17 +40,20 @@ class FileCall:
     """
 
     def __init__(
-        self, root: int, uid: int, access: FileAccess, ids: SandboxIds | None = None
+        self,
+        root: int,
+        uid: int,
+        access: FileAccess,
+        ids: SandboxIds | None = None,
+        project: str = "",
     ) -> None:
         self.ids = ids or SandboxIds(uid or os.geteuid())
         self.sets_capabilities = False
         self._uid = uid
         self._user = access.user
-        self._ended = threading.Event()
+        self._work = ProjectWork(project)
         self._end_reason = "the sandbox ended"
-        self._tree = SandboxFiles(
-            root, self._ended.is_set, self.ids, access.directory, access.home_user
-        )
+        self._tree = SandboxFiles(root, self.ids, access.directory, access.home_user)
         self._executor = ThreadPoolExecutor(1, "prism-files")
         self._has_become_user = False
         self._closing: asyncio.Future[None] | None = None
@@ -71,9 +76,14 @@ class FileCall:
         if self._closing is not None:
             raise SandboxGoneError(self._end_reason)
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(
-            self._executor, lambda: self._run_in_thread(work, *arguments, **named)
-        )
+        try:
+            return await loop.run_in_executor(
+                self._executor,
+                self._work.run,
+                lambda: self._run_in_thread(work, *arguments, **named),
+            )
+        except StoppedError:
+            raise SandboxGoneError(self._end_reason) from None
 
     async def wait_readable(self, descriptor: int) -> None:
         """Wait until one of the call's descriptors is readable. Must not run twice at once.
@@ -107,8 +117,8 @@ class FileCall:
         *arguments: _Parameters.args,
         **named: _Parameters.kwargs,
     ) -> _Result:
-        if self._ended.is_set():
-            raise SandboxGoneError(self._end_reason)
+        if self._work.is_stopped:
+            raise StoppedError
         self._begin_step()
         if not self._has_become_user:
             self._become_user()
@@ -125,19 +135,19 @@ class FileCall:
     def end(self, why: str = "") -> "asyncio.Future[None]":
         """End the call. The returned future is done when the files of the sandbox are closed.
 
-        A function that is running in the thread is not interrupted.
+        A function that is running in the thread ends at its next checkpoint.
 
         Args:
             why: The error message for the caller; by default, that the sandbox ended.
         """
         if self._closing is None:
             self._end_reason = why or self._end_reason
-            self._ended.set()
+            self._work.stop()
             # Stop before the thread closes the descriptor, whose number may be reused at once.
             self._stop_waiting()
             loop = asyncio.get_running_loop()
             # Close the files in the thread, after its last function, since only it may use them.
-            self._closing = loop.run_in_executor(self._executor, self._close)
+            self._closing = loop.run_in_executor(self._executor, self._work.run, self._close)
             self._executor.shutdown(wait=False)
             self.at_end.close()
         return self._closing

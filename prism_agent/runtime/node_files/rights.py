@@ -20,6 +20,7 @@ from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.user import has_capabilities, without_capabilities
 from prism_formats.archive.directories import path_of
 from prism_formats.archive.system import system
+from prism_formats.checkpoints import checkpoint
 
 #: Maximum symbolic links in one path, as in the kernel.
 _LINKS_MAX: Final = 40
@@ -104,6 +105,7 @@ class FilePermissions:
         links = 0
         try:
             for _ in range(_NAMES_MAX):
+                checkpoint()
                 status = system.fstat(stack[-1])
                 if (names or flags & os.O_DIRECTORY) and not stat.S_ISDIR(status.st_mode):
                     raise _error(errno.ENOTDIR)

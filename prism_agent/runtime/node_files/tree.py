@@ -41,11 +41,11 @@ from prism_agent.runtime.node_files.user_database import OwnerNames, find_user
 from prism_contract.errors import (
     InvalidArgumentError,
     NotServedError,
-    SandboxGoneError,
     WrongStateError,
 )
 from prism_contract.names import shorten
 from prism_formats.archive.system import system
+from prism_formats.checkpoints import checkpoint
 
 #: Maximum symbolic links in a row that the kernel follows.
 _LINKS_MAX: Final = 40
@@ -65,7 +65,6 @@ class SandboxFiles:
 
     Args:
         root: Descriptor of the sandbox's root directory. `close` closes it too.
-        ended: Returns True once the call was ended. Long operations check this and stop.
         ids: The ids of the sandbox's users.
         directory: The base directory of relative paths, if it exists.
         home_user: The user whose home directory `~` means, as `find_user` reads it.
@@ -77,7 +76,6 @@ class SandboxFiles:
     def __init__(
         self,
         root: int,
-        ended: Callable[[], bool],
         ids: SandboxIds,
         directory: str = "/",
         home_user: str = "",
@@ -85,7 +83,6 @@ class SandboxFiles:
         self._root = root
         self._home_user = home_user
         self._working_directory = directory
-        self._ended = ended
         self._ids = ids
         self.rights = FilePermissions(root, ids)
         #: The names of users and groups. They are read when the first file is described.
@@ -162,7 +159,7 @@ class SandboxFiles:
             flags: As for `FilePermissions.find`.
             directory: Resolve the path from here; None: from the sandbox's root.
         """
-        self.check_running()
+        checkpoint()
         try:
             descriptor = self.rights.find(
                 self._root if directory is None else directory, path, flags
@@ -215,11 +212,6 @@ class SandboxFiles:
         finally:
             self._close_one(path_fd)
 
-    def check_running(self) -> None:
-        """Raise SandboxGoneError if the call was ended. Long operations must call this."""
-        if self._ended():
-            raise SandboxGoneError("the sandbox ended")
-
     def on_close(self, clean_up: Callable[[], None]) -> None:
         """Call a function when the call ends, before the descriptors are closed."""
         self._cleanup.callback(clean_up)
@@ -265,7 +257,7 @@ class SandboxFiles:
             with system.scandir(directory) as entries:
                 # Count removed entries too, because a sandbox can add and remove files forever.
                 for count, entry in enumerate(entries, 1):
-                    self.check_running()
+                    checkpoint()
                     if count > limits.LIST_ENTRIES_MAX:
                         raise _too_many_entries(path)
                     try:
@@ -378,7 +370,7 @@ class SandboxFiles:
         directory = self._reopen(path_fd, os.O_RDONLY | os.O_DIRECTORY)
         with system.scandir(directory) as entries:
             for entry in entries:
-                self.check_running()
+                checkpoint()
                 with contextlib.suppress(FileNotFoundError):
                     self._refuse_mount_point(directory, entry.name)
                     if entry.is_dir(follow_symlinks=False):

@@ -19,9 +19,12 @@ from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.names import shorten
 from prism_contract.origins import BY_SANDBOX
 from prism_formats.archive.system import system
+from prism_formats.checkpoints import checkpoint
 
 #: Read at most this much: the regex search holds the GIL and delays the event loop.
 _FILE_BYTES_MAX: Final = 128 << 10
+#: About this many characters are searched between two checkpoints.
+_PIECE_LENGTH: Final = 4096
 #: Valid lines. A NUL byte would end a string of the exec's spec.
 _PASSWD: Final = re.compile(
     r"^([^:\n\0]+):([^:\n\0]*):([0-9]{1,5}):([0-9]{1,5}):([^:\n\0]*):([^:\n\0]*):[^:\n\0]*$", re.M
@@ -148,8 +151,16 @@ def _read_entries(
     root: int, path: str, pattern: re.Pattern[str], field: str = ""
 ) -> list[tuple[str, ...]]:
     """Return the fields of the valid lines of a passwd or group file."""
-    entries: list[tuple[str, ...]] = pattern.findall(_read(root, path, field))
-    return [each for each in entries if _is_id(each[2]) and (len(each) == 4 or _is_id(each[3]))]
+    text = _read(root, path, field)
+    entries: list[tuple[str, ...]] = []
+    start = 0
+    while start < len(text):
+        checkpoint()
+        end = text.find("\n", start + _PIECE_LENGTH) + 1 or len(text)
+        found = pattern.findall(text, start, end)
+        entries += [it for it in found if _is_id(it[2]) and (len(it) == 4 or _is_id(it[3]))]
+        start = end
+    return entries
 
 
 def _read(root: int, path: str, field: str = "") -> str:

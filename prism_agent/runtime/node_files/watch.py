@@ -22,6 +22,7 @@ from prism_agent.runtime.node_files.watch_events import (
 )
 from prism_agent.runtime.node_files.watched_tree import Directory, WatchedTree
 from prism_contract.errors import NotFoundError, SandboxGoneError
+from prism_formats.checkpoints import checkpoint
 
 #: Events that are read at once: about 1,000.
 _READ_BYTES: Final = 32 * 1024
@@ -118,7 +119,7 @@ class DirectoryWatch:
 
     def _end(self, batch: EventBatch) -> None:
         """End the watch because the directory is gone."""
-        self._files.check_running()
+        checkpoint()
         batch.add(REMOVED, self._path, is_directory=True)
         self.is_over = True
 
@@ -142,6 +143,7 @@ class DirectoryWatch:
         last_move = self._last_move
         self._last_move = None
         for event in events:
+            checkpoint()
             if event.mask & inotify.OVERFLOW:
                 return False
             directory = self._tree.find(event.watch)

@@ -27,6 +27,7 @@ from prism_agent.runtime.node_files.watch_events import (
 from prism_contract.errors import NotFoundError, QueueFullError, WrongStateError
 from prism_contract.names import shorten
 from prism_formats.archive.system import system
+from prism_formats.checkpoints import checkpoint
 
 _EVENTS: Final = (
     inotify.CREATE
@@ -282,6 +283,7 @@ class WatchedTree:
             made_progress = False
             waiting: list[Directory] = []
             while self._unchecked:
+                checkpoint()
                 directory = self._unchecked.pop()
                 if directory.parent is None:
                     continue  # It has left the tree.
@@ -368,7 +370,7 @@ class WatchedTree:
         try:
             with system.scandir(listing) as entries:
                 for entry in entries:
-                    self._files.check_running()
+                    checkpoint()
                     is_directory = entry.is_dir(follow_symlinks=False)
                     if is_directory:
                         self._add_child(directory, entry.name)

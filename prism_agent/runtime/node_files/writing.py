@@ -6,7 +6,7 @@ All functions block, and run in the thread of `SandboxFiles`.
 import errno
 import os
 import stat
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
@@ -16,6 +16,7 @@ from prism_agent.runtime.node_files.attributes import set_attributes
 from prism_agent.runtime.node_files.tree import MODE_NEW, SandboxFiles
 from prism_contract.limits import MIB
 from prism_formats.archive.system import system
+from prism_formats.checkpoints import checkpoint
 
 #: Bytes that are copied between two checks whether the sandbox has ended.
 _COPY_BYTES: Final = 64 * MIB
@@ -57,7 +58,7 @@ class PendingFile:
             file = self._descriptor
             if is_copied := old is not None and not self._can_replace(*old):
                 file = self._tree.open_old(self._path)
-                _copy(self._descriptor, file, self._tree.check_running)
+                _copy(self._descriptor, file)
                 for name in _attributes_of(file):
                     if name.startswith("user."):
                         system.removexattr(file, name)
@@ -93,14 +94,8 @@ class PendingFile:
         return True
 
 
-def _copy(source: int, target: int, check_running: Callable[[], None]) -> None:
-    """Replace the content of `target` with the content of `source`.
-
-    Args:
-        source: The new file.
-        target: The old file.
-        check_running: Called after each part. An error in it ends the copy.
-    """
+def _copy(source: int, target: int) -> None:
+    """Replace the content of `target` with the content of `source`."""
     system.ftruncate(target, 0)
     done = 0
     size = system.fstat(source).st_size
@@ -109,7 +104,7 @@ def _copy(source: int, target: int, check_running: Callable[[], None]) -> None:
         if not copied:
             # Without O_TMPFILE, the new file has a name, and code in the sandbox can shorten it.
             raise OSError(errno.EIO, "the new file was changed while it was written")
-        check_running()
+        checkpoint()
         done += copied
 
 

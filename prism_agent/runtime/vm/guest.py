@@ -199,7 +199,7 @@ class VmGuest(ProcessGuest):
         stream = open_stream(self._directory)
         return _GuestFiles(
             stream,
-            self._location.uid,
+            self._location,
             access,
             lambda: bool(self._runtime_state.is_frozen),
             self._streams_in_cleanup,
@@ -269,16 +269,16 @@ class _GuestFiles(NodeFiles):
     def __init__(
         self,
         stream: socket.socket,
-        uid: int,
+        location: SandboxLocation,
         access: FileAccess,
         is_frozen: Callable[[], bool],
         cleaning: deque[socket.socket],
     ) -> None:
-        super().__init__(ROOT_DESCRIPTOR, uid, access, SandboxIds(0))
+        super().__init__(ROOT_DESCRIPTOR, location.uid, access, SandboxIds(0), location.project)
         stream.settimeout(_CALL_TIMEOUT_S)
         self._stream = stream
         self._streams_in_cleanup = cleaning
-        self._system = GuestSystem(stream, is_frozen)
+        self._system = GuestSystem(stream, is_frozen, self._work.wait_for_turn)
         self._has_begun = False
 
     def _begin_step(self) -> None:

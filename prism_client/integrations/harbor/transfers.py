@@ -1,33 +1,41 @@
 """Limits the compressed archives that Harbor makes in a sandbox, and unpacks on this machine."""
 
-import gzip
 import os
-import tarfile
 from pathlib import Path
 from typing import Final
 
 from prism_client.aio.copying import ENTRY_BYTES_MIN, check_size
-from prism_contract.limits import MIB
+from prism_client.errors import ClientError
+from prism_formats.archive.compressed import TooLargeError
+from prism_formats.archive.members import TAR_ERRORS, read_members
 
 #: The name of such an archive. Harbor uses one for each copy that includes or excludes files.
 TRANSFER_PATTERN: Final = ".hb-transfer-*.tar.gz"
 
 
 def check_unpacked_size(path: Path, limit_bytes: int) -> None:
-    """Raise `ClientError` if an archive exceeds a limit. Files count as in `files.download`."""
-    subject = "the unpacked copy"
-    with gzip.open(path) as stream:
-        # This comes first, because tarfile reads a header of any size into memory.
-        while stream.read(MIB):
-            check_size(subject, stream.tell(), limit_bytes)
+    """Raise `ClientError` if an archive is damaged, or exceeds a limit.
+
+    Files count as in `files.download`.
+    """
+    try:
+        _check_members(path, limit_bytes)
+    except TooLargeError as error:
+        text = f"the unpacked copy is too large: {error}"
+        raise ClientError(text, reason="FILE_TOO_LARGE") from None
+    except TAR_ERRORS as error:
+        raise ClientError(f"the archive from the sandbox is damaged: {error}") from None
+
+
+def _check_members(path: Path, limit_bytes: int) -> None:
     size = 0
     previous: list[str] = []
-    with tarfile.open(path, "r:gz") as archive:
-        for member in archive:
+    with path.open("rb") as file:
+        for _, member in read_members(file, limit_bytes):
             # Directories that the archive leaves out are created too.
             names = member.name.split("/")
             known = os.path.commonprefix([previous, names[:-1]])  # noqa: RUF071 - lists of names
             previous = names
             size += (len(names) - 1 - len(known)) * ENTRY_BYTES_MIN
             size += max(member.size, ENTRY_BYTES_MIN)
-            check_size(subject, size, limit_bytes)
+            check_size("the unpacked copy", size, limit_bytes)

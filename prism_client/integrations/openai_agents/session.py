@@ -46,6 +46,8 @@ from prism_client.integrations.openai_agents.state import PrismSandboxSessionSta
 from prism_client.integrations.results import with_usage
 from prism_client.shells import bash_or_sh
 from prism_contract.errors import PrismError, WrongStateError
+from prism_contract.numerals import parse_integer
+from prism_formats.archive.members import TAR_ERRORS, check_archive
 
 Result = TypeVar("Result")
 
@@ -308,7 +310,9 @@ class PrismSandboxSession(BaseSandboxSession):
                     cause=error,
                 ) from error
             host, _, local_port = address.rpartition(":")
-            self._endpoints[port] = ExposedPortEndpoint(host=host, port=int(local_port), tls=False)
+            self._endpoints[port] = ExposedPortEndpoint(
+                host=host, port=parse_integer(local_port), tls=False
+            )
         return self._endpoints[port]
 
     # ── Files ────────────────────────────────────────────────────────────────────────────────────
@@ -428,15 +432,17 @@ class PrismSandboxSession(BaseSandboxSession):
             source = cast("IO[bytes]", data)
             while chunk := source.read(_COPY_BYTES):
                 archive.write(chunk)
-            archive.seek(0)
             try:
+                # The `tar` of a sandbox has written it. Its own size was limited then.
+                check_archive(archive, max(archive.tell(), _WORKSPACE_BYTES_MAX))
+                archive.seek(0)
                 with tarfile.open(fileobj=archive) as opened:
                     validate_tarfile(opened, allow_external_symlink_targets=False)
                 prepared = prepare_tar_for_hydration(cast("io.IOBase", archive))
             except UnsafeTarMemberError as error:
                 context = {"reason": error.reason, "member": error.member}
                 raise WorkspaceArchiveWriteError(path=root, context=context, cause=error) from error
-            except (tarfile.TarError, OSError) as error:
+            except TAR_ERRORS as error:
                 raise WorkspaceArchiveWriteError(path=root, cause=error) from error
             with prepared:
                 try:

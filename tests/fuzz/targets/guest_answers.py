@@ -122,7 +122,7 @@ def run(data: bytes) -> None:
     if not data:
         return
     system = GuestSystem(cast("socket.socket", _Guest(data[1:])), lambda: False)
-    files = SandboxFiles(ROOT_DESCRIPTOR, lambda: False, _IDS)
+    files = SandboxFiles(ROOT_DESCRIPTOR, _IDS)
     with calling(system, system):
         with contextlib.suppress(PrismError, OSError):
             _CALLS[data[0] % len(_CALLS)](files)

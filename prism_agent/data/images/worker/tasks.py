@@ -102,7 +102,7 @@ class _Archive:
         if member is not None and (member.issym() or member.islnk()):
             parent = posixpath.dirname(member.name) if member.issym() else ""
             member = self._members.get(posixpath.normpath(posixpath.join(parent, member.linkname)))
-        if member is None or not member.isreg() or member.issparse():
+        if member is None or not member.isreg() or member.issparse() or member.size < 0:
             return None
         return member.offset_data, member.size
 

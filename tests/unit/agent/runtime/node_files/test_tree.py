@@ -10,7 +10,9 @@ import pytest
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.writing import PendingFile
-from prism_contract.errors import SandboxGoneError, WrongStateError
+from prism_agent.turns import ProjectWork
+from prism_contract.errors import WrongStateError
+from prism_formats.checkpoints import StoppedError
 
 
 @pytest.fixture
@@ -34,7 +36,7 @@ def test_a_shortened_new_file_does_not_keep_the_thread_busy(
     old = tmp_path / "old"
     old.write_text("old")
     (tmp_path / "link").hardlink_to(old)  # so the content is copied into the old file
-    files = SandboxFiles(os.open(tmp_path, os.O_PATH), lambda: False, SandboxIds(os.geteuid()))
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
     pending = PendingFile(files, "/old")
     pending.write(b"x" * 100)
     (new,) = tmp_path.glob(".prism-*")
@@ -55,11 +57,11 @@ def test_a_copy_into_an_old_file_ends_with_the_sandbox(tmp_path: Path) -> None:
     old = tmp_path / "old"
     old.write_text("old")
     (tmp_path / "link").hardlink_to(old)
-    ended = False
-    files = SandboxFiles(os.open(tmp_path, os.O_PATH), lambda: ended, SandboxIds(os.geteuid()))
+    files = SandboxFiles(os.open(tmp_path, os.O_PATH), SandboxIds(os.geteuid()))
     pending = PendingFile(files, "/old")
     pending.write(b"x" * 100)
-    ended = True
-    with pytest.raises(SandboxGoneError):
-        pending.finish(0, None, {})
+    work = ProjectWork("")
+    work.stop()
+    with pytest.raises(StoppedError):
+        work.run(lambda: pending.finish(0, None, {}))
     files.close()

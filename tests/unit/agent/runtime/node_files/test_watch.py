@@ -41,7 +41,7 @@ class Watched:
     def __init__(self, root: Path, is_recursive: bool, count: DirectoryCounts) -> None:
         self.path = root / "w"
         self.path.mkdir(exist_ok=True)
-        self.files = SandboxFiles(os.open(root, os.O_PATH), lambda: False, SandboxIds(os.geteuid()))
+        self.files = SandboxFiles(os.open(root, os.O_PATH), SandboxIds(os.geteuid()))
         self.watch = DirectoryWatch(self.files, "/w", is_recursive, partial(count.add, "", "sb"))
 
     def events(self) -> list[sandbox_pb2.FileEvent]:
