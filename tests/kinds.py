@@ -103,7 +103,9 @@ def _seeded(*variables: str) -> Callable[[int], tuple[str, ...]]:
 def _scenarios(seed: int) -> tuple[str, ...]:
     from tests.chaos.scenarios import SCENARIOS
 
-    return (f"ONLY={_some((each.name for each in SCENARIOS), 5, seed)}",)
+    # The others run files of `make test-full`, which take minutes and have their own days.
+    own = (each.name for each in SCENARIOS if not each.measures.startswith("the whole test"))
+    return (f"ONLY={_some(own, 5, seed)}",)
 
 
 def _provider(seed: int) -> tuple[str, ...]:

@@ -248,6 +248,7 @@ class ControlNode:
         """Wait until /readyz answers this status and a text that matches the pattern."""
 
         def look() -> str | None:
+            assert not self.has_crashed, f"{self.name} has ended:\n{self.log[-2000:]}"
             found, text = self.get("/readyz")
             return text if found == status and re.search(pattern, text) else None
 
