@@ -5,6 +5,7 @@ import logging
 import time
 from typing import Final
 
+from prism_agent.sandboxes.leases import Keeper
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.storage.directory import DataDirectory
 
@@ -18,10 +19,14 @@ _FREEZE_SHARE: Final = 0.1
 class NodeLease:
     """Stores the lease, forwards it to the sandboxes, and tells them when it expires."""
 
-    def __init__(self, data: DataDirectory, sandboxes: SandboxManager) -> None:
+    def __init__(
+        self, data: DataDirectory, sandboxes: SandboxManager, keeper: Keeper | None = None
+    ) -> None:
+        self._keeper = keeper
         self._data = data
         self._sandboxes = sandboxes
-        self._lease_s = 0.0
+        #: The duration of a lease; 0 before the first session.
+        self.lease_s = 0.0
         #: Monotonic time until which the leader counts this node as alive; None means no lease yet.
         self._lease_until_s: float | None = None
         #: Whether the sandboxes were told that the lease has expired; None at first.
@@ -46,11 +51,12 @@ class NodeLease:
         return self._was_valid and time.monotonic() >= self.until_s
 
     def _left_s(self) -> float:
-        return self.until_s - _FREEZE_SHARE * self._lease_s - time.monotonic()
+        held_until_s = self._keeper.held_until_s if self._keeper else 0.0
+        return max(self.until_s, held_until_s) - _FREEZE_SHARE * self.lease_s - time.monotonic()
 
     @property
     def until_s(self) -> float:
-        """The monotonic time at which the lease expires; 0 without a lease."""
+        """The monotonic time at which the lease expires without the keeper; 0 without a lease."""
         return self._lease_until_s or 0.0
 
     def begin(self, lease_s: float, sent_s: float) -> None:
@@ -58,7 +64,7 @@ class NodeLease:
         self._knows_assignments = False
         self._was_valid = False
         self.update()
-        self._lease_s = lease_s
+        self.lease_s = lease_s
         self._lease_until_s = None
         self.renew(sent_s)
 
@@ -89,10 +95,10 @@ class NodeLease:
 
     def renew(self, sent_s: float) -> None:
         """Renew the lease, because the leader has answered a message that was sent at `sent_s`."""
-        if self._lease_s <= 0:
+        if self.lease_s <= 0:
             return
         self.update()
-        self._lease_until_s = max(sent_s + self._lease_s, self._lease_until_s or 0.0)
+        self._lease_until_s = max(sent_s + self.lease_s, self._lease_until_s or 0.0)
         self._sandboxes.renew_lease(self._lease_until_s)
         self.update()
         self._data.state.lease_until_s = time.time() + (self._lease_until_s - time.monotonic())

@@ -11,6 +11,7 @@ import random
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from dataclasses import astuple
 from typing import Any, Final, Protocol, TypeVar, cast
 
 import grpc
@@ -18,6 +19,8 @@ import grpc.aio
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 
 from prism_agent.cluster.assignments import read_assignments
+from prism_agent.cluster.keeper import LeaseKeeper
+from prism_agent.cluster.keeper_process import Contact
 from prism_agent.cluster.lease import NodeLease
 from prism_agent.cluster.node_state import SessionRefusedError, save_state
 from prism_agent.cluster.registration import (
@@ -86,6 +89,7 @@ class Session:
         credentials: Stores the cluster's credentials for image registries.
         volumes: The volumes of this node.
         moves: The moves from and to this node.
+        keeper: Holds the lease while this event loop is late. `run` runs it.
     """
 
     def __init__(
@@ -99,7 +103,9 @@ class Session:
         credentials: Credentials,
         volumes: Volumes,
         moves: Moves,
+        keeper: LeaseKeeper | None = None,
     ) -> None:
+        self._keeper = keeper
         self._configured = list(control)
         #: The addresses of all control nodes, as last received from a leader.
         self._members = [each for each in data.read_members() if _is_address(each)]
@@ -118,7 +124,7 @@ class Session:
         #: Addresses to try next, the most likely leader first.
         self._candidates = self._all_addresses()
         self._heartbeat_interval_s = 1.0
-        self._lease = NodeLease(data, sandboxes)
+        self._lease = NodeLease(data, sandboxes, keeper)
         #: The permissions of clients, which the leader confirms with the lease.
         self.grants = Grants()
         self._rescue = Rescue(data, sandboxes, volumes)
@@ -155,6 +161,9 @@ class Session:
         await self._sandboxes.started.wait()
         self._lease.restore()
         async with asyncio.TaskGroup() as group:
+            if self._keeper is not None:
+                self._sandboxes.use_keeper(self._keeper)
+                group.create_task(self._keeper.run())
             group.create_task(self._lease.watch())
             await self._connect_forever()
 
@@ -310,6 +319,7 @@ class Session:
         self._first_assignments = []
         self._lease.begin(welcome.lease.ToNanoseconds() / 1e9, sent_s)
         self._remember_members(welcome.control_addresses)
+        self._inform_keeper()
         self._candidates = self._all_addresses(address)
         self.connected_to = address
         self.last_error = ""
@@ -423,10 +433,24 @@ class Session:
                 if self._lease.needs_registration:
                     raise SessionRefusedError("the lease has run out before it was renewed")
                 self._lease.renew(sent_s)
+                self._inform_keeper()
                 self.grants.renew(self._lease.until_s, set(renewal.revoked), renewal.time_s)
                 await asyncio.sleep(sent_s + self._heartbeat_interval_s - time.monotonic())
         finally:
             call.cancel()
+
+    def _inform_keeper(self) -> None:
+        if self._keeper is None or not self._lease.until_s:
+            return
+        identity = tls.current_identity()
+        contact = Contact(
+            node_id=self._data.state.node_id,
+            incarnation=self._incarnation,
+            addresses=self._all_addresses(),
+            tls_files=list(astuple(identity.files)) if identity else [],
+            lease_s=self._lease.lease_s,
+        )
+        self._keeper.record_renewal(self._lease.until_s, contact)
 
     async def _send_heartbeats(self, write: "_Write", devices: dict[str, int]) -> None:
         """Send heartbeats until the node's devices or its certificate change."""

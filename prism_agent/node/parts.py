@@ -31,6 +31,7 @@ from prism_agent.api.step_files import StepOpener
 from prism_agent.api.step_snapshots import StepSnapshots
 from prism_agent.api.steps import SegmentService, StepService
 from prism_agent.api.views import Views
+from prism_agent.cluster.keeper import LeaseKeeper
 from prism_agent.cluster.moves import Moves
 from prism_agent.cluster.registration import NodeData
 from prism_agent.cluster.session import Session
@@ -198,6 +199,7 @@ class AgentParts:
                 credentials=self.store.credentials,
                 volumes=volumes,
                 moves=moves,
+                keeper=LeaseKeeper(data.held_lease),
             )
         health = Health(
             node_id=node_id,

@@ -1,9 +1,10 @@
 """Passes the lease of the node on to the supervisors of its sandboxes."""
 
 import math
+import socket
 import time
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, Protocol
 
 from prism_agent import limits
 from prism_agent.reconciler.model import Phase
@@ -12,6 +13,17 @@ from prism_agent.storage.record import Record
 
 #: How long a busy agent may need to thaw a sandbox, and to notice that it has ended.
 _NOTICE_S: Final = 15.0
+
+
+class Keeper(Protocol):
+    """The process that extends all leases while the agent's event loop is late."""
+
+    @property
+    def held_until_s(self) -> float:
+        """The monotonic time until which it has extended them."""
+
+    def share(self, connection: socket.socket) -> None:
+        """Let it extend the lease of the supervisor behind a connection."""
 
 
 class Leases:
@@ -23,10 +35,22 @@ class Leases:
 
     def __init__(self, handles: Mapping[str, SandboxHandle]) -> None:
         self._handles = handles
-        #: The monotonic time at which the lease ends. None until a lease is renewed or restored.
-        self._until_s: float | None = None
+        self.keeper: Keeper | None = None
+        #: The monotonic time until which the agent has renewed or restored the lease, if it has.
+        self._renewed_until_s: float | None = None
         #: The monotonic time of the last renewal that came after the end of the lease.
         self._late_renewal_s = -math.inf
+
+    @property
+    def _until_s(self) -> float | None:
+        if self._renewed_until_s is None or self.keeper is None:
+            return self._renewed_until_s
+        return max(self._renewed_until_s, self.keeper.held_until_s)
+
+    def share(self, connection: socket.socket) -> None:
+        """Give the keeper the connection to a supervisor that has a lease."""
+        if self.keeper is not None:
+            self.keeper.share(connection)
 
     def renew(self, until_s: float) -> None:
         """Extend the lease of all sandboxes that are rescheduled when their node is lost.
@@ -37,7 +61,7 @@ class Leases:
         """
         if self._until_s is not None and (now_s := time.monotonic()) >= self._until_s:
             self._late_renewal_s = now_s
-        self._until_s = until_s
+        self._renewed_until_s = until_s
         for handle in self._handles.values():
             if handle.record.wanted.reschedules:
                 self.extend(handle)
@@ -51,7 +75,7 @@ class Leases:
         clock.
         """
         if self._until_s is None:
-            self._until_s = until_s
+            self._renewed_until_s = until_s
 
     def extend(self, handle: SandboxHandle) -> None:
         """Tell a sandbox's supervisor how long the sandbox may run without its agent.

@@ -56,6 +56,7 @@ from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.memory_guard import MemoryGuard
+from prism_agent.sandboxes.leases import Keeper
 from prism_agent.sandboxes.monitor import SandboxMonitor, crash_node, kill_immediately
 from prism_agent.sandboxes.mounts import MountedImages
 from prism_agent.sandboxes.pause import PauseHandler
@@ -195,6 +196,7 @@ class SandboxManager:
             self.secrets,
             partial(self.failed_reads.since, handle),
         )
+        execs.link.on_lease = self._leases.share
         execs.since_outage_s = self._state.fence.since_outage_s
         if (history := self.histories.find(handle.record.sandbox_id)) is not None:
             execs.on_begin = history.exec_begins
@@ -297,6 +299,10 @@ class SandboxManager:
         if self.reconciler.fenced:
             self._state.fence.regained_s = time.monotonic()
         self.perform(self.reconciler.lease_regained())
+
+    def use_keeper(self, keeper: Keeper) -> None:
+        """Let a keeper extend the leases of the sandboxes too."""
+        self._leases.keeper = keeper
 
     def renew_lease(self, until_s: float) -> None:
         """Extend the node's lease to a monotonic time."""

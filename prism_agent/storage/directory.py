@@ -1,5 +1,6 @@
 """The agent's data directory, with its lock and the node's persistent state."""
 
+import contextlib
 import os
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -79,6 +80,8 @@ class DataDirectory:
         self.store = path / "store"
         #: Lists the disks that may be frozen, so that a restarted agent can thaw them.
         self.frozen = path / "frozen"
+        #: The wall clock time until which the lease keeper of a killed agent has held the lease.
+        self.held_lease = path / "held-lease"
         #: The directory of the volumes that other nodes can use too; None if there is none.
         self.network_volumes: NetworkDirectory | None = None
         self._lock = self._open(path)
@@ -116,6 +119,10 @@ class DataDirectory:
             raise StartupError(
                 f"--data-dir: {file} has version {state.version}; this release only reads {VERSION}"
             )
+        with contextlib.suppress(msgspec.MsgspecError, OSError):
+            held_until_s = msgspec.json.decode(self.held_lease.read_bytes(), type=float)
+            self.held_lease.unlink()
+            state.lease_until_s = max(state.lease_until_s, held_until_s)
         return state
 
     def save(self, durable: bool) -> None:

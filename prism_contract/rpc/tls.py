@@ -120,7 +120,7 @@ class Identity:
 
     def __init__(self, role: PeerRole, files: CertificateFiles) -> None:
         self._role = role
-        self._files = files
+        self.files = files
         self._lock = threading.Lock()
         # Get the version before reading the files, so that a change during the read is detected
         # later.
@@ -138,8 +138,8 @@ class Identity:
         if time.monotonic() >= self._next_check_s and self._lock.acquire(blocking=False):
             try:
                 self._next_check_s = time.monotonic() + _CHECK_INTERVAL_S
-                if _version(self._files) != self._version and self._read():
-                    logger.info("using the new certificate in %s", self._files.certificate)
+                if _version(self.files) != self._version and self._read():
+                    logger.info("using the new certificate in %s", self.files.certificate)
             finally:
                 self._lock.release()
         return self._certificate
@@ -156,9 +156,9 @@ class Identity:
             self.reload()
 
     def _read(self) -> bool:
-        self._version = _version(self._files)
+        self._version = _version(self.files)
         try:
-            self._certificate = _load(self._role, self._files, self._regions)
+            self._certificate = _load(self._role, self.files, self._regions)
         except StartupError as error:
             logger.warning("the previous certificate remains in use: %s", error.message)
             return False

@@ -20,7 +20,14 @@ from prism_contract.errors import (
 )
 from prism_contract.names import validate_device_kind, validate_id, validate_labels, validate_name
 from prism_contract.rpc import tls
-from prism_control.calls.forward import Context, LeaderView, not_leader, wait_for_leader
+from prism_control.calls.context import wait_for_writes
+from prism_control.calls.forward import (
+    Context,
+    LeaderView,
+    not_leader,
+    time_left_s,
+    wait_for_leader,
+)
 from prism_control.scaling.authority import NodeAuthority, admission_of
 from prism_control.state.joining import GROUP_ADMISSION
 from prism_control.state.machine import Machine
@@ -77,6 +84,9 @@ class SessionServer(Protocol):
     ) -> None:
         """Answer the renewals of one session."""
 
+    def hold_lease(self, node_id: str, incarnation: str) -> int:
+        """Give the keeper of a node a lease, and return its duration in milliseconds."""
+
 
 class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
     """Implements AgentGateway on a control node.
@@ -85,6 +95,7 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
         view: Tells which member is the leader.
         sessions: Serves the sessions.
         machine: Returns the replicated state.
+        read_barrier: Returns when a majority has confirmed who leads.
         authority: Signs certificates of agents; None means that this node cannot.
     """
 
@@ -93,8 +104,10 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
         view: LeaderView,
         sessions: SessionServer,
         machine: Callable[[], Machine],
+        read_barrier: Callable[[], Awaitable[None]],
         authority: NodeAuthority | None = None,
     ) -> None:
+        self._read_barrier = read_barrier
         self._authority = authority
         self._view = view
         self._sessions = sessions
@@ -124,6 +137,21 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
         await self._sessions.renew_lease(
             request_iterator, context.write, lambda: self._machine().tokens
         )
+
+    async def HoldLease(
+        self, request: agent_pb2.HoldLeaseRequest, context: Context
+    ) -> agent_pb2.HoldLeaseResponse:
+        """Extend the lease of a node, for a caller that could also register this node."""
+        self._check_leads()
+        # The keeper asks all members, and one that has stood still may wrongly think that it leads.
+        await wait_for_writes(self._read_barrier, time_left_s(context))
+        self._check_leads()
+        if (node := self._machine().node(request.node_id)) is not None:
+            self._authenticate(agent_pb2.Register(node_id=node.id, name=node.name), context)
+        lease_ms = self._sessions.hold_lease(request.node_id, request.incarnation)
+        response = agent_pb2.HoldLeaseResponse()
+        response.lease.FromMilliseconds(lease_ms)
+        return response
 
     @contextmanager
     def _count_stream(self, node: str) -> Iterator[None]:

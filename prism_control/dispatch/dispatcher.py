@@ -251,6 +251,20 @@ class Dispatcher:
         """Answer the renewals of one session; see `LeaseServer.serve`."""
         await self._leases.serve(requests, write, tokens)
 
+    def hold_lease(self, node_id: str, incarnation: str) -> int:
+        """Give the keeper of a node a lease, and return its duration in milliseconds.
+
+        Raises:
+            NotLeaderError: This member does not lead.
+            WrongStateError: The node is LOST, or its agent is another one or was silent too long.
+        """
+        if self._context is None:
+            raise NotLeaderError("this control node does not serve agents now", retry_after_s=0.1)
+        lease_ms = self._context.liveness.hold(node_id, incarnation, _monotonic_ms())
+        if lease_ms is None:
+            raise WrongStateError("the lease cannot be held: the agent must register again")
+        return lease_ms
+
     async def _register(
         self, context: LeaderContext, register: agent_pb2.Register, inventory: InventoryTracker
     ) -> tuple[int, int]:

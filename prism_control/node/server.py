@@ -437,7 +437,9 @@ class ControlNode:
             login=LoginServicer(context, self._settings.login),
             joining=joining,
             nodes=NodeServicer(context, dispatcher.add_reported),
-            gateway=GatewayServicer(self, dispatcher, context.machine, security.signer),
+            gateway=GatewayServicer(
+                self, dispatcher, context.machine, self._read_barrier, security.signer
+            ),
             regions=regions,
             placer=RegionPlacer(context, own, self._regions, self._region_calls),
             peers=self._peers,

@@ -13,6 +13,9 @@ the node and is stored in its row, not the one that this leader would send now.
 
 A node's silence is not counted while the node waits for the leader: while the leader is stalled,
 and while the leader has not yet answered the node's registration.
+
+While an agent is stalled, its lease keeper holds the lease (docs/adr/0262). That postpones only the
+loss: the node is SUSPECT, because it cannot start sandboxes.
 """
 
 from __future__ import annotations
@@ -50,6 +53,8 @@ class LivenessConfig:
         margin_ms: Time between the end of the lease and LOST, in addition to a tenth of the lease.
         stall_ms: If two ticks are further apart than this, the leader itself was stalled, and the
             time does not count as silence of the nodes.
+        hold_ms_max: The silence of an agent after which its keeper gets no further lease. It is
+            long enough for a supervisor to notice the stall, and to restart the agent.
     """
 
     heartbeat_ms_min: int = 1000
@@ -60,6 +65,7 @@ class LivenessConfig:
     lease_ms_min: int = 15_000
     margin_ms: int = 2000
     stall_ms: int = 1500
+    hold_ms_max: int = 120_000
 
     def heartbeat_ms(self, agents: int) -> int:
         """Return the heartbeat interval for this number of agents."""
@@ -86,11 +92,18 @@ class _WatchedNode:
         #: Monotonic time of the last heartbeat that this leader received; None means no heartbeat
         #: yet.
         self.last_heartbeat_ms = last_heartbeat_ms
+        #: How long after `silent_since_ms` the keeper has last got a lease; 0 if it has not.
+        self.held_ms = 0
         #: No command is proposed again before this time.
         self.retry_ms = 0
         #: Whether the loss of this node is proposed. Until the proposal is decided, the lease must
         #: not be renewed, because the sandboxes may be started on another node.
         self.loss_proposed = False
+
+    def record_heartbeat(self, now_ms: int) -> None:
+        self.last_heartbeat_ms = now_ms
+        self.silent_since_ms = max(self.silent_since_ms, now_ms)
+        self.held_ms = 0
 
 
 class Liveness:
@@ -140,10 +153,18 @@ class Liveness:
         """
         if not self.is_registered(node_id, incarnation):
             return False
-        watched = self._watched[node_id]
-        watched.last_heartbeat_ms = now_ms
-        watched.silent_since_ms = max(watched.silent_since_ms, now_ms)
+        self._watched[node_id].record_heartbeat(now_ms)
         return True
+
+    def hold(self, node_id: str, incarnation: str, now_ms: int) -> int | None:
+        """Give the keeper of a node a lease. Return its milliseconds, or None to refuse it."""
+        if not self.is_registered(node_id, incarnation):
+            return None
+        watched = self._watched[node_id]
+        if now_ms - watched.silent_since_ms > self.config.hold_ms_max:
+            return None
+        watched.held_ms = now_ms - watched.silent_since_ms
+        return watched.row.lease_ms
 
     def registration_started(self, node_id: str) -> None:
         """Record that a registration has arrived. Until it ends, the node keeps its state.
@@ -164,8 +185,7 @@ class Liveness:
         watched = self._watched.get(node_id)
         if watched is not None:
             watched.loss_proposed = False
-            watched.last_heartbeat_ms = now_ms
-            watched.silent_since_ms = max(watched.silent_since_ms, now_ms)
+            watched.record_heartbeat(now_ms)
 
     def silence_ms(self, node_id: str, now_ms: int) -> int | None:
         """Return the time since the last heartbeat; None if this leader has received none."""
@@ -221,7 +241,7 @@ class Liveness:
         if row.id in self._registering:
             return None
         suspect_ms = self.config.suspect_heartbeats * row.heartbeat_ms
-        if silence_ms >= self.config.loss_ms(row.lease_ms):
+        if silence_ms >= self.config.loss_ms(row.lease_ms) + watched.held_ms:
             return LoseNode
         if row.state is NodeState.READY:
             return SuspectNode if silence_ms >= suspect_ms else None

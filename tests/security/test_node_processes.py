@@ -31,8 +31,11 @@ allowance.SMALL_BYTES = 0
 PR_SET_CHILD_SUBREAPER = 36
 prctl(PR_SET_CHILD_SUBREAPER, 1)
 """
-#: The agent starts these as root: those that fork helpers, and the launcher of the next sandbox.
-_STARTERS = re.compile(r"(worker.main|workers.serving|parsers.main)$|prism-supervisor wait ")
+#: The agent starts these as root: those that fork helpers, the lease keeper, and the launcher of
+#: the next sandbox.
+_STARTERS = re.compile(
+    r"(worker.main|workers.serving|parsers.main)$|keeper_process |prism-supervisor wait "
+)
 _LOOKUPS = "while :; do getent hosts api.example.org; sleep 1; done"
 
 

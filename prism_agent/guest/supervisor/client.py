@@ -127,6 +127,11 @@ class SupervisorClient:
         """Whether requests can be sent."""
         return self._socket is not None
 
+    @property
+    def connection(self) -> socket.socket | None:
+        """The socket, on which the lease keeper sends too; None if there is no connection."""
+        return self._socket
+
     def close(self) -> None:
         """Close the connection. The supervisor and its execs continue."""
         connection = self._socket
@@ -141,6 +146,8 @@ class SupervisorClient:
         # costly error message.
         loop.remove_reader(connection.fileno())
         loop.remove_writer(connection.fileno())
+        with contextlib.suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)  # also for the lease keeper's copy
         connection.close()
         self._finish_ports_request()
         gone = SandboxGoneError("the sandbox ended")

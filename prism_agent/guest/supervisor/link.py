@@ -1,6 +1,8 @@
 """The connection to a sandbox's supervisor. It can break and be restored while the sandbox runs."""
 
 import asyncio
+import socket
+from collections.abc import Callable
 
 from prism_agent import limits
 from prism_agent.guest.supervisor import protocol
@@ -25,6 +27,8 @@ class SupervisorLink:
         self.disconnected = asyncio.Event()
         #: Number of forwards started so far.
         self._forwards = 0
+        #: Called with the connection each time that the supervisor gets a lease.
+        self.on_lease: Callable[[socket.socket], None] = lambda _: None
 
     @property
     def connected(self) -> bool:
@@ -88,7 +92,10 @@ class SupervisorLink:
         Args:
             left_s: Seconds from now; 0 means no lease.
         """
-        self.send(Message(Request.LEASE, 0, int(min(left_s, protocol.LEASE_S_MAX) * 1e9)))
+        self.send(protocol.lease_request(left_s))
+        client = self.client or self._pending
+        if left_s and client is not None and client.connection is not None:
+            self.on_lease(client.connection)
 
     async def find_ports(self) -> list[int]:
         """Return the ports on which programs of the sandbox listen; empty without a connection."""

@@ -264,3 +264,8 @@ def find_record(content: bytes, sequence: int | None) -> int | None:
             if next_stream in _STREAMS and next_sequence == own_sequence + next_length:
                 return position
     return None
+
+
+def lease_request(left_s: float) -> Message:
+    """Return the request that lets a sandbox run for this time; 0 means without a limit."""
+    return Message(Request.LEASE, 0, int(min(left_s, LEASE_S_MAX) * 1e9))

@@ -204,6 +204,7 @@ AGENTS: Final = frozenset(
         "/prism.agent.v1.AgentGateway/Session",
         "/prism.agent.v1.AgentGateway/RenewCertificate",
         "/prism.agent.v1.AgentGateway/RenewLease",
+        "/prism.agent.v1.AgentGateway/HoldLease",
         "/prism.agent.v1.AgentGateway/CheckPeer",
         "/prism.agent.v1.DownloadService/FindAnswer",
         "/prism.agent.v1.DownloadService/SaveRecording",

@@ -29,6 +29,11 @@ class AgentGatewayStub(object):
                 request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseRequest.SerializeToString,
                 response_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseResponse.FromString,
                 _registered_method=True)
+        self.HoldLease = channel.unary_unary(
+                '/prism.agent.v1.AgentGateway/HoldLease',
+                request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.HoldLeaseRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.HoldLeaseResponse.FromString,
+                _registered_method=True)
         self.RenewCertificate = channel.unary_unary(
                 '/prism.agent.v1.AgentGateway/RenewCertificate',
                 request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewCertificateRequest.SerializeToString,
@@ -70,6 +75,15 @@ class AgentGatewayServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def HoldLease(self, request, context):
+        """Extends the lease of a node whose agent is too slow to renew it. The node's lease keeper calls
+        this, and needs no session. The node becomes SUSPECT, but not LOST. Fails with
+        FAILED_PRECONDITION if the node is LOST, or if its agent has been silent for two minutes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RenewCertificate(self, request, context):
         """Signs a new certificate for the node in the certificate that the agent has now. Fails with
         UNIMPLEMENTED if the control node has no key for that.
@@ -98,6 +112,11 @@ def add_AgentGatewayServicer_to_server(servicer, server):
                     servicer.RenewLease,
                     request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseRequest.FromString,
                     response_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseResponse.SerializeToString,
+            ),
+            'HoldLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.HoldLease,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.HoldLeaseRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.HoldLeaseResponse.SerializeToString,
             ),
             'RenewCertificate': grpc.unary_unary_rpc_method_handler(
                     servicer.RenewCertificate,
@@ -166,6 +185,33 @@ class AgentGateway(object):
             '/prism.agent.v1.AgentGateway/RenewLease',
             prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseRequest.SerializeToString,
             prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HoldLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.AgentGateway/HoldLease',
+            prism_dot_agent_dot_v1_dot_agent__pb2.HoldLeaseRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_agent__pb2.HoldLeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -55,6 +55,11 @@ class AgentGatewayStub:
     lease starts at the time when the request was sent. Renewals have this stream to themselves, so
     they never wait behind the messages of the session. Each session allows one call.
     """
+    HoldLease: _grpc.UnaryUnaryMultiCallable[_agent_pb2.HoldLeaseRequest, _agent_pb2.HoldLeaseResponse]
+    """Extends the lease of a node whose agent is too slow to renew it. The node's lease keeper calls
+    this, and needs no session. The node becomes SUSPECT, but not LOST. Fails with
+    FAILED_PRECONDITION if the node is LOST, or if its agent has been silent for two minutes.
+    """
     RenewCertificate: _grpc.UnaryUnaryMultiCallable[_agent_pb2.RenewCertificateRequest, _agent_pb2.RenewCertificateResponse]
     """Signs a new certificate for the node in the certificate that the agent has now. Fails with
     UNIMPLEMENTED if the control node has no key for that.
@@ -86,6 +91,11 @@ class AgentGatewayAsyncStub(AgentGatewayStub):
     """Renews the lease of a node that has a session. The leader answers each request, and the new
     lease starts at the time when the request was sent. Renewals have this stream to themselves, so
     they never wait behind the messages of the session. Each session allows one call.
+    """
+    HoldLease: _aio.UnaryUnaryMultiCallable[_agent_pb2.HoldLeaseRequest, _agent_pb2.HoldLeaseResponse]  # type: ignore[assignment]
+    """Extends the lease of a node whose agent is too slow to renew it. The node's lease keeper calls
+    this, and needs no session. The node becomes SUSPECT, but not LOST. Fails with
+    FAILED_PRECONDITION if the node is LOST, or if its agent has been silent for two minutes.
     """
     RenewCertificate: _aio.UnaryUnaryMultiCallable[_agent_pb2.RenewCertificateRequest, _agent_pb2.RenewCertificateResponse]  # type: ignore[assignment]
     """Signs a new certificate for the node in the certificate that the agent has now. Fails with
@@ -127,6 +137,17 @@ class AgentGatewayServicer(metaclass=_abc_1.ABCMeta):
         """Renews the lease of a node that has a session. The leader answers each request, and the new
         lease starts at the time when the request was sent. Renewals have this stream to themselves, so
         they never wait behind the messages of the session. Each session allows one call.
+        """
+
+    @_abc_1.abstractmethod
+    def HoldLease(
+        self,
+        request: _agent_pb2.HoldLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_agent_pb2.HoldLeaseResponse, _abc.Awaitable[_agent_pb2.HoldLeaseResponse]]:
+        """Extends the lease of a node whose agent is too slow to renew it. The node's lease keeper calls
+        this, and needs no session. The node becomes SUSPECT, but not LOST. Fails with
+        FAILED_PRECONDITION if the node is LOST, or if its agent has been silent for two minutes.
         """
 
     @_abc_1.abstractmethod

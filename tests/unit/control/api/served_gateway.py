@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 from prism.agent.v1 import agent_pb2_grpc
 
@@ -19,9 +20,12 @@ class View:
 
 
 @asynccontextmanager
-async def served(control: Control, view: View | None = None) -> AsyncIterator[str]:
+async def served(
+    control: Control, view: View | None = None, barrier: AsyncMock | None = None
+) -> AsyncIterator[str]:
     """Serve AgentGateway for the block; yield its address."""
     add = agent_pb2_grpc.add_AgentGatewayServicer_to_server
-    servicer = GatewayServicer(view or View(), control.dispatcher, lambda: control.machine)
+    barrier = barrier or AsyncMock()
+    servicer = GatewayServicer(view or View(), control.dispatcher, lambda: control.machine, barrier)
     async with serving(add, servicer, PeerRole.AGENT) as server:
         yield str(server.address)

@@ -255,6 +255,25 @@ async def test_certificate_of_a_node_registers_only_that_node(
             assert refused.status_code is grpc.StatusCode.PERMISSION_DENIED
             assert "is for node other, not for worker" in refused.message
         assert (await answer("agent-other", "other", "nd-00000000000000000002")).HasField("welcome")
+        # The same rules decide who can hold its lease.
+        for certificate in ("agent", "agent-other"):
+            tls.set_identity(PeerRole.AGENT, certificates.files(tmp_path, certificate))
+            assert (await failure(_hold(address))).status_code is grpc.StatusCode.PERMISSION_DENIED
+        tls.set_identity(PeerRole.AGENT, certificates.files(tmp_path, "agent-worker"))
+        assert (await _hold(address)).lease.seconds == 15
+
+
+async def _hold(address: str) -> agent_pb2.HoldLeaseResponse:
+    request = agent_pb2.HoldLeaseRequest(node_id=NODE_ID, incarnation="i1")
+    async with channels.open_channel(address) as channel:
+        return await agent_pb2_grpc.AgentGatewayStub(channel).HoldLease(request, timeout=30)
+
+
+async def test_a_leader_that_was_replaced_unnoticed_holds_no_lease(control: Control) -> None:
+    view = View()
+    majority = AsyncMock(side_effect=lambda: setattr(view, "leads", False))
+    async with served(control, view, majority) as address:
+        assert (await failure(_hold(address))).reason == "NOT_LEADER"
 
 
 async def test_node_of_another_cluster_is_not_registered(

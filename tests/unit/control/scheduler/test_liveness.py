@@ -134,3 +134,31 @@ def test_a_registration_also_delays_a_loss_that_is_due_already():
     leader.now_ms = LOSE_MS
     leader.liveness.registration_started("n1")
     assert leader.until(2 * LOSE_MS) == []
+
+
+def test_a_held_node_is_suspect_and_is_lost_a_whole_lease_after_two_minutes():
+    leader = Leader()
+    assert leader.liveness.hold("n1", "another", 0) is None
+    decided = []
+    for now_ms in range(10_000, 120_001, 10_000):
+        decided += leader.until(now_ms)
+        assert leader.liveness.hold("n1", "i1", now_ms) == 15_000
+    assert decided == [c.SuspectNode("n1", "i1", WALL)]
+    assert leader.until(120_000 + LOSE_MS - 500) == []
+    assert leader.liveness.hold("n1", "i1", leader.now_ms) is None
+    assert leader.until(120_000 + LOSE_MS) == [c.LoseNode("n1", "i1", WALL)]
+
+
+def test_a_hold_does_not_postpone_the_loss_after_a_later_heartbeat():
+    leader = Leader()
+    leader.until(10_000)
+    leader.liveness.hold("n1", "i1", 10_000)
+    leader.until(11_000, heartbeats=("n1",))
+    assert isinstance(leader.until(11_000 + LOSE_MS)[-1], c.LoseNode)
+
+
+def test_a_node_whose_loss_is_proposed_cannot_be_held():
+    leader = Leader()
+    leader.until(LOSE_MS - 500)
+    assert leader.liveness.tick(LOSE_MS, WALL)
+    assert leader.liveness.hold("n1", "i1", LOSE_MS) is None
