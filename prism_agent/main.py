@@ -214,7 +214,7 @@ def _read_node_id(data_dir: Path) -> str:
 )
 @click.option(
     "--direct-port",
-    type=click.IntRange(0, 65535),
+    type=settings.IntegerRange(0, 65535),
     default=0,
     help="Port at which gateways connect to servers in sandboxes. If a firewall blocks it, the "
     "connections pass a control node, which is slower.  "
@@ -270,7 +270,7 @@ def _read_node_id(data_dir: Path) -> str:
 @click.option("--label", multiple=True, metavar="K=V", help="Label of this node; repeatable.")
 @click.option(
     "--slots",
-    type=int,
+    type=settings.Integer(),
     default=None,
     help="Maximum number of sandboxes.  [default: one for each 16 MiB of memory]",
 )
@@ -354,7 +354,7 @@ def _read_node_id(data_dir: Path) -> str:
 )
 @click.option(
     "--max-starts",
-    type=int,
+    type=settings.Integer(),
     default=limits.STARTS_MAX_DEFAULT,
     show_default=True,
     help="Maximum number of sandboxes that start at the same time.",
@@ -402,6 +402,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     if runs_programs(agent_settings.runtime):
         data_dir = None if should_probe else agent_settings.data_dir
         _become_root_of_namespace(data_dir, is_purge=should_purge)
+    log.start()
     if should_probe:
         return 0 if asyncio.run(selftest(agent_settings.runtime, agent_settings.vm)) else 1
     if not should_purge:

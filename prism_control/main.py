@@ -89,7 +89,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 @click.option("--bootstrap", is_flag=True, help="Create a cluster with only this control node.")
 @click.option(
     "--bootstrap-expect",
-    type=click.IntRange(1, VOTERS_MAX),
+    type=settings.IntegerRange(1, VOTERS_MAX),
     default=None,
     metavar="N",
     help="Create a cluster of the N control nodes in --join. Start them in any order.",
@@ -141,7 +141,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @click.option(
     "--create-queue-size",
-    type=click.IntRange(1, 1_000_000),
+    type=settings.IntegerRange(1, 1_000_000),
     default=12_000,
     show_default=True,
     help="Maximum number of waiting create requests. Further ones fail with QUEUE_FULL and the "
@@ -149,21 +149,21 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @click.option(
     "--delete-queue-size",
-    type=click.IntRange(1, 1_000_000),
+    type=settings.IntegerRange(1, 1_000_000),
     default=22_000,
     show_default=True,
     help="The same limit for delete requests.",
 )
 @click.option(
     "--batch-threshold",
-    type=click.IntRange(0, 1_000_000),
+    type=settings.IntegerRange(0, 1_000_000),
     default=50,
     show_default=True,
     help="Batch requests when more than this many are waiting.",
 )
 @click.option(
     "--batch-interval-ms",
-    type=click.IntRange(0, 60_000),
+    type=settings.IntegerRange(0, 60_000),
     default=250,
     show_default=True,
     help="Also batch requests that arrive within this time of each other. 0: never.",
@@ -198,7 +198,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @click.option(
     "--copies",
-    type=click.IntRange(min=1, max=9),
+    type=settings.IntegerRange(min=1, max=9),
     default=2,
     metavar="N",
     help="How many nodes keep each new snapshot, and each image that is built, committed, "
@@ -206,7 +206,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @click.option(
     "--archive-delay",
-    type=click.IntRange(min=0),
+    type=settings.IntegerRange(min=0),
     default=1800,
     show_default=True,
     metavar="SECONDS",
@@ -215,7 +215,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @click.option(
     "--cleanup-delay",
-    type=click.IntRange(min=1),
+    type=settings.IntegerRange(min=1),
     default=3600,
     show_default=True,
     metavar="SECONDS",
@@ -224,7 +224,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 )
 @click.option(
     "--cost-max",
-    type=click.IntRange(min=0),
+    type=settings.IntegerRange(min=0),
     default=0,
     metavar="N",
     help="Maximum hourly cost of the nodes of all node groups, in the unit of their "
@@ -240,7 +240,10 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
 @settings.audit_options
 @settings.trace_options
 @click.option(
-    "--snapshot-entries", type=click.IntRange(1, 1_000_000), default=SNAPSHOT_ENTRIES, hidden=True
+    "--snapshot-entries",
+    type=settings.IntegerRange(1, 1_000_000),
+    default=SNAPSHOT_ENTRIES,
+    hidden=True,
 )
 @settings.common_options
 def command(
@@ -257,6 +260,7 @@ def command(
     """
     if click.get_current_context().invoked_subcommand is not None:
         log.configure(log_level, log_format, log_file)
+        log.start()
         return 0
     settings.check_private_paths()
     settings.hide_join_secrets()
@@ -271,6 +275,7 @@ def command(
     _warn(node_settings)
     listening.warn_if_expiring()
     process.raise_priority()
+    log.start()
     memory.configure(_GC_THRESHOLDS)
     return uvloop.run(ControlNode(node_settings).run())
 

@@ -7,8 +7,6 @@ Both control nodes record a forwarded call. Otherwise a client could hide by cla
 """
 
 import json
-import logging
-import os
 import time
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
@@ -22,12 +20,11 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 
 from prism_contract.egress import NAMES_MAX, PORT_RANGES_MAX, RULES_MAX
-from prism_contract.errors import PrismError, StartupError
+from prism_contract.errors import PrismError
 from prism_contract.limits import MOUNTS_MAX, SECRETS_PER_SANDBOX_MAX, VOLUMES_PER_SANDBOX_MAX
 from prism_contract.rpc.status import code_of
 from prism_daemon_base import caller, tokens
-
-logger = logging.getLogger(__name__)
+from prism_daemon_base.log_writer import FileWriter, StreamWriter
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
@@ -74,10 +71,12 @@ class AuditLog:
     """
 
     def __init__(self, path: str, *, with_reads: bool = False) -> None:
-        self._path = path
         self.with_reads = with_reads
-        self._file = 1 if path == "-" else _open(path)
-        self._is_failing = False
+        self._writer = (
+            StreamWriter("audit log", 1)
+            if path == "-"
+            else FileWriter("audit log", path, "--audit-log", mode=0o600)
+        )
         #: The second to which `_refusals` refers.
         self._second = 0
         #: Refused calls in that second, for the rate limit.
@@ -87,17 +86,8 @@ class AuditLog:
 
     def reopen(self) -> None:
         """Reopen the file after log rotation. If that fails, keep writing to the old file."""
-        if self._path == "-":
-            return
-        try:
-            new = _open(self._path)
-        except StartupError as error:
-            logger.error("%s", error.message)
-            return
-        # Keep the same file descriptor, because this runs in a signal handler and can interrupt a
-        # write.
-        os.dup2(new, self._file, inheritable=False)
-        os.close(new)
+        if isinstance(self._writer, FileWriter):
+            self._writer.reopen()
 
     def begin(self, path: str, context: Context) -> "AuditRecord":
         """Return a new audit record for a call that is starting.
@@ -119,7 +109,7 @@ class AuditLog:
         }
         self.write_refusal(fields)
 
-    def write_refusal(self, fields: dict[str, object]) -> bool:
+    def write_refusal(self, fields: dict[str, object]) -> None:
         """Write a line about a refused call, unless there were too many in this second."""
         second = int(time.monotonic())
         if second != self._second:
@@ -128,27 +118,16 @@ class AuditLog:
         self._refusals += 1
         if self._refusals > _REFUSALS_PER_S:
             self._skipped += 1
-            return True
+            return
         if self._skipped:
             fields["skipped_refusals"] = self._skipped
             self._skipped = 0
-        return self.write(fields)
+        self.write(fields)
 
-    def write(self, fields: dict[str, object]) -> bool:
-        """Write a line, and return whether the write succeeded."""
-        line = json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode(
-            errors="replace"
-        )
-        try:
-            # Use one system call per line, so that the lines of several processes are not
-            # interleaved.
-            is_written = os.write(self._file, line + b"\n") > len(line)
-        except OSError as error:
-            if not self._is_failing:
-                logger.error("--audit-log: cannot write %s: %s", self._path, error.strerror)
-            is_written = False
-        self._is_failing = not is_written
-        return is_written
+    def write(self, fields: dict[str, object]) -> None:
+        """Write a line without waiting. A line that cannot be written is counted."""
+        self._writer.start()  # not earlier: an agent must have only one thread while it starts
+        self._writer.write(json.dumps(fields, ensure_ascii=False, separators=(",", ":")) + "\n")
 
 
 class AuditRecord:
@@ -215,11 +194,12 @@ class AuditRecord:
         """Record the reason why the call failed."""
         self._reason = error.reason if error is not None else ""
 
-    def end(self, code: grpc.StatusCode) -> bool:
-        """Write the entry if this call is audited. Return False if the write failed."""
+    def end(self, code: grpc.StatusCode) -> None:
+        """Write the entry if this call is audited."""
         if code in _REFUSED:
-            return self._log.write_refusal(self._fields(code.name))
-        return not self._is_wanted or self._log.write(self._fields(code.name))
+            self._log.write_refusal(self._fields(code.name))
+        elif self._is_wanted:
+            self._log.write(self._fields(code.name))
 
     def _fields(self, result: str) -> dict[str, object]:
         who = self.caller or caller.identity.get()
@@ -264,13 +244,6 @@ def is_read(path: str) -> bool:
         path: "/package.Service/Method".
     """
     return path.rpartition("/")[2].startswith(_READS) or not path.startswith("/prism.")
-
-
-def _open(path: str) -> int:
-    try:
-        return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    except OSError as error:
-        raise StartupError(f"--audit-log: cannot write {path}: {error.strerror}") from None
 
 
 @lru_cache(maxsize=1024)

@@ -2,6 +2,7 @@
 
 import errno
 import logging
+import resource
 import socket
 import ssl
 import time
@@ -18,6 +19,10 @@ logger = logging.getLogger(__name__)
 
 #: The process warns at startup if its certificate expires within this time.
 _EXPIRES_SOON_S: Final = 30 * 86_400.0
+#: The share of a process's descriptors for the anonymous clients of one port. A daemon has 3 ports.
+_ANONYMOUS_SHARE: Final = 1 / 8
+#: With fewer places, ordinary clients would evict each other before their first call.
+_ANONYMOUS_MIN: Final = 16
 #: An address for documentation (RFC 5737). The route to it is the default route.
 _DEFAULT_ROUTE_PROBE: Final = "192.0.2.1"
 
@@ -57,6 +62,12 @@ def listen(address: Address, flag: str) -> list[socket.socket]:
         bound.append(created)
         port = created.getsockname()[1]
     return bound
+
+
+def anonymous_connections_max(wanted: int) -> int:
+    """Return a port's limit for clients without a token. It is lower if descriptors are few."""
+    files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return min(wanted, max(_ANONYMOUS_MIN, int(_ANONYMOUS_SHARE * files_max)))
 
 
 def check_port_free(address: Address, flag: str) -> None:

@@ -3,19 +3,21 @@
 import faulthandler
 import json
 import logging
-import logging.handlers
 import sys
 from datetime import UTC, datetime
 from typing import Final, Literal
 
-from prism_contract.errors import StartupError
+from prism_contract.limits import MIB
 from prism_daemon_base import caller
 from prism_daemon_base.cancellation import is_end_of_call
+from prism_daemon_base.log_writer import FileWriter, StreamWriter
 
 Format = Literal["console", "json"]
 LEVELS: Final = ("debug", "info", "warning", "error")
 #: Attributes that every log record has. All others were given by `extra`.
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+#: The size at which --log-file is rotated.
+_FILE_BYTES: Final = 10 * MIB
 
 
 class _Console(logging.Formatter):
@@ -54,7 +56,9 @@ def _extra_fields(record: logging.LogRecord) -> dict[str, object]:
 
 
 def configure(level: str, log_format: Format, file: str | None) -> None:
-    """Configure the root logger.
+    """Configure the root logger. From now on, neither it nor standard error blocks its caller.
+
+    Call `start` as soon as the process may have threads.
 
     Args:
         level: Least severe level to log; one of `LEVELS`.
@@ -67,16 +71,22 @@ def configure(level: str, log_format: Format, file: str | None) -> None:
     """
     if not faulthandler.is_enabled():
         faulthandler.enable(2)  # otherwise a crash in native code leaves nothing on standard error
+    if sys.stderr is sys.__stderr__:
+        sys.stderr = StreamWriter("log", 2)  # also for warnings and uncaught exceptions
     handler: logging.Handler = logging.StreamHandler(sys.stderr)
     if file:
-        try:
-            handler = logging.handlers.RotatingFileHandler(
-                file, maxBytes=10 * 2**20, backupCount=3, encoding="utf-8"
-            )
-        except OSError as error:
-            raise StartupError(f"--log-file: cannot write {file}: {error.strerror}") from None
+        writer = FileWriter("log", file, "--log-file", mode=0o666, rotate_bytes=_FILE_BYTES)
+        handler = logging.StreamHandler(writer)
     handler.setFormatter(_Json() if log_format == "json" else _Console())
     logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
+
+
+def start() -> None:
+    """Start the threads that write queued lines."""
+    streams = (getattr(it, "stream", None) for it in logging.getLogger().handlers)
+    for stream in (sys.stderr, *streams):
+        if isinstance(stream, StreamWriter | FileWriter):
+            stream.start()

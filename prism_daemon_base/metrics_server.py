@@ -1,29 +1,48 @@
 """HTTP server for Prometheus metrics and for liveness and readiness probes."""
 
-import http.server
+import asyncio
 import logging
+import re
 import resource
 import socket
-import socketserver
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
+from typing import Final, NamedTuple
 
 from prometheus_client import CollectorRegistry, Gauge, disable_created_metrics
-from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.exposition import choose_encoder
 
 from prism_contract.addresses import Address
 from prism_contract.rpc import tls
 from prism_daemon_base.limit_use import LimitUse
-from prism_daemon_base.listening import check_port_free
+from prism_daemon_base.listening import anonymous_connections_max, listen
+from prism_daemon_base.log_writer import lost_lines
 
 logger = logging.getLogger(__name__)
 
 #: Without this, each counter and histogram has an additional `_created` series.
 disable_created_metrics()  # type: ignore[no-untyped-call]
+
+#: Open connections. A new one evicts another, so that slow clients cannot lock probes out.
+CONNECTIONS_MAX: Final = 32
+#: Connections that can wait in the kernel, where they need no descriptor.
+_BACKLOG: Final = 1024
+#: The time that a client has for its request, and again for reading the response.
+_TIMEOUT_S: Final = 10
+#: A request of Prometheus has about 400 bytes. Browsers add their cookies.
+_REQUEST_BYTES_MAX: Final = 16 * 1024
+#: Delay after a failed `accept`, for example when the process has no free descriptor.
+_RETRY_S: Final = 0.1
+_REQUEST_LINE: Final = re.compile(r"(?:GET|HEAD) ([^?\s]+)")
+_ACCEPT: Final = re.compile(r"\naccept: *([^\r\n]*)", re.IGNORECASE)
 
 #: Returns whether the process is ready, and an explanation.
 Readiness = Callable[[], tuple[bool, str]]
@@ -61,88 +80,74 @@ def open_files(share: float = 1.0) -> LimitUse:
     return LimitUse("open_files", count, int(share * files_max))
 
 
-class _Server(http.server.ThreadingHTTPServer):
-    daemon_threads = True
+class LostLines:
+    """Exports how many lines the logs of this process have lost."""
 
-    def __init__(self, address: Address, registry: CollectorRegistry, ready: Readiness) -> None:
-        self.address_family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-        self.registry = registry
-        self.ready = ready
-        super().__init__((address.host, address.port), _Handler)
-
-    def server_bind(self) -> None:
-        """Bind the port. HTTPServer would also look up the host name, which can take seconds."""
-        socketserver.TCPServer.server_bind(self)
-
-    def handle_error(self, request: object, client_address: object) -> None:
-        """Log failed requests at debug level. The default prints them to standard error."""
-        logger.debug("HTTP request of %s failed", client_address, exc_info=True)
+    def collect(self) -> Iterator[CounterMetricFamily]:
+        """Yield a counter for each log."""
+        for name, log in (("prism_log_lost_total", "log"), ("prism_audit_lost_total", "audit log")):
+            text = f"Lines that could not be written to the {log}."
+            yield CounterMetricFamily(name, text, value=lost_lines[log])
 
 
-class _Handler(http.server.BaseHTTPRequestHandler):
-    server: _Server
-    #: Timeout in seconds, so that a client that stalls does not occupy its thread forever.
-    timeout = 10
+@dataclass(slots=True)
+class _Client:
+    connection: socket.socket
+    host: str
+    has_asked: bool = False
 
-    def do_GET(self) -> None:
-        path = self.path.partition("?")[0]
-        if path == "/metrics":
-            encode, content_type = choose_encoder(self.headers.get("Accept", ""))
-            self._reply(HTTPStatus.OK, encode(self.server.registry), content_type)
-        elif path == "/healthz":
-            self._reply(HTTPStatus.OK, b"ok\n")
-        elif path == "/readyz":
-            ready, text = self.server.ready()
-            status = HTTPStatus.OK if ready else HTTPStatus.SERVICE_UNAVAILABLE
-            self._reply(status, f"{text}\n".encode())
-        else:
-            self._reply(HTTPStatus.NOT_FOUND, b"not found; use /metrics, /healthz or /readyz\n")
 
-    do_HEAD = do_GET  # noqa: N815
-
-    def _reply(
-        self, status: HTTPStatus, body: bytes, content_type: str = "text/plain; charset=utf-8"
-    ) -> None:
-        self.send_response(status)
-        self.send_header("Content-Type", content_type)
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        if self.command != "HEAD":
-            self.wfile.write(body)
-
-    def log_message(self, format: str, *args: object) -> None:
-        """Do not log successful requests."""
+class _Response(NamedTuple):
+    status: HTTPStatus
+    body: bytes
+    content_type: str = "text/plain; charset=utf-8"
 
 
 class MetricsServer:
-    """Serves /metrics, /healthz and /readyz over HTTP.
+    """Serves /metrics, /healthz and /readyz over HTTP, with one request for each connection.
 
-    The server has its own thread, so that it and the event loop do not delay each other.
+    One thread serves all connections, so probes get an answer while the daemon's loop is blocked.
+    A second thread collects the metrics, so a scrape does not delay a probe.
 
     Args:
         address: Address to listen on; with port 0 the system chooses the port.
         flag: The flag that gave the address, for error messages.
         registry: The metrics to serve.
         ready: Called by each request to /readyz, in the thread of the server.
+        problem: Returns why both probes must fail, or None. Called in the same thread.
 
     Raises:
         StartupError: The address cannot be bound.
     """
 
     def __init__(
-        self, address: Address, flag: str, registry: CollectorRegistry, ready: Readiness
+        self,
+        address: Address,
+        flag: str,
+        registry: CollectorRegistry,
+        ready: Readiness,
+        problem: Callable[[], str | None],
     ) -> None:
-        check_port_free(address, flag)
+        self._listeners = listen(address, flag)
+        self.address = Address(address.host, self._listeners[0].getsockname()[1])
+        registry.register(LostLines())
         if tls.is_enabled():
             Gauge(
                 "prism_tls_certificate_expiry_seconds",
                 "Time until the TLS certificate of this process expires.",
                 registry=registry,
             ).set_function(lambda: (tls.expire_time_s() or 0.0) - time.time())
-        self._server = _Server(address, registry, ready)
-        self.address = Address(address.host, self._server.server_address[1])
+        self._registry = registry
+        self._ready = ready
+        self._problem = problem
+        #: The oldest first.
+        self._clients: dict[asyncio.Task[None], _Client] = {}
+        self._collector = ThreadPoolExecutor(1, "scrapes")
+        #: When the last collection began, and its result.
+        self._collected = (0.0, _Response(HTTPStatus.OK, b""))
+        self._stopped = Future[None]()
         self._thread = threading.Thread(
-            target=self._server.serve_forever, args=(0.1,), name="metrics", daemon=True
+            target=lambda: asyncio.run(self._run()), name="metrics", daemon=True
         )
 
     def start(self) -> None:
@@ -152,6 +157,98 @@ class MetricsServer:
     def stop(self) -> None:
         """Stop serving and close the port. Also works if `start` was not called."""
         if self._thread.is_alive():
-            self._server.shutdown()
+            self._stopped.set_result(None)
             self._thread.join()
-        self._server.server_close()
+        self._collector.shutdown(wait=False)
+        for each in self._listeners:
+            each.close()
+
+    async def _run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            accepting = [tasks.create_task(self._accept(it, tasks)) for it in self._listeners]
+            await asyncio.wrap_future(self._stopped)
+            for task in (*accepting, *self._clients):
+                task.cancel()
+
+    async def _accept(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
+        listener.setblocking(False)
+        # The kernel keeps a connection until it has data, so a probe arrives with its request.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, _TIMEOUT_S)
+        listener.listen(_BACKLOG)
+        while True:
+            try:
+                connection, (host, *_) = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError:
+                await asyncio.sleep(_RETRY_S)
+                continue
+            if len(self._clients) >= anonymous_connections_max(CONNECTIONS_MAX):
+                self._evict()
+            client = _Client(connection, host)
+            task = tasks.create_task(self._serve(client))
+            self._clients[task] = client
+            task.add_done_callback(partial(self._close, client))
+            await asyncio.sleep(0)  # `sock_accept` does not wait while there are connections
+
+    def _evict(self) -> None:
+        """End the oldest connection of the host that has most, if possible one without request."""
+        clients = self._clients
+        counts = Counter(it.host for it in clients.values())
+        task = min(clients, key=lambda it: (-counts[clients[it].host], clients[it].has_asked))
+        del clients[task]
+        task.cancel()
+
+    def _close(self, client: _Client, task: asyncio.Task[None]) -> None:
+        self._clients.pop(task, None)
+        client.connection.close()
+
+    async def _serve(self, client: _Client) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            request = b""
+            async with asyncio.timeout(_TIMEOUT_S):
+                while b"\n\r\n" not in request and b"\n\n" not in request:
+                    data = await loop.sock_recv(client.connection, _REQUEST_BYTES_MAX)
+                    request += data
+                    if not data or len(request) > _REQUEST_BYTES_MAX:
+                        return
+            client.has_asked = True
+            status, body, content_type = await self._answer(request.decode("latin-1"))
+            head = (
+                f"HTTP/1.0 {status.value} {status.phrase}\r\nContent-Type: {content_type}\r\n"
+                f"Content-Length: {len(body)}\r\n\r\n"
+            ).encode()
+            async with asyncio.timeout(_TIMEOUT_S):
+                is_head = request.startswith(b"HEAD")
+                await loop.sock_sendall(client.connection, head if is_head else head + body)
+        except Exception:  # no request may end the server
+            logger.debug("HTTP request of %s failed", client.host, exc_info=True)
+
+    async def _answer(self, request: str) -> _Response:
+        if not (line := _REQUEST_LINE.match(request)):
+            return _Response(HTTPStatus.NOT_IMPLEMENTED, b"use GET or HEAD\n")
+        path = line[1]
+        if path == "/metrics":
+            accept = _ACCEPT.search(request)
+            return await asyncio.get_running_loop().run_in_executor(
+                self._collector, self._collect, accept[1] if accept else "", time.monotonic()
+            )
+        if path not in ("/healthz", "/readyz"):
+            text = "not found; use /metrics, /healthz or /readyz"
+            status = HTTPStatus.NOT_FOUND
+        elif problem := self._problem():
+            text = problem
+            status = HTTPStatus.SERVICE_UNAVAILABLE
+        else:
+            is_good, text = self._ready() if path == "/readyz" else (True, "ok")
+            status = HTTPStatus.OK if is_good else HTTPStatus.SERVICE_UNAVAILABLE
+        return _Response(status, f"{text}\n".encode())
+
+    def _collect(self, accept: str, asked_s: float) -> _Response:
+        """Return the metrics. Requests that have waited together share one collection."""
+        encode, content_type = choose_encoder(accept)
+        began_s, response = self._collected
+        if began_s <= asked_s or response.content_type != content_type:
+            began_s = time.monotonic()
+            response = _Response(HTTPStatus.OK, encode(self._registry), content_type)
+            self._collected = (began_s, response)
+        return response

@@ -1,6 +1,6 @@
 """Sets up a daemon's process: resource limits, privileges, CPU priority and file locks.
 
-Also notifies systemd that the daemon is ready, and exits the process.
+Also exits the process.
 """
 
 import atexit
@@ -12,7 +12,6 @@ import logging
 import os
 import resource
 import signal
-import socket
 import struct
 import sys
 import threading
@@ -34,8 +33,6 @@ _PR_SET_DUMPABLE: Final = 4
 _PR_SET_NO_NEW_PRIVS: Final = 38
 #: The format of the arguments of `capget` and `capset`.
 CAPABILITY_VERSION: Final = 0x2008_0522
-#: The environment variable with the address of systemd's notification socket.
-_NOTIFY_VARIABLE: Final = "NOTIFY_SOCKET"
 #: The niceness of a control node, as for the command `nice`. If CPU time is short, the control node
 #: gets twice as much as a process with niceness 0. At 0, a busy cluster did not recover from a
 #: failover. At -10, the control node woke up for each event, and bursts were half as fast.
@@ -146,21 +143,6 @@ def take_lock(file: int) -> None:
             return
 
 
-def notify_ready() -> None:
-    """Report that this process accepts requests. Does nothing if systemd does not wait for it."""
-    # Remove the variable, so that no program in a sandbox inherits it.
-    address = os.environ.pop(_NOTIFY_VARIABLE, "")
-    if not address:
-        return
-    if address.startswith("@"):  # an abstract address
-        address = f"\0{address[1:]}"
-    with (
-        contextlib.suppress(OSError),
-        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel,
-    ):
-        channel.sendto(b"READY=1", address)
-
-
 def raise_priority() -> None:
     """Set the niceness of this process, unless somebody has chosen one.
 
@@ -192,7 +174,7 @@ def end(status: int, *, wait_for_threads: bool = True) -> NoReturn:
     """
     if wait_for_threads:
         threading._shutdown()  # type: ignore[attr-defined]  # also ends idle thread pools
-    atexit._run_exitfuncs()  # sends the last traces
+    atexit._run_exitfuncs()  # sends the last traces and log lines
     for stream in filter(None, (sys.stdout, sys.stderr)):
         with contextlib.suppress(OSError):  # the other end of the pipe is closed
             stream.flush()

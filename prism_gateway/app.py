@@ -13,8 +13,9 @@ from prism_contract import trace_context
 from prism_contract.causes import KNOWN_RECOVERIES, RETRY_AGE
 from prism_contract.errors import PrismError
 from prism_contract.rpc import channels
-from prism_daemon_base import caller, tracing
-from prism_daemon_base.metrics_server import LimitGauges, open_files
+from prism_daemon_base import caller, loop_turns, tracing
+from prism_daemon_base.metrics_server import LimitGauges, LostLines, open_files
+from prism_daemon_base.watchdog import Watchdog
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b.api.service import SandboxApi
 from prism_gateway.e2b.envd import connect
@@ -38,6 +39,7 @@ from prism_gateway.responses import (
     RefusedError,
     Scope,
     Send,
+    check_method,
     send_error,
     send_response,
 )
@@ -86,7 +88,9 @@ class GatewayApp:
         builds_max: int,
         run_code: RunCodeService,
     ) -> None:
+        self.watchdog = Watchdog()
         self.metrics = GatewayMetrics()
+        self.metrics.registry.register(LostLines())
         self.metrics.registry.register(LimitGauges(lambda: [cluster.limit_use(), open_files()]))
         self._mcp = McpService(cluster, e2b.domain)
         self._cluster = cluster
@@ -156,7 +160,7 @@ class GatewayApp:
                 check_host(Headers(scope["headers"]), self._domain)
             with self.metrics.open_requests.labels(name).track_inprogress():
                 async with self._keys.request():
-                    await service(scope, receive, watched_send)
+                    await loop_turns.metered(_serve(service, scope, receive, watched_send))
         except DisconnectedError:
             pass
         except PrismError as error:
@@ -215,7 +219,12 @@ class GatewayApp:
             return "envd", self._envd.serve_signed
         if self._console.serves(path):
             return "console", self._console
+        if path in ("/healthz", "/readyz") and (problem := self.watchdog.problem()):
+            body = f"{problem}\n".encode()
+            return "gateway", lambda _scope, _receive, send: send_response(send, 503, body, _TEXT)
         handlers = {"/healthz": _answer_health, "/readyz": self._ready, "/metrics": self._metrics}
+        if path in handlers:
+            check_method(scope, "GET", "HEAD")
         return "gateway", handlers.get(path, _refuse_unknown)
 
     async def _ready(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -231,6 +240,11 @@ class GatewayApp:
         del receive
         encode, content_type = choose_encoder(Headers(scope["headers"]).get("accept"))
         await send_response(send, 200, encode(self.metrics.registry), content_type.encode())
+
+
+async def _serve(service: Service, scope: Scope, receive: Receive, send: Send) -> None:
+    loop_turns.payer.set(None)  # the connection's previous request may have had one
+    await service(scope, receive, send)
 
 
 def _begin_request(scope: Scope) -> str:

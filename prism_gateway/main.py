@@ -74,7 +74,7 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
 )
 @click.option(
     "--connections-max",
-    type=click.IntRange(1, 100_000),
+    type=settings.IntegerRange(1, 100_000),
     default=10_000,
     show_default=True,
     help="Maximum number of connections. When it is reached, the gateway closes those that wait "
@@ -82,7 +82,7 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
 )
 @click.option(
     "--port-idle-timeout",
-    type=click.IntRange(1, 7 * 24 * 3600),
+    type=settings.IntegerRange(1, 7 * 24 * 3600),
     default=3600,
     show_default=True,
     metavar="SECONDS",
@@ -117,7 +117,7 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
 )
 @click.option(
     "--e2b-builds",
-    type=click.IntRange(2, 1000),
+    type=settings.IntegerRange(2, 1000),
     default=8,
     show_default=True,
     help="How many E2B templates are built at the same time; others wait. The gateway starts a "
@@ -131,7 +131,7 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
 )
 @click.option(
     "--run-code-wait",
-    type=click.IntRange(0, 24 * 3600),
+    type=settings.IntegerRange(0, 24 * 3600),
     default=1800,
     show_default=True,
     metavar="SECONDS",
@@ -166,6 +166,8 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     from prism_gateway.server import GatewaySettings, read_secret, serve
 
     settings.check_private_paths()
+    log.configure(log_level, log_format, log_file)
+    log.start()
     listen = parse_address(flags["listen"], "--listen", _PORT)
     if not listen.is_loopback:
         if not flags["insecure"]:
@@ -179,7 +181,6 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     if not _DOMAIN.fullmatch(domain):
         raise InvalidArgumentError(f"--domain: {domain} is not a domain, such as example.org")
     history_s = _parse_history(flags["e2b_history"])
-    log.configure(log_level, log_format, log_file)
     cluster = _find_cluster(flags["api"], wait=flags["wait_for_token"])
     if any(each.startswith(SOCKET_PREFIX) for each in cluster.addresses):
         raise InvalidArgumentError(

@@ -1,6 +1,7 @@
 """The HTTP protocol of the server. It limits the memory and connections that clients can hold."""
 
 import asyncio
+import resource
 from typing import Any, Final
 
 import httptools
@@ -10,7 +11,7 @@ from wsproto import WSConnection
 from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
 
 from prism_contract.limits import KIB
-from prism_gateway.request_buffers import RequestBufferCounter
+from prism_gateway.request_buffers import RequestBufferCounter, awaited_bodies
 from prism_gateway.websocket_turns import PAUSE_S, TurnSocket
 
 #: Maximum size of the request line and the headers.
@@ -79,8 +80,11 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         super().connection_made(transport)
         self._stored = RequestBufferCounter(transport.abort)
         self._start_timer()
-        if self.limit_concurrency is not None and len(self.connections) >= self.limit_concurrency:
-            self._evict_idle(self.limit_concurrency)
+        # Idle connections must leave descriptors for new clients, and for calls to the cluster.
+        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        limit = min(self.limit_concurrency or files_max, files_max // 2)
+        if len(self.connections) >= limit:
+            self._evict_idle(limit)
 
     def _evict_idle(self, limit: int) -> None:
         """Evict the connections that have been idle for longest.
@@ -90,11 +94,18 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         idle = [
             each
             for each in self.connections
-            if isinstance(each, LimitedProtocol) and each is not self and each.is_idle
+            if isinstance(each, LimitedProtocol) and each is not self and each.is_evictable
         ]
         idle.sort(key=lambda each: each._used_s)
         for each in idle[: len(self.connections) - limit + 1 + int(limit * _EVICTED_FRACTION)]:
             each.transport.close()
+
+    @property
+    def is_evictable(self) -> bool:
+        """Whether the client is idle, or is not authenticated and has not sent its whole body."""
+        cycle = self.cycle
+        owes_body = cycle is not None and cycle.more_body and cycle.receive in awaited_bodies
+        return self.is_idle or (owes_body and not self.transport.is_closing())
 
     @property
     def is_idle(self) -> bool:
@@ -227,15 +238,13 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._stored = RequestBufferCounter(self._refuse)
-        self._has_message = False
+        #: Whether the application has sent a message. Until then, the token may be wrong.
+        self._is_answered = False
 
     def handle_message(self, event: TextMessage | BytesMessage) -> None:
         """Buffer a part of a message, unless clients already use too much memory."""
         super().handle_message(event)
-        if self._has_message:
-            return  # the application has checked the client
-        self._has_message = event.message_finished
-        if self._stored.set(self.buffer.length):
+        if not self._is_answered and self._stored.set(self.buffer.length):
             self._refuse()
 
     def _refuse(self) -> None:
@@ -279,6 +288,9 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
 
     async def send(self, message: Any) -> None:
         """Send a message of the application."""
+        if message["type"] == "websocket.send" and not self._is_answered:
+            self._is_answered = True
+            self._stored.set(0)
         await super().send(message)
         if isinstance(self.conn, WSConnection) and self.conn.connection is not None:
             self.conn = TurnSocket.of(self.conn.connection)  # type: ignore[assignment]  # it has the same methods

@@ -16,6 +16,9 @@ _LOW_WATERMARK_BYTES: Final = 48 * MIB
 #: The age at which a request reaches its maximum weight for eviction.
 _AGE_MAX_S: Final = 30.0
 
+#: The `receive` functions of the unauthenticated requests whose body has not arrived completely.
+awaited_bodies: Final = set[object]()
+
 
 class RequestBufferCounter:
     """Counts the data of one request or WebSocket message that has not arrived completely.

@@ -11,7 +11,8 @@ import grpc
 from prism_contract.errors import PrismError
 from prism_contract.limits import KIB, MIB
 from prism_contract.rpc.status import RemoteError, code_of
-from prism_gateway.request_buffers import RequestBufferCounter
+from prism_daemon_base import loop_turns
+from prism_gateway.request_buffers import RequestBufferCounter, awaited_bodies
 
 #: Timeout for a request body of up to a few megabytes. Slow clients must not use up the
 #: connections.
@@ -19,8 +20,8 @@ _BODY_TIMEOUT_S: Final = 30.0
 #: Limit for the total size of all incomplete request bodies. Small bodies do not count, so they
 #: always pass.
 _BODIES_BYTES_MAX: Final = 128 * MIB
-#: A body up to this size counts as small.
-_SMALL_BODY_BYTES: Final = 16 * KIB
+#: A body up to this size counts as small. Parsing a larger one can take many milliseconds.
+LARGE_BYTES: Final = 16 * KIB
 
 #: The header of responses that must not be cached.
 NO_STORE: Final = (b"cache-control", b"no-store")
@@ -71,6 +72,12 @@ class DisconnectedError(Exception):
     """The client has disconnected, or the program has closed the connection. Send no more."""
 
 
+def check_method(scope: Scope, *allowed: str) -> None:
+    """Raise a RefusedError unless a request has one of these methods."""
+    if (method := scope["method"]) not in allowed:
+        raise RefusedError(405, f"{method} is not possible here; use {' or '.join(allowed)}")
+
+
 def grpc_code(error: PrismError) -> grpc.StatusCode:
     """Return the gRPC status of an error, also if another process has reported it."""
     return error.status_code if isinstance(error, RemoteError) else code_of(error)
@@ -117,7 +124,7 @@ class BodyMemory:
         Raises:
             RefusedError: The bodies of all requests together need too much memory.
         """
-        size = size if size > _SMALL_BODY_BYTES else 0
+        size = size if size > LARGE_BYTES else 0
         BodyMemory._used_bytes += size - self._bytes
         self._bytes = size
         if size and BodyMemory._used_bytes > _BODIES_BYTES_MAX:
@@ -135,6 +142,7 @@ async def read_chunks(receive: Receive) -> AsyncIterator[bytes]:
         if message["type"] == "http.disconnect":
             raise DisconnectedError
         if body := message.get("body", b""):
+            await loop_turns.checkpoint()
             yield body
         if not message.get("more_body", False):
             return
@@ -154,6 +162,8 @@ async def read_body(receive: Receive, limit: int, *, is_authenticated: bool = Fa
     body = bytearray()
     timeout = asyncio.timeout(_BODY_TIMEOUT_S)
     stored = RequestBufferCounter(lambda: timeout.reschedule(0))
+    if not is_authenticated:
+        awaited_bodies.add(receive)
     try:
         with BodyMemory() as memory:
             async with timeout:
@@ -172,6 +182,7 @@ async def read_body(receive: Receive, limit: int, *, is_authenticated: bool = Fa
         raise RefusedError(408, "the request did not arrive in time") from None
     finally:
         stored.set(0)
+        awaited_bodies.discard(receive)
     return bytes(body)
 
 
@@ -251,7 +262,7 @@ async def run_until_first_ends(*work: Coroutine[Any, Any, None]) -> None:
 async def _collect_error(work: Coroutine[Any, Any, None]) -> Exception | None:
     """Return the error of a coroutine. A task group would wrap it, and cancel its own task."""
     try:
-        await work
+        await loop_turns.metered(work)
     except Exception as error:  # noqa: BLE001 - it is raised again
         return error
     return None

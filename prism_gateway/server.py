@@ -17,7 +17,7 @@ from prism_client.config import ClientConfig
 from prism_contract.addresses import Address
 from prism_contract.errors import StartupError
 from prism_daemon_base.listening import check_port_free
-from prism_daemon_base.process import notify_ready
+from prism_daemon_base.watchdog import Watchdog
 from prism_gateway.app import GatewayApp
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b.access import Access
@@ -78,10 +78,15 @@ class GatewaySettings:
 class _Server(uvicorn.Server):
     """Leaves the signals to `serve`, which ends the process with the status 0."""
 
-    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Start to listen, and report it."""
-        await super().startup(sockets)
-        notify_ready()
+    def __init__(self, watchdog: Watchdog, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self._watchdog = watchdog
+
+    async def main_loop(self) -> None:
+        """Report that the server listens, and run until its shutdown begins."""
+        self._watchdog.notify_ready()
+        with self._watchdog.watching():
+            await super().main_loop()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -128,6 +133,7 @@ async def serve(settings: GatewaySettings) -> int:
         cluster, settings.domain, e2b, settings.port_idle_timeout_s, settings.e2b_builds, run_code
     )
     server = _Server(
+        app.watchdog,
         uvicorn.Config(
             app,
             interface="asgi3",
@@ -146,7 +152,7 @@ async def serve(settings: GatewaySettings) -> int:
             limit_concurrency=settings.connections_max,
             timeout_keep_alive=_KEEP_ALIVE_S,
             timeout_graceful_shutdown=_STOP_TIMEOUT_S,
-        )
+        ),
     )
     # The gateway logs failed requests itself.
     logging.getLogger("uvicorn").setLevel(logging.CRITICAL)

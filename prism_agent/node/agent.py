@@ -31,7 +31,7 @@ from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.listening import own_host
 from prism_daemon_base.metrics_server import MetricsServer
-from prism_daemon_base.process import notify_ready
+from prism_daemon_base.watchdog import Watchdog
 
 logger = logging.getLogger(__name__)
 
@@ -54,6 +54,7 @@ class Agent:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
+        self._watchdog = Watchdog()
         self._stop = asyncio.Event()
         self._started_s = time.monotonic()
         self.listening: Address | None = None
@@ -106,7 +107,9 @@ class Agent:
         self.listening = check.address = server.bind()
         self._settings = replace(settings, advertise=_advertised(settings, self.listening))
         try:
-            metrics_server = MetricsServer(settings.metrics, "--metrics", registry, self._ready)
+            metrics_server = MetricsServer(
+                settings.metrics, "--metrics", registry, self._ready, self._watchdog.problem
+            )
             try:
                 # First, because an earlier agent process may have left a sandbox's disk frozen.
                 await asyncio.to_thread(thaw_disks, data.frozen)
@@ -147,10 +150,11 @@ class Agent:
             group.create_task(sandboxes.run())
             await sandboxes.started.wait()
             await server.set_serving(True)
-            notify_ready()
+            self._watchdog.notify_ready()
             tasks = [group.create_task(run()) for run in built.background]
             tasks.append(group.create_task(memory.release_periodically()))
-            await self._stop.wait()
+            with self._watchdog.watching():
+                await self._stop.wait()
             logger.info("stopping", extra={"sandboxes": settings.on_exit})
             for task in tasks:
                 task.cancel()

@@ -17,6 +17,7 @@ from prism_contract.limits import MIB
 from prism_control.archive import protocol
 from prism_control.archive.protocol import SIZE, Query, Reply, Update
 from prism_control.state.archive import PartRow
+from prism_daemon_base.helper_log import HelperLog
 from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
@@ -52,6 +53,9 @@ class Index:
         self._queue = asyncio.Queue[_Job]()
         self._turns = WeakValueDictionary[str, asyncio.Lock]()
         self._worker: asyncio.subprocess.Process | None = None
+        self._log = HelperLog("the worker of the index")
+        #: Closes the standard error of the worker.
+        self._errors = contextlib.ExitStack()
         #: By owner: the parts that the worker has last got.
         self._manifests: dict[str, Sequence[PartRow] | None] = {}
 
@@ -118,6 +122,7 @@ class Index:
             str(self.directory),
             stdin=pipe,
             stdout=pipe,
+            stderr=self._errors.enter_context(self._log.pipe()),
             start_new_session=True,
             env={name: os.environ[name] for name in _VARIABLES if name in os.environ},
         )
@@ -143,6 +148,10 @@ class Index:
         return reply
 
     async def _stop(self, grace_s: float) -> None:
+        with self._errors:
+            await self._stop_worker(grace_s)
+
+    async def _stop_worker(self, grace_s: float) -> None:
         if (worker := self._worker) is None or worker.stdin is None:
             return
         worker.stdin.close()

@@ -7,15 +7,18 @@ with the other control nodes, and the next `prismd` adopts it.
 import asyncio
 import logging
 import os
+import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final
 
 import psutil
 
 from prism_contract.addresses import Address, parse_address
+from prism_contract.numerals import parse_integer
+from prism_control.node.agent_heartbeats import AgentHeartbeats
 from prism_control.node.machine_tokens import AGENT_TOKEN_FILE
 from prism_control.node.settings import API_PORT, NodeSettings
 from prism_control.raft.types import Member
@@ -32,6 +35,8 @@ _PAUSE_MIN_S: Final = 1.0
 #: The longest delay, for an agent that cannot work on this machine. A run that lasts longer than
 #: this resets the backoff.
 _PAUSE_MAX_S: Final = 300.0
+#: The time in which an agent that stands still can write its stacks, before it is killed.
+_ABORT_TIMEOUT_S: Final = 3.0
 #: With --on-exit=delete, an agent needs up to 30 s.
 _STOP_TIMEOUT_S: Final = 40.0
 
@@ -50,9 +55,10 @@ class LocalAgent:
         self._command = (*_PROGRAM, f"--data-dir={self._data_dir}", *_flags(settings, me))
         #: None if an earlier process has started the agent.
         self._child: subprocess.Popen[bytes] | None = None
+        self._has_stalled = False
 
     async def run(self, has_token: asyncio.Event) -> None:
-        """Start the agent, and restart it whenever it exits, until cancelled.
+        """Start the agent, and restart it whenever it exits or stands still, until cancelled.
 
         Args:
             has_token: Set when the agent's join token has been written. An agent that has run
@@ -65,13 +71,13 @@ class LocalAgent:
         while True:
             started_s = time.monotonic()
             try:
-                if self._find_process() is None:
-                    self._start()
+                with closing(AgentHeartbeats(self._data_dir)) as heartbeats:
+                    await self._run_once(heartbeats)
             except OSError as error:
-                logger.error("cannot start prism-agent: %s", error)
-            while self._find_process() is not None:  # noqa: ASYNC110 - may not be our child
-                await asyncio.sleep(_POLL_S)
-            if time.monotonic() - started_s > _PAUSE_MAX_S:
+                logger.error("cannot watch prism-agent: %s", error)
+            # After a stall, the next agent must renew the lease of the node in time.
+            if self._has_stalled or time.monotonic() - started_s > _PAUSE_MAX_S:
+                self._has_stalled = False
                 pause_s = _PAUSE_MIN_S
             logger.warning(
                 "the local prism-agent has ended, and starts again in %.0f s; if this machine "
@@ -81,28 +87,49 @@ class LocalAgent:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_MAX_S)
 
-    async def stop(self) -> None:
-        """End the agent. Its sandboxes keep running, unless it has --on-exit=delete."""
-        process = self._find_process()
-        if process is None:
-            return
-        end_s = time.monotonic() + _STOP_TIMEOUT_S
+    async def _run_once(self, heartbeats: AgentHeartbeats) -> None:
+        """Start or adopt the agent, and return when it has ended."""
+        try:
+            if self._find_process() is None:
+                self._start(heartbeats.environment)
+        except OSError as error:
+            logger.error("cannot start prism-agent: %s", error)
+        while (process := self._find_process()) is not None:
+            with suppress(psutil.Error):
+                # Count checks, not time: this process may have been stopped too.
+                is_stopped = process.status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+                if heartbeats.is_overdue(process.pid, 0 if is_stopped else _POLL_S):
+                    logger.error("the local prism-agent stands still, and is restarted")
+                    self._has_stalled = True
+                    await self._end(process, signal.SIGABRT, _ABORT_TIMEOUT_S)
+            await asyncio.sleep(_POLL_S)
+
+    async def _end(self, process: psutil.Process, number: int, timeout_s: float) -> None:
+        """Send a signal to the agent, and kill the agent if it does not end in time."""
+        end_s = time.monotonic() + timeout_s
         with suppress(psutil.Error):
-            process.terminate()
+            process.send_signal(number)
             while self._find_process() is not None:
                 if time.monotonic() > end_s:
                     process.kill()
                     break
                 await asyncio.sleep(0.02)
+
+    async def stop(self) -> None:
+        """End the agent. Its sandboxes keep running, unless it has --on-exit=delete."""
+        process = self._find_process()
+        if process is None:
+            return
+        await self._end(process, signal.SIGTERM, _STOP_TIMEOUT_S)
         logger.info(
             "prism-agent has ended; to remove sandboxes that still run: prism-agent --purge "
             "--data-dir=%s",
             self._data_dir,
         )
 
-    def _start(self) -> None:
+    def _start(self, variables: dict[str, str]) -> None:
         has_store = any(each.startswith("--object-store") for each in self._command)
-        environment = agent_environment(has_object_store=has_store)
+        environment = agent_environment(has_object_store=has_store) | variables
         # In its own session, the agent does not get Ctrl-C before the control node does.
         self._child = child = subprocess.Popen(  # noqa: S603
             self._command, stdin=subprocess.DEVNULL, env=environment, start_new_session=True
@@ -117,7 +144,7 @@ class LocalAgent:
         with suppress(OSError, ValueError, psutil.Error):
             if self._child is not None:
                 return psutil.Process(self._child.pid) if self._child.poll() is None else None
-            process = psutil.Process(int(self._pid_file.read_text(encoding="ascii")))
+            process = psutil.Process(parse_integer(self._pid_file.read_bytes().strip()))
             is_own = process.uids().real == os.getuid()
             if is_own and f"--data-dir={self._data_dir}" in process.cmdline():
                 return process

@@ -62,7 +62,7 @@ from prism_daemon_base import memory, tracing
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.metrics_server import MetricsServer
 from prism_daemon_base.notifier import Notifier
-from prism_daemon_base.process import notify_ready
+from prism_daemon_base.watchdog import Watchdog
 
 logger = logging.getLogger(__name__)
 
@@ -97,6 +97,7 @@ class ControlNode:
         self._formation: ClusterFormation | None = None
         #: None until this node belongs to a cluster.
         self._member: ClusterMember | None = None
+        self._watchdog = Watchdog()
         self._stopping = asyncio.Event()
         self._me = Member(0, "", "", "")
         self._security: Security | None = None
@@ -156,7 +157,11 @@ class ControlNode:
             identify=security.identify_peer,
         )
         metrics_server = MetricsServer(
-            settings.metrics, "--metrics", self._metrics.registry, self._readiness
+            settings.metrics,
+            "--metrics",
+            self._metrics.registry,
+            self._readiness,
+            self._watchdog.problem,
         )
         try:
             self._me = as_member(settings, identity, raft_server.bind(), api_server.bind())
@@ -178,7 +183,7 @@ class ControlNode:
                 api_server.address,
                 metrics_server.address,
             )
-            notify_ready()
+            self._watchdog.notify_ready()
             entering = security.during(self._enter_cluster(store, formation), self._me)
             if not await self._run_unless_stopped(entering):
                 return 0
@@ -230,6 +235,7 @@ class ControlNode:
             identify=authority.identify,
             audit=self._settings.audit,
             route=router.route,
+            is_metered=True,
         )
 
     async def _create_member(
@@ -300,7 +306,8 @@ class ControlNode:
                     *(tasks.create_task(each.run()) for each in duties),
                 )
                 agent_task = agent and tasks.create_task(agent.run(tokens.are_stored))
-                await self._stopping.wait()
+                with self._watchdog.watching():
+                    await self._stopping.wait()
                 logger.info("stopping")
                 if agent and agent_task:
                     # Stop the agent first, so that it can still report to this control node.

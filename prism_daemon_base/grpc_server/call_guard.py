@@ -25,7 +25,7 @@ from prism_contract.errors import (
 from prism_contract.rpc import tls
 from prism_contract.rpc.status import DETAILS_KEY, code_from_number, to_status
 from prism_contract.rpc.tls import PeerRole
-from prism_daemon_base import caller, tracing
+from prism_daemon_base import caller, loop_turns, tracing
 from prism_daemon_base.audit import AuditLog, AuditRecord
 from prism_daemon_base.caller import Caller
 from prism_daemon_base.cancellation import is_end_of_call
@@ -60,11 +60,6 @@ class CallMetrics:
             "grpc_server_handling_seconds",
             "Time from the arrival of a call to its end.",
             ("grpc_service", "grpc_method"),
-            registry=registry,
-        )
-        self.audit_lost = Counter(
-            "prism_audit_lost_total",
-            "Lines that could not be written to the audit log.",
             registry=registry,
         )
 
@@ -177,6 +172,9 @@ class CallGuard:
             context.admit_client()
         if record is not None:
             record.caller = identity
+        # Daemons are operators in the default project. Their calls must never wait.
+        if identity.project or identity.role < caller.Role.OPERATOR:
+            loop_turns.charge_to(_limit_key(identity))
         return identity
 
     def _wrap_unary(
@@ -229,8 +227,8 @@ class CallGuard:
                 if span is not None:
                     span.end(code.name)
                 self._count(service, method, code, started)
-                if record is not None and not record.end(code):
-                    self._metrics.audit_lost.inc()
+                if record is not None:
+                    record.end(code)
 
         return call
 
@@ -287,8 +285,8 @@ class CallGuard:
                 if span is not None:
                     span.end(code.name)
                 self._count(service, method, code, started)
-                if record is not None and not record.end(code):
-                    self._metrics.audit_lost.inc()
+                if record is not None:
+                    record.end(code)
 
         return call
 

@@ -13,6 +13,7 @@ from prism_daemon_base.grpc_server.connection import (
     Clients,
     peer_of,
 )
+from prism_daemon_base.listening import anonymous_connections_max
 
 logger = logging.getLogger(__name__)
 
@@ -71,8 +72,13 @@ class Listener:
         for task in self._opening:
             task.cancel()
 
+    @property
+    def _anonymous_max(self) -> int:
+        return anonymous_connections_max(ANONYMOUS_CLIENTS_MAX)
+
     def _accept(self) -> None:
-        for _ in range(_ACCEPTED_AT_ONCE_MAX):
+        # An evicted connection keeps its descriptor for a few more iterations of the loop.
+        for _ in range(min(_ACCEPTED_AT_ONCE_MAX, self._anonymous_max // 8 + 1)):
             try:
                 client, address = self._socket.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -99,7 +105,7 @@ class Listener:
 
     def _make_capacity(self) -> bool:
         """Return whether one more connection is allowed. If necessary, evict another connection."""
-        if len(self._clients.anonymous_clients) >= ANONYMOUS_CLIENTS_MAX:
+        if len(self._clients.anonymous_clients) >= self._anonymous_max:
             return self._clients.evict_anonymous()
         files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if len(self._opening) + len(self._clients.connections) < files_max // 2:

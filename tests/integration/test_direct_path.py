@@ -24,6 +24,7 @@ from tests.rigs.agent.process import AgentProcess
 from tests.rigs.cluster import Cluster
 from tests.rigs.control_node import CLOSED, OWN_TLS, ControlNode
 from tests.rigs.tokens import create
+from tests.rigs.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 _CALLS = re.compile(
@@ -234,5 +235,6 @@ async def test_each_command_is_in_the_audit_log_of_a_control_node_or_of_its_node
             async with AsyncPrism(leader.api, token=token) as prism:
                 await wait_until_direct(sandbox := await prism.connect(sandbox.id), leader)
                 await sandbox.exec("true")
+            await until(lambda: "/Exec" in (tmp_path / "of-node").read_text())
     assert commands("of-control") == [("trainer", sandbox.id)] * 20
     assert commands("of-node") == [("trainer", sandbox.id)]

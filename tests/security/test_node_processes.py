@@ -89,6 +89,16 @@ def _rows_below(agent: int, secret: Path, runtime: str) -> set[str]:
     return rows
 
 
+def _holders(agent: int, log: Path) -> list[str]:
+    """Return the descriptors of a log in the processes below an agent."""
+    found = []
+    for each in psutil.Process(agent).children(recursive=True):
+        with contextlib.suppress(OSError):
+            links = Path(f"/proc/{each.pid}/fd").iterdir()
+            found += [str(it) for it in links if it.readlink() == log]
+    return found
+
+
 @pytest.mark.parametrize("runtime", ["namespaces", "gvisor"])
 async def test_the_processes_of_a_busy_node_have_the_rights_in_the_table(
     control_plane: FakeControlPlane, internet: FakeInternet, runtime: str, tmp_path: Path
@@ -121,6 +131,7 @@ async def test_the_processes_of_a_busy_node_have_the_rights_in_the_table(
             await until(has_only_helpers)
         finally:
             print(seen[-1:])
+        await until(lambda: not _holders(agent.pid, agent.log))
 
 
 async def test_the_index_worker_has_the_rights_in_the_table(tmp_path: Path) -> None:
@@ -133,4 +144,5 @@ async def test_the_index_worker_has_the_rights_in_the_table(tmp_path: Path) -> N
         (worker,) = {*psutil.Process().children()} - others
         assert _row_of(worker, tmp_path / "key") == "index worker"
         assert "PYTEST_CURRENT_TEST" not in worker.environ()
+        assert not os.path.samestat(os.stat(f"/proc/{worker.pid}/fd/2"), os.fstat(2))
         serving.cancel()

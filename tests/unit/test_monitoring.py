@@ -48,7 +48,9 @@ def series(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     DataMetrics(agent, MagicMock(), MagicMock(received_bytes={}))
     UsageMetrics(agent, lambda: CgroupUsage(memory_bytes=1, oom_kills=0, cpu_ns=1))
     monkeypatch.setattr(tls, "is_enabled", lambda: True)
-    server = MetricsServer(Address("127.0.0.1", 0), "--metrics", agent, lambda: (True, ""))
+    server = MetricsServer(
+        Address("127.0.0.1", 0), "--metrics", agent, lambda: (True, ""), lambda: None
+    )
     server.start()
     server.stop()
     return {

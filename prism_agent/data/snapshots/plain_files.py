@@ -54,6 +54,7 @@ class PlainFiles:
                 bufsize=_PIPE_BYTES,
                 stdin=wanted,
                 stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,  # not the node's log, and a worker has no /dev/null
                 pass_fds=[top],
                 env={},
             ) as process:

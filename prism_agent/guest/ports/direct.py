@@ -17,6 +17,7 @@ from prism_contract.addresses import Address
 from prism_contract.errors import PrismError, StartupError
 from prism_contract.rpc import tls
 from prism_daemon_base.direct_ports import GREETING_BYTES, prove
+from prism_daemon_base.listening import anonymous_connections_max
 
 logger = logging.getLogger(__name__)
 
@@ -85,7 +86,7 @@ class DirectPorts:
         Raises:
             TimeoutError: The timeout has expired, or newer clients have evicted this one.
         """
-        if len(self._unauthenticated) >= _UNAUTHENTICATED_MAX:
+        if len(self._unauthenticated) >= anonymous_connections_max(_UNAUTHENTICATED_MAX):
             oldest = next(iter(self._unauthenticated))
             del self._unauthenticated[oldest]
             if not oldest.expired():

@@ -32,6 +32,7 @@ from prism_contract.downloads import Mode
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB, project_limit
 from prism_daemon_base.cancellation import raise_if_cancelled
+from prism_daemon_base.helper_log import HelperLog
 
 logger = logging.getLogger(__name__)
 
@@ -222,10 +223,12 @@ class _ProjectProxy:
 
     async def run(self) -> None:
         """Keep a process running. Return when the project has no sandbox that needs it."""
+        log = HelperLog("a proxy", project=self._project)
         while self._served:
             is_idle = False
             try:
-                await self._run_process()
+                with log.pipe() as errors:
+                    await self._run_process(errors)
             except* _IdleError:
                 is_idle = True
             except* (EOFError, ConnectionError):
@@ -237,12 +240,12 @@ class _ProjectProxy:
             if not is_idle:
                 await asyncio.sleep(_RESTART_DELAY_S)
 
-    async def _run_process(self) -> None:
-        """Run one process until it ends."""
+    async def _run_process(self, errors: int) -> None:
+        """Run one process until it ends. `errors` becomes its standard error."""
         own, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with own:
             with child:
-                process = await asyncio.to_thread(_start, child)
+                process = await asyncio.to_thread(_start, child, errors)
             try:
                 with (
                     os.fdopen(os.pidfd_open(process.pid), "rb", buffering=0) as pidfd,
@@ -374,10 +377,12 @@ async def _send_listeners(channel: Channel, sandbox_id: str, served: ProxiedSand
             await channel.send(Serve(sandbox_id, served.certificate, hosts, mode, port), listener)
 
 
-def _start(end: socket.socket) -> subprocess.Popen[bytes]:
+def _start(end: socket.socket, errors: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen(  # noqa: S603
         [sys.executable, "-m", "prism_agent.network.proxy.process", str(end.fileno())],
         stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=errors,
         pass_fds=[end.fileno()],
         start_new_session=True,
         cwd="/",

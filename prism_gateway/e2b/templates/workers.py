@@ -18,6 +18,7 @@ from prism_client.config import ClientConfig
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
 from prism_daemon_base.fairness import SharedSlots
+from prism_daemon_base.helper_log import HelperLog
 from prism_daemon_base.process import NOBODY
 from prism_gateway.e2b.templates.recipes import Recipe
 
@@ -99,6 +100,7 @@ class Workers:
 
     def __init__(self, count_max: int) -> None:
         self._slots = SharedSlots(count_max)
+        self._log = HelperLog("a builder of templates")
 
     async def run(
         self, project: str, cluster: ClientConfig, job: BuildJob, report: Callable[[Message], None]
@@ -119,7 +121,8 @@ class Workers:
             directory = TemporaryDirectory(prefix="prism-build-", ignore_cleanup_errors=True)
             try:
                 async with asyncio.timeout(TIME_S):
-                    await _run(directory.name, cluster, job, report)
+                    with self._log.pipe() as errors:
+                        await _run(directory.name, cluster, job, report, errors)
             except TimeoutError:
                 raise _failed(f"it took longer than {TIME_S / 3600:g} hours") from None
             finally:
@@ -127,7 +130,11 @@ class Workers:
 
 
 async def _run(
-    directory: str, cluster: ClientConfig, job: BuildJob, report: Callable[[Message], None]
+    directory: str,
+    cluster: ClientConfig,
+    job: BuildJob,
+    report: Callable[[Message], None],
+    errors: int,
 ) -> None:
     if os.geteuid() == 0:
         os.chown(directory, NOBODY, NOBODY)
@@ -142,6 +149,7 @@ async def _run(
         PROGRAM,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
+        stderr=errors,
         limit=_MESSAGE_BYTES_MAX,
         cwd=directory,
         env={**environment, "MALLOC_ARENA_MAX": "2"},

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from prism_daemon_base import caller, log
+from tests.rigs.waiting import wait_for
 
 
 @pytest.fixture(autouse=True)
@@ -22,6 +23,7 @@ def root() -> Iterator[logging.Logger]:
 def test_json_format_writes_one_object_per_line(tmp_path: Path) -> None:
     path = tmp_path / "log"
     log.configure("info", "json", str(path))
+    log.start()
     logger = logging.getLogger("demo")
     logger.debug("below the level")
     token = caller.request_id.set("req-7")
@@ -31,6 +33,7 @@ def test_json_format_writes_one_object_per_line(tmp_path: Path) -> None:
         raise ValueError("boom")
     except ValueError:
         logger.exception("failed")
+    wait_for("both lines", lambda: path.read_bytes().count(b"\n") == 2)
     first, second = (json.loads(line) for line in path.read_text("utf-8").splitlines())
     assert first["message"] == "two\nlines é"
     assert first["sandbox"] == "sb-1"

@@ -1,7 +1,6 @@
 """What daemons ask the kernel for."""
 
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -10,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from prism_daemon_base import process
-from prism_daemon_base.process import notify_ready, take_lock
+from prism_daemon_base.process import take_lock
 from tests import needs
 from tests.rigs.programs import run_program
 
@@ -53,24 +52,6 @@ def test_priority_of_a_control_node(before: int, prefix: str, after: int) -> Non
         int(subprocess.check_output([*nice, *prefix.split(), sys.executable, "-c", program]))
         == after
     )
-
-
-@pytest.mark.parametrize("kind", ["path", "abstract"])
-def test_readiness_is_reported_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
-) -> None:
-    name = f"prism-test-{os.getpid()}"
-    address = str(tmp_path / "notify") if kind == "path" else f"\0{name}"
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-        manager.bind(address)
-        manager.setblocking(False)
-        monkeypatch.setenv("NOTIFY_SOCKET", address.replace("\0", "@"))
-        notify_ready()
-        assert manager.recv(100) == b"READY=1"
-        assert "NOTIFY_SOCKET" not in os.environ
-    # Nobody listens any more.
-    monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "missing"))
-    notify_ready()
 
 
 _ENDING = """

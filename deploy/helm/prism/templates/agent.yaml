@@ -58,7 +58,18 @@ containers:
       - {name: grpc, containerPort: 7117}
       - {name: direct, containerPort: 7118}
       - {name: metrics, containerPort: 9421}
-    # Without a liveness probe: a restart would end all sandboxes.
+    # A start may wait for the control nodes for a day.
+    startupProbe:
+      httpGet: {path: /healthz, port: metrics}
+      periodSeconds: 2
+      failureThreshold: 43200
+    # A restart ends all sandboxes, so it waits three minutes. By then the node has lost its lease.
+    livenessProbe:
+      httpGet: {path: /healthz, port: metrics}
+      periodSeconds: 10
+      timeoutSeconds: 10
+      failureThreshold: 18
+      terminationGracePeriodSeconds: 5
     readinessProbe:
       httpGet: {path: /readyz, port: metrics}
       periodSeconds: 10

@@ -108,12 +108,17 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5
+          # Reading a large state takes time.
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 2
+            failureThreshold: 300
           livenessProbe:
             httpGet: {path: /healthz, port: metrics}
-            # Reading a large state takes time.
             initialDelaySeconds: 60
             timeoutSeconds: 10
-            failureThreshold: 6
+            # A loop that stands still does not handle SIGTERM.
+            terminationGracePeriodSeconds: 5
           volumeMounts:
             - {name: data, mountPath: /var/lib/prism}
             - {name: tls, mountPath: /tls, readOnly: true}

@@ -39,7 +39,7 @@ class Processes:
         self.ends: asyncio.Queue[socket.socket] = asyncio.Queue()
         self._loop = asyncio.get_running_loop()
 
-    def start(self, end: socket.socket) -> Mock:
+    def start(self, end: socket.socket, errors: int) -> Mock:
         self._loop.call_soon_threadsafe(self.ends.put_nowait, end.dup())
         return Mock(pid=os.getpid())
 

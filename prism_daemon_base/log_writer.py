@@ -1,0 +1,235 @@
+"""Writes logs without blocking their callers (ADR 263)."""
+
+import atexit
+import contextlib
+import io
+import logging
+import os
+import queue
+import select
+import stat
+import threading
+import time
+from collections import Counter, deque
+from typing import Final
+
+from prism_contract.errors import StartupError
+from prism_contract.limits import MIB
+
+logger = logging.getLogger(__name__)
+
+#: The text that can wait for one destination: about 20,000 lines. Further lines are dropped.
+QUEUE_BYTES_MAX: Final = 4 * MIB
+#: How long a process that exits waits for each destination.
+_EXIT_TIMEOUT_S: Final = 2.0
+#: The thread pauses after it has emptied the queue, so that it does not take the GIL for each line.
+_PAUSE_S: Final = 0.005
+#: How many old files a rotation keeps.
+_OLD_FILES: Final = 3
+
+#: The lines that this process has dropped or failed to write, by the name of their log.
+lost_lines: Final = Counter[str]()
+
+
+class _Writer(io.TextIOBase):
+    """A text stream with a bounded queue, which a thread writes to a descriptor."""
+
+    #: The size of one write, unless a single line is longer.
+    _batch_bytes = QUEUE_BYTES_MAX
+
+    def __init__(self, name: str, descriptor: int) -> None:
+        self._name = name
+        self._descriptor = descriptor
+        #: Reentrant like `_wake`, because finalizers and signal handlers can write too.
+        self._lock = threading.RLock()
+        self._wake = queue.SimpleQueue[None]()
+        self._queue = deque[bytes]()
+        #: The size of the queue, and of the batch that the thread is writing.
+        self._waiting_bytes = 0
+        #: Lost lines that the log has not mentioned yet.
+        self._unreported = 0
+        self._is_started = False
+        atexit.register(self.drain)
+
+    def start(self) -> None:
+        """Start the thread, unless it runs."""
+        if not self._is_started:
+            threading.Thread(target=self._run, name=self._name, daemon=True).start()
+            self._is_started = True
+
+    def write(self, text: str) -> int:
+        """Write, queue or drop a text."""
+        data = text.encode(errors="backslashreplace")
+        with self._lock:
+            if self._waiting_bytes + len(data) > QUEUE_BYTES_MAX:
+                self._count_lost(data)
+            elif rest := (data if self._waiting_bytes else self._write_at_once(data)):
+                self._waiting_bytes += len(rest)
+                self._queue.append(rest)
+                if self._wake.empty():
+                    self._wake.put(None)
+        return len(text)
+
+    def drain(self, timeout_s: float = _EXIT_TIMEOUT_S) -> None:
+        """Wait until the queue is written, or until a timeout."""
+        end_s = time.monotonic() + timeout_s
+        while self._waiting_bytes and time.monotonic() < end_s:
+            self.start()
+            time.sleep(_PAUSE_S)
+
+    def _write_at_once(self, data: bytes) -> bytes:
+        """Write as much as is possible without waiting, and return the rest."""
+        return data
+
+    def _prepare(self) -> None:
+        """Called in the thread before each batch."""
+
+    def _count_lost(self, data: bytes) -> None:
+        with self._lock:
+            lost_lines[self._name] += data.count(b"\n")
+            self._unreported += data.count(b"\n")
+
+    def _run(self) -> None:
+        is_failing = False
+        while True:
+            if not self._queue:
+                time.sleep(_PAUSE_S)
+                self._wake.get()
+            batch = self._take_batch()
+            self._prepare()
+            if not batch:
+                continue
+            error = self._write_all(batch)
+            with self._lock:
+                self._waiting_bytes -= len(batch)
+                lost = 0 if error or self._queue else self._unreported
+                self._unreported -= lost
+            if error and not is_failing:
+                logger.error("cannot write the %s: %s", self._name, error.strerror)
+            is_failing = error is not None
+            if lost:
+                logger.warning("%d lines of the %s were lost", lost, self._name)
+
+    def _take_batch(self) -> bytes:
+        batch = bytearray()
+        while self._queue and (not batch or len(batch) + len(self._queue[0]) <= self._batch_bytes):
+            batch += self._queue.popleft()
+        return bytes(batch)
+
+    def _write_all(self, data: bytes) -> OSError | None:
+        while data:
+            try:
+                data = data[os.write(self._descriptor, data) :]
+            except BlockingIOError:
+                poll = select.poll()
+                poll.register(self._descriptor, select.POLLOUT)
+                poll.poll()
+            except OSError as error:
+                self._count_lost(data)
+                return error
+        return None
+
+
+class StreamWriter(_Writer):
+    """Writes to standard output or error, and makes it non-blocking, also for native code.
+
+    Text is queued only while the reader is behind, so a crash does not lose the last lines.
+    If the stream is a regular file, Linux still blocks while its disk hangs.
+    """
+
+    #: Up to this size, a pipe does not mix the writes of several processes.
+    _batch_bytes = select.PIPE_BUF
+
+    def __init__(self, name: str, descriptor: int) -> None:
+        super().__init__(name, descriptor)
+        self._can_write_at_once = False
+        with contextlib.suppress(OSError):  # it is closed
+            self._can_write_at_once = _make_non_blocking(descriptor)
+
+    def fileno(self) -> int:
+        """Return the descriptor."""
+        return self._descriptor
+
+    def _write_at_once(self, data: bytes) -> bytes:
+        if self._can_write_at_once:
+            with contextlib.suppress(OSError):  # the thread tries again
+                return data[os.write(self._descriptor, data) :]
+        return data
+
+
+def _make_non_blocking(descriptor: int) -> bool:
+    """Return False if writes still wait for a reader."""
+    if stat.S_ISREG(os.fstat(descriptor).st_mode):
+        return True
+    try:
+        # Open it again, because the flag would also apply to other processes, such as a shell.
+        own = os.open(f"/proc/self/fd/{descriptor}", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
+    except OSError:  # it is a socket, such as that of journald, or belongs to another user
+        if os.isatty(descriptor):
+            return False
+        os.set_blocking(descriptor, False)
+    else:
+        os.dup2(own, descriptor)
+        os.close(own)
+    return True
+
+
+class FileWriter(_Writer):
+    """Appends to a file. After the first `open`, only the thread uses the disk.
+
+    Args:
+        name: The name of the log.
+        path: The file.
+        flag: The flag that gave the file, for error messages.
+        mode: The permissions of a new file.
+        rotate_bytes: The size at which the file is rotated; None means never.
+
+    Raises:
+        StartupError: The file cannot be written.
+    """
+
+    def __init__(
+        self, name: str, path: str, flag: str, *, mode: int, rotate_bytes: int | None = None
+    ) -> None:
+        self._path = os.path.abspath(path)
+        self._flag = flag
+        self._mode = mode
+        self._rotate_bytes = rotate_bytes
+        self._should_reopen = False
+        super().__init__(name, self._open())
+
+    def reopen(self) -> None:
+        """Let the thread open the path again. If that fails, it keeps the old file."""
+        self._should_reopen = True
+        self._wake.put(None)
+
+    def _open(self) -> int:
+        try:
+            return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, self._mode)
+        except OSError as error:
+            message = f"{self._flag}: cannot write {self._path}: {error.strerror}"
+            raise StartupError(message) from None
+
+    def _prepare(self) -> None:
+        if self._should_reopen:
+            self._should_reopen = False
+            try:
+                self._use(self._open())
+            except StartupError as error:
+                logger.error("%s", error.message)
+        with contextlib.suppress(OSError, StartupError):  # the next batch tries again
+            if self._rotate_bytes and os.fstat(self._descriptor).st_size >= self._rotate_bytes:
+                self._rotate()
+                self._use(self._open())
+
+    def _rotate(self) -> None:
+        if not os.path.exists(self._path):
+            return
+        paths = [self._path, *(f"{self._path}.{it + 1}" for it in range(_OLD_FILES))]
+        for number in reversed(range(_OLD_FILES)):
+            with contextlib.suppress(FileNotFoundError):
+                os.replace(paths[number], paths[number + 1])
+
+    def _use(self, descriptor: int) -> None:
+        os.dup2(descriptor, self._descriptor, inheritable=False)
+        os.close(descriptor)
