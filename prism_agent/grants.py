@@ -18,6 +18,8 @@ from prism_daemon_base.direct_ports import greet, new_secret
 _IDLE_S: Final = 600.0
 #: The same for a grant to one port. It is shorter, because each URL has a grant of its own.
 _PORT_IDLE_S: Final = 15.0
+#: The lease also runs during a stall, which one long timer of the event loop would not count.
+_WATCH_INTERVAL_S: Final = 1.0
 
 
 @dataclass(slots=True, eq=False)
@@ -90,9 +92,13 @@ class Grants:
         self._lease_until_s = lease_until_s
         if self._expiry is not None:
             self._expiry.cancel()
-        self._expiry = asyncio.get_running_loop().call_later(lease_until_s - now_s, self._expire)
+        self._watch_lease()
 
-    def _expire(self) -> None:
+    def _watch_lease(self) -> None:
+        if (left_s := self._lease_until_s - time.monotonic()) > 0:
+            delay_s = min(left_s, _WATCH_INTERVAL_S)
+            self._expiry = asyncio.get_running_loop().call_later(delay_s, self._watch_lease)
+            return
         self._lease_until_s = float("-inf")
         for grant in self._by_caller.values():
             grant.interrupt()

@@ -19,6 +19,7 @@ from prism_agent.linux.capacity import CapacityFlags
 from prism_agent.linux.missing_calls import add_missing_calls
 from prism_agent.linux.remedies import with_remedies
 from prism_agent.node.agent import Agent
+from prism_agent.node.event_loop import AgentLoop
 from prism_agent.node.machine import selftest
 from prism_agent.node.purge import purge
 from prism_agent.node.settings import (
@@ -408,7 +409,8 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
     if not should_purge:
         tracing.configure(traces, "prism-agent")
     memory.configure(_GC_THRESHOLDS)
-    asyncio.run(purge(agent_settings.data_dir) if should_purge else Agent(agent_settings).run())
+    with asyncio.Runner(loop_factory=AgentLoop) as runner:
+        runner.run(purge(agent_settings.data_dir) if should_purge else Agent(agent_settings).run())
     return 0
 
 

@@ -121,6 +121,16 @@ class Watchdog:
             self._socket.close()
             self._socket = None
 
+    @contextlib.contextmanager
+    def excusing(self, seconds: float) -> Iterator[None]:
+        """Let the block stall the loop on purpose for this time, without a restart."""
+        self._set_timeout(int(seconds * 10**6) + _UNWATCHED_TIMEOUT_US)
+        try:
+            yield
+        finally:
+            self._send_heartbeat()
+            self._set_timeout(self._timeout_us)
+
     def _send_heartbeat(self) -> None:
         if problem := self.problem():
             logger.info("%s, and runs again", problem)

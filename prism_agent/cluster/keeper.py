@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import math
 import os
 import socket
 import subprocess
@@ -14,7 +15,7 @@ from typing import Final
 from weakref import WeakSet
 
 from prism_agent.cluster import keeper_process
-from prism_agent.cluster.keeper_process import Contact, SharedTimes
+from prism_agent.cluster.keeper_process import CONNECTION_PACKET, Contact, SharedTimes
 
 logger = logging.getLogger(__name__)
 
@@ -58,18 +59,25 @@ class LeaseKeeper:
         times = self._times
         if times.renewed_until_s < times.held_until_s <= until_s:
             logger.warning("the lease keeper has held the lease while the event loop was late")
+        if not times.renewed_until_s:
+            with contextlib.suppress(OSError):
+                self._lease_file.unlink()  # the agent has stored a newer lease
         times.renewed_until_s = until_s
         times.due_s = until_s - (1 - _PATIENCE_SHARE) * contact.lease_s
         self._was_late = False
         if contact != self._contact and self._send(json.dumps(contact).encode()):
             self._contact = contact
 
+    def suspend(self) -> None:
+        """Hold no lease until the next renewal, because the node must look as if it had crashed."""
+        self._times.due_s = math.inf
+
     def share(self, connection: socket.socket) -> None:
         """Let the keeper extend the lease of the supervisor behind a connection.
 
         Call this with each renewal: a keeper can be new, or too busy to take the connection.
         """
-        if connection not in self._shared and self._send(b"\0", connection.fileno()):
+        if connection not in self._shared and self._send(CONNECTION_PACKET, connection.fileno()):
             self._shared.add(connection)
 
     def _send(self, packet: bytes, *descriptors: int) -> bool:
@@ -94,6 +102,7 @@ class LeaseKeeper:
                     logger.warning("the lease keeper must start again", extra={"why": problem})
                     await asyncio.sleep(_RESTART_S)
         finally:
+            self._times.store_held_lease(str(self._lease_file))
             os.close(self._memory)
 
     async def _tick(self) -> None:

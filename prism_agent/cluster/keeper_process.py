@@ -21,6 +21,8 @@ import threading
 import time
 from typing import Final, NamedTuple
 
+#: The packet that carries a descriptor.
+CONNECTION_PACKET: Final = b"\0"
 #: Enough for a `Contact` with hundreds of addresses.
 _PACKET_BYTES_MAX: Final = 1 << 17
 #: Calls to the leader within the duration of a lease. So a restart of the agent gets most of it.
@@ -80,6 +82,15 @@ class SharedTimes:
     def held_until_s(self, value: float) -> None:
         self._values[2] = value
 
+    def store_held_lease(self, file: str) -> None:
+        """Write a held lease for the next agent process, which would else freeze the sandboxes.
+
+        Call this only at the end, so that a slow disk cannot delay the calls to the leader.
+        """
+        if self.held_until_s > max(self.renewed_until_s, time.monotonic()):
+            with contextlib.suppress(OSError), open(file, "w", encoding="ascii") as stream:
+                json.dump(time.time() + self.held_until_s - time.monotonic(), stream)
+
 
 class Keeper:
     """One thread calls `receive`, and another one `hold_forever`."""
@@ -106,7 +117,7 @@ class Keeper:
                     packet, descriptors, _, _ = socket.recv_fds(agent, _PACKET_BYTES_MAX, 1)
                     if not packet:
                         return
-                    if not descriptors:
+                    if packet != CONNECTION_PACKET:
                         self._contact = Contact(*json.loads(packet))
                     for each in descriptors:
                         events.register(each, select.EPOLLHUP)  # only the agent reads from it
@@ -168,11 +179,7 @@ def _main() -> None:
     threading.excepthook = lambda _: os._exit(1)  # the agent starts another keeper
     threading.Thread(target=keeper.hold_forever, daemon=True).start()
     keeper.receive(socket.socket(fileno=sys.stdin.fileno()))
-    # The next agent process must know this lease, or it would freeze the sandboxes. Writing it only
-    # now keeps a slow disk from delaying the calls to the leader.
-    if times.held_until_s > max(times.renewed_until_s, time.monotonic()):
-        with contextlib.suppress(OSError), open(sys.argv[1], "w", encoding="ascii") as file:
-            json.dump(time.time() + times.held_until_s - time.monotonic(), file)
+    times.store_held_lease(sys.argv[1])
     os._exit(0)  # the shutdown of gRPC can hang
 
 

@@ -113,7 +113,9 @@ class Agent:
             try:
                 # First, because an earlier agent process may have left a sandbox's disk frozen.
                 await asyncio.to_thread(thaw_disks, data.frozen)
-                self._parts = AgentParts(self._settings, data, bucket, self._wait_for_session)
+                self._parts = AgentParts(
+                    self._settings, data, bucket, self._wait_for_session, self._watchdog
+                )
                 async with self._parts.content, self._parts.store:
                     built = await self._parts.build(registry, server)
                     await self._serve(server, metrics_server, built)

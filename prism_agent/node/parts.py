@@ -75,6 +75,7 @@ from prism_agent.storage.record import Record
 from prism_contract.addresses import Address
 from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.limit_use import LimitUse
+from prism_daemon_base.watchdog import Watchdog
 
 logger = logging.getLogger(__name__)
 
@@ -131,6 +132,7 @@ class AgentParts:
         bucket: The object store; None: there is none.
         wait_for_session: Blocks a read of missing data while the agent has just started, or has
             just lost its session if the time of that is given.
+        watchdog: Watches the event loop.
     """
 
     def __init__(
@@ -139,7 +141,9 @@ class AgentParts:
         data: DataDirectory,
         bucket: Bucket | None,
         wait_for_session: Callable[..., None],
+        watchdog: Watchdog,
     ) -> None:
+        self._watchdog = watchdog
         self._settings = settings
         self._data = data
         self._node_id = data.state.node_id
@@ -188,6 +192,7 @@ class AgentParts:
         volumes = Volumes(data.path, NetworkVolumes.of(data))
         moves = await self._open_moves(local, volumes)
         vitals = self._create_vitals(registry, local, server)
+        keeper = LeaseKeeper(data.held_lease) if settings.control else None
         if settings.control:
             self.session = Session(
                 control=settings.control,
@@ -199,7 +204,7 @@ class AgentParts:
                 credentials=self.store.credentials,
                 volumes=volumes,
                 moves=moves,
-                keeper=LeaseKeeper(data.held_lease),
+                keeper=keeper,
             )
         health = Health(
             node_id=node_id,
@@ -216,7 +221,7 @@ class AgentParts:
         listen = Address(server.address.host, settings.direct_port)
         direct = DirectPorts(listen, grants, sandboxes.access.open_forward)
         clients = DirectService(grants, sandboxes.access, direct.port, settings.audit)
-        service = NodeService(resources, health, sandboxes.crash)
+        service = NodeService(resources, health, partial(self._crash, sandboxes, keeper))
         self._add_services(server, local, service, clients, volumes, moves)
 
         await self._adopt_sandboxes(local)
@@ -229,6 +234,15 @@ class AgentParts:
             self._cluster_images.close()
         if self._cgroups is not None and self._cgroups.close() and self._settings.zram:
             zram.remove_swap()
+
+    def _crash(
+        self, sandboxes: SandboxManager, keeper: LeaseKeeper | None, silence_s: float
+    ) -> None:
+        """Rehearse the loss of this node. Neither keeper nor supervisor may cure that stall."""
+        if keeper is not None:
+            keeper.suspend()
+        with self._watchdog.excusing(silence_s):
+            sandboxes.crash(silence_s)
 
     # ── the parts that run sandboxes on this machine ──
 

@@ -6,6 +6,7 @@ time. The clock of this node is used only until the leader has sent the cluster'
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Mapping
 
@@ -19,11 +20,17 @@ class ExpiryTimer:
     Args:
         handles: The sandboxes on this node, by ID.
         expire: Called when a sandbox has expired, with its ID, a reason code and a message.
+        since_stall_s: Returns the time since the agent's last stall, during which nobody could use
+            a sandbox. No sandbox counts as idle for longer.
     """
 
     def __init__(
-        self, handles: Mapping[str, SandboxHandle], expire: Callable[[str, str, str], None]
+        self,
+        handles: Mapping[str, SandboxHandle],
+        expire: Callable[[str, str, str], None],
+        since_stall_s: Callable[[], float] = lambda: math.inf,
     ) -> None:
+        self._since_stall_s = since_stall_s
         self._handles = handles
         self._expire = expire
         self._timers: dict[str, asyncio.TimerHandle] = {}
@@ -53,7 +60,7 @@ class ExpiryTimer:
         """Set the deadline of a sandbox: the earlier of its TTL and its idle timeout."""
         sandbox_id = handle.record.sandbox_id
         self.remove(sandbox_id)
-        delay_s = _time_left_s(handle, self._now_s())
+        delay_s = _time_left_s(handle, self._now_s(), self._since_stall_s())
         if delay_s is None or not self._is_open:
             return
         # The minimum prevents a busy loop if the time is behind the timer. The maximum lets the
@@ -72,7 +79,7 @@ class ExpiryTimer:
         handle = self._handles.get(sandbox_id)
         if handle is None:
             return
-        if reason := _expiry_reason(handle, self._now_s()):
+        if reason := _expiry_reason(handle, self._now_s(), self._since_stall_s()):
             self._expire(sandbox_id, *reason)
         else:
             self.update(handle)
@@ -88,7 +95,7 @@ def _idle_timeout_s(handle: SandboxHandle) -> float:
     return timeout.seconds + timeout.nanos / 1e9
 
 
-def _time_left_s(handle: SandboxHandle, now_s: float) -> float | None:
+def _time_left_s(handle: SandboxHandle, now_s: float, idle_max_s: float) -> float | None:
     """Return the time until a sandbox may expire; None means that it has no deadline."""
     if handle.record.phase in (Phase.DELETING, Phase.DELETED):
         return None
@@ -96,15 +103,17 @@ def _time_left_s(handle: SandboxHandle, now_s: float) -> float | None:
     if handle.record.wanted.expire_time_s:
         delays.append(handle.record.wanted.expire_time_s - now_s)
     if timeout_s := _idle_timeout_s(handle):
-        delays.append(timeout_s - handle.execs.idle_s())
+        delays.append(timeout_s - min(handle.execs.idle_s(), idle_max_s))
     return min(delays, default=None)
 
 
-def _expiry_reason(handle: SandboxHandle, now_s: float) -> tuple[str, str] | None:
+def _expiry_reason(
+    handle: SandboxHandle, now_s: float, idle_max_s: float
+) -> tuple[str, str] | None:
     """Return a reason code and a message if the sandbox has expired, otherwise None."""
     if handle.record.wanted.expire_time_s and now_s >= handle.record.wanted.expire_time_s:
         return "TTL_EXPIRED", "its time to live has passed"
     timeout_s = _idle_timeout_s(handle)
-    if timeout_s and handle.execs.idle_s() >= timeout_s:
+    if timeout_s and min(handle.execs.idle_s(), idle_max_s) >= timeout_s:
         return "IDLE_TIMEOUT", f"it was not used for {timeout_s:g} s"
     return None

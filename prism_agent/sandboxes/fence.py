@@ -49,8 +49,10 @@ class Fence:
         raise SandboxGoneError("the sandbox ended before the answer to this call")
 
     def since_outage_s(self) -> float:
-        """Return for how long this node has had a lease without a break."""
-        return 0.0 if self._reconciler.fenced else time.monotonic() - self.regained_s
+        """Return for how long this node has had a lease without a break, and no stall."""
+        if self._reconciler.fenced:
+            return 0.0
+        return min(time.monotonic() - self.regained_s, self._leases.since_stall_s())
 
     def _is_ours(self, handle: SandboxHandle) -> bool:
         sandbox = self._reconciler.sandboxes.get(handle.record.sandbox_id)

@@ -47,6 +47,15 @@ class Leases:
             return self._renewed_until_s
         return max(self._renewed_until_s, self.keeper.held_until_s)
 
+    def since_stall_s(self) -> float:
+        """Return the time since the end of the last lease that the keeper has held.
+
+        Until then, clients may have been unable to reach their sandboxes.
+        """
+        if self.keeper is None or not self.keeper.held_until_s:
+            return math.inf
+        return max(0.0, time.monotonic() - self.keeper.held_until_s)
+
     def share(self, connection: socket.socket) -> None:
         """Give the keeper the connection to a supervisor that has a lease."""
         if self.keeper is not None:

@@ -55,8 +55,8 @@ from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
-from prism_agent.sandboxes.memory_guard import MemoryGuard
 from prism_agent.sandboxes.leases import Keeper
+from prism_agent.sandboxes.memory_guard import MemoryGuard
 from prism_agent.sandboxes.monitor import SandboxMonitor, crash_node, kill_immediately
 from prism_agent.sandboxes.mounts import MountedImages
 from prism_agent.sandboxes.pause import PauseHandler

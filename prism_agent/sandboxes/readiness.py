@@ -6,7 +6,6 @@ The state READY does not wait: a broken server must not hold a start slot or del
 import asyncio
 import contextlib
 import copy
-import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -98,7 +97,8 @@ class Readiness:
     ) -> None:
         """Check once, and then pause or decide. A new start makes the result void."""
         record = handle.record
-        began_s = time.monotonic()
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
         if not record.awaits_ready:
             return
         self._require_running(record.sandbox_id)
@@ -112,7 +112,7 @@ class Readiness:
         with _measuring(handle, wait):
             crash = record.start_problem or await _describe_crash(handle)
             problem = record.start_problem or await self._check(handle, max(left_s, _CHECK_MIN_S))
-            if problem and not crash and time.monotonic() - began_s < left_s:
+            if problem and not crash and loop.time() - began_s < left_s:
                 await asyncio.sleep(min(max(wait.spent_s / 10, _PAUSE_MIN_S), _PAUSE_MAX_S))
                 return
         # No command has run yet, so all daemons are those of the start command.
@@ -191,8 +191,8 @@ class Readiness:
 def _measuring(handle: SandboxHandle, wait: ReadyWait) -> Iterator[None]:
     """Add the duration of the block to a wait, and the time in which the sandbox lacked a CPU."""
     footprint = handle.footprint
-    began_s = time.monotonic()
     loop = asyncio.get_running_loop()
+    began_s = loop.time()
     cpu_ns = footprint.cpu_ns() if footprint else None
     cpu = CpuWait(read_idle_time(), cpu_ns or 0, wait.was_runnable)
     timer: asyncio.TimerHandle
@@ -211,7 +211,7 @@ def _measuring(handle: SandboxHandle, wait: ReadyWait) -> Iterator[None]:
     finally:
         sample()
         timer.cancel()
-        wait.spent_s += time.monotonic() - began_s
+        wait.spent_s += loop.time() - began_s
         wait.cpu_wait_s = wait.cpu_wait_s + cpu.total_s
         wait.was_runnable = cpu.was_runnable
 

@@ -59,7 +59,7 @@ class AgentState:
         self.handles: dict[str, SandboxHandle] = {}
         self.leases = Leases(self.handles)
         self.fence = Fence(reconciler, self.leases)
-        self.expiry = ExpiryTimer(self.handles, self._expire)
+        self.expiry = ExpiryTimer(self.handles, self._expire, self.leases.since_stall_s)
         #: The resource usage of each project's sandboxes, for billing.
         self.ledger = UsageLedger(journal.path.with_name(LEDGER), boot_id())
         self._make_execs = make_execs

@@ -80,7 +80,7 @@ class DataDirectory:
         self.store = path / "store"
         #: Lists the disks that may be frozen, so that a restarted agent can thaw them.
         self.frozen = path / "frozen"
-        #: The wall clock time until which the lease keeper of a killed agent has held the lease.
+        #: The wall clock time until which the keeper of an earlier agent has held the lease.
         self.held_lease = path / "held-lease"
         #: The directory of the volumes that other nodes can use too; None if there is none.
         self.network_volumes: NetworkDirectory | None = None
@@ -121,7 +121,6 @@ class DataDirectory:
             )
         with contextlib.suppress(msgspec.MsgspecError, OSError):
             held_until_s = msgspec.json.decode(self.held_lease.read_bytes(), type=float)
-            self.held_lease.unlink()
             state.lease_until_s = max(state.lease_until_s, held_until_s)
         return state
 

@@ -49,6 +49,19 @@ def hold_the_gil(*_):
 signal.signal(signal.SIGRTMIN + 1, fill_all_pools)
 signal.signal(signal.SIGRTMIN + 2, hold_the_gil)
 """
+_STALL_IN_A_START = f"""
+import asyncio, os, time
+from prism_agent import limits
+from prism_agent.guest.supervisor.client import Request, SupervisorClient
+limits.START_TIMEOUT_S = {_STALL_S - 4}
+send = SupervisorClient.send
+def send_and_stall(client, message, *rest):
+    send(client, message, *rest)
+    if message.kind == Request.HELLO and os.path.exists(SWITCH):
+        os.unlink(SWITCH)
+        asyncio.get_running_loop().call_soon(time.sleep, {_STALL_S})
+SupervisorClient.send = send_and_stall
+"""
 _FILL_ALL_POOLS = signal.SIGRTMIN + 1
 _HOLD_THE_GIL = signal.SIGRTMIN + 2
 
@@ -118,17 +131,33 @@ async def test_a_stalled_node_outlives_its_leader_and_is_suspect(tmp_path: Path)
 async def test_a_stalled_agent_is_restarted_while_its_sandboxes_run(tmp_path: Path) -> None:
     async with loses_nothing(tmp_path) as cluster:
         agent = cluster.agents["one"]
-        (first,) = keepers(cluster)
-        descriptors = first.num_fds()
+        (first,) = await until(lambda: keepers(cluster))
         first.kill()  # the next keeper must do as well
         (second,) = await until(lambda: keepers(cluster) - {first})
-        await until(lambda: second.num_fds() >= descriptors - 1)  # all but the paused sandbox
-        await states_during(cluster, 2)
+        await until(lambda: _sockets(second) >= 2)  # to the agent, and to the running sandbox
+        await agent.node.GetResources(node_pb2.GetResourcesRequest())  # that renewal is complete
         os.kill(agent.pid, _HOLD_THE_GIL)
         await states_during(cluster, _STALL_S - 3)
         await agent.kill()
         await until(lambda: _has_ended(second))
         await agent.start()
+
+
+async def test_a_stall_ends_no_start_and_no_sandbox_that_seems_idle(
+    tmp_path: Path,
+) -> None:
+    prelude = f"SWITCH = '{tmp_path}/stall'{_STALL_IN_A_START}"
+    async with Cluster(tmp_path, agents=["one"], agent_prelude=prelude) as cluster:
+        idle = await cluster.prism.create(idle_timeout=_STALL_S - 4)
+        (tmp_path / "stall").touch()
+        started = await cluster.prism.create()
+        for each in (idle, started):
+            await each.exec("true", check=True)
+        assert not (tmp_path / "stall").exists()
+
+
+def _sockets(process: psutil.Process) -> int:
+    return sum(it.is_socket() for it in Path(f"/proc/{process.pid}/fd").iterdir())
 
 
 def _has_ended(process: psutil.Process) -> bool:

@@ -45,7 +45,7 @@ class ExecControl(NextChange):
     def __init__(self, disconnect_grace_s: float) -> None:
         super().__init__()
         self._disconnect_grace_s = disconnect_grace_s
-        #: Returns the time since the node last had no lease. Until then, clients could not attach.
+        #: Returns the time since the node was stalled or had no lease, so clients could not attach.
         self.since_outage_s: Callable[[], float] = lambda: math.inf
         self.link = SupervisorLink()
         #: Passes the files of execs to the supervisor. None before the first connection.

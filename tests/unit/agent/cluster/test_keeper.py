@@ -10,15 +10,18 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from prism.sandbox.v1.sandbox_pb2 import SandboxSpec
 
 from prism_agent import limits
 from prism_agent.cluster import keeper_calls
 from prism_agent.cluster.keeper_process import Contact, Keeper, SharedTimes
 from prism_agent.cluster.lease import NodeLease
 from prism_agent.guest.supervisor import protocol
+from prism_agent.sandboxes.expiry import ExpiryTimer
+from prism_agent.sandboxes.fence import Fence
 from prism_agent.sandboxes.leases import Leases
 from prism_agent.storage.directory import DataDirectory
-from tests.rigs.waiting import wait_for
+from tests.rigs.waiting import until, wait_for
 
 _CONTACT = Contact("nd-1", "i1", [], [], 1000)
 
@@ -127,3 +130,21 @@ def test_the_next_agent_takes_the_longer_lease(tmp_path: Path, text: str, until_
         data.held_lease.write_text(text)
     with closing(DataDirectory(tmp_path)) as data:
         assert data.state.lease_until_s == until_s
+
+
+async def test_a_held_lease_is_an_outage_for_commands_and_idle_timeouts() -> None:
+    leases = Leases({})
+    leases.keeper = keeper = Mock(held_until_s=time.monotonic() + 1000)
+    assert Fence(Mock(fenced=False), leases).since_outage_s() == 0
+    handle = Mock(spec=["spec", "record", "execs", "running"])
+    handle.spec = SandboxSpec(idle_timeout={"nanos": 1})
+    handle.record.wanted.expire_time_s = 0
+    handle.execs.idle_s.return_value = 100
+    expire = Mock()
+    timer = ExpiryTimer({handle.record.sandbox_id: handle}, expire, leases.since_stall_s)
+    timer.open()
+    timer.update(handle)
+    await until(lambda: expire.called or handle.execs.idle_s.call_count > 3)
+    assert not expire.called
+    keeper.held_until_s = time.monotonic() - 1
+    await until(lambda: expire.called)
