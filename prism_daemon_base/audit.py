@@ -7,6 +7,8 @@ Both control nodes record a forwarded call. Otherwise a client could hide by cla
 """
 
 import json
+import logging
+import os
 import time
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
@@ -20,11 +22,13 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 
 from prism_contract.egress import NAMES_MAX, PORT_RANGES_MAX, RULES_MAX
-from prism_contract.errors import PrismError
+from prism_contract.errors import PrismError, StartupError
 from prism_contract.limits import MOUNTS_MAX, SECRETS_PER_SANDBOX_MAX, VOLUMES_PER_SANDBOX_MAX
 from prism_contract.rpc.status import code_of
 from prism_daemon_base import caller, tokens
-from prism_daemon_base.log_writer import FileWriter, StreamWriter
+from prism_daemon_base.log_writer import StreamWriter
+
+logger = logging.getLogger(__name__)
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
@@ -57,6 +61,8 @@ _PATH_LENGTH_MAX: Final = 4096
 #: Rate limit for lines about refused calls, with which an attacker could otherwise fill the disk.
 #: Refusals above the limit are only counted.
 _REFUSALS_PER_S: Final = 100
+#: A pipe or socket that takes no line in this time has stalled. Then lines wait in memory.
+_READER_TIMEOUT_S: Final = 0.25
 
 
 class AuditLog:
@@ -72,11 +78,9 @@ class AuditLog:
 
     def __init__(self, path: str, *, with_reads: bool = False) -> None:
         self.with_reads = with_reads
-        self._writer = (
-            StreamWriter("audit log", 1)
-            if path == "-"
-            else FileWriter("audit log", path, "--audit-log", mode=0o600)
-        )
+        self._path = path
+        descriptor = 1 if path == "-" else _open(path)
+        self._writer = StreamWriter("audit log", descriptor, timeout_s=_READER_TIMEOUT_S)
         #: The second to which `_refusals` refers.
         self._second = 0
         #: Refused calls in that second, for the rate limit.
@@ -86,8 +90,16 @@ class AuditLog:
 
     def reopen(self) -> None:
         """Reopen the file after log rotation. If that fails, keep writing to the old file."""
-        if isinstance(self._writer, FileWriter):
-            self._writer.reopen()
+        if self._path == "-":
+            return
+        try:
+            new = _open(self._path, os.O_NONBLOCK)
+        except StartupError as error:
+            logger.error("%s", error.message)
+            return
+        # Keep the descriptor, because this runs in a signal handler and can interrupt a write.
+        os.dup2(new, self._writer.fileno(), inheritable=False)
+        os.close(new)
 
     def begin(self, path: str, context: Context) -> "AuditRecord":
         """Return a new audit record for a call that is starting.
@@ -125,7 +137,7 @@ class AuditLog:
         self.write(fields)
 
     def write(self, fields: dict[str, object]) -> None:
-        """Write a line without waiting. A line that cannot be written is counted."""
+        """Give a line to the kernel, unless the reader has stalled. A lost line is counted."""
         self._writer.start()  # not earlier: an agent must have only one thread while it starts
         self._writer.write(json.dumps(fields, ensure_ascii=False, separators=(",", ":")) + "\n")
 
@@ -244,6 +256,13 @@ def is_read(path: str) -> bool:
         path: "/package.Service/Method".
     """
     return path.rpartition("/")[2].startswith(_READS) or not path.startswith("/prism.")
+
+
+def _open(path: str, flags: int = 0) -> int:
+    try:
+        return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | flags, 0o600)
+    except OSError as error:
+        raise StartupError(f"--audit-log: cannot write {path}: {error.strerror}") from None
 
 
 @lru_cache(maxsize=1024)

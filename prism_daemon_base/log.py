@@ -71,11 +71,12 @@ def configure(level: str, log_format: Format, file: str | None) -> None:
     """
     if not faulthandler.is_enabled():
         faulthandler.enable(2)  # otherwise a crash in native code leaves nothing on standard error
-    if sys.stderr is sys.__stderr__:
+    # If standard error was closed, its descriptor will belong to another file.
+    if sys.stderr is not None and sys.stderr is sys.__stderr__:
         sys.stderr = StreamWriter("log", 2)  # also for warnings and uncaught exceptions
     handler: logging.Handler = logging.StreamHandler(sys.stderr)
     if file:
-        writer = FileWriter("log", file, "--log-file", mode=0o666, rotate_bytes=_FILE_BYTES)
+        writer = FileWriter("log", file, rotate_bytes=_FILE_BYTES)
         handler = logging.StreamHandler(writer)
     handler.setFormatter(_Json() if log_format == "json" else _Console())
     logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)

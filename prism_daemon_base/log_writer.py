@@ -96,9 +96,9 @@ class _Writer(io.TextIOBase):
                 time.sleep(_PAUSE_S)
                 self._wake.get()
             batch = self._take_batch()
-            self._prepare()
             if not batch:
                 continue
+            self._prepare()
             error = self._write_all(batch)
             with self._lock:
                 self._waiting_bytes -= len(batch)
@@ -121,9 +121,7 @@ class _Writer(io.TextIOBase):
             try:
                 data = data[os.write(self._descriptor, data) :]
             except BlockingIOError:
-                poll = select.poll()
-                poll.register(self._descriptor, select.POLLOUT)
-                poll.poll()
+                _wait_writable(self._descriptor, None)
             except OSError as error:
                 self._count_lost(data)
                 return error
@@ -131,94 +129,98 @@ class _Writer(io.TextIOBase):
 
 
 class StreamWriter(_Writer):
-    """Writes to standard output or error, and makes it non-blocking, also for native code.
+    """Writes to a descriptor, and makes it non-blocking if possible, also for native code.
 
     Text is queued only while the reader is behind, so a crash does not lose the last lines.
     If the stream is a regular file, Linux still blocks while its disk hangs.
+
+    Args:
+        name: The name of the log.
+        descriptor: The destination.
+        timeout_s: How long a write waits for the reader. After a timeout, no write waits until
+            the queue is empty again.
     """
 
     #: Up to this size, a pipe does not mix the writes of several processes.
     _batch_bytes = select.PIPE_BUF
 
-    def __init__(self, name: str, descriptor: int) -> None:
+    def __init__(self, name: str, descriptor: int, *, timeout_s: float = 0.0) -> None:
         super().__init__(name, descriptor)
-        self._can_write_at_once = False
+        self._timeout_s = timeout_s
+        self._is_blocking = True
         with contextlib.suppress(OSError):  # it is closed
-            self._can_write_at_once = _make_non_blocking(descriptor)
+            self._is_blocking = not _make_non_blocking(descriptor)
 
     def fileno(self) -> int:
         """Return the descriptor."""
         return self._descriptor
 
     def _write_at_once(self, data: bytes) -> bytes:
-        if self._can_write_at_once:
-            with contextlib.suppress(OSError):  # the thread tries again
-                return data[os.write(self._descriptor, data) :]
+        if self._is_blocking and os.isatty(self._descriptor):
+            return data  # a writable terminal may have room for only one byte
+        end_s = time.monotonic() + self._timeout_s
+        with contextlib.suppress(OSError):  # the thread tries again
+            if not self._is_blocking:
+                with contextlib.suppress(BlockingIOError):
+                    data = data[os.write(self._descriptor, data) :]
+            while data and _wait_writable(self._descriptor, max(0, end_s - time.monotonic())):
+                try:
+                    data = data[os.write(self._descriptor, data[: select.PIPE_BUF]) :]
+                except BlockingIOError:  # another process was faster
+                    if time.monotonic() >= end_s:
+                        break
         return data
+
+
+def _wait_writable(descriptor: int, timeout_s: float | None) -> bool:
+    poll = select.poll()
+    poll.register(descriptor, select.POLLOUT)
+    return bool(poll.poll(None if timeout_s is None else 1000 * timeout_s))
 
 
 def _make_non_blocking(descriptor: int) -> bool:
     """Return False if writes still wait for a reader."""
-    if stat.S_ISREG(os.fstat(descriptor).st_mode):
+    mode = os.fstat(descriptor).st_mode
+    if stat.S_ISREG(mode):
         return True
     try:
         # Open it again, because the flag would also apply to other processes, such as a shell.
         own = os.open(f"/proc/self/fd/{descriptor}", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
-    except OSError:  # it is a socket, such as that of journald, or belongs to another user
-        if os.isatty(descriptor):
-            return False
-        os.set_blocking(descriptor, False)
+    except OSError:  # it is a socket, or belongs to another user
+        if stat.S_ISSOCK(mode) and os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()):
+            os.set_blocking(descriptor, False)  # systemd has connected it for this process
     else:
-        os.dup2(own, descriptor)
+        os.dup2(own, descriptor, inheritable=os.get_inheritable(descriptor))
         os.close(own)
-    return True
+    return not os.get_blocking(descriptor)
 
 
 class FileWriter(_Writer):
-    """Appends to a file. After the first `open`, only the thread uses the disk.
+    """Appends to the file of --log-file. After the first `open`, only the thread uses the disk.
 
     Args:
         name: The name of the log.
         path: The file.
-        flag: The flag that gave the file, for error messages.
-        mode: The permissions of a new file.
-        rotate_bytes: The size at which the file is rotated; None means never.
+        rotate_bytes: The size at which the file is rotated.
 
     Raises:
         StartupError: The file cannot be written.
     """
 
-    def __init__(
-        self, name: str, path: str, flag: str, *, mode: int, rotate_bytes: int | None = None
-    ) -> None:
+    def __init__(self, name: str, path: str, *, rotate_bytes: int) -> None:
         self._path = os.path.abspath(path)
-        self._flag = flag
-        self._mode = mode
         self._rotate_bytes = rotate_bytes
-        self._should_reopen = False
         super().__init__(name, self._open())
-
-    def reopen(self) -> None:
-        """Let the thread open the path again. If that fails, it keeps the old file."""
-        self._should_reopen = True
-        self._wake.put(None)
 
     def _open(self) -> int:
         try:
-            return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, self._mode)
+            return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
         except OSError as error:
-            message = f"{self._flag}: cannot write {self._path}: {error.strerror}"
-            raise StartupError(message) from None
+            raise StartupError(f"--log-file: cannot write {self._path}: {error.strerror}") from None
 
     def _prepare(self) -> None:
-        if self._should_reopen:
-            self._should_reopen = False
-            try:
-                self._use(self._open())
-            except StartupError as error:
-                logger.error("%s", error.message)
         with contextlib.suppress(OSError, StartupError):  # the next batch tries again
-            if self._rotate_bytes and os.fstat(self._descriptor).st_size >= self._rotate_bytes:
+            if os.fstat(self._descriptor).st_size >= self._rotate_bytes:
                 self._rotate()
                 self._use(self._open())
 

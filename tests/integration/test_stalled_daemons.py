@@ -21,7 +21,6 @@ from tests.rigs.cluster import Cluster
 from tests.rigs.control_node import CLOSED
 from tests.rigs.gateway import GatewayClient, run_gateway
 from tests.rigs.ports import free_port
-from tests.rigs.preludes import short_lease
 from tests.rigs.waiting import WAIT_S, until, wait_for
 
 _FEW_FILES = "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))"
@@ -165,17 +164,33 @@ async def test_each_daemon_reports_a_blocked_loop_and_recovers(tmp_path: Path) -
             await until(gateway.is_ready)
 
 
+async def test_prismd_does_not_restart_its_agent_during_sigstop(tmp_path: Path) -> None:
+    prelude = "from prism_control.node import agent_heartbeats; agent_heartbeats._TIMEOUT_S = 6"
+    flags = "--agent=true", "--agent-flags=--runtime=fake"
+    async with Cluster(tmp_path, 1, *flags, prelude=prelude) as cluster:
+        node = cluster.control
+        try:
+            node.wait_for_ready_nodes(node.name)
+            agent = psutil.Process(int((node.data / "agent.pid").read_text()))
+            agent.suspend()
+            await asyncio.sleep(8)
+            agent.resume()
+            await cluster.prism.create()
+            assert "is restarted" not in node.log
+        finally:
+            node.stop(60)
+
+
 @needs.root
 @needs.sandboxes
 async def test_prismd_restarts_its_agent_that_stands_still_and_the_sandbox_runs_on(
     tmp_path: Path,
 ) -> None:
+    """With the default times, the stall lasts for two leases."""
     prelude = f"""
 import sys
-from prism_control.node import agent_heartbeats, local_agent
-agent_heartbeats._TIMEOUT_S = 6
+from prism_control.node import local_agent
 local_agent._PROGRAM = (sys.executable, "-c", {_HOLDS_GIL + MAIN!r})
-{short_lease(120)}
 """
     flags = "--agent=true", "--agent-flags=--runtime=namespaces --zram=false --disk=4096Gi"
     async with Cluster(tmp_path, 1, *flags, prelude=prelude) as cluster:
@@ -183,15 +198,11 @@ local_agent._PROGRAM = (sys.executable, "-c", {_HOLDS_GIL + MAIN!r})
         pid_file = node.data / "agent.pid"
         try:
             node.wait_for_ready_nodes(node.name)
-            sandbox = await cluster.prism.create()
+            sandbox = await cluster.prism.create(on_node_loss="reschedule")
             await sandbox.exec("sleep 600 >/dev/null 2>&1 & echo $! >/tmp/pid")
-            first = pid_file.read_text()
-            os.kill(int(first), signal.SIGSTOP)
-            await asyncio.sleep(7)
-            os.kill(int(first), signal.SIGCONT)
-            await sandbox.exec("true")
+            os.kill(int(pid_file.read_text()), signal.SIGUSR1)
+            await asyncio.sleep(25)
             assert "is restarted" not in node.log
-            os.kill(int(first), signal.SIGUSR1)
             await until(lambda: node.log.count(": serving") == 2)
             assert re.search(r"Aborted.* in planted", node.log, re.DOTALL)
             assert (await sandbox.exec("kill -0 $(cat /tmp/pid)")).exit_code == 0

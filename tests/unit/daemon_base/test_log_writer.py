@@ -1,27 +1,32 @@
 """Logs whose reader stalls, and the output of helpers."""
 
+import logging
 import os
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from prism_daemon_base import log_writer
+from prism_daemon_base import audit, log, log_writer
 from prism_daemon_base.helper_log import HelperLog
 from prism_daemon_base.log_writer import FileWriter, StreamWriter, lost_lines
 from tests.rigs.waiting import WAIT_S, until, wait_for
 
 
-@pytest.mark.parametrize("kind", ["pipe", "socket"])
+@pytest.mark.parametrize("kind", ["pipe", "socket", "journal"])
 def test_each_line_for_a_stalled_reader_arrives_in_order_or_is_counted(
     kind: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(log_writer, "QUEUE_BYTES_MAX", 50_000)
+    monkeypatch.setenv("SYSTEMD_EXEC_PID", str(os.getpid() if kind == "journal" else 0))
     reading, writing = os.pipe() if kind == "pipe" else (it.detach() for it in socket.socketpair())
     lines = [f"{number:5000}\n" for number in range(2000)]
     with open(reading) as reader, open(writing, "wb"):
         writer = StreamWriter(kind, writing)
-        assert not os.get_blocking(writing), "native code would wait"
+        # Native code should not wait, but other processes may share a socket and its flags.
+        assert os.get_blocking(writing) == (kind == "socket")
         writer.writelines(lines)
         lost = lost_lines.pop(kind)
         writer.start()
@@ -30,15 +35,41 @@ def test_each_line_for_a_stalled_reader_arrives_in_order_or_is_counted(
         wait_for("the warning", lambda: f"{lost} lines of the {kind} were lost" in caplog.text)
 
 
+@pytest.mark.parametrize("is_pipe", [False, True])
+def test_a_burst_of_audit_lines_leaves_nothing_in_memory(
+    is_pipe: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(StreamWriter, "start", lambda _: None)  # as after SIGKILL
+    monkeypatch.setattr(audit, "_READER_TIMEOUT_S", WAIT_S)
+    path = tmp_path / "audit"
+    command = "sh", "-c", f"sleep 0.05; cat >>{path}"
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as reader:
+        assert reader.stdin is not None
+        calls = audit.AuditLog(f"/dev/fd/{reader.stdin.fileno()}" if is_pipe else str(path))
+        with open(calls._writer.fileno(), "wb") as file:  # noqa: SLF001 - the log has no `close`
+            assert not os.get_inheritable(file.fileno())
+            for _ in range(1000):
+                calls.write({"path": "x" * 5000})
+    assert path.read_text().count("\n") == 1000
+
+
+def test_a_closed_standard_error_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stderr", None)
+    monkeypatch.setattr(sys, "__stderr__", None)
+    monkeypatch.setattr(logging, "root", logging.RootLogger(logging.INFO))
+    log.configure("info", "console", None)
+    assert not isinstance(sys.stderr, StreamWriter), "the next open file gets descriptor 2"
+
+
 def test_lines_for_a_full_disk_are_counted() -> None:
-    writer = FileWriter("full", "/dev/full", "--flag", mode=0o600)
+    writer = FileWriter("full", "/dev/full", rotate_bytes=100)
     writer.write("a\nb\n")
     writer.drain(WAIT_S)
     assert lost_lines.pop("full") == 2
 
 
 def test_rotation_keeps_three_old_files(tmp_path: Path) -> None:
-    writer = FileWriter("log", str(tmp_path / "log"), "--flag", mode=0o600, rotate_bytes=2)
+    writer = FileWriter("log", str(tmp_path / "log"), rotate_bytes=2)
     for text in "abcdefghi":
         writer.write(text)
         writer.drain(WAIT_S)
@@ -49,13 +80,13 @@ async def test_a_helper_can_neither_forge_lines_nor_flood_the_log(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("prism_daemon_base.helper_log._DELAY_S", 0)
-    log = HelperLog("a helper")
-    with log.pipe() as errors:
+    helper = HelperLog("a helper")
+    with helper.pipe() as errors:
         os.write(errors, b"a\nforged \x1b[0m")
         await until(lambda: caplog.messages)
     assert caplog.messages == [r"a helper has printed 'a\nforged \x1b[0m'"]
     for _ in range(100):
-        with log.pipe() as errors:
+        with helper.pipe() as errors:
             os.write(errors, b"x" * 4096)
     assert len(caplog.messages) == 10
     assert len(caplog.text) < 22_000

@@ -21,7 +21,7 @@ from prism_daemon_base import audit, caller
 from prism_daemon_base.audit import AuditLog
 from prism_daemon_base.caller import Caller, Role
 from tests.rigs.rpc_servers import failure, serving
-from tests.rigs.waiting import until, wait_for
+from tests.rigs.waiting import until
 
 Context = grpc.aio.ServicerContext[Any, Any]
 SECRET = "do-not-write-this"
@@ -215,12 +215,11 @@ def test_flood_of_refusals_is_counted_but_not_written(
     path = tmp_path / "log"
     log = AuditLog(str(path))
     now_s = 1.0
-    monkeypatch.setattr("prism_daemon_base.audit.time", Mock(monotonic=lambda: now_s))
+    monkeypatch.setattr("prism_daemon_base.audit.time.monotonic", lambda: now_s)
     for _ in range(1000):
         log.write_refusal({})
     now_s = 2.0
     log.write_refusal({})
-    wait_for("the last line", lambda: path.read_text().endswith("0}\n"))
     lines = path.read_text().splitlines()
     assert len(lines) == 101
     assert json.loads(lines[-1]) == {"skipped_refusals": 900}
@@ -232,10 +231,8 @@ def test_renamed_file_is_replaced_after_reopen(tmp_path: Path) -> None:
     log.write({"a": 1})
     path.rename(tmp_path / "old")
     log.write({"a": 2})
-    wait_for("the second line", lambda: "2" in (tmp_path / "old").read_text())
     log.reopen()
     log.write({"a": 3})
-    wait_for("the new file", lambda: path.exists() and path.read_text())
     assert (tmp_path / "old").read_text() == '{"a":1}\n{"a":2}\n'
     assert path.read_text() == '{"a":3}\n'
     assert path.stat().st_mode & 0o777 == 0o600

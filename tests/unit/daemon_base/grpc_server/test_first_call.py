@@ -30,7 +30,6 @@ from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.http2.connection import Http2Connection, ProtocolError
 from prism_daemon_base.grpc_server.server import RpcServer
 from tests.rigs import certificates
-from tests.rigs.waiting import until
 
 _HEADERS = {":path": "/a/b", direct.GRANT: "ab" * 32}
 _BLOCK = hpack.Encoder().encode(_HEADERS)
@@ -94,7 +93,7 @@ async def test_only_a_grant_lets_a_client_reach_the_c_code(node: _Node, tmp_path
             assert error.reason == direct.USE_CONTROL_PLANE
             assert direct.NO_GRANT in error.metadata
         assert not node.parsed
-        await until(lambda: (tmp_path / "audit").read_text().count("UNAUTHENTICATED") == 4)
+        assert (tmp_path / "audit").read_text().count("UNAUTHENTICATED") == 4
         await call(Empty(), timeout=30, metadata=((direct.GRANT, node.secret()),))
         assert node.parsed.startswith(first_call.PREFACE)
 
