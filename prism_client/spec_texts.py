@@ -14,6 +14,7 @@ from prism_contract import egress
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.names import SECRETS_DIRECTORY, shorten
+from prism_contract.numerals import is_integer, parse_integer
 
 Result = TypeVar("Result")
 
@@ -23,6 +24,8 @@ _ALLOW: Final = re.compile(
     r"(?::(?P<ports>[\d,-]+))?(?:/(?P<protocol>tcp|udp))?",
     re.ASCII | re.IGNORECASE,
 )
+#: Enough for the longest name with all its ports. A gateway parses the rules of its clients.
+_RULE_LENGTH_MAX: Final = 512
 _PLAIN_IPV6: Final = re.compile(
     r"(?P<address>[\da-f]*:[\da-f]*:[\da-f:.]*(?:/\d+)?)(?P<rest>(?:/(?:tcp|udp))?)",
     re.ASCII | re.IGNORECASE,
@@ -103,18 +106,18 @@ def _parse_name(text: str) -> pb.EgressName:
 def _parse_parts(
     text: str, field: str, example: str
 ) -> "tuple[str, list[pb.PortRange], pb.TransportProtocol.ValueType]":
-    match = _ALLOW.fullmatch(text)
+    match = _ALLOW.fullmatch(text) if len(text) <= _RULE_LENGTH_MAX else None
     if match is None:
         raise InvalidArgumentError(f"{shorten(text)} is not of the form {example}", field=field)
     ranges = []
     for part in (match["ports"] or "").split(",") if match["ports"] else ():
         first, dash, last = part.partition("-")
-        if not first.isdigit() or (dash and not last.isdigit()):
+        if not is_integer(first) or (dash and not is_integer(last)):
             raise InvalidArgumentError(
                 f"{shorten(part)} is not a port or a range; write 443 or 8000-8100",
                 field=field,
             )
-        ranges.append((int(first), int(last or first)))
+        ranges.append((parse_integer(first), parse_integer(last or first)))
     pairs = _check(field, lambda: egress.parse_ports(ranges, field))
     ports = [pb.PortRange(first=first, last=last) for first, last in pairs]
     protocol = _PROTOCOLS[match["protocol"] and match["protocol"].lower()]

@@ -1,16 +1,17 @@
 """Parses and applies the network rules of sandboxes (addresses, DNS names, ports). No I/O."""
 
+import functools
 import ipaddress
 import re
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer
 
 Network: TypeAlias = IPv4Network | IPv6Network
 Address: TypeAlias = IPv4Address | IPv6Address
-_Network = TypeVar("_Network", IPv4Network, IPv6Network)
 
 #: Rules for addresses (`allow`) of one sandbox. More are refused. The layout of the relay's table
 #: depends on this number (`prism_agent/network/relay_table.py`).
@@ -126,7 +127,7 @@ def parse_cidr(text: str, field: str) -> Network:
         ) from None
     # The second condition detects a network made of several unreachable ranges, such as
     # 224.0.0.0/3.
-    if _is_unreachable(network) or not allowed_networks(network):
+    if _is_unreachable(network) or not _allowed_ranges(network):
         raise InvalidArgumentError(
             f"{field}: sandboxes cannot connect to {text}, which is a loopback, link-local, "
             "multicast or reserved range: use another address",
@@ -157,7 +158,7 @@ def parse_name(text: str, field: str) -> str:
             "*.example.org for all names below it, or * for all names",
             field=field,
         )
-    if labels[-1].isdigit():
+    if is_integer(labels[-1]):
         raise InvalidArgumentError(
             f"{field}: {shorten(text)} is an address, not a name: allow it by a rule for addresses",
             field=field,
@@ -217,23 +218,39 @@ def allowed_networks(network: Network) -> list[Network]:
     allows this private range, but a rule for 0.0.0.0/0 does not. The metadata service at
     169.254.169.254 needs a rule for exactly this address.
     """
-    if isinstance(network, IPv4Network):
-        return [*_without(network, RESERVED)]
-    return [*_without(network, RESERVED6)]
+    address = type(network.network_address)
+    return [
+        part
+        for first, last in _allowed_ranges(network)
+        for part in ipaddress.summarize_address_range(address(first), address(last))
+    ]
 
 
-def _without(network: _Network, special: tuple[_Network, ...]) -> list[_Network]:
-    parts = [network]
-    for reserved in special:
-        if reserved == network or not reserved.subnet_of(network):
-            continue
-        parts = [
-            piece
-            for part in parts
-            for piece in (part.address_exclude(reserved) if reserved.subnet_of(part) else [part])
-            if not piece.subnet_of(reserved)
-        ]
-    return sorted(parts)
+def _allowed_ranges(network: Network) -> list[tuple[int, int]]:
+    """Return the first and the last address of each range that a rule allows, in order.
+
+    It uses integers, because the leader checks up to 32,000 rules for one batch.
+    """
+    first, last = whole = _to_range(network)
+    ranges = []
+    start = first
+    for low, high in _special_ranges(network.version):
+        if first <= low and high <= last and (low, high) != whole:
+            if start < low:
+                ranges.append((start, low - 1))
+            start = max(start, high + 1)
+    if start <= last:
+        ranges.append((start, last))
+    return ranges
+
+
+@functools.cache
+def _special_ranges(version: int) -> list[tuple[int, int]]:
+    return sorted(map(_to_range, RESERVED if version == 4 else RESERVED6))
+
+
+def _to_range(network: Network) -> tuple[int, int]:
+    return int(network.network_address), int(network.broadcast_address)
 
 
 def is_public(address: Address) -> bool:

@@ -2,6 +2,7 @@
 
 import os
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from prism_contract import limits
@@ -122,7 +123,7 @@ def validate_request_id(value: str, field: str = "request_id") -> str:
     return value
 
 
-def validate_labels(labels: dict[str, str], field: str) -> dict[str, str]:
+def validate_labels(labels: Mapping[str, str], field: str) -> dict[str, str]:
     """Return labels; raise InvalidArgumentError if one is invalid.
 
     Up to 64 labels are allowed. Keys and values have the same syntax as in Kubernetes.
@@ -145,7 +146,7 @@ def validate_labels(labels: dict[str, str], field: str) -> dict[str, str]:
                 "characters of A-Z, a-z, 0-9, '-', '_' and '.'",
                 field=field,
             )
-    return labels
+    return dict(labels)
 
 
 def validate_secret_name(name: str, field: str) -> str:
@@ -174,7 +175,7 @@ def validate_secret_path(path: str, field: str) -> str:
     return path
 
 
-def validate_env(env: dict[str, str], field: str) -> dict[str, str]:
+def validate_env(env: Mapping[str, str], field: str) -> dict[str, str]:
     """Return environment variables; raise InvalidArgumentError if one is invalid.
 
     Names must be C identifiers, values must not contain NUL, and all together may have 64 KiB.
@@ -200,7 +201,7 @@ def validate_env(env: dict[str, str], field: str) -> dict[str, str]:
             f"{field}: {size} bytes in total; use at most {limits.ENV_BYTES_MAX}",
             field=field,
         )
-    return env
+    return dict(env)
 
 
 #: If a sandbox with this label is paused to disk, only an explicit resume wakes it.

@@ -26,6 +26,7 @@ from prism_contract.errors import (
 )
 from prism_contract.limits import project_limit
 from prism_contract.names import shorten
+from prism_daemon_base import loop_turns
 from prism_daemon_base.limit_use import LimitUse, of_projects
 from prism_daemon_base.tokens import is_token
 
@@ -102,7 +103,7 @@ class Cluster:
         return self._needs_tokens
 
     def connect(self, key: str, project: str = "", region: str = "") -> Connection:
-        """Return the connection for the calls of one client.
+        """Return the connection for the calls of one client, who then pays for the request.
 
         Args:
             key: The client's API key: a token of the cluster. If the cluster needs no tokens, any
@@ -118,6 +119,7 @@ class Cluster:
             raise UnauthenticatedError(
                 "the API key is not a token of this cluster; get one with `prismctl token create`"
             )
+        loop_turns.charge_to(token or f"project {project}")
         config = replace(self._config, token=token, project=project, region=region)
         return _cached_connection(self._clients, f"{token} {project} {region}", config)
 
@@ -134,6 +136,7 @@ class Cluster:
         config = connection.config
         is_own = config.token == self._config.token
         payer = f"project {config.project}" if is_own else config.token
+        loop_turns.charge_to(payer)
         count = self._requests[payer]
         if count and count >= project_limit(self._requests_max, self._request_count - count):
             raise TooManyCallsError(
@@ -202,6 +205,16 @@ async def get_caller(connection: Connection) -> access_pb2.Caller:
     request = access_pb2.GetCallerRequest()
     me: access_pb2.Caller = await connection.call(lambda stubs: stubs.access.GetCaller, request)
     return me
+
+
+async def admit_large(connection: Connection) -> None:
+    """Check a client's token before a large message is parsed, and charge its project for that.
+
+    Raises:
+        UnauthenticatedError: The token is not valid.
+    """
+    loop_turns.charge_to(f"project {(await get_caller(connection)).project}")
+    await loop_turns.checkpoint()
 
 
 async def may_run_programs(connection: Connection) -> bool:

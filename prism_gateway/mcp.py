@@ -3,21 +3,31 @@
 import asyncio
 from contextlib import ExitStack, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from prism_client.aio.connection import Connection
 from prism_contract.errors import UnauthenticatedError
 from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_contract.regions import validate_patterns
-from prism_gateway.cluster import Cluster, get_caller
+from prism_daemon_base import loop_turns
+from prism_gateway.cluster import Cluster, admit_large
 from prism_gateway.hosts import Headers
 from prism_gateway.json_limits import check_json
-from prism_gateway.responses import Message, Receive, Scope, Send, read_body
-from prism_gateway.rest.messages import LARGE_BYTES
+from prism_gateway.responses import (
+    LARGE_BYTES,
+    Message,
+    Receive,
+    Scope,
+    Send,
+    check_method,
+    read_body,
+)
 
 if TYPE_CHECKING:
     from mcp.server.streamable_http_manager import StreamableHTTPSessionManager
 
+#: The library describes each invalid value of a message, which is slow. Tools have few arguments.
+_VALUES_MAX: Final = 2000
 _BEARER: Final = "bearer "
 #: The token of the request that is being served.
 _token: Final[ContextVar[str]] = ContextVar("token", default="")
@@ -59,6 +69,13 @@ class McpService:
         from prism_client.integrations.mcp import create_server, expose_at_gateway
 
         server = create_server(self._connect, expose_at_gateway)
+        call_tool = server.call_tool
+
+        async def call_in_turns(*arguments: Any, **options: Any) -> Any:
+            return await loop_turns.metered(call_tool(*arguments, **options))
+
+        # The library runs each tool in a new task.
+        server.call_tool = call_in_turns  # type: ignore[method-assign]
         own = ["127.0.0.1", "localhost", "[::1]", self._domain.partition(":")[0]]
         hosts = [*own, *(f"{host}:*" for host in own)]
         server.streamable_http_app(
@@ -76,6 +93,7 @@ class McpService:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve a request. Its token is in the header `Authorization: Bearer TOKEN`."""
+        check_method(scope, "GET", "POST", "DELETE")
         headers = Headers(scope["headers"])
         region = headers.get("prism-region")
         _region.set(region and validate_patterns(region, "Prism-Region"))
@@ -89,6 +107,7 @@ class McpService:
         with ExitStack() as until_answered:
             with suppress(UnauthenticatedError):  # such a request calls no tool
                 until_answered.enter_context(self._cluster.charge(self._connect()))
+            await loop_turns.checkpoint()
             await sessions.handle_request(scope, receive, send)
 
     async def _read(self, receive: Receive) -> Receive:
@@ -99,8 +118,8 @@ class McpService:
         """
         body = await read_body(receive, MESSAGE_BYTES_MAX)
         if len(body) > LARGE_BYTES:
-            await get_caller(self._connect())
-        check_json(body)
+            await admit_large(self._connect())
+        await check_json(body, _VALUES_MAX)
         parts = iter([{"type": "http.request", "body": body, "more_body": False}])
 
         async def receive_again() -> Message:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from prism_gateway.hosts import Headers
-from prism_gateway.responses import RefusedError, Scope, Send
+from prism_gateway.responses import RefusedError, Scope, Send, check_method
 
 FOLDER: Final = Path(__file__).parent / "console" / "dist"
 _TYPES: Final = {
@@ -60,8 +60,7 @@ class ConsolePages:
         file = self._files.get(scope["path"])
         if file is None:
             raise RefusedError(404, f"{scope['path']}: the console has no such file")
-        if scope["method"] not in ("GET", "HEAD"):
-            raise RefusedError(405, f"{scope['method']} is not possible here; use GET")
+        check_method(scope, "GET", "HEAD")
         headers = Headers(scope["headers"])
         is_cached = file.tag in headers.get("if-none-match")
         accepts_gzip = "gzip" in headers.get("accept-encoding")

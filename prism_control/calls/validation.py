@@ -60,6 +60,14 @@ def check_reference(value: str, field: str) -> str:
     return value
 
 
+def check_count(count: int, maximum: int, field: str) -> None:
+    """Raise an InvalidArgumentError if a list is too long. Call this before any loop over it."""
+    if count > maximum:
+        raise InvalidArgumentError(
+            f"{field}: must have at most {maximum} items, not {count}", field=field
+        )
+
+
 def ensure_request_id(value: str) -> str:
     """Return a valid request id unchanged, or a new one if the client gave none."""
     return names.validate_request_id(value) if value else names.generate_id("req")

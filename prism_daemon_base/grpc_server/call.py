@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import time
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -14,6 +13,7 @@ import grpc.aio
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import KIB
+from prism_daemon_base import loop_turns
 from prism_daemon_base.cancellation import is_end_of_call
 from prism_daemon_base.grpc_server import headers
 from prism_daemon_base.grpc_server.headers import Request
@@ -238,10 +238,16 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
 
     # ── Serving ──
 
-    async def serve(self, handlers: Sequence[grpc.GenericRpcHandler]) -> None:
+    async def serve(
+        self, handlers: Sequence[grpc.GenericRpcHandler], *, is_metered: bool = False
+    ) -> None:
         """Run the handler of the call, and send its status."""
         try:
-            await self._run(handlers)
+            if is_metered:
+                loop_turns.payer.set(None)
+                await loop_turns.metered(self._run(handlers))
+            else:
+                await self._run(handlers)
         except grpc.aio.AbortError:
             self._end(self._code or grpc.StatusCode.UNKNOWN, self._details)
         except asyncio.CancelledError:
@@ -322,8 +328,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
 
     async def read(self) -> Any:
         """Return the next message of the client, or `grpc.aio.EOF`."""
-        if self._connection.is_anonymous:
-            await asyncio.sleep(0)  # let other tasks run between messages of an anonymous client
+        if self._connection.is_anonymous or loop_turns.is_over():
+            await asyncio.sleep(0)  # let other tasks run between messages
         while not self._messages:
             if self._is_done or self.is_closed:
                 raise asyncio.CancelledError  # the handler has ignored its cancellation
@@ -455,7 +461,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         """Return the seconds until the deadline; None if there is none."""
         if self.deadline_s is None:
             return None
-        return max(0.0, self.deadline_s - time.monotonic())
+        return max(0.0, self.deadline_s - asyncio.get_running_loop().time())
 
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
         """Set metadata that is sent with the status."""

@@ -107,6 +107,8 @@ class Clients:
         self.anonymous_bytes = StoredBytes()
         self.stored_bytes = StoredBytes()
         self.large_messages = LargeMessages()
+        #: See `RpcServer`.
+        self.is_metered = False
         self.is_stopping = False
         self.tasks: set[asyncio.Task[None]] = set()
         self.deadlines = Deadlines()
@@ -423,7 +425,8 @@ class ClientConnection(PreAuthProtocol):
             return
         # The task starts after all events were handled, so the request has normally arrived by
         # then.
-        call.task = task = self._loop.create_task(call.serve(server.handlers), name="gRPC call")
+        work = call.serve(server.handlers, is_metered=server.is_metered)
+        call.task = task = self._loop.create_task(work, name="gRPC call")
         server.tasks.add(task)
         task.add_done_callback(server.tasks.discard)
         if deadline_s is not None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from prism_contract.limits import KIB
+from prism_daemon_base import loop_turns
 
 #: Decoding a smaller message takes less than 10 ms, whatever it contains.
 LARGE_BYTES: Final = 64 * KIB
@@ -20,17 +21,22 @@ class LargeMessages:
     A message of 4 MiB can consist of a million fields. Decoding it blocks the event loop for half a
     second. Without pauses, several such messages in a row would delay a control node's heartbeats
     for so long that the others elect another leader.
+
+    Callers without a payer, such as agents, never wait for the messages of tenants.
     """
 
     def __init__(self) -> None:
+        #: The queue of the callers without a payer.
         self._lock = asyncio.Lock()
-        self._pause_end_s = 0.0
+        #: By whether the caller has a payer.
+        self._pause_ends_s = {False: 0.0, True: 0.0}
 
     async def decode(self, decode: Callable[[], Any]) -> Any:
         """Call a function that decodes a message, when it is its turn, and return its result."""
-        async with self._lock:
-            pause_s = self._pause_end_s - time.monotonic()
-            if pause_s > 0:
+        payer = loop_turns.payer.get()
+        has_payer = payer is not None
+        async with self._lock if payer is None else payer.large_message:
+            while (pause_s := self._pause_ends_s[has_payer] - time.monotonic()) > 0:  # noqa: ASYNC110
                 await asyncio.sleep(pause_s)
             began_s = time.monotonic()
             try:
@@ -38,4 +44,4 @@ class LargeMessages:
             finally:
                 now_s = time.monotonic()
                 if now_s - began_s > _PAUSE_MIN_S:
-                    self._pause_end_s = now_s + (now_s - began_s)
+                    self._pause_ends_s[has_payer] = now_s + (now_s - began_s)

@@ -48,6 +48,7 @@ class RpcServer:
         identify: Authenticates and authorizes each call; None means that all callers are equal.
         audit: Records the calls; None means that they are not recorded.
         route: Forwards calls that another server must serve; None means that nothing is forwarded.
+        is_metered: Whether the calls of projects take turns on the event loop (`loop_turns`).
 
     Raises:
         StartupError: The HTTP/2 library is missing.
@@ -63,6 +64,8 @@ class RpcServer:
         identify: Identify | None = None,
         audit: AuditLog | None = None,
         route: Route | None = None,
+        *,
+        is_metered: bool = False,
     ) -> None:
         self._route = route
         self.address = address
@@ -77,6 +80,7 @@ class RpcServer:
         self._handlers: list[grpc.GenericRpcHandler] = []
         load_library()  # fail at startup, and not at the first connection
         self._clients = Clients(self._handlers, message_bytes_max)
+        self._clients.is_metered = is_metered
         self._sockets: list[socket.socket] = []
         self._listeners: list[Listener] = []
         self._keepalive: asyncio.TimerHandle | None = None

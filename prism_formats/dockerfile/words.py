@@ -7,7 +7,7 @@ from typing import Final
 from prism_contract.names import shorten
 from prism_formats.dockerfile.parser import DockerfileError
 
-_NAME: Final = re.compile(r"\d+|[-@*#?$!]|\w+")
+_NAME: Final = re.compile(r"[0-9]+|[-@*#?$!]|\w+")
 _SPACE: Final = " \t"
 #: Total length of the variable values in a word. Without a limit, repeated assignments such as
 #: `A=$A$A$A` would grow exponentially.
@@ -43,7 +43,9 @@ def split(text: str, escape: str = "\\") -> list[str]:
 
 def quote(text: str) -> str:
     """Return a word that `expand` turns into this text."""
-    return '"' + re.sub(r'(["\\$])', r"\\\1", text) + '"'
+    for special in '\\"$':
+        text = text.replace(special, f"\\{special}")
+    return f'"{text}"'
 
 
 def split_pairs(text: str, escape: str = "\\") -> list[tuple[str, str]]:

@@ -1,7 +1,6 @@
 """Reads the fields of requests, and says which one is wrong. Writes times as E2B does."""
 
 import hashlib
-import json
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
 from typing import Any, Final
@@ -10,12 +9,15 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from prism_client.aio.connection import Connection
 from prism_client.aio.options import new_request_id
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer, parse_integer
+from prism_gateway.cluster import admit_large
 from prism_gateway.e2b.schema import CALLS, Call, check_fields
-from prism_gateway.json_limits import check_json
-from prism_gateway.responses import read_body
+from prism_gateway.json_limits import parse_json
+from prism_gateway.responses import LARGE_BYTES, BodyMemory, read_body
 
 #: Enough for 64 KiB of environment variables and all metadata.
 _BODY_BYTES_MAX: Final = 1024 * 1024
@@ -42,13 +44,19 @@ def route(call: str, handler: Callable[[Request], Awaitable[Response]]) -> Route
     return Route(path, answer, methods=[method])
 
 
-async def read_fields(request: Request) -> dict[str, Any]:
+async def read_fields(request: Request, connection: Connection) -> dict[str, Any]:
     """Return the JSON object in the body of a request to the REST API.
 
     Raises:
         InvalidArgumentError: It has a field that the schema of the call refuses.
+        UnauthenticatedError: It is large, and the token of the connection is wrong.
     """
-    fields = parse_object(await read_body(request.receive, _BODY_BYTES_MAX))
+    body = await read_body(request.receive, _BODY_BYTES_MAX)
+    if len(body) > LARGE_BYTES:
+        with BodyMemory() as memory:
+            memory.resize(len(body))
+            await admit_large(connection)
+    fields = parse_object(body)
     check_fields(fields, request.scope[_BODY_SCHEMA_KEY])
     return fields
 
@@ -67,11 +75,7 @@ def parse_object(body: bytes) -> dict[str, Any]:
     """
     if not body:
         return {}
-    check_json(body)
-    try:
-        value = json.loads(body)
-    except (ValueError, RecursionError):
-        raise InvalidArgumentError("the body is not valid JSON") from None
+    value = parse_json(body)
     if not isinstance(value, dict):
         raise InvalidArgumentError("the body is not a JSON object")
     return value
@@ -166,9 +170,9 @@ def parse_count(parameters: Mapping[str, str], name: str) -> int | None:
         InvalidArgumentError: The value has another type, or is not valid.
     """
     text = parameters.get(name)
-    if text is not None and (not text.isdecimal() or len(text) > _DIGITS_MAX):
+    if text is not None and (not is_integer(text) or len(text) > _DIGITS_MAX):
         raise InvalidArgumentError(f"{name}: {shorten(text)} is not a number", field=name)
-    return None if text is None else int(text)
+    return None if text is None else parse_integer(text)
 
 
 def parse_limit(parameters: Mapping[str, str]) -> int:
@@ -178,9 +182,9 @@ def parse_limit(parameters: Mapping[str, str]) -> int:
         InvalidArgumentError: It is not a number from 1 to 1000.
     """
     text = parameters.get("limit") or str(_PAGE_DEFAULT)
-    if not text.isdecimal() or len(text) > 4 or not 1 <= int(text) <= _PAGE_MAX:
+    if not is_integer(text) or len(text) > 4 or not 1 <= parse_integer(text) <= _PAGE_MAX:
         raise InvalidArgumentError(f"limit: use a number from 1 to {_PAGE_MAX}", field="limit")
-    return int(text)
+    return parse_integer(text)
 
 
 def format_time(time: datetime) -> str:

@@ -12,6 +12,8 @@ from typing import Final
 from prism_client.ports import WAKE, public_ports, wakes
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import LABELS_MAX
+from prism_contract.numerals import parse_integer
+from prism_gateway.json_limits import parse_json
 
 #: Sandboxes that were created by this API have this label.
 CREATED_BY_E2B: Final = {"e2b/created": "true"}
@@ -142,8 +144,8 @@ def read_record(labels: Mapping[str, str]) -> Record:
         if key.startswith(_METADATA)
     }
     # Anybody can set labels with this prefix, so their content may be invalid.
-    with suppress(ValueError, RecursionError):
-        if isinstance(found := json.loads(_decode(_ENCODED, labels) or b"{}"), dict):
+    with suppress(ValueError, InvalidArgumentError):
+        if isinstance(found := parse_json(_decode(_ENCODED, labels) or b"{}"), dict):
             metadata.update({_to_text(key): _to_text(value) for key, value in found.items()})
     pauses_at_timeout = PAUSED_AT_TIMEOUT.items() <= labels.items()
     return Record(
@@ -205,7 +207,7 @@ def _to_text(value: object) -> str:
 
 
 def _to_seconds(text: str | None) -> int:
-    return int(text) if text and _SECONDS.fullmatch(text) else 0
+    return parse_integer(text) if text and _SECONDS.fullmatch(text) else 0
 
 
 def end_label(end_s: float) -> dict[str, str]:

@@ -116,7 +116,7 @@ def _without_hop_by_hop(headers: Iterable[tuple[bytes, bytes]]) -> Pairs:
         if name == b"connection"
         for part in value.split(b",")
     }
-    return [(name, value) for name, value in pairs if name not in _HOP_BY_HOP | named]
+    return remove_pairs(pairs, _HOP_BY_HOP | named)
 
 
 def remove_pairs(headers: Iterable[tuple[bytes, bytes]], names: Container[bytes]) -> Pairs:

@@ -134,7 +134,8 @@ async def _send_to_client(program: TurnSocket, tunnel: Tunnel, send: Send) -> No
         # The response to the handshake can have brought the first messages.
         for event in program.events():
             if isinstance(event, TextMessage | BytesMessage):
-                parts.append(event.data)  # type: ignore[arg-type]
+                if event.data:  # empty fragments do not count for the limit
+                    parts.append(event.data)  # type: ignore[arg-type]
                 size += len(event.data)
                 if size > MESSAGE_BYTES_MAX:
                     await send({"type": "websocket.close", "code": 1009})

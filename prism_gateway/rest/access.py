@@ -163,8 +163,6 @@ def read_query(query: bytes) -> list[tuple[str, bytes]]:
     Raises:
         InvalidArgumentError: There are too many, or a name is not UTF-8.
     """
-    if query.count(b"&") >= _PARAMETERS_MAX:
-        raise InvalidArgumentError(f"the query has more than {_PARAMETERS_MAX} parameters")
     try:
         pairs = [(name.decode(), value) for name, value in _split(query)]
     except UnicodeDecodeError:
@@ -174,6 +172,8 @@ def read_query(query: bytes) -> list[tuple[str, bytes]]:
 
 def _split(query: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the parameters. `parse_qsl` would not keep bytes that are not ASCII."""
+    if query.count(b"&") >= _PARAMETERS_MAX:
+        raise InvalidArgumentError(f"the query has more than {_PARAMETERS_MAX} parameters")
     for part in filter(None, query.split(b"&")):
         name, _, value = part.replace(b"+", b" ").partition(b"=")
         yield unquote_to_bytes(name), unquote_to_bytes(value)

@@ -18,6 +18,7 @@ from prism_gateway.responses import (
     RefusedError,
     Scope,
     Send,
+    check_method,
     send_problem_page,
     send_response,
 )
@@ -72,8 +73,7 @@ class Logins:
         headers = Headers(scope["headers"])
         query = {name: value.decode("latin-1") for name, value in read_query(scope["query_string"])}
         try:
-            if scope["method"] != "GET":
-                raise RefusedError(405, f"{scope['method']} is not possible here; use GET")
+            check_method(scope, "GET")
             if scope["path"] == _CALLBACK:
                 await self._finish(headers, query, send)
             elif scope["path"] == f"{PREFIX}login":

@@ -6,7 +6,6 @@ import contextlib
 import functools
 import json
 import math
-import re
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -17,16 +16,17 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from prism_contract.errors import InvalidArgumentError
-from prism_contract.limits import BATCH_ITEMS_MAX, KIB
+from prism_contract.limits import BATCH_ITEMS_MAX
 from prism_contract.names import shorten
-from prism_gateway.json_limits import check_json
+from prism_contract.numerals import parse_decimal, parse_integer
+from prism_daemon_base import loop_turns
+from prism_gateway.json_limits import parse_json
+from prism_gateway.responses import LARGE_BYTES
 from prism_gateway.rest.routes import Route
 from prism_gateway.rest.shapes import TEXT_MESSAGES, check_shape, is_map
 
 Result = TypeVar("Result")
 
-#: Converting a larger message takes more than a few milliseconds.
-LARGE_BYTES: Final = 16 * KIB
 #: Converts large messages. It has only one thread, so that large messages leave CPU time for all
 #: other requests.
 _converter: Final = ThreadPoolExecutor(1, "json")
@@ -38,7 +38,6 @@ _INTEGERS: Final = frozenset(
         FieldDescriptor.CPPTYPE_UINT64,
     }
 )
-_INTEGER: Final = re.compile(r"-?[0-9]{1,20}")
 _BOOLEANS: Final = {"true": True, "false": False}
 #: Maximum nesting depth of messages. The deepest request has 6.
 _DEPTH_MAX: Final = 20
@@ -107,8 +106,11 @@ async def convert(size: int, function: Callable[[], Result]) -> Result:
         function: The function.
     """
     if size <= LARGE_BYTES:
+        await loop_turns.checkpoint()
         return function()
-    return await asyncio.get_running_loop().run_in_executor(_converter, function)
+    payer = loop_turns.payer.get()
+    async with contextlib.nullcontext() if payer is None else payer.large_message:
+        return await asyncio.get_running_loop().run_in_executor(_converter, function)
 
 
 def read_json(body: bytes | str, message: Message) -> None:
@@ -119,23 +121,21 @@ def read_json(body: bytes | str, message: Message) -> None:
     """
     if not body:
         return
-    if body.lstrip()[:1] not in (b"{", "{"):
+    values = parse_json(body.encode() if isinstance(body, str) else body)
+    if not isinstance(values, dict):
         raise InvalidArgumentError("the body must be a JSON object")
-    check_json(body)
+    _fill(message, values)
+
+
+def _fill(message: Message, values: dict[str, Any]) -> None:
     try:
-        json_format.Parse(body, message, max_recursion_depth=_DEPTH_MAX)
-    except json_format.ParseError as error:
+        json_format.ParseDict(values, message, max_recursion_depth=_DEPTH_MAX)
+    except Exception as error:  # noqa: BLE001 - protobuf raises many types for wrong values
         # Protobuf's error often names neither the field nor what it expects.
-        with contextlib.suppress(ValueError, RecursionError):  # it is not JSON at all
-            check_shape(json.loads(body), message.DESCRIPTOR)
+        with contextlib.suppress(ValueError, RecursionError):
+            check_shape(values, message.DESCRIPTOR)
         text = shorten(str(error).partition("\n")[0], 300)
         raise InvalidArgumentError(f"the body is not valid: {text}") from None
-    except UnicodeDecodeError:
-        raise InvalidArgumentError("the body is not JSON in UTF-8") from None
-    except RecursionError:
-        raise InvalidArgumentError("the JSON has too many levels") from None
-    except (TypeError, ValueError, AttributeError, OverflowError) as error:
-        raise InvalidArgumentError(f"the JSON does not fit: {shorten(str(error), 200)}") from None
 
 
 def read_requests(route: Route, body: bytes) -> Sequence[Message]:
@@ -149,11 +149,7 @@ def read_requests(route: Route, body: bytes) -> Sequence[Message]:
             target: Any = request if route.body == "*" else getattr(request, route.body)
             read_json(body, target)
         return [request]
-    check_json(body)
-    try:
-        parts = json.loads(body)
-    except (ValueError, RecursionError):
-        raise InvalidArgumentError("the body is not valid JSON") from None
+    parts = parse_json(body)
     if len(parts) > BATCH_ITEMS_MAX:
         raise InvalidArgumentError(f"the body has more than {BATCH_ITEMS_MAX} messages")
     requests = []
@@ -161,7 +157,7 @@ def read_requests(route: Route, body: bytes) -> Sequence[Message]:
         if not isinstance(part, dict):
             raise InvalidArgumentError(f"item {number} of the body must be a JSON object")
         message = route.new_request()
-        read_json(json.dumps(part), message)
+        _fill(message, part)
         requests.append(message)
     return requests or [request]
 
@@ -243,10 +239,8 @@ def _convert(field: Any, name: str, value: bytes) -> Any:
     if kind == FieldDescriptor.CPPTYPE_ENUM and (known := field.enum_type.values_by_name.get(text)):
         return known.number
     if kind in _INTEGERS or kind == FieldDescriptor.CPPTYPE_ENUM:
-        if not _INTEGER.fullmatch(text):
-            raise ValueError(text)
-        return int(text)
-    return float(text)
+        return parse_integer(text, signed=True)
+    return parse_decimal(text, signed=True)
 
 
 def _to_text(name: str, value: bytes) -> str:

@@ -11,24 +11,28 @@ from google.protobuf.message import Message
 from prism_client.aio.connection import Connection
 from prism_contract.errors import PrismError, TooManyCallsError
 from prism_contract.limits import MESSAGE_BYTES_MAX
-from prism_gateway.cluster import Cluster, get_caller
+from prism_contract.numerals import parse_integer
+from prism_gateway.cluster import Cluster, admit_large
 from prism_gateway.hosts import Headers
-from prism_gateway.responses import Message as Event
 from prism_gateway.responses import (
+    LARGE_BYTES,
+    BodyMemory,
     Receive,
     RefusedError,
     Scope,
     Send,
+    check_method,
     read_body,
     run_until_first_ends,
     send_response,
     wait_for_disconnect,
 )
+from prism_gateway.responses import Message as Event
 from prism_gateway.rest import logins
 from prism_gateway.rest.access import Access, read_query
 from prism_gateway.rest.calls import Call, continue_after
 from prism_gateway.rest.errors import send_api_error
-from prism_gateway.rest.messages import LARGE_BYTES, convert, read_requests, set_field
+from prism_gateway.rest.messages import convert, read_requests, set_field
 from prism_gateway.rest.openapi import describe_api
 from prism_gateway.rest.raw_bodies import download, upload
 from prism_gateway.rest.routes import Route, Router
@@ -82,6 +86,7 @@ class RestApi:
             elif scope["path"].startswith(logins.PREFIX):
                 await self._logins(scope, watched_send)
             elif scope["path"] == _DESCRIPTION:
+                check_method(scope, "GET", "HEAD")
                 await send_response(watched_send, 200, describe_api())
             else:
                 await self._serve(scope, receive, watched_send)
@@ -124,15 +129,18 @@ async def _answer(
     headers = Headers(scope["headers"])
     has_json = route.body and not route.is_upload
     limit = LARGE_BYTES if route.is_public else MESSAGE_BYTES_MAX
-    size = int(headers.get("content-length") or 0)
+    # The HTTP parser has checked the number. It allows leading zeros and trailing blanks.
+    size = parse_integer(headers.get("content-length").strip().lstrip("0") or "0")
     is_large = size > LARGE_BYTES or bool(headers.get("transfer-encoding"))
     must_authenticate = bool(has_json) and is_large and not route.is_public
     if must_authenticate:
         # Parsing a large message takes much memory and up to several seconds, so unauthenticated
         # clients must not be able to cause it.
-        await get_caller(connection)
+        await admit_large(connection)
     body = await read_body(receive, limit, is_authenticated=must_authenticate) if has_json else b""
-    requests = await convert(len(body), partial(read_requests, route, body))
+    with BodyMemory() as memory:
+        memory.resize(len(body))
+        requests = await convert(len(body), partial(read_requests, route, body))
     _set_fields(requests[0], scope, variables)
     call = Call(connection, route, requests, headers.get("prism-timeout"))
     if route.is_upload:

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import json
 from typing import Any, Final
 
 from google.protobuf import json_format
@@ -13,12 +12,13 @@ from prism_contract.limits import KIB
 from prism_daemon_base.tokens import is_token
 from prism_gateway.cluster import Cluster, get_caller
 from prism_gateway.hosts import Headers
+from prism_gateway.json_limits import parse_json
 from prism_gateway.responses import (
     NO_STORE,
     Receive,
-    RefusedError,
     Scope,
     Send,
+    check_method,
     read_body,
     send_json,
 )
@@ -48,6 +48,7 @@ class Sessions:
         Raises:
             UnauthenticatedError: The token to sign in with is not valid.
         """
+        check_method(scope, "GET", "POST", "DELETE")
         await self._cluster.update_policy()
         headers = Headers(scope["headers"])
         self._access.check_page(headers)
@@ -65,8 +66,6 @@ class Sessions:
         elif method == "DELETE":
             await self._end_login(find_cookie(headers))
             await _answer(send, {}, make_cookie(COOKIE, "", is_secure=is_secure, valid_s=0))
-        else:
-            raise RefusedError(405, f"{method} is not possible here; use GET, POST or DELETE")
 
     async def _end_login(self, token: str) -> None:
         """Revoke the token of a session, if it comes from a login with the identity provider."""
@@ -101,8 +100,8 @@ class Sessions:
 
 def _read_token(body: bytes) -> str:
     try:
-        token = json.loads(body)["token"]
-    except (ValueError, KeyError, TypeError, RecursionError):
+        token = parse_json(body)["token"]
+    except (InvalidArgumentError, KeyError, TypeError):
         raise InvalidArgumentError('the body must be {"token": "…"}', field="token") from None
     if not isinstance(token, str) or not is_token(token.strip()):
         raise UnauthenticatedError(

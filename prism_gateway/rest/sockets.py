@@ -10,8 +10,10 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX, MESSAGE_BYTES_MAX
-from prism_gateway.cluster import get_caller
+from prism_gateway.cluster import admit_large
 from prism_gateway.responses import (
+    LARGE_BYTES,
+    BodyMemory,
     Receive,
     RefusedError,
     Send,
@@ -21,7 +23,6 @@ from prism_gateway.responses import (
 from prism_gateway.rest.calls import KEEPALIVE_INTERVAL_S, Call, add_request_id
 from prism_gateway.rest.errors import describe_error, to_text
 from prism_gateway.rest.messages import (
-    LARGE_BYTES,
     convert,
     read_json,
     set_field,
@@ -104,6 +105,8 @@ class SocketCall:
         self._call = call
         self._variables = variables
         self._is_binary = is_binary
+        #: Whether the cluster has accepted the token. A call opens also with a wrong one.
+        self._is_authenticated = False
         fields = call.route.rpc.input_type.fields
         #: The field of a request that holds input.
         self._input = next(field.name for field in fields if field.type == field.TYPE_BYTES)
@@ -122,10 +125,6 @@ class SocketCall:
             return
         if event.get("text") is None:
             raise InvalidArgumentError("the first message must be the JSON of `start`")
-        if len(event["text"]) > LARGE_BYTES:
-            # Parsing a large message takes up to several seconds, so unauthenticated clients must
-            # not be able to cause it.
-            await get_caller(self._call.connection)
         first = await self._read(event["text"])
         for name, value in self._variables.items():
             set_field(first, name, value)
@@ -140,6 +139,7 @@ class SocketCall:
 
             async def forward_responses() -> None:
                 while (response := await stream.read()) is not None:
+                    self._is_authenticated = True
                     await send({"type": "websocket.send", **self._to_message(response)})
 
             await run_until_first_ends(forward_responses(), forward_requests())
@@ -150,7 +150,12 @@ class SocketCall:
         if len(text) > MESSAGE_BYTES_MAX:
             raise RefusedError(413, f"the message has more than {MESSAGE_BYTES_MAX} characters")
         request = self._call.route.new_request()
-        await convert(len(text), partial(read_json, text, request))
+        with BodyMemory() as memory:
+            memory.resize(len(text))
+            if len(text) > LARGE_BYTES and not self._is_authenticated:
+                await admit_large(self._call.connection)
+                self._is_authenticated = True
+            await convert(len(text), partial(read_json, text, request))
         return request
 
     async def _to_requests(self, event: Mapping[str, Any]) -> list[Any]:

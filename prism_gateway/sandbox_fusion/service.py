@@ -30,6 +30,7 @@ from prism_gateway.responses import (
     RefusedError,
     Scope,
     Send,
+    check_method,
     http_status,
     read_body,
     run_until_first_ends,
@@ -125,8 +126,7 @@ class RunCodeService:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve a request."""
-        if scope["method"] != "POST":
-            raise RefusedError(405, f"{scope['method']} is not possible here; use POST")
+        check_method(scope, "POST")
         if scope["path"].endswith("/url"):
             url = await self._create_url(scope)
             await send_response(send, 200, f"{url}\n".encode(), b"text/plain", [NO_STORE])
@@ -235,7 +235,7 @@ def _needs_url(problem: str) -> RefusedError:
 async def _read_request(receive: Receive) -> tuple[Request, int]:
     """Return a request and its size."""
     body = await read_body(receive, _BODY_BYTES_MAX, is_authenticated=True)
-    check_json(body)
+    await check_json(body)
     try:
         request = msgspec.json.decode(body, type=Request, strict=False, dec_hook=decode_base64)
         return request, len(body)

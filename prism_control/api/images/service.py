@@ -114,15 +114,19 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         answers, failures = await ask_some(selected_nodes(machine, request.node), ask)
         rows = [*machine.catalogue.of_owner(owner), *machine.catalogue.of_owner(SHARED)]
         node_id = selected_node_id(machine, request.node)
-        saved = from_rows(
+        saved = await from_rows(
             machine, rows_on_node(machine, (it for it in rows if it.is_named), node_id), owner
         )
-        merged = merge_images([*(image for answer in answers for image in answer), *saved], node_id)
+        merged = await merge_images(
+            [*(image for answer in answers for image in answer), *saved], node_id
+        )
         if request.with_unnamed:
             listed = {image.digest for image in merged}
             rows = [row for row in machine.catalogue.of_owner(owner) if row.id not in listed]
             unnamed = rows_on_node(machine, (row for row in rows if not row.is_named), node_id)
-            merged = merge_images([*merged, *from_rows(machine, unnamed, owner)], node_id)
+            merged = await merge_images(
+                [*merged, *await from_rows(machine, unnamed, owner)], node_id
+            )
         images = (it for it in merged if list_position(it) > after and not is_recording(it))
         page, token = validation.cut_page(images, size, list_position)
         return image_pb2.ListImagesResponse(images=page, next_page_token=token, failures=failures)
@@ -179,8 +183,9 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         if not found and not rows:
             raise image_not_found(request.image, failures)
         # The nodes may have pulled the reference at different times: return the most common image.
-        merged = merge_images(
-            [*found, *from_rows(machine, rows, owner)], selected_node_id(machine, request.node)
+        merged = await merge_images(
+            [*found, *await from_rows(machine, rows, owner)],
+            selected_node_id(machine, request.node),
         )
         return max(merged, key=lambda image: len(image.copies))
 
@@ -218,7 +223,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         )
         first.image = add_owner(owner, first.image)
         images, failures = await self._imports.serve(first, requests, context)
-        return image_pb2.ImportImageResponse(images=merge_images(images), failures=failures)
+        return image_pb2.ImportImageResponse(images=await merge_images(images), failures=failures)
 
     async def PrepareImport(  # type: ignore[override]  # leaves messages encoded
         self, request: image_pb2.PrepareImportRequest, context: Context

@@ -1,7 +1,6 @@
 """BatchCreateSandboxes and BatchDeleteSandboxes: many items in a call, each with a result."""
 
 import asyncio
-import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias, TypeVar
 
@@ -27,11 +26,10 @@ from prism_control.data.histories.first_files import protect_creates
 from prism_control.data.quota import StoredQuota
 from prism_control.encoding.row_bytes import encode_results
 from prism_control.state.commands import Command, CreateGang, CreateSandbox, Member
-from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow
 from prism_control.state.results import GangOk, Refused
 from prism_control.state.specs import Gang, Spec, plain_name
-from prism_daemon_base import caller, tracing
+from prism_daemon_base import caller, loop_turns, tracing
 
 #: Size limit of a request. The response repeats each spec with its defaults filled in, and must fit
 #: into a message of 4 MiB.
@@ -79,10 +77,7 @@ class BatchHandler:
         """Create sandboxes; return an encoded BatchCreateSandboxesResponse."""
         deadline_s = asyncio.get_running_loop().time() + left_s - _ENCODING_MARGIN_S
         requests = list(request.requests)
-        create = functools.partial(
-            _create_commands, machine=self._api.machine(), region=self._api.region()
-        )
-        commands = self._quota.check_creates(await _in_chunks(create, requests))
+        commands = self._quota.check_creates(await _create_commands(requests, self._api))
         valid = [
             each[0]
             for each in commands
@@ -233,12 +228,18 @@ def _check_spread(spec: Spec) -> None:
     )
 
 
-def _create_commands(
-    requests: Iterable[sandbox_pb2.CreateSandboxRequest], machine: Machine, region: str
+async def _create_commands(
+    requests: Iterable[sandbox_pb2.CreateSandboxRequest], api: ApiContext
 ) -> list[_SizedCommand | PrismError]:
     results: list[_SizedCommand | PrismError] = []
     known: dict[bytes, Spec] = {}
-    for request in requests:
+    machine = api.machine()
+    region = api.region()
+    for position, request in enumerate(requests):
+        # A new spec with many rules takes as long as a whole chunk of equal specs.
+        if (position and not position % _CHUNK_ITEMS) or loop_turns.is_over():
+            await asyncio.sleep(0)
+            known.clear()  # the state may have changed
         try:
             names.validate_request_id(request.request_id)
             if request.wait_for_quota:

@@ -47,6 +47,12 @@ def check_fork(request: pb.ForkSandboxRequest) -> None:
         raise InvalidArgumentError(
             f"count: must be 1 to {limits.BATCH_ITEMS_MAX}, not {request.count}", field="count"
         )
+    for name, maximum in (
+        ("volumes", limits.VOLUMES_PER_SANDBOX_MAX),
+        ("mounts", limits.MOUNTS_MAX),
+        ("secrets", limits.SECRETS_PER_SANDBOX_MAX),
+    ):
+        validation.check_count(len(getattr(request.spec, name)), maximum, f"spec.{name}")
     if request.spec.image:
         raise InvalidArgumentError(
             "spec.image: a fork has the image of the original; leave it empty", field="spec.image"

@@ -14,6 +14,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract import limits, names
 from prism_contract.errors import InvalidArgumentError, PermissionDeniedError
+from prism_contract.numerals import parse_integer
 from prism_control.calls import validation
 from prism_control.calls.context import check_project, current_project
 from prism_control.encoding.row_bytes import encode_rows
@@ -32,6 +33,8 @@ _PAGE_BYTES_MAX: Final = limits.MESSAGE_BYTES_MAX // 2
 _PREPARED_MAX: Final = 4
 #: After this time a search returns a partial page, so that people see the first results.
 _SEARCH_S_MAX: Final = 0.25
+#: Items of `states`, which may repeat. More are refused.
+_STATES_MAX: Final = 100
 _STATES: Final = frozenset(int(state.public) for state in SandboxState)
 
 
@@ -139,10 +142,11 @@ class Listing:
 
 
 def _query_of(request: sandbox_pb2.ListSandboxesRequest, after: int) -> _Query:
+    validation.check_count(len(request.states), _STATES_MAX, "states")
     for state in request.states:
         if state not in _STATES:
             raise InvalidArgumentError(f"states: {state} is not a sandbox state", field="states")
-    labels = names.validate_labels(dict(request.label_selector), "label_selector")
+    labels = names.validate_labels(request.label_selector, "label_selector")
     wanted = SandboxFilter(
         visible_project(all_projects=request.all_projects),
         frozenset(state for state in SandboxState if int(state.public) in request.states),
@@ -194,4 +198,4 @@ def _parse_token(token: str) -> tuple[int, int]:
     found = _PAGE_TOKEN.fullmatch(validation.parse_page_token(token) if token else "0 0")
     if found is None:
         raise validation.invalid_page_token(token)
-    return int(found[1]), int(found[2])
+    return parse_integer(found[1]), parse_integer(found[2])

@@ -8,6 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract import egress
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import validate_name
+from prism_control.calls.validation import check_count
 from prism_control.state.specs import Egress, EgressRow, PrivateNetwork, ResourceAmounts
 
 _Ports: TypeAlias = Sequence[sandbox_pb2.PortRange]
@@ -54,8 +55,8 @@ def parse_added_rules(request: sandbox_pb2.UpdateSandboxRequest) -> Egress | Non
 def _rules(
     rules: Sequence[sandbox_pb2.EgressRule], names: Sequence[sandbox_pb2.EgressName], prefix: str
 ) -> Egress:
-    _check_count(len(rules), egress.RULES_MAX, f"{prefix}allow")
-    _check_count(len(names), egress.NAMES_MAX, f"{prefix}allow_dns")
+    check_count(len(rules), egress.RULES_MAX, f"{prefix}allow")
+    check_count(len(names), egress.NAMES_MAX, f"{prefix}allow_dns")
     return Egress(
         tuple(_rule(rule, f"{prefix}allow[{i}]") for i, rule in enumerate(rules)),
         tuple(_name(name, f"{prefix}allow_dns[{i}]") for i, name in enumerate(names)),
@@ -72,8 +73,8 @@ def parse_private_network(network: sandbox_pb2.Network, field: str) -> PrivateNe
         return None
     private = network.private
     field = f"{field}.private"
-    _check_count(len(private.hostnames), egress.HOSTNAMES_MAX, f"{field}.hostnames")
-    _check_count(len(private.segments), egress.SEGMENTS_MAX, f"{field}.segments")
+    check_count(len(private.hostnames), egress.HOSTNAMES_MAX, f"{field}.hostnames")
+    check_count(len(private.segments), egress.SEGMENTS_MAX, f"{field}.segments")
     needed = (private.cpu_millicores, private.memory_bytes, private.disk_bytes, private.sandboxes)
     if min(needed) < 0 or max(needed) >= 1 << 53 or private.sandboxes > egress.MEMBERS_MAX:
         raise InvalidArgumentError(
@@ -92,13 +93,6 @@ def parse_private_network(network: sandbox_pb2.Network, field: str) -> PrivateNe
     )
 
 
-def _check_count(count: int, maximum: int, field: str) -> None:
-    if count > maximum:
-        raise InvalidArgumentError(
-            f"{field}: must have at most {maximum} items, not {count}", field=field
-        )
-
-
 def _rule(rule: sandbox_pb2.EgressRule, field: str) -> EgressRow:
     network = egress.parse_cidr(rule.cidr, f"{field}.cidr")
     return _row(str(network), rule.protocol, rule.ports, field)
@@ -114,5 +108,6 @@ def _row(target: str, protocol: _Protocol, ports: _Ports, field: str) -> EgressR
             f"{field}.protocol: must be TCP, UDP or unspecified (both), not {protocol}",
             field=f"{field}.protocol",
         )
+    check_count(len(ports), egress.PORT_RANGES_MAX, f"{field}.ports")
     pairs = [(each.first, each.last) for each in ports]
     return EgressRow(target, protocol, egress.parse_ports(pairs, f"{field}.ports"))

@@ -369,7 +369,7 @@ def update_command(request: sandbox_pb2.UpdateSandboxRequest) -> commands.Update
         request_id=request.request_id,
         fingerprint=validation.fingerprint(request),
         sandbox=request.sandbox,
-        labels=pairs(names.validate_labels(dict(request.labels), "labels")),
+        labels=pairs(names.validate_labels(request.labels, "labels")),
         ttl_ms=specs.parse_new_ttl_ms(request),
         project=current_project(),
         egress=specs.parse_new_network(request),

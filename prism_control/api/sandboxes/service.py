@@ -344,7 +344,7 @@ class SandboxServicer(DataPath):
         self, request: sandbox_pb2.WatchSandboxesRequest, context: Context
     ) -> AsyncIterator[bytes | sandbox_pb2.WatchSandboxesResponse]:
         """Stream each change after a revision, and the current revision while nothing changes."""
-        labels = names.validate_labels(dict(request.label_selector), "label_selector")
+        labels = names.validate_labels(request.label_selector, "label_selector")
         project = visible_project(all_projects=request.all_projects)
         matches = SandboxFilter(project, labels=frozenset(labels.items())).matcher()
         if request.revision < 0:

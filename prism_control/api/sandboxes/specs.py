@@ -15,7 +15,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_image, snapshot_name
 from prism_control.api.sandboxes.network import parse_network, parse_private_network
 from prism_control.api.secrets import parse_secrets
-from prism_control.calls.validation import fingerprint, format_size, parse_duration_ms
+from prism_control.calls.validation import check_count, fingerprint, format_size, parse_duration_ms
 from prism_control.encoding.rows import duration
 from prism_control.state.specs import (
     Counts,
@@ -178,13 +178,13 @@ def _convert_spec(proto: sandbox_pb2.SandboxSpec) -> Spec:
         disk_bytes=_limit("disk_bytes", requested, limits.DISK_BYTES_DEFAULT),
         processes_max=_limit("processes_max", requested, limits.PROCESSES_DEFAULT),
         for_agent=_check_for_agent(proto, image).SerializeToString(deterministic=True),
-        labels=pairs(names.validate_labels(dict(proto.labels), "spec.labels")),
+        labels=pairs(names.validate_labels(proto.labels, "spec.labels")),
         ttl_ms=_lifetime_ms(proto.ttl if proto.HasField("ttl") else None, "spec.ttl"),
         runtime=proto.runtime,
         on_node_loss=OnNodeLoss(proto.on_node_loss or OnNodeLoss.LOST),
         priority=proto.priority,
         on_preemption=OnPreemption(proto.on_preemption or OnPreemption.KEEP),
-        node_selector=pairs(names.validate_labels(dict(proto.node_selector), "spec.node_selector")),
+        node_selector=pairs(names.validate_labels(proto.node_selector, "spec.node_selector")),
         egress=parse_network(proto.network, "spec.network"),
         private=parse_private_network(proto.network, "spec.network"),
         secrets=parse_secrets(proto.secrets, proto.env, "spec.secrets"),
@@ -223,7 +223,7 @@ def _check_for_agent(proto: sandbox_pb2.SandboxSpec, image: str) -> sandbox_pb2.
             open_files_max=_limit("open_files_max", proto.limits, limits.OPEN_FILES_DEFAULT),
             output_bytes_per_second=_limit("output_bytes_per_second", proto.limits, 0),
         ),
-        env=names.validate_env(dict(proto.env), "spec.env"),
+        env=names.validate_env(proto.env, "spec.env"),
         idle_timeout=duration(_lifetime_ms(idle_timeout, "spec.idle_timeout")),
         start_command=_check_start_command(proto, image),
         parent=_check_parent(proto.parent) if proto.HasField("parent") else None,
@@ -247,7 +247,7 @@ def _check_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> list[sandbox_pb
         raise InvalidArgumentError(
             f"{field}: {len(proto.mounts)} mounts; use at most {limits.MOUNTS_MAX}", field=field
         )
-    used_paths = {_parse_path(each.path, "spec.volumes") for each in proto.volumes}
+    used_paths = {each.path for each in parse_volumes(proto.volumes, "spec.volumes")}
     mounts = []
     for each in proto.mounts:
         path = _parse_path(each.path, field)
@@ -348,6 +348,9 @@ def _check_start_command(
             "-- COMMAND), or choose another image",
             field="spec.start_command",
         )
+    check_count(
+        len(proto.start_command.args), limits.MAIN_ARGS_BYTES_MAX, "spec.start_command.args"
+    )
     args = tuple(proto.start_command.args)
     if any("\0" in each for each in args):
         raise InvalidArgumentError(

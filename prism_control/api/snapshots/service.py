@@ -28,6 +28,7 @@ from prism_control.data.snapshots.messages import from_row, position, snapshots_
 from prism_control.data.snapshots.named import create_snapshot, delete_snapshot, reporting_nodes
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NODE_LABEL, NodeRow
+from prism_daemon_base import loop_turns
 from prism_daemon_base.objects import unknown_name
 
 #: A snapshot's `ttl` of more than a day is refused.
@@ -53,7 +54,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             raise InvalidArgumentError(
                 "name: such names belong to steps of histories", field="name"
             )
-        validate_labels(dict(request.labels), "labels")
+        validate_labels(request.labels, "labels")
         validation.parse_duration_ms(request.ttl, "ttl", 0.0, _TTL_S_MAX)
         is_template = request.kind == pb.SNAPSHOT_KIND_TEMPLATE and request.ttl.ToNanoseconds()
         if request.kind and not is_template:
@@ -71,7 +72,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         """List the snapshots of the catalogue, and those that only nodes have."""
         size = validation.parse_page_size(request.page_size)
         after = validation.parse_page_token(request.page_token)
-        labels = validate_labels(dict(request.label_selector), "label_selector").items()
+        labels = validate_labels(request.label_selector, "label_selector").items()
         timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
 
         async def ask(node: NodeRow) -> Sequence[pb.Snapshot]:
@@ -81,20 +82,20 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             return [_as_unknown(each) for each in snapshots if SNAPSHOT + each.name in unknown]
 
         machine, owner = await self._read(context)
-        by_name = {
-            each.name: each
-            for row in machine.catalogue.of_owner(owner)
-            if row.is_snapshot and row.is_listed
-            if (each := without_owners(from_row(machine, row)))
-        }
+        rows = [it for it in machine.catalogue.of_owner(owner) if it.is_snapshot and it.is_listed]
         unknown = records.unknown_snapshots(machine, owner)
+        listed = await loop_turns.collect(without_owners(from_row(machine, it)) for it in rows)
+        by_name = {each.name: each for each in listed}
         answers, failures = await ask_some(reporting_nodes(machine, unknown), ask)
         for each in (snapshot for answer in answers for snapshot in answer):
             by_name.setdefault(each.name, each)
+        by_position = {}
         for each in by_name.values():
             each.ClearField("spec")
-        matching = (each for each in by_name.values() if labels <= dict(each.labels).items())
-        snapshots = sorted((each for each in matching if position(each) > after), key=position)
+            if labels <= dict(each.labels).items() and (place := position(each)) > after:
+                by_position[place] = each
+            await loop_turns.checkpoint()
+        snapshots = (by_position[place] for place in sorted(by_position))
         page, token = validation.cut_page(snapshots, size, position)
         return pb.ListSnapshotsResponse(snapshots=page, next_page_token=token, failures=failures)
 

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import compress
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -21,6 +22,7 @@ from prism_control.data.histories import readers
 from prism_control.state.archive_commands import Archived
 from prism_control.state.histories import HistoryRow, Stream
 from prism_control.state.machine import Machine
+from prism_daemon_base.loop_turns import collect
 
 #: The cache of summaries is emptied when it grows beyond this size.
 _CACHE_BYTES_MAX: Final = 16 * MIB
@@ -132,7 +134,7 @@ class Searcher:
             return await self._search(method, owner, request)
 
     async def _search(self, method: Method, owner: str, request: _Request) -> tuple[Reply, str]:
-        labels = set(validate_labels(dict(request.label_selector), "label_selector").items())
+        labels = set(validate_labels(request.label_selector, "label_selector").items())
         machine = self._api.machine()
         now_ms = time.time_ns() // 1_000_000
         # Both are read at one moment, so each history is in exactly one of them.
@@ -140,12 +142,14 @@ class Searcher:
         parts = machine.histories.archive.of_owner(owner)
         if not (rows or parts) and isinstance(request, pb.CountHistoriesRequest):
             return Reply(), ""
-        selected = (it for it in rows if it.streams or it.expire_ms)
-        rows = await asyncio.to_thread(list, (it for it in selected if labels <= {*it.spec.labels}))
+        are_wanted = await collect(
+            (it.streams or it.expire_ms) and labels <= {*it.spec.labels} for it in rows
+        )
+        rows = list(compress(rows, are_wanted))
         pattern = getattr(request, "changed", "")
         summaries = await self._summarize(rows, with_paths=bool(pattern))
         episodes = (encode_episode(episode_of(machine, it, summaries)) for it in rows)
-        recent: list[bytes] = await asyncio.to_thread(list, episodes)
+        recent = await collect(episodes)
         query = Query(method, request.SerializeToString(), owner, now_ms, parts, recent)
         warnings: list[str] = []
         if pattern and not isinstance(request, pb.CountHistoriesRequest):
@@ -171,7 +175,9 @@ class Searcher:
             readers.summarize(self._api, missing, _NODES_TIMEOUT_S, with_paths=True),
             readers.summarize(self._api, running, _NODES_TIMEOUT_S, with_paths=with_paths),
         )
-        summaries |= await asyncio.to_thread(encoded, final | others)
+        summaries.update(
+            await collect((key, it.SerializeToString()) for key, it in (final | others).items())
+        )
         if self._finished_bytes > _CACHE_BYTES_MAX:
             self._finished = {}
             self._finished_bytes = 0
@@ -190,7 +196,7 @@ class Searcher:
         )
         query = replace(query, method="undecided", request=selection.SerializeToString())
         reply = await self._api.index.ask(query)
-        rows = await asyncio.to_thread(lambda: [decode_episode(it[2]).row for it in reply.found])
+        rows = await collect(decode_episode(it[2]).row for it in reply.found)
         found = await readers.summarize(
             self._api, streams_of(rows), _NODES_TIMEOUT_S, changed=request.changed
         )

@@ -13,6 +13,7 @@ from prism_control.calls.context import image_owner
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import SavedRow
+from prism_daemon_base import loop_turns
 
 
 def check_image(image: str) -> str:
@@ -51,22 +52,25 @@ def is_recording(image: image_pb2.Image) -> bool:
     return bool(image.references) and all(parse_version(each)[0] for each in image.references)
 
 
-def merge_images(images: Iterable[image_pb2.Image], node_id: str = "") -> list[image_pb2.Image]:
+async def merge_images(
+    images: Iterable[image_pb2.Image], node_id: str = ""
+) -> list[image_pb2.Image]:
     """Return the images of nodes and of the catalogue, each once, in order of their references.
 
     If a replica is described several times, the first description is used. With `node_id`, only the
     replicas on that node are kept.
     """
     merged: dict[str, image_pb2.Image] = {}
+    repeated = set()
     for image in images:
+        await loop_turns.checkpoint()
         known = merged.setdefault(image.digest, image)
         if known is not image:
             nodes = {copy.node_id for copy in known.copies}
             known.copies.extend(copy for copy in image.copies if copy.node_id not in nodes)
-            for field in ("references", "shared_references"):
-                names = getattr(known, field)
-                others = getattr(image, field)
-                names[:] = sorted({*names, *others})
+            known.references.extend(image.references)
+            known.shared_references.extend(image.shared_references)
+            repeated.add(image.digest)
             if image.HasField("create_time") and not known.HasField("create_time"):
                 known.create_time.CopyFrom(image.create_time)
             # Each reference has its own replicas. Report the one with the fewest reachable
@@ -77,6 +81,10 @@ def merge_images(images: Iterable[image_pb2.Image], node_id: str = "") -> list[i
             ):
                 known.redundancy.CopyFrom(image.redundancy)
     for image in merged.values():
+        await loop_turns.checkpoint()
+        if image.digest in repeated:
+            for names in (image.references, image.shared_references):
+                names[:] = sorted(set(names))
         copies = [copy for copy in image.copies if node_id in ("", copy.node_id)]
         del image.copies[:]
         image.copies.extend(sorted(copies, key=lambda copy: copy.node_name))

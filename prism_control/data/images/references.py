@@ -22,6 +22,7 @@ from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import SavedRow
+from prism_daemon_base import loop_turns
 
 #: The leader compares a missing name with this number of neighbours on each side, sorted once by
 #: prefix and once by suffix.
@@ -111,10 +112,13 @@ def _similarity(one: str, other: str) -> float:
     return SequenceMatcher(None, one[-_COMPARED_LENGTH_MAX:], other[-_COMPARED_LENGTH_MAX:]).ratio()
 
 
-def from_rows(machine: Machine, rows: Iterable[SavedRow], owner: str) -> list[image_pb2.Image]:
+async def from_rows(
+    machine: Machine, rows: Iterable[SavedRow], owner: str
+) -> list[image_pb2.Image]:
     """Return images as the catalogue describes them, for a project with an owner."""
     images = []
-    for row in rows:
+    for row in list(rows):
+        await loop_turns.checkpoint()
         references = [complete_name(row)] if row.is_named else []
         image = image_pb2.Image(
             digest=row.id,

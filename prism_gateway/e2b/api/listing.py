@@ -5,6 +5,7 @@ import binascii
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import compress
 from typing import Final
 from urllib.parse import parse_qsl, unquote
 
@@ -16,6 +17,8 @@ from prism_client.aio.regions import list_everywhere
 from prism_client.aio.watching import is_moving
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
+from prism_contract.numerals import parse_integer
+from prism_daemon_base import loop_turns
 from prism_gateway.e2b.api.shapes import PAUSED_STATES, template_of
 from prism_gateway.e2b.fields import parse_limit
 from prism_gateway.e2b.records import CREATED_BY_E2B, metadata_labels, read_record
@@ -91,8 +94,8 @@ async def find(
     if pb.SANDBOX_STATE_READY in query.states:
         request.states.extend(_MOVING_STATES)
     found, silent = await list_everywhere(connection, request)
-    matches = _filter(query, settings)
-    wanted = sorted(filter(matches, found), key=_position, reverse=not query.is_ascending)
+    matches = await loop_turns.collect(map(_filter(query, settings), found))
+    wanted = sorted(compress(found, matches), key=_position, reverse=not query.is_ascending)
     page = wanted[: query.limit]
     headers = {"X-Next-Token": _token(_position(page[-1]))} if len(wanted) > len(page) else {}
     if silent:
@@ -131,7 +134,7 @@ def _parse_token(token: str) -> tuple[int, str] | None:
         return None
     try:
         time, _, sandbox_id = base64.urlsafe_b64decode(token).decode().partition(":")
-        return int(time), sandbox_id
+        return parse_integer(time), sandbox_id
     except (binascii.Error, ValueError):
         raise InvalidArgumentError(
             "nextToken: not from a previous page", field="nextToken"

@@ -8,6 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection
 from prism_client.aio.options import new_request_id
 from prism_client.spec_texts import parse_network
+from prism_contract.egress import NAMES_MAX, RULES_MAX
 from prism_contract.errors import InvalidArgumentError
 from prism_gateway.e2b.fields import get_flag, get_list
 from prism_gateway.e2b.settings import EVERYWHERE
@@ -40,6 +41,12 @@ def make_network(network: Mapping[str, Any], *, has_internet: bool) -> pb.Networ
                 field="network.allowOut",
             )
         return None
+    allowed = list(dict.fromkeys(allowed))
+    if len(allowed) > RULES_MAX + NAMES_MAX:
+        raise InvalidArgumentError(
+            f"network.allowOut: use at most {RULES_MAX} addresses and {NAMES_MAX} names",
+            field="network.allowOut",
+        )
     names = [each for each in allowed if any(part.isalpha() for part in each) and ":" not in each]
     addresses = [each for each in allowed if each not in names]
     # Keep the given rules too, because EVERYWHERE does not include private addresses.

@@ -121,7 +121,7 @@ class SandboxApi:
 
     async def _create(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         connect = partial(self._connect, request)
         sandbox = await create(connect, fields, self._settings, request.headers)
         return JSONResponse(await describe_access(connection, sandbox, self._settings), 201)
@@ -149,7 +149,7 @@ class SandboxApi:
     async def _resume(self, request: Request) -> Response:
         """Resume a paused sandbox, and make sure that it lives at least for the timeout."""
         connection = self._connect(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         timeout_s = get_number(fields, "timeout", 0, TTL_S_MAX) or TIMEOUT_DEFAULT_S
         keeps_memory = get_flag(fields, "memory")
         auto_pause = get_flag(fields, "autoPause")
@@ -187,7 +187,7 @@ class SandboxApi:
 
     async def _set_timeout(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         timeout_s = get_number(fields, "timeout", 0, TTL_S_MAX)
         if timeout_s is None:
             raise RefusedError(400, "timeout: missing")
@@ -200,7 +200,7 @@ class SandboxApi:
     async def _refresh(self, request: Request) -> Response:
         """Extend the life of a sandbox, as old SDKs do all the time."""
         connection = self._connect(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         duration_s = get_number(fields, "duration", 0, 3600) or 15
         sandbox = await get_sandbox(connection, request.path_params["id"])
         end = datetime.now(UTC) + timedelta(seconds=duration_s)
@@ -210,7 +210,7 @@ class SandboxApi:
 
     async def _pause(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         keeps_memory = get_flag(fields, "memory") is not False
         sandbox = await get_after_move(connection, request.path_params["id"])
         if sandbox.state != pb.SANDBOX_STATE_READY:
@@ -220,14 +220,14 @@ class SandboxApi:
 
     async def _set_retention(self, request: Request) -> Response:
         connection = self._connect(request)
-        retention_s = get_retention(await read_fields(request))
+        retention_s = get_retention(await read_fields(request, connection))
         sandbox = await get_after_move(connection, request.path_params["id"])
         await set_retention(connection, sandbox, retention_s)
         return Response(status_code=204)
 
     async def _change_network(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         sandbox = await get_sandbox(connection, request.path_params["id"])
         network = make_network(fields, has_internet=self._settings.has_internet)
         await change_network(connection, sandbox, network)
@@ -235,7 +235,7 @@ class SandboxApi:
 
     async def _fork(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         count = get_number(fields, "count", 1, _FORKS_MAX) or 1
         timeout_s = get_number(fields, "timeout", 1, TTL_S_MAX) or TIMEOUT_DEFAULT_S
         sandbox = await get_sandbox(connection, request.path_params["id"])

@@ -1,6 +1,7 @@
 """Parses the bodies of uploads: multipart forms and gzip."""
 
 import asyncio
+import itertools
 import zlib
 from collections.abc import AsyncIterator
 from typing import Any, Final
@@ -10,6 +11,7 @@ from python_multipart.multipart import MultipartParser, parse_options_header
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import CHUNK_BYTES_MAX, KIB, MIB
+from prism_daemon_base import loop_turns
 
 #: Maximum size of the headers of one file in a multipart body.
 _PART_HEADERS_BYTES_MAX: Final = 16 * KIB
@@ -19,6 +21,8 @@ _FILES_MAX: Final = 1000
 _FIELDS_MAX: Final = 1000
 #: Total size of these parts. Beyond it, the upload fails.
 _FIELDS_BYTES_MAX: Final = 1 * MIB
+#: The parser reads some input byte by byte. It gets this much between two checkpoints.
+_PIECE_BYTES: Final = 64 * KIB
 
 
 async def read_files(
@@ -57,11 +61,14 @@ async def _read_events(
     parser = MultipartParser(boundary, events.callbacks())  # type: ignore[arg-type]
     async for chunk in chunks:
         try:
-            parser.write(chunk)
+            for begin in range(0, len(chunk), _PIECE_BYTES):
+                await loop_turns.checkpoint()
+                parser.write(chunk[begin : begin + _PIECE_BYTES])
         except MultipartParseError:
             raise InvalidArgumentError("the multipart body is malformed") from None
-        for event in events.take():
-            yield event
+        # Join the data of a file, because each part of it becomes a message to the node.
+        for kind, group in itertools.groupby(events.take(), key=lambda event: event[0]):
+            yield kind, b"".join(data for _, data in group)
     if events.is_open:
         raise InvalidArgumentError("the multipart body is incomplete")
 
@@ -161,8 +168,10 @@ async def unpack_gzip(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         async for chunk in chunks:
             data = chunk
             while data:
+                if unpacker.eof:  # RFC 1952, 2.2: only another member can follow
+                    unpacker = zlib.decompressobj(zlib.MAX_WBITS | 16)
                 yield unpacker.decompress(data, CHUNK_BYTES_MAX)
-                data = unpacker.unconsumed_tail
+                data = unpacker.unused_data if unpacker.eof else unpacker.unconsumed_tail
                 # A small body can have a thousand times as much content.
                 await asyncio.sleep(0)
         while rest := unpacker.decompress(unpacker.unconsumed_tail, CHUNK_BYTES_MAX):

@@ -17,6 +17,7 @@ import grpc
 
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import MIB
+from prism_daemon_base import loop_turns
 from prism_gateway.e2b.fields import parse_object
 from prism_gateway.responses import STATUS_OF_CODE, BodyMemory, RefusedError, grpc_code
 
@@ -78,6 +79,7 @@ async def read_messages(chunks: AsyncIterator[bytes]) -> AsyncIterator[dict[str,
                 end = _PREFIX.size + size
                 if len(buffer) < end:
                     break
+                await loop_turns.checkpoint()
                 message = parse_object(bytes(buffer[_PREFIX.size : end]))
                 del buffer[:end]
                 # Update the size before the yield, because the caller may never read on.
@@ -121,7 +123,7 @@ def get_bytes(message: Mapping[str, Any], name: str) -> bytes:
     """
     text = message.get(name) or ""
     try:
-        if not isinstance(text, str):
+        if not isinstance(text, str) or not text.isascii():
             raise ValueError
         # Both alphabets are allowed, with and without padding.
         text = text.translate(_TO_STANDARD).rstrip("=")

@@ -22,6 +22,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.limits import MIB
+from prism_daemon_base import loop_turns
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.connect import with_keepalive
 from prism_gateway.e2b.envd.owners import make_directories
@@ -77,7 +78,11 @@ async def list_directory(call: SandboxCall, request: _Message) -> _Message:
             raise WrongStateError(f"{path} has too many entries; use a lower depth")
         if levels_left and entry.type == pb.FILE_TYPE_DIRECTORY:
             stack += [(each, levels_left - 1) for each in reversed(await _list(call, entry.path))]
-    return {"entries": [await _describe(call, each) for each in entries]}
+    described = []
+    for entry in entries:
+        described.append(await _describe(call, entry))
+        await loop_turns.checkpoint()
+    return {"entries": described}
 
 
 async def _list(call: SandboxCall, path: str) -> list[pb.FileInfo]:

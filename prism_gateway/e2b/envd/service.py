@@ -19,6 +19,8 @@ from prism_contract.errors import (
     SandboxRestoredError,
 )
 from prism_contract.names import validate_user
+from prism_contract.numerals import is_integer, parse_integer
+from prism_daemon_base import loop_turns
 from prism_gateway.cluster import Cluster, get_sandbox, not_running
 from prism_gateway.e2b.access import SignedUrl
 from prism_gateway.e2b.api.measures import measure
@@ -38,6 +40,7 @@ from prism_gateway.responses import (
     RefusedError,
     Scope,
     Send,
+    check_method,
     describe,
     read_body,
     read_chunks,
@@ -67,6 +70,13 @@ _STREAMS: Final[dict[str, Callable[[SandboxCall, _Message], AsyncIterator[_Messa
 }
 _CONNECT_TYPES: Final = ("application/json", connect.STREAM_TYPE)
 _STREAM_INPUT: Final = "/process.Process/StreamInput"
+#: The methods of the paths that are not calls of the Connect protocol. Those need POST.
+_METHODS: Final = {
+    "/files": ("GET", "POST"),
+    "/health": ("GET", "HEAD"),
+    "/metrics": ("GET", "HEAD"),
+    "/envs": ("GET", "HEAD"),
+}
 #: Programs that use E2B's SDKs match this message.
 _KILLED: Final = "the sandbox was killed or reached its end of life"
 
@@ -99,11 +109,13 @@ class Envd:
 
     async def serve_signed(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve a request for a file whose URL is signed, but does not name the sandbox."""
+        check_method(scope, *_METHODS["/files"])
         client = scope["client"][0] if scope.get("client") else ""
         name = await self._urls.find(_parse_url(scope), client)
         await self._answer(name, scope, receive, send)
 
     async def _answer(self, name: str, scope: Scope, receive: Receive, send: Send) -> None:
+        check_method(scope, *_METHODS.get(scope["path"], ("POST",)))
         try:
             connection, sandbox_id = self._cluster.find(name)
         except NotFoundError as error:
@@ -138,6 +150,7 @@ class Envd:
         method = scope["method"]
         has_token = bool(headers.get("x-access-token"))
         record = await self._guard.record(connection, sandbox_id, has_token=has_token)
+        await loop_turns.checkpoint()
         query = _parse_query(scope)
         await self._authorize(sandbox_id, record, scope)
         if record.wakes and path != "/health":
@@ -147,7 +160,7 @@ class Envd:
             connection,
             sandbox_id,
             user_of(headers.get("authorization"), record.user),
-            int(timeout) / 1000 if timeout.isdecimal() and len(timeout) <= 10 else None,
+            parse_integer(timeout) / 1000 if is_integer(timeout) and len(timeout) <= 10 else None,
             record.directory,
         )
         if path == "/health":

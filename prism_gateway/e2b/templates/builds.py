@@ -19,13 +19,20 @@ from prism_client.aio.connection import Connection, complete
 from prism_client.aio.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.watching import list_sandboxes
-from prism_contract.errors import NotFoundError, PrismError, QueueFullError, WrongStateError
+from prism_contract.errors import (
+    InvalidArgumentError,
+    NotFoundError,
+    PrismError,
+    QueueFullError,
+    WrongStateError,
+)
 from prism_daemon_base.fairness import is_within_share
 from prism_gateway.e2b.fields import format_time
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.labels import Details
 from prism_gateway.e2b.templates.recipes import Recipe
 from prism_gateway.e2b.templates.workers import BuildJob, Message, Workers
+from prism_gateway.json_limits import parse_json
 
 logger = logging.getLogger(__name__)
 
@@ -98,8 +105,8 @@ class Build(msgspec.Struct):
             NotFoundError: The record is damaged. Programs of the client's project can write to it.
         """
         try:
-            build = msgspec.json.decode(state, type=cls)
-        except msgspec.DecodeError:
+            build: Build = parse_json(state, msgspec.json.Decoder(cls).decode)
+        except InvalidArgumentError:
             raise NotFoundError(f"the record of the build {build_id} is damaged") from None
         build.id = build_id
         if build.status == "building" and time.time() - build.time_s > _SILENCE_MAX_S:

@@ -10,6 +10,9 @@ from typing import Final
 
 import msgspec
 
+from prism_contract.errors import InvalidArgumentError
+from prism_gateway.json_limits import parse_json
+
 #: The image label with the properties of a template that images have no fields for.
 LABEL: Final = "e2b.template"
 
@@ -78,13 +81,16 @@ def write_label(details: Details) -> str:
 def read_image(config_json: str) -> TemplateImage:
     """Parse the configuration of an image."""
     try:
-        settings = msgspec.json.decode(config_json or "{}", type=_Config).config or _Settings()
-    except msgspec.DecodeError:
+        image = parse_json(config_json.encode() or b"{}", msgspec.json.Decoder(_Config).decode)
+    except InvalidArgumentError:
         return TemplateImage()
+    settings = image.config or _Settings()
     details = None
     if settings.labels is not None and (label := settings.labels.template):
         try:
-            details = msgspec.json.decode(base64.urlsafe_b64decode(label), type=Details)
-        except (msgspec.DecodeError, binascii.Error, ValueError):
+            details = parse_json(
+                base64.urlsafe_b64decode(label), msgspec.json.Decoder(Details).decode
+            )
+        except (InvalidArgumentError, binascii.Error, ValueError):
             details = None
     return TemplateImage(details, settings.user or "", settings.working_dir or "")

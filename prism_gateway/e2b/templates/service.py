@@ -107,7 +107,7 @@ class Templates:
 
     async def _create(self, request: Request) -> Response:
         connection = await self._authorize(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         given = get_text(fields, "name") or get_text(fields, "alias")
         name = without_tag(given)
         tag = given.removeprefix(name).removeprefix(":")
@@ -155,7 +155,7 @@ class Templates:
 
     async def _start(self, request: Request) -> Response:
         connection = await self._authorize(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         build = await self._builds.find(connection, request.path_params["build"])
         start = get_text(fields, "startCmd")
         ready = get_text(fields, "readyCmd")
@@ -240,7 +240,7 @@ class Templates:
 
     async def _assign_tags(self, request: Request) -> Response:
         connection = await self._authorize(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         target = get_text(fields, "target")
         tags = _get_tags(fields)
         name = without_tag(target)
@@ -256,7 +256,7 @@ class Templates:
 
     async def _remove_tags(self, request: Request) -> Response:
         connection = await self._authorize(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         name = get_text(fields, "name")
         for image in [to_image(name, tag) for tag in _get_tags(fields)]:
             await _get_image(connection, image)

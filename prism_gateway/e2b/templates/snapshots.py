@@ -61,7 +61,7 @@ class Snapshots:
 
     async def _create(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         name = get_text(fields, "name")
         sandbox = await get_sandbox(connection, request.path_params["id"])
         memory = get_flag(fields, "memory")

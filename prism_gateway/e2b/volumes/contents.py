@@ -131,7 +131,7 @@ class VolumeContents:
 
     async def _update(self, request: Request) -> Response:
         file = await self._open(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, file.connection)
         await file.stat()
         await file.set_attributes(fields)
         return JSONResponse(_describe(await file.stat()))

@@ -42,7 +42,7 @@ class Volumes:
 
     async def _create(self, request: Request) -> Response:
         connection = self._connect(request)
-        fields = await read_fields(request)
+        fields = await read_fields(request, connection)
         create_request = pb.CreateVolumeRequest(name=get_text(fields, "name"))
         volume = await connection.call(lambda stubs: stubs.volumes.CreateVolume, create_request)
         return JSONResponse(await self._describe(connection, volume), 201)

@@ -1,18 +1,29 @@
 """What clients send has limits, also if many do it at the same time."""
 
+import asyncio
+import gzip
 import json
+import re
+import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from prism_contract.errors import InvalidArgumentError
+from prism_contract.errors import InvalidArgumentError, UnauthenticatedError
 from prism_contract.limits import MIB
+from prism_gateway.e2b.api.network import make_network
 from prism_gateway.e2b.envd import bodies, connect, watchers
-from prism_gateway.json_limits import check_json
+from prism_gateway.e2b.fields import parse_object
+from prism_gateway.json_limits import check_json, parse_json
+from prism_gateway.ports.headers import to_client
 from prism_gateway.responses import BodyMemory, RefusedError, read_body
+from prism_gateway.rest.access import read_query
+from prism_gateway.rest.routes import read_routes
+from prism_gateway.rest.sockets import SocketCall
+from tests.rigs.programs import ROOT
 
 
 @pytest.mark.parametrize(
@@ -21,14 +32,91 @@ from prism_gateway.responses import BodyMemory, RefusedError, read_body
     ids=["brackets", "quotes", "many texts"],
 )
 def test_long_texts_are_no_large_json(value: Any) -> None:
-    check_json(json.dumps({"a": value}).encode())
+    assert parse_json(json.dumps({"a": value}).encode()) == {"a": value}
 
 
 @pytest.mark.parametrize("part", ["[],", "{},", "1,", '"",', '"\\"",', "[", '{"":'])
 def test_json_has_a_limit_for_its_values(part: str) -> None:
     text = '{"a":[' + part * 200_001
     with pytest.raises(InvalidArgumentError, match="more than 100000 values"):
-        check_json(text)
+        parse_json(text.encode())
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-8-sig"])
+async def test_json_must_be_in_utf_8(encoding: str) -> None:
+    data = '{"\u0122": []}'.encode(encoding)
+    with pytest.raises(InvalidArgumentError, match="UTF-8"):
+        parse_object(data)
+    with pytest.raises(InvalidArgumentError, match="UTF-8"):
+        await check_json(data)
+
+
+@pytest.mark.parametrize("length", range(65_530, 65_536))
+def test_an_escape_between_two_pieces_hides_no_values(length: int) -> None:
+    for escape in (b'\\"', b"\\\\"):
+        with pytest.raises(InvalidArgumentError, match="values"):
+            parse_json(b'["' + b"a" * length + escape + b'"' + b",0" * 100_001 + b"]")
+
+
+def test_json_has_a_limit_for_its_digits() -> None:
+    with pytest.raises(InvalidArgumentError, match="digits"):
+        parse_json(b"[" + (b"9" * 4000 + b",") * 300 + b"0]")
+
+
+def test_no_other_module_parses_the_json_of_tenants() -> None:
+    folder = ROOT / "prism_gateway"
+    parser = re.compile(r"json\.(loads?|decode)\b|json_format\.Parse\(|\.json\(\)")
+    files = (it for it in folder.rglob("*.py") if not {"programs", "console"} & {*it.parts})
+    assert {str(it.relative_to(folder)) for it in files if parser.search(it.read_text())} == {
+        "sandbox_fusion/service.py",  # after `check_json`
+        "rest/openapi.py",  # the gateway's own JSON
+        "e2b/envd/watchers.py",  # the same
+        "e2b/templates/worker.py",  # another process
+        "e2b/templates/workers.py",  # its typed messages of up to 256 KiB
+    }
+
+
+async def test_what_follows_a_member_of_gzip_is_unpacked_or_refused() -> None:
+    async def unpack(*parts: bytes) -> bytes:
+        async def chunks() -> AsyncIterator[bytes]:
+            for part in parts:
+                yield part
+
+        return b"".join([it async for it in bodies.unpack_gzip(chunks())])
+
+    content = bytes(MIB + 1)
+    member = gzip.compress(content)
+    assert await unpack(member * 2, member) == content * 3
+    with pytest.raises(InvalidArgumentError, match="not valid gzip"):
+        await unpack(member, b"more data")
+
+
+@pytest.mark.parametrize("rules", [[f"a{it}" for it in range(65)], ["1.1.1.1:" + "0" * 600 + "1"]])
+def test_network_rules_have_limits_before_they_are_parsed(rules: list[str]) -> None:
+    with pytest.raises(InvalidArgumentError):
+        make_network({"allowOut": rules}, has_internet=True)
+
+
+def test_a_query_has_a_limit_for_its_parameters() -> None:
+    with pytest.raises(InvalidArgumentError, match="1000 parameters"):
+        read_query(b"a&" * 1001)
+
+
+def test_the_headers_of_a_program_take_linear_time() -> None:
+    names = b",".join(b"%d" % it for it in range(7000))
+    began_s = time.thread_time()
+    assert len(to_client([(b"connection", names), *[(b"a", b"")] * 30_000])) == 30_000
+    assert time.thread_time() - began_s < 1
+
+
+async def test_no_large_message_of_a_websocket_is_parsed_for_a_wrong_token() -> None:
+    call = AsyncMock(route=next(it for it in read_routes() if it.rpc.name == "Exec"))
+    call.connection.call.side_effect = UnauthenticatedError("the token is wrong")
+    call.open.return_value = Mock(read=asyncio.Event().wait)
+    texts = ["", "{}", "[" * 20_000]
+    receive = AsyncMock(side_effect=[{"type": "websocket.receive", "text": it} for it in texts])
+    await SocketCall(call, {}, is_binary=False).serve(receive, send := AsyncMock())
+    send.assert_called_with({"type": "websocket.close", "code": 4401})
 
 
 async def test_open_stream_needs_no_memory_for_its_first_message() -> None:

@@ -49,8 +49,9 @@ def attack(server: AttackedServer, count: int, data: bytes, first: bytes = b"") 
             assert valid.recv(KIB).startswith(b"HTTP/1.1 204")
 
 
-def test_websocket_messages_that_do_not_end(server: AttackedServer) -> None:
-    begin = b"\x82\xff" + struct.pack(">Q", 16 * MIB) + bytes(4)
+@pytest.mark.parametrize("earlier", [b"", b"\x82\x80" + bytes(4)], ids=["first", "second"])
+def test_websocket_messages_that_do_not_end(server: AttackedServer, earlier: bytes) -> None:
+    begin = earlier + b"\x82\xff" + struct.pack(">Q", 16 * MIB) + bytes(4)
     attack(server, 15, begin + bytes(15 * MIB), _UPGRADE)
     assert server.growth < GROWTH_MAX
 
