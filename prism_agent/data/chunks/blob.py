@@ -16,6 +16,9 @@ from typing import Final
 
 from blake3 import blake3
 
+from prism_agent.data.chunks.files import NOT_REGULAR, open_regular, read_regular, replace_anything
+from prism_contract.numerals import parse_integer
+
 #: Maximum size of a chunk. Smaller chunks need more files and requests, and larger chunks transfer
 #: more data that nobody reads.
 CHUNK_BYTES: Final = 256 * 1024
@@ -50,7 +53,7 @@ _DISK_ERRORS: Final = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
 #: clock can be wrong after a power failure.
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
 #: Derived from the boot ID: never 0, and at most 2^30.
-VERIFIED_MTIME: Final = int(_BOOT_ID[:8], 16) // 4 + 1
+VERIFIED_MTIME: Final = parse_integer(_BOOT_ID[:8], base=16) // 4 + 1
 
 
 def blake3_digest(data: bytes | memoryview) -> str:
@@ -234,16 +237,17 @@ class Blob:
     def first_reads(self) -> list[int]:
         """Return the chunks that the first users of the blob read, in order, for prefetching."""
         numbers = array("I")
-        with contextlib.suppress(OSError), open(f"{self.path}/{FIRST_READS}", "rb") as file:
-            data = file.read(numbers.itemsize * FIRST_READS_MAX)
+        with contextlib.suppress(OSError):
+            data = read_regular(f"{self.path}/{FIRST_READS}", numbers.itemsize * FIRST_READS_MAX)
             numbers.frombytes(data[: len(data) - len(data) % numbers.itemsize])
         return [number for number in numbers if number < self.index.count]
 
 
 def _copy_index(directory: str) -> bytes | memoryview:
     """Return a private copy of a blob's index: a data worker can change each file of the store."""
-    with open(f"{directory}/{INDEX}", "rb") as file:
-        size = min(os.fstat(file.fileno()).st_size, INDEX_BYTES_MAX)
+    with open(f"{directory}/{INDEX}", "rb", opener=open_regular) as file:
+        if (size := os.fstat(file.fileno()).st_size) > INDEX_BYTES_MAX:
+            raise ValueError("the index is too large")
         if size > _MMAP_THRESHOLD_BYTES:
             with (
                 contextlib.suppress(OSError),  # blobs must stay readable on a full disk
@@ -258,7 +262,10 @@ def _copy_index(directory: str) -> bytes | memoryview:
 
 def record_read_failure(directory: str, reason: str) -> None:
     """Record in a blob's directory why a read fails. Call this before failing the read."""
-    with contextlib.suppress(OSError), open(f"{directory}/{FAILURE}", "wb", buffering=0) as file:
+    with (
+        contextlib.suppress(OSError),
+        open(f"{directory}/{FAILURE}", "wb", buffering=0, opener=open_regular) as file,
+    ):
         with contextlib.suppress(OSError):  # if the disk is full, updating the mtime is enough
             file.write(reason.encode())
         # Set the mtime explicitly: the kernel's file timestamps can lag by some milliseconds.
@@ -268,7 +275,7 @@ def record_read_failure(directory: str, reason: str) -> None:
 def read_failure(directory: str) -> tuple[float, str]:
     """Return the wall clock time and the reason of the last failed read; time 0 if none failed."""
     try:
-        with open(f"{directory}/{FAILURE}", "rb", buffering=0) as file:
+        with open(f"{directory}/{FAILURE}", "rb", buffering=0, opener=open_regular) as file:
             return os.fstat(file.fileno()).st_mtime, file.read(4096).decode(errors="replace")
     except OSError:
         return 0.0, ""
@@ -289,7 +296,7 @@ def read_chunk(path: str, *, from_disk: bool = False) -> bytes | None:
         OSError: It cannot be read for another reason, such as too many open files.
     """
     try:
-        with open(path, "rb", buffering=0) as file:
+        with open(path, "rb", buffering=0, opener=open_regular) as file:
             if from_disk:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             data = file.read(CHUNK_BYTES + 1)
@@ -297,11 +304,11 @@ def read_chunk(path: str, *, from_disk: bool = False) -> bytes | None:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         if blake3_digest(data) == os.path.basename(path):
             return data
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
-        if error.errno not in _DISK_ERRORS:
+        if error.errno not in (*_DISK_ERRORS, NOT_REGULAR):
             raise
     with contextlib.suppress(FileNotFoundError):
-        os.rename(path, path + DAMAGED)
+        replace_anything(path, path + DAMAGED)
     return None

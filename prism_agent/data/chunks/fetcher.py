@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol, Self
 
 from prism_agent.data.chunks.blob import Blob, blake3_digest, read_failure, record_read_failure
+from prism_agent.data.chunks.files import remove_anything
 from prism_agent.data.chunks.server import MESSAGE, SOCKET
 from prism_agent.data.chunks.store import ID, ChunkStore
 from prism_contract.causes import DATA_UNAVAILABLE
@@ -123,7 +124,7 @@ class Fetcher:
         # A socket path is limited to 107 bytes. The /proc/self/fd path is always short enough.
         directory = os.open(self._store.directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            (self._store.directory / SOCKET).unlink(missing_ok=True)
+            remove_anything(f"{self._store.directory}/{SOCKET}")
             listener.bind(f"/proc/self/fd/{directory}/{SOCKET}")
             listener.listen()
         except OSError:

@@ -37,7 +37,9 @@ from prism_agent.data.chunks.blob import (
     Blob,
     record_read_failure,
 )
+from prism_agent.data.chunks.files import open_regular
 from prism_agent.linux.missing_calls import add_missing_calls
+from prism_contract.numerals import parse_integer
 from prism_daemon_base.confinement import calls
 from prism_daemon_base.confinement.rights import Rights, confine
 
@@ -137,7 +139,10 @@ class _OpenBlob:
             self._stop_recording()
             return
         recorded.add(number)
-        with contextlib.suppress(OSError), open(self._path, "ab", buffering=0) as file:
+        with (
+            contextlib.suppress(OSError),
+            open(self._path, "ab", buffering=0, opener=open_regular) as file,
+        ):
             file.write(number.to_bytes(4, "little"))
 
     def _stop_recording(self) -> None:
@@ -436,7 +441,7 @@ def rights(directory: str) -> Rights:
 def main() -> None:
     """Daemonize, and supervise the server process."""
     add_missing_calls()
-    device = int(sys.argv[1])
+    device = parse_integer(sys.argv[1])
     first_pid = os.getpid()
     directory = os.path.realpath(sys.argv[2])
     library = reads.load()  # now, because an upgrade can replace its file

@@ -24,17 +24,25 @@ from pathlib import Path
 from typing import Final
 
 from prism_agent.data.chunks.blob import (
+    CHUNK_BYTES,
     DAMAGED,
     FIRST_READS,
     FIRST_READS_MAX,
     INDEX,
+    INDEX_BYTES_MAX,
+    VERIFIED_MTIME,
     Blob,
     Index,
     blake3_digest,
-    mark_verified,
     read_chunk,
 )
-from prism_daemon_base.files import write_all, write_atomically
+from prism_agent.data.chunks.files import (
+    make_directory,
+    read_regular,
+    remove_anything,
+    replace_anything,
+    write_regular,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +52,6 @@ ID: Final = re.compile("[0-9a-f]{64}")
 LATEST_CHUNKS: Final = 128
 #: Number of indexes cached in memory. The index of a 1 GiB layer takes about 1 MiB.
 _OPEN_BLOBS_MAX: Final = 48
-_CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
 
 
 class ChunkStore:
@@ -63,7 +70,7 @@ class ChunkStore:
         )
         directory.mkdir(mode=0o700, exist_ok=True)
         for path in (self._pool, self._blobs, self._tmp):
-            os.makedirs(path, exist_ok=True)
+            make_directory(path)
         self._used_bytes = 0
         self._began_s = time.time()
         self._lock = threading.Lock()
@@ -83,8 +90,13 @@ class ChunkStore:
 
     def recover(self) -> None:
         """Remove the temporary files of an earlier agent process. Call this first."""
-        for name in os.listdir(self._tmp):
-            self.remove(f"{self._tmp}/{name}")
+        paths = [f"{self._tmp}/{it}" for it in os.listdir(self._tmp)]
+        paths += (f"{self._blobs}/{it}" for it in os.listdir(self._blobs) if not ID.fullmatch(it))
+        for path in paths:
+            try:
+                self.remove(path)
+            except OSError as error:
+                logger.warning("cannot remove unused data", extra={"error": str(error)})
         # That has changed the ctime of shared chunks, which `measure` must still count.
         self._used_bytes = 0
         self._began_s = time.time()
@@ -92,25 +104,25 @@ class ChunkStore:
     def measure(self) -> None:
         """Measure the data stored by earlier agent processes, and remove unreferenced chunks."""
         for blob_id in self.ids():
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(OSError):
                 status = os.stat(f"{self._blobs}/{blob_id}/{INDEX}")
                 if status.st_ctime <= self._began_s:
-                    self.count(status.st_size)
+                    self.count(min(status.st_size, INDEX_BYTES_MAX))
         for group in os.listdir(self._pool):
             with contextlib.suppress(OSError), os.scandir(f"{self._pool}/{group}") as entries:
                 for entry in entries:
-                    with contextlib.suppress(FileNotFoundError):
+                    with contextlib.suppress(OSError):
                         status = entry.stat()
                         if status.st_ctime > self._began_s:
                             continue
-                        if status.st_nlink == 1:
-                            os.unlink(entry.path)
+                        if status.st_nlink == 1 or not entry.is_file():
+                            remove_anything(entry.path)
                         else:
-                            self.count(status.st_size)
+                            self.count(min(status.st_size, CHUNK_BYTES))
 
     def ids(self) -> set[str]:
         """Return the ids of all blobs, also of those that lack chunks."""
-        return set(os.listdir(self._blobs))
+        return set(filter(ID.fullmatch, os.listdir(self._blobs)))
 
     def open(self, blob_id: str) -> Blob:
         """Return a blob.
@@ -118,7 +130,7 @@ class ChunkStore:
         Raises:
             FileNotFoundError: This node does not have the blob's index, or the index is damaged.
         """
-        if ID.fullmatch(blob_id) and os.access(f"{self._blobs}/{blob_id}/{INDEX}", os.F_OK):
+        if ID.fullmatch(blob_id) and os.path.isfile(f"{self._blobs}/{blob_id}/{INDEX}"):
             with contextlib.suppress(ValueError):
                 return self._open(f"{self._blobs}/{blob_id}")
         raise FileNotFoundError(errno.ENOENT, f"the index of blob {blob_id[:12]} is missing")
@@ -133,13 +145,13 @@ class ChunkStore:
         if blake3_digest(data) != blob_id:
             raise ValueError("the index has another digest")
         Index(data).check()
-        path = Path(self._blobs, blob_id)
+        path = f"{self._blobs}/{blob_id}"
         with self._lock:
-            path.mkdir(exist_ok=True)
+            make_directory(path)
             if numbers := array("I", first_reads)[:FIRST_READS_MAX]:
-                write_atomically(path / FIRST_READS, numbers.tobytes(), durable=False)
-            old_index_bytes = _index_bytes(str(path))
-            write_atomically(path / INDEX, data, durable=False)
+                write_regular(path, FIRST_READS, numbers.tobytes())
+            old_index_bytes = _index_bytes(path)
+            write_regular(path, INDEX, data)
             self._used_bytes += len(data) - old_index_bytes
         return self.open(blob_id)
 
@@ -160,7 +172,7 @@ class ChunkStore:
         """Store the index of a draft."""
         self.count(-_index_bytes(directory))
         try:
-            Path(directory, INDEX).write_bytes(data)
+            write_regular(directory, INDEX, data)
         finally:
             self.count(_index_bytes(directory))
 
@@ -170,7 +182,7 @@ class ChunkStore:
             self._remove_damaged(blob.path, name)
             return True
         with contextlib.suppress(OSError, ValueError):  # the fault may have been temporary
-            self.add_chunk(blob, number, Path(blob.path, name + DAMAGED).read_bytes())
+            self.add_chunk(blob, number, read_regular(f"{blob.path}/{name}{DAMAGED}", CHUNK_BYTES))
             return True
         return False
 
@@ -184,23 +196,13 @@ class ChunkStore:
         if self._link(directory, name, len(data)):
             return
         path = f"{directory}/{name}"
-        draft = f"{directory}/.{threading.get_native_id()}"
-        descriptor = os.open(draft, _CREATE_FLAGS, 0o600)
-        try:
-            write_all(descriptor, data)
-            mark_verified(descriptor)
-        except OSError:
-            os.unlink(draft)
-            raise
-        finally:
-            os.close(descriptor)
-        os.rename(draft, path)
+        write_regular(directory, name, data, VERIFIED_MTIME)
         self.count(len(data))
         with contextlib.suppress(FileExistsError):  # another thread was faster
             try:
                 os.link(path, self._pool_path(name))
-            except FileNotFoundError:
-                os.makedirs(os.path.dirname(self._pool_path(name)), exist_ok=True)
+            except (FileNotFoundError, NotADirectoryError):
+                make_directory(os.path.dirname(self._pool_path(name)))
                 os.link(path, self._pool_path(name))
 
     def share_chunk(self, blob_id: str, directory: str, name: str) -> None:
@@ -246,7 +248,7 @@ class ChunkStore:
 
     def _link(self, directory: str, name: str, size: int) -> bool:
         if len(read_chunk(path := self._pool_path(name)) or b"") != size:
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                 self._remove_chunk(path + DAMAGED, path)
                 # The file was damaged. Take it from all blobs that share it.
                 for blob_id in self.ids():
@@ -287,15 +289,16 @@ class ChunkStore:
         try:
             os.rename(directory, target)
         except OSError as error:
-            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):
                 raise
+            make_directory(target)
             # This node has the blob, but perhaps not all of it.
             # Good files stay: they may be synced, and a power failure could empty the new ones.
             try:
                 blob = Blob(target)
             except (OSError, ValueError):
                 self.count(-_index_bytes(target))
-                os.rename(f"{directory}/{INDEX}", f"{target}/{INDEX}")
+                replace_anything(f"{directory}/{INDEX}", f"{target}/{INDEX}")
                 blob = Blob(target)
             blob.remove_damaged()
             for name in {*os.listdir(directory)}.difference(os.listdir(target)):
@@ -314,34 +317,37 @@ class ChunkStore:
     def remove(self, directory: str) -> None:
         """Remove a directory, and the chunks that no other blob references."""
         self.count(-_index_bytes(directory))
-        with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
+        with contextlib.suppress(OSError), os.scandir(directory) as entries:
             for entry in entries:
+                if entry.is_dir():
+                    continue
                 if ID.fullmatch(name := entry.name.removesuffix(DAMAGED)):
                     self._remove_chunk(entry.path, self._pool_path(name))
                 else:
                     os.unlink(entry.path)
             os.rmdir(directory)
+        remove_anything(directory)
 
     def _remove_chunk(self, path: str, in_pool: str) -> int:
         """Remove a link to a chunk, and return the number of bytes freed."""
         # Without the lock, two threads could each see the other's link, and leak the chunk.
         with self._lock:
             status = os.stat(path)
-            os.unlink(path)
+            remove_anything(path)
             is_last = status.st_nlink == 1
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                 if status.st_nlink == 2 and os.stat(in_pool).st_ino == status.st_ino:
                     os.unlink(in_pool)
                     is_last = True
-            freed_bytes = status.st_size if is_last else 0
+            freed_bytes = min(status.st_size, CHUNK_BYTES) if is_last else 0
             self._used_bytes -= freed_bytes
         return freed_bytes
 
 
 def _index_bytes(directory: str) -> int:
     try:
-        return os.stat(f"{directory}/{INDEX}").st_size
-    except FileNotFoundError:
+        return min(os.stat(f"{directory}/{INDEX}").st_size, INDEX_BYTES_MAX)
+    except (FileNotFoundError, NotADirectoryError):
         return 0
 
 

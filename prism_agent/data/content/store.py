@@ -89,7 +89,8 @@ class ContentStore:
             for each in self.records.keep_writing, self.collector.run, self.loader.keep_completing:
                 tasks.create_task(each())
             # A large store takes many seconds, and sandboxes must not wait for that.
-            await self.loader.run(self.chunks.measure)
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # damage by a helper
+                await self.loader.run(self.chunks.measure)
 
     async def keep_scrubbing(self) -> None:
         """Find and repair damaged blobs. Runs until cancelled."""

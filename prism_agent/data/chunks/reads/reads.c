@@ -208,7 +208,8 @@ static int open_chunk(const struct blob *blob, const uint8_t *digest)
         *next++ = "0123456789abcdef"[digest[at] & 15];
     }
     *next = 0;
-    return open(path, O_RDONLY | O_CLOEXEC | O_NOATIME);
+    /* A data worker can put a FIFO here. Then pread() fails. */
+    return open(path, O_RDONLY | O_CLOEXEC | O_NOATIME | O_NONBLOCK | O_NOFOLLOW);
 }
 
 /* Read a chunk with direct I/O, unless it is in the page cache. Return false if it was not read.

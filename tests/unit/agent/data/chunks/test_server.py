@@ -101,3 +101,16 @@ def test_a_read_whose_chunk_never_comes_fails_with_a_reason(
     kernel.send(struct.pack("<IIQQ16xQQI", 60, _READ, file, file, 0, 0, 1))
     assert kernel.recv(4096) == struct.pack("<IiQ", 16, -errno.EIO, file)
     assert read_failure(blob.path)[1]
+
+
+@pytest.mark.parametrize("kernel", [0], indirect=True)
+def test_fifos_in_a_blob_block_no_thread_of_the_server(
+    kernel: socket.socket, tmp_path: Path
+) -> None:
+    blob = add_blob(ChunkStore(tmp_path), b"a")
+    for name in ("failure", "first-reads", blob.index.name(0)):
+        os.mkfifo(f"{blob.path}/{name}")
+    kernel.send(struct.pack("<IIQQ16x", 40 + len(blob.id), _LOOKUP, 1, 1) + blob.id.encode())
+    file = int.from_bytes(kernel.recv(4096)[16:24], "little")
+    kernel.send(struct.pack("<IIQQ16xQQI", 60, _READ, file, file, 0, 0, 1))
+    assert kernel.recv(4096) == struct.pack("<IiQ", 16, -errno.EIO, file)
