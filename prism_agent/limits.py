@@ -38,6 +38,8 @@ ARGV_KEPT_MAX: Final = 64 * 1024
 HIDDEN_VALUE_LENGTH_MIN: Final = 8
 #: The values from commands that are kept for this, per sandbox. Each list is searched for them.
 HIDDEN_VALUES_MAX: Final = 128
+#: Their total length. Beyond either limit, a list has only the names of orphans.
+HIDDEN_LENGTH_MAX: Final = 64 * 1024
 #: Request IDs remembered for a sandbox. A repeated request attaches to its exec and runs nothing.
 REQUESTS_KEPT_MAX: Final = 4096
 #: After a restart of the agent, clients have this time to attach again. Until then execs do not

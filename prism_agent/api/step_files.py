@@ -18,6 +18,8 @@ from prism_agent.data.logs.store import in_thread
 from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotUnusableError, key_of, plain_name
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.workers.jobs import job
+from prism_agent.data.workers.runner import JobRunner
 from prism_agent.sandboxes.history.histories import Histories
 from prism_contract.causes import HISTORY_UNREACHABLE
 from prism_contract.errors import PrismError, WrongStateError
@@ -46,6 +48,12 @@ def find_entries(entries: Sequence[Entry], name: str) -> list[Entry]:
         raise SnapshotUnusableError(text, reason="STEP_HAS_GAP")
     needed = steps.steps_to_replay(entries, number)
     return needed if needed[-1] == entry else [*needed, entry]
+
+
+@job()
+def find_in_stream(log: LogReader, stream: str, name: str) -> list[Entry]:
+    """Call `find_entries` for a stream, which can have millions of steps."""
+    return find_entries(log.entries(stream), name)
 
 
 class StepOpener:
@@ -88,7 +96,7 @@ class StepOpener:
         sandbox_id, number = parse_step_name(plain_name(wanted.name)) or ("", 0)
 
         def find() -> list[Entry]:
-            return find_entries(log.entries(wanted.stream), wanted.name)
+            return JobRunner(wanted.log.owner).call(find_in_stream, log, wanted.stream, wanted.name)
 
         if not (needed := await in_thread(log, find)):
             problem = await self._histories.wait_until_stored(wanted.stream)

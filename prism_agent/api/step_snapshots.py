@@ -11,7 +11,7 @@ from prism.agent.v1 import steps_pb2
 from prism.image.v1 import image_pb2
 from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_STEP
 
-from prism_agent.api.step_files import StepOpener, find_entries
+from prism_agent.api.step_files import StepOpener, find_entries, find_in_stream
 from prism_agent.data.chunks.grants import NewBlob
 from prism_agent.data.content.leases import Lease
 from prism_agent.data.content.progress import OnProgress
@@ -227,10 +227,12 @@ def _read_step(
     """Return a step, and its programs. Blocking. Raises a PrismError or an OSError."""
     if len(wanted.entries) % ENTRY.size:
         raise damaged("its index is invalid")
-    if not (entries := [*map(Entry._make, ENTRY.iter_unpack(wanted.entries))]):
+    if entries := [*map(Entry._make, ENTRY.iter_unpack(wanted.entries))]:
+        entries = find_entries(entries, wanted.name)
+    else:
         log.refresh(replica.version, replica.size_bytes_min)
-        entries = log.entries(wanted.stream)
-    if not (entries := find_entries(entries, wanted.name)):
+        entries = JobRunner(replica.owner).call(find_in_stream, log, wanted.stream, wanted.name)
+    if not entries:
         raise damaged("a replica lacks the step")
     if entries[-1].flags & IS_CUT:
         text = f"{plain_name(wanted.name)} lacks some directories: use another step"

@@ -5,6 +5,7 @@ import contextlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import starmap
 from typing import Any, Final
 
@@ -26,12 +27,12 @@ from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import explain
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.workers.runner import JobRunner
+from prism_agent.data.workers.stopping import run_stoppable
 from prism_agent.sandboxes.history.histories import Histories, or_pending
 from prism_agent.sandboxes.history.pages import read_page
 from prism_agent.sandboxes.history.results import read_result
 from prism_contract.errors import StepPendingError, WrongStateError
 from prism_contract.limits import AMOUNT_MAX
-from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.objects import is_object
 
@@ -130,7 +131,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         with _explained():
             log = self._logs.open(request.log)
             async with self._turns[type(log.replica)].turn(request.log.owner):
-                return await join_thread(in_thread(log, summarize, log))
+                return await run_stoppable(partial(in_thread, log), partial(summarize, log))
 
     async def _wait_for_copies(self, request: steps_pb2.SummarizeLogRequest) -> None:
         with _explained():
@@ -161,7 +162,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         with _explained():
             log = self._logs.open(request.log)
             async with self._turns[type(log.replica)].turn(request.log.owner):
-                return await join_thread(in_thread(log, read, log))
+                return await run_stoppable(partial(in_thread, log), partial(read, log))
 
     async def ReadResult(
         self, request: steps_pb2.ReadResultRequest, context: _Context
@@ -175,7 +176,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         with _explained():
             log = self._logs.open(request.log)
             async with self._turns[type(log.replica)].turn(request.log.owner):
-                return await join_thread(in_thread(log, read, log))
+                return await run_stoppable(partial(in_thread, log), partial(read, log))
 
     async def WriteDraft(
         self, request: steps_pb2.WriteDraftRequest, context: _Context

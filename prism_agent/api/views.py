@@ -20,7 +20,7 @@ from prism_agent.api.step_files import StepOpener
 from prism_agent.data.images.grants import ImageForm
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.store import ImageStore
-from prism_agent.data.images.worker.process import FairWorkerPool, on_stop
+from prism_agent.data.images.worker.process import FairWorkerPool
 from prism_agent.data.logs.steps import Step, StepTrees, piece_reader
 from prism_agent.data.snapshots.snapshot import SnapshotNotFoundError, key_of, plain_name
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
@@ -34,6 +34,7 @@ from prism_agent.data.workers.jobs import (
     job,
 )
 from prism_agent.data.workers.runner import PROJECT_TURNS_MAX, TURNS_MAX, JobRunner
+from prism_agent.data.workers.stopping import on_stop
 from prism_agent.linux.node_size import pool_size
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.file_layout import find_layout

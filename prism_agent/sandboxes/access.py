@@ -35,7 +35,7 @@ from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.history.programs import find_programs
-from prism_agent.sandboxes.history.texts import Redactor
+from prism_agent.sandboxes.history.texts import Redactor, text_threads
 from prism_agent.sandboxes.listener import Listener
 from prism_agent.sandboxes.readiness import Readiness
 from prism_agent.sandboxes.reporter import Reporter
@@ -432,8 +432,9 @@ class SandboxAccess:
         has_programs = handle.running is not None or handle.record.has_memory
         if not has_programs or not (programs := await find_programs(handle)).commands:
             return []
-        redactor = Redactor(is_complete=not handle.spec.secrets)
-        return [*await asyncio.to_thread(redactor.programs, programs)]
+        project = handle.record.wanted.project
+        redactor = Redactor(project, is_complete=not handle.spec.secrets)
+        return [*await text_threads.run(project, redactor.programs, programs)]
 
     def network_in_force(self, sandbox_id: str) -> sandbox_pb2.Network | None:
         """Return the network of a running sandbox; None while it may be changing."""

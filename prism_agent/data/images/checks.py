@@ -18,7 +18,8 @@ from prism_agent.data.images.layer_files import index_layer
 from prism_agent.data.images.network.client import RegistryClient
 from prism_agent.data.images.records import ImageTable, Layer
 from prism_agent.data.images.transfers import OpenLayer
-from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError, on_stop
+from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError
+from prism_agent.data.workers.stopping import on_stop
 
 #: Maximum number of concurrent checks. One project gets half of them, and each keeps a core busy.
 _CHECKS_MAX: Final = 4

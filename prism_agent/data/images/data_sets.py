@@ -26,7 +26,7 @@ from prism_agent.data.images.manifests import config_of_data_set, parse_config
 from prism_agent.data.images.records import Layer
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.transfers import Transfer
-from prism_agent.data.images.worker.process import on_stop
+from prism_agent.data.workers.stopping import on_stop
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import IMPORT_BASES_MAX, IMPORT_HEAD_BYTES
 

@@ -1,4 +1,7 @@
-"""Manifests and configurations of images, as the OCI image specification defines them."""
+"""Manifests and configurations of images, as the OCI image specification defines them.
+
+A registry can send any JSON. No field has the type `Any`, so unknown values cost no memory.
+"""
 
 import hashlib
 import os
@@ -22,6 +25,15 @@ MEDIA: Final = "application/vnd.oci.image"
 #: The key that marks a data set in a configuration. A commit on top of a data set drops it.
 _DATA_SET: Final = "prism.data-set"
 Digest = Annotated[str, msgspec.Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
+#: The items of a list in a configuration. The event loop goes through them at each start.
+_ITEMS_MAX: Final = 4096
+_Texts = Annotated[list[str], msgspec.Meta(max_length=_ITEMS_MAX)]
+
+
+class _Platform(msgspec.Struct, frozen=True):
+    os: str | None = None
+    architecture: str | None = None
+    variant: str | None = None
 
 
 class Descriptor(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
@@ -30,7 +42,7 @@ class Descriptor(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True
     digest: Digest
     size: Annotated[int, msgspec.Meta(ge=0, le=1 << 50)]
     media_type: Annotated[str, msgspec.Meta(max_length=200)] = ""
-    platform: dict[str, Any] | None = None
+    platform: _Platform | None = None
 
 
 class Manifest(msgspec.Struct):
@@ -43,12 +55,12 @@ class Manifest(msgspec.Struct):
 
 class _Settings(msgspec.Struct, rename="pascal"):
     user: str = ""
-    env: list[str] | None = None
+    env: _Texts | None = None
     working_dir: str = ""
-    entrypoint: list[str] | None = None
-    cmd: list[str] | None = None
+    entrypoint: _Texts | None = None
+    cmd: _Texts | None = None
     stop_signal: str = ""
-    volumes: dict[str, Any] | None = None
+    volumes: Annotated[dict[str, msgspec.Raw], msgspec.Meta(max_length=_ITEMS_MAX)] | None = None
 
 
 class _RootFileSystem(msgspec.Struct):
@@ -103,10 +115,10 @@ def choose_manifest(index: Manifest) -> Descriptor | None:
     If several match, the variant for the oldest processors is chosen: amd64 before amd64/v3.
     """
     matching = [
-        (str(found.get("variant", "")), number, each)
+        (found.variant or "", number, each)
         for number, each in enumerate(index.manifests or ())
-        if (found := each.platform or {"os": "linux", "architecture": ARCHITECTURE})
-        and (found.get("os"), found.get("architecture")) == ("linux", ARCHITECTURE)
+        if (found := each.platform or _Platform()) == _Platform()
+        or (found.os, found.architecture) == ("linux", ARCHITECTURE)
     ]
     return min(matching)[2] if matching else None
 

@@ -18,7 +18,8 @@ from prism_agent.data.images.offers import Offer
 from prism_agent.data.images.records import ImageRecord, Layer
 from prism_agent.data.images.remote import RegistryReader, RemoteImage
 from prism_agent.data.images.transfers import Transfer, Transfers
-from prism_agent.data.images.worker.process import FairWorkerPool, on_stop
+from prism_agent.data.images.worker.process import FairWorkerPool
+from prism_agent.data.workers.stopping import on_stop
 from prism_contract.errors import PrismError
 
 logger = logging.getLogger(__name__)

@@ -27,6 +27,7 @@ from prism_agent.data.images.manifests import (
 from prism_agent.data.images.network.client import RegistryClient
 from prism_agent.data.images.registries import Registries, RegistrySettings
 from prism_agent.data.images.worker import process as worker
+from prism_agent.data.workers.stopping import on_stop
 from prism_contract.image_names import parse_image
 from prism_formats.dockerfile.config import CONFIG_BYTES_MAX
 
@@ -90,7 +91,7 @@ class RegistryReader:
 
 
 def _find(client: RegistryClient, name: OwnedName) -> RemoteImage:
-    worker.on_stop(client.abort)
+    on_stop(client.abort)
     parsed = parse_image(name.name)
     manifest = _read_manifest(client, name, parsed.digest or parsed.tag)
     if manifest.manifests is not None:

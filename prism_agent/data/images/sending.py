@@ -18,7 +18,7 @@ from prism_agent.data.images.records import ImageRecord, Layer
 from prism_agent.data.images.remote import damaged_image_error
 from prism_agent.data.images.store import ImageStore, not_here
 from prism_agent.data.images.transfers import storing
-from prism_agent.data.images.worker import process as worker
+from prism_agent.data.workers.stopping import on_stop
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import ImageName, parse_image
 from prism_contract.limits import CHUNK_BYTES_MAX
@@ -156,7 +156,7 @@ async def _push(
         return Descriptor(packed.digest, packed.size, f"{MEDIA}.layer.v1.tar{kind}")
 
     def send(layers: list[Layer], config: bytes) -> None:
-        worker.on_stop(client.abort)
+        on_stop(client.abort)
         sent = {each.digest: send_layer(each) for each in {it.digest: it for it in layers}.values()}
         client.add_blob(config)
         manifest = {

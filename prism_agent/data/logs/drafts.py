@@ -19,7 +19,7 @@ from prism_agent.data.logs import segment, steps
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import LocalReplica, StoredReplica
 from prism_agent.data.logs.segment import TEXT_BYTES_MAX, Entry, Place, compress, damaged
-from prism_agent.data.workers.allowance import pin_to_process
+from prism_agent.data.workers.allowance import require_worker
 from prism_agent.data.workers.jobs import Grant, job, request
 from prism_agent.data.workers.runner import JobRunner
 from prism_daemon_base.bitmaps import has_bit
@@ -88,7 +88,7 @@ class LogCopy(Grant):
 @job()
 def _compact(source: LogReader, target: LogCopy, removed: bytes) -> bool:
     """Return whether the copy lacks data that was given up."""
-    pin_to_process(source.size_bytes)
+    require_worker()  # a small log can decompress to gigabytes
     copier = _Copier(source, target)
     try:
         kept = [it for it in source.streams() if not has_bit(removed, stream_position(it))]

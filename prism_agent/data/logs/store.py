@@ -37,6 +37,7 @@ from prism_agent.data.logs.segment import Place, check_segment, damaged, is_pack
 from prism_agent.data.logs.sending import Sender, Traffic
 from prism_agent.data.logs.targets import STORE_THREADS, NodeTarget, StoreTarget, Target, on_disk
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
+from prism_agent.data.workers.stopping import run_stoppable
 from prism_agent.linux.node_size import pool_size
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
 from prism_contract.rpc.channels import ChannelPool
@@ -524,9 +525,10 @@ class LogStore:
             await _wait(found, lambda: found.order is not None, _ORDER_WAIT_S)
             if found.order is None or found.users > 1 or log.size_bytes:
                 raise WrongStateError("the leader has not told it of an empty log")
-            await asyncio.get_running_loop().run_in_executor(_DRAFT_WRITERS, write, log)
+            start = partial(asyncio.get_running_loop().run_in_executor, _DRAFT_WRITERS)
+            await run_stoppable(start, partial(write, log))
             # Otherwise a crash of the machine could leave a shorter copy, which looks complete.
-            await asyncio.get_running_loop().run_in_executor(_DRAFT_WRITERS, log.commit)
+            await start(log.commit)
             found.changed.notify()
         finally:
             self.detach(log)

@@ -24,7 +24,9 @@ from prism_agent.data.snapshots.tree import (
     Piece,
     Tree,
     is_root,
+    memory_bytes_of,
 )
+from prism_agent.data.workers.allowance import DATA_DISCOUNT
 from prism_agent.data.workers.channel import ProtocolError
 from prism_agent.data.workers.jobs import Descriptor, Grant, request
 from prism_agent.linux.open_inside import open_deep
@@ -35,6 +37,8 @@ from prism_formats.archive.attributes import write_attributes
 VOLUME: Final = b"."
 #: The version of Linux from which overlayfs finds the holes of files in EROFS.
 _COPIES_HOLES_SINCE: Final = (6, 13)
+#: Reading and verifying a chunk takes as long as the work on a list of this size.
+_PIECE_COST_BYTES: Final = 1024
 _CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 #: With these errors, a new disk refuses files: they are too many, too large or invalid.
@@ -130,6 +134,13 @@ class NewDisk(Grant):
             raise ProtocolError("the name of a link is a path")
         with _opened(self._top, path) as directory:
             os.symlink(target, name, dir_fd=directory)
+
+
+def cost_of_filling(tree: Tree) -> int:
+    """Return the size for `pin_to_process`. Even a piece of one byte may need a whole chunk."""
+    pieces = sum(len(file.pieces) for each in tree.values() for file in each.files.values())
+    size_bytes = sum(each.data_bytes for each in tree.values())
+    return memory_bytes_of(tree) + pieces * _PIECE_COST_BYTES + size_bytes // DATA_DISCOUNT
 
 
 def fill(disk: NewDisk, tree: Tree, read: Callable[[Piece], bytes]) -> None:

@@ -21,7 +21,7 @@ from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.scan import CHANGED, CUT, Listing, OpenDisk, parse_listings
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import UPPERS, File, Tree, check_tree, file_bytes_of
-from prism_agent.data.workers.allowance import check_allowance
+from prism_agent.data.workers.allowance import require_worker
 from prism_agent.linux.guest_calls import GuestSystem, is_of_guest
 from prism_agent.linux.kernel import calling
 from prism_contract.errors import QueueFullError, SandboxGoneError, WrongStateError
@@ -197,7 +197,7 @@ def open_in_guest(
 ) -> Iterator[GuestDisk]:
     """Open the disk of a running machine. `connect` is its `Guest.open_changes`."""
     # So a worker of the project parses the answers, and never the agent.
-    check_allowance(2**62)
+    require_worker()
     size_bytes, stored_bytes = measure()
     try:
         stream = socket.socket(fileno=connect())

@@ -23,6 +23,7 @@ from prism_agent.data.snapshots.scan import is_unchanged
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.workers.grants import Progress
 from prism_agent.data.workers.runner import PROJECT_TURNS_MAX, TURNS_MAX, JobRunner
+from prism_agent.data.workers.stopping import run_stoppable
 from prism_agent.linux.node_size import cache_bytes
 from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
@@ -246,7 +247,7 @@ class SnapshotLayers:
         """Run a function that ends with `Levels.save_tree`, in the turn of a project."""
         self.loader.run_ahead(self.files.prepare)
         async with self.loader.turn(owner):
-            return await join_thread(self.loader.run(save))
+            return await run_stoppable(self.loader.run, save)
 
     async def save_machine(
         self,

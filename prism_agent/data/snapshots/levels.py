@@ -12,6 +12,7 @@ from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.snapshot_disk import FilesExceedDiskError
 from prism_agent.data.snapshots.filling import (
     NewDisk,
+    cost_of_filling,
     files_needed_on_disk,
     fill,
     is_refused_by_disk,
@@ -28,7 +29,7 @@ from prism_agent.data.snapshots.saving import (
 )
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
-from prism_agent.data.workers.allowance import DATA_DISCOUNT, pin_to_process
+from prism_agent.data.workers.allowance import pin_to_process
 from prism_agent.data.workers.grants import Progress
 from prism_agent.data.workers.jobs import (
     Form,
@@ -121,7 +122,7 @@ class Levels:
     ) -> None:
         """Write files to a new disk."""
         tree = self.tree(blobs) if needs_all else files_needed_on_disk(self.tree(blobs))
-        pin_to_process(sum(each.data_bytes for each in tree.values()) // DATA_DISCOUNT)
+        pin_to_process(cost_of_filling(tree))
         done_bytes = 0
         is_writing = True
 

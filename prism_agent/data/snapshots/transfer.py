@@ -30,7 +30,13 @@ from prism_agent.data.disks.volumes import LOST_AND_FOUND
 from prism_agent.data.images.image import Image
 from prism_agent.data.snapshots import layer_format
 from prism_agent.data.snapshots.budget import Budget
-from prism_agent.data.snapshots.filling import VOLUME, NewDisk, Placed, create_files, set_properties
+from prism_agent.data.snapshots.filling import (
+    VOLUME,
+    NewDisk,
+    Placed,
+    create_files,
+    set_properties,
+)
 from prism_agent.data.snapshots.levels import Levels
 from prism_agent.data.snapshots.merging import build_tree, with_image_links
 from prism_agent.data.snapshots.reading import ScannedDisk, ScanPass

@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from prism_agent.data.workers.allowance import check_allowance
+
 #: The base budget of a comparison. It is enough for about 600 changed lines in one part, and takes
 #: about 0.1 s.
 _STEPS: Final = 200_000
@@ -145,6 +147,7 @@ class _Search:
         #: For each number of edits, a row with the furthest position in `old` on each diagonal.
         rows: list[list[int]] = [[-1]]
         while old and new:
+            check_allowance()
             row = list[int]()
             edits = len(rows) - 1
             for number in range(edits + 1):

@@ -39,6 +39,8 @@ class Start(msgspec.Struct, array_like=True, tag=True):
     job: str
     arguments: msgspec.Raw
     cpu_s: float
+    #: Whether the job must ask `Caller.check` from time to time.
+    is_stoppable: bool = False
 
 
 class Request(msgspec.Struct, array_like=True, tag=True):

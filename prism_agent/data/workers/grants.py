@@ -1,5 +1,6 @@
 """The grants that jobs of many kinds need."""
 
+import errno
 import os
 import threading
 import time
@@ -9,6 +10,7 @@ from typing import Annotated, Final, Self, TypeAlias
 from msgspec import Meta
 
 from prism_agent.data.workers.jobs import Descriptor, Form, Grant, form_of, request
+from prism_agent.data.workers.stopping import stop_of_thread
 
 #: How often a worker asks whether its job was cancelled.
 _POLL_INTERVAL_S: Final = 0.05
@@ -38,6 +40,16 @@ class OpenFile(Grant):
     def duplicate(self) -> Descriptor:
         """Return a new descriptor of the file."""
         return Descriptor(os.dup(self._descriptor))
+
+
+class Caller(Grant):
+    """Ends a job whose call was cancelled. Each job has this grant."""
+
+    @request
+    def check(self) -> None:
+        """Raise an OSError if the `Stop` of the thread that waits for the job is set."""
+        if (stop := stop_of_thread.get(None)) and stop.set_s is not None:
+            raise OSError(errno.ECANCELED, "the call was cancelled")
 
 
 class Cancellation(Grant):

@@ -17,6 +17,7 @@ In the agent, jobs and requests are ordinary calls, and nothing is encoded.
 import contextlib
 import functools
 import inspect
+import math
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -43,10 +44,14 @@ class Descriptor(int):
 class Job:
     """A function that can run in a worker, and the types of its messages."""
 
-    def __init__(self, function: Callable[..., Any], message_bytes_max: int) -> None:
+    def __init__(
+        self, function: Callable[..., Any], message_bytes_max: int, cpu_s: float = math.inf
+    ) -> None:
         self.function = function
         self.name = name_of(function)
         self.message_bytes_max = message_bytes_max
+        #: A lower limit than `WORKER_CPU_S`.
+        self.cpu_s = cpu_s
         self.is_stream = inspect.isgeneratorfunction(function)
 
     @functools.cached_property
@@ -71,11 +76,13 @@ class Job:
 JOBS: Final[dict[str, Job]] = {}
 
 
-def job(*, message_bytes_max: int = channel.MESSAGE_BYTES_MAX) -> Callable[[_Function], _Function]:
+def job(
+    *, message_bytes_max: int = channel.MESSAGE_BYTES_MAX, cpu_s: float = math.inf
+) -> Callable[[_Function], _Function]:
     """Declare a function or a generator as a job. Its caller passes all arguments by position."""
 
     def declare(function: _Function) -> _Function:
-        JOBS[name_of(function)] = Job(function, message_bytes_max)
+        JOBS[name_of(function)] = Job(function, message_bytes_max, cpu_s)
         return function
 
     return declare

@@ -3,17 +3,20 @@
 import contextlib
 import os
 import socket
+import time
 from collections.abc import Generator, Sequence
 from typing import Any, Final
 
 from prism_agent.data.workers import allowance, channel, jobs
 from prism_agent.data.workers.channel import ClosedError, ProtocolError
 from prism_agent.data.workers.failures import Failure
+from prism_agent.data.workers.grants import Caller
+from prism_agent.data.workers.stopping import Stop, stop_of_thread
 from prism_agent.linux.user_namespace import can_mount
 from prism_daemon_base.confinement.files import seal
 
-#: The time in which a cancelled job must end. Its longest part without a request is a scan.
-CANCEL_TIMEOUT_S: Final = 900.0
+#: The time in which a cancelled job must end. Then its worker is killed, with all other jobs.
+CANCEL_TIMEOUT_S: Final = 60.0
 
 
 class Monitor:
@@ -27,6 +30,8 @@ class Monitor:
         self._blocks: dict[tuple[str, str], contextlib.ExitStack] = {}
         #: The error of the last request that has failed.
         self._last_error: Exception | None = None
+        #: While the agent waits for the worker: the `Stop` of that wait.
+        self._stop: Stop | None = None
 
     def run(self, arguments: Sequence[object]) -> Generator[Any, None, Any]:
         """Serve the job's requests, yield its parts, and return its result or raise its error.
@@ -36,7 +41,10 @@ class Monitor:
         """
         job = self._job
         encoded, self._granted = jobs.encode_arguments(arguments)
-        self._link.send(channel.Start(job.name, encoded, allowance.WORKER_CPU_S))
+        Caller().add_to(self._granted)
+        cpu_s = min(job.cpu_s, allowance.WORKER_CPU_S)
+        is_stoppable = stop_of_thread.get(None) is not None
+        self._link.send(channel.Start(job.name, encoded, cpu_s, is_stoppable))
         try:
             end = yield from self._serve_until_end()
         except (ClosedError, ProtocolError):
@@ -55,6 +63,11 @@ class Monitor:
         """The size of the worker's message in the agent's memory. Thread-safe."""
         return self._link.buffered_bytes
 
+    def is_overdue(self) -> bool:
+        """Return whether the job goes on long after its cancellation. Thread-safe."""
+        set_s = stop.set_s if (stop := self._stop) else None
+        return set_s is not None and time.monotonic() > set_s + CANCEL_TIMEOUT_S
+
     def close(self) -> None:
         """End the blocks that the worker has left open, such as the freeze of a disk."""
         self._last_error = None  # a cycle would keep the runner, and so the worker
@@ -64,7 +77,10 @@ class Monitor:
 
     def _serve_until_end(self) -> Generator[Any, None, channel.Result | Failure]:
         while True:
-            match message := self._link.receive(self._job.message_bytes_max):
+            self._stop = stop_of_thread.get(None)
+            message = self._link.receive(self._job.message_bytes_max)
+            self._stop = None
+            match message:
                 case channel.Request() | channel.EndBlock():
                     self._answer(message)
                 case channel.Part():
@@ -113,6 +129,8 @@ class Monitor:
 
     def _cancel(self) -> None:
         """Let the job's next request fail, and wait for its end. Until then it needs its pins."""
+        self._stop = Stop()
+        self._stop.set()
         with contextlib.suppress(OSError, ClosedError):
             self._link.socket.shutdown(socket.SHUT_WR)
             self._link.left_s = CANCEL_TIMEOUT_S

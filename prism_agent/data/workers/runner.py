@@ -17,10 +17,11 @@ from typing import Any, Final, Self, TypeVar, TypeVarTuple, cast
 
 from google.protobuf.message import Message
 
-from prism_agent.data.workers import allowance, channel, jobs, serving
-from prism_agent.data.workers.allowance import NeedsWorkerError, check_allowance, run_within
+from prism_agent.data.workers import channel, jobs, serving
+from prism_agent.data.workers.allowance import NeedsWorkerError, check_allowance
 from prism_agent.data.workers.monitor import Monitor
 from prism_agent.data.workers.parent import Parent
+from prism_agent.data.workers.shares import AgentShares
 from prism_agent.linux.node_size import CORES, pool_size
 from prism_agent.linux.project_processes import charged
 from prism_contract.errors import REPEAT, WrongStateError
@@ -56,6 +57,8 @@ _locks_lock: Final = threading.Lock()
 _workers: Final[list["_Worker"]] = []
 #: The modules of all jobs that were called. The parent imports them once for all workers.
 _modules: Final = set[str]()
+#: Only calls of several kinds together, or calls that outlast their turns, reach this number.
+_shares: Final = AgentShares(2 * PROJECT_TURNS_MAX)
 #: Unused keys of runners.
 _keys: Final = itertools.count()
 
@@ -69,9 +72,9 @@ class WorkerLostError(WrongStateError):
 class JobRunner:
     """Runs related calls, such as those for one disk, in one process. Methods block.
 
-    Calls run in the agent until one is too large (`allowance.py`). That call starts again in a
-    worker, and the later ones follow it. So a function must be repeatable until it calls
-    `pin_to_process`.
+    Calls run in the agent until one is too large (`allowance.py`, `shares.py`). That call starts
+    again in a worker, and the later ones follow it. So a function must be repeatable until it
+    calls `pin_to_process`. Under `run_stoppable`, a job in a worker ends with its caller.
 
     Args:
         owner: The project that pays, or an owner of images.
@@ -96,7 +99,7 @@ class JobRunner:
         job = jobs.JOBS[jobs.name_of(work)]
         if self.worker is None:
             with contextlib.suppress(NeedsWorkerError):
-                return _in_agent(partial(work, *arguments))
+                return _shares.run(self.project, partial(work, *arguments))
         try:
             next(self._in_worker(job, arguments))
         except StopIteration as end:
@@ -120,7 +123,7 @@ class JobRunner:
         job = jobs.JOBS[jobs.name_of(work)]
         if self.worker is None:
             with contextlib.suppress(NeedsWorkerError):
-                yield from _in_agent(collect)
+                yield from _shares.run(self.project, collect)
                 return
         yield from self._in_worker(job, arguments)
 
@@ -158,10 +161,6 @@ class _JobRunnerForm(jobs.Form):
 def prepare_workers(work: Callable[..., object]) -> None:
     """Import a job's code ahead, so that a worker starts at once in the next minute. Blocking."""
     _parent.prepare(work.__module__)
-
-
-def _in_agent(work: Callable[[], _Result]) -> _Result:
-    return run_within(allowance.SMALL_BYTES, allowance.SMALL_CPU_S, work)
 
 
 def _lock_of(project: str) -> threading.Lock:
@@ -229,6 +228,8 @@ class _Worker:
                     if has_ended or time.monotonic() > used_s + _IDLE_S:
                         _workers.remove(self)
                         return
+                if any(it.is_overdue() for it in self._monitors.copy()):
+                    self._lost("did not end a cancelled call", "")
                 while self.dropped:
                     self.runners.remove(key := self.dropped.popleft())
                     with contextlib.suppress(OSError):  # it has ended

@@ -22,6 +22,7 @@ from typing import Final, cast
 from prism_agent.data.workers import channel, jobs
 from prism_agent.data.workers.allowance import WORKER_MEMORY_BYTES, run_within
 from prism_agent.data.workers.failures import Failure
+from prism_agent.data.workers.grants import Caller
 from prism_agent.data.workers.parent import make_workers
 from prism_agent.paths import SUPERVISOR
 from prism_daemon_base.confinement import calls
@@ -108,7 +109,8 @@ def _answer(descriptor: int) -> None:
         jobs.current_agent.set(agent)
         try:
             start = cast("channel.Start", link.receive()[0])
-            link.send(run_within(math.inf, start.cpu_s, partial(_run, agent, start)))
+            check = Caller.stub().check if start.is_stoppable else None
+            link.send(run_within(math.inf, start.cpu_s, partial(_run, agent, start), check))
         except Exception as error:  # noqa: BLE001 - raised in the agent
             traceback.clear_frames(error.__traceback__)  # frees memory, and closes generators
             failure = Failure.of(error)

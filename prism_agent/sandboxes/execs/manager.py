@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.data.images.image import ImageConfig
-from prism_agent.guest.supervisor.protocol import LIST_ARGV_BYTES, Message, Request
+from prism_agent.guest.supervisor.protocol import Message, Request
 from prism_agent.metrics import AgentMetrics
 from prism_agent.network.proxy.trust import trust_options, trust_variables
 from prism_agent.runtime.guest import ROOT
@@ -233,14 +233,11 @@ class ExecManager(ExecTracker):
             self.variables = set()
         if not start.env:
             return False
-        values = {
-            it[:LIST_ARGV_BYTES]
-            for it in start.env.values()
-            if len(it) >= limits.HIDDEN_VALUE_LENGTH_MIN
-        }
+        values = {it for it in start.env.values() if len(it) >= limits.HIDDEN_VALUE_LENGTH_MIN}
         if self.variables is not None:
             self.variables |= values
-            if len(self.variables) > limits.HIDDEN_VALUES_MAX:
+            length = sum(map(len, self.variables))
+            if len(self.variables) > limits.HIDDEN_VALUES_MAX or length > limits.HIDDEN_LENGTH_MAX:
                 self.variables = None
         return bool(values)
 

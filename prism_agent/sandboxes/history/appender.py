@@ -82,13 +82,15 @@ class StepAppender:
     Args:
         sandbox_id: The sandbox.
         spec: Its spec.
+        project: Its project, which pays for the work on texts.
     """
 
-    def __init__(self, sandbox_id: str, spec: sandbox_pb2.SandboxSpec) -> None:
+    def __init__(self, sandbox_id: str, spec: sandbox_pb2.SandboxSpec, project: str = "") -> None:
+        self._project = project
         self._sandbox_id = sandbox_id
         is_set = spec.HasField("history_output_bytes")
         self._output_bytes = spec.history_output_bytes if is_set else HISTORY_OUTPUT_BYTES_DEFAULT
-        self.redactor = texts.Redactor()
+        self.redactor = texts.Redactor(project)
         #: The programs for the next steps.
         self.programs = texts.Programs()
         #: In a restorable sandbox: `Recorder.run`, and some names in /dev/shm for the next steps.
@@ -163,7 +165,7 @@ class StepAppender:
         redactor = self.redactor
         result = None
         if pending.call and pending.exec_ is not None:
-            result = result_of_exec(pending.exec_, pending.step.output, self.run)
+            result = result_of_exec(pending.exec_, pending.step.output, self.run, self._project)
         elif (response := pending.response) is not None and redactor.is_complete:
             is_kept = len(response) <= _RESPONSE_BYTES_MAX and redactor.data(response) == response
             result = calls_pb2.StoredResult(response=response if is_kept else None)
@@ -194,13 +196,16 @@ class StepAppender:
         self._last_losses = record.losses
         self._last_programs = None if step.gap else [*step.programs]
 
-    def keep(self, steps: Sequence[PendingStep], gap: str) -> None:
-        """Keep steps in memory until the log takes them."""
+    def keep(self, steps: Sequence[PendingStep], gap: str, *, with_texts: bool = True) -> None:
+        """Keep steps in memory until the log takes them. Blocks if it must redact secrets."""
         for step in (each.step for each in steps):
             step.snapshot = step.previous_snapshot = ""
             del step.changed_paths[:]
             step.gap = gap
-            self.redactor.finish(step, texts.RawTexts(), 0)
+            if with_texts:
+                self.redactor.finish(step, texts.RawTexts(), 0)
+            else:
+                texts.withhold(step)
             texts.shorten(step)
             self.unstored.append(step)
         if len(self.unstored) > _UNSTORED_STEPS_MAX:
@@ -211,7 +216,7 @@ class StepAppender:
         output = b""
         is_whole = not pending.step.output_bytes
         if pending.exec_ is not None and pending.step.output_bytes and self._output_bytes:
-            output, is_whole = texts.read_output(pending.exec_, self._output_bytes)
+            output, is_whole = texts.read_output(pending.exec_, self._output_bytes, self._project)
         return texts.RawTexts(output, is_whole, changed.paths if changed else (), self.programs)
 
     def _name_files(self, step: pb.Step) -> None:

@@ -47,7 +47,7 @@ from prism_agent.sandboxes.history.head import (
     write_head,
 )
 from prism_agent.sandboxes.history.programs import find_memory_files, find_programs
-from prism_agent.sandboxes.history.texts import Programs
+from prism_agent.sandboxes.history.texts import Programs, text_threads
 from prism_agent.sandboxes.history.tracking import Tracking
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stopped_files import StoppedFiles
@@ -64,7 +64,6 @@ from prism_contract.errors import (
 )
 from prism_contract.image_names import SNAPSHOT, is_step_of, without_owner
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
-from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
@@ -115,7 +114,8 @@ class Recorder:
         self.tracker: Tracking | None = None
         self._log: LogWriter | None = None
         self.next_number = max(handle.record.wanted.next_step, handle.record.next_step)
-        self._appender = StepAppender(handle.record.sandbox_id, handle.spec)
+        self._project = handle.record.wanted.project
+        self._appender = StepAppender(handle.record.sandbox_id, handle.spec, self._project)
         recovery = handle.record.wanted.recovery
         #: Empty unless the sandbox is restorable.
         self.calls = CallTable(self._directory, recovery.calls if recovery else b"")
@@ -232,7 +232,7 @@ class Recorder:
     async def name_call(self, argv: list[str]) -> str:
         """Return a command as a short line without secrets."""
         await self._learn_secrets()
-        return self._appender.redactor.programs(Programs([truncate_argv(argv, _NAME_LENGTH)]))[0]
+        return await self._appender.redactor.name(truncate_argv(argv, _NAME_LENGTH))
 
     def begin_call(self, key: int, text: str) -> Call:
         """Add a call that may change files from now on to `calls`."""
@@ -640,7 +640,7 @@ class Recorder:
             )
             self.gap = "internal error; see the log of prism-agent"
             with contextlib.suppress(Exception):  # the texts of a step may have caused the error
-                self._appender.keep(self._unread, self.gap)
+                self._appender.keep(self._unread, self.gap, with_texts=not self.handle.spec.secrets)
             self._unread = []
             self._record_unstored()
             self.tracker = None
@@ -700,7 +700,7 @@ class Recorder:
                 self.tracker = None
                 return self._unread[:]
             if log is None:
-                appender.keep(ended, self.gap)
+                await text_threads.run(self._project, appender.keep, ended, self.gap)
                 return ended
             append = partial(
                 appender.append,
@@ -711,7 +711,7 @@ class Recorder:
                 self.gap,
                 is_over_quota=isinstance(error, SnapshotQuotaError),
             )
-            self.gap = await join_thread(asyncio.get_running_loop().run_in_executor(None, append))
+            self.gap = await text_threads.run(self._project, append)
         if appender.unstored:  # the next changes would build on a step that the log lacks
             self.tracker = None
         self.require_copy(appender.changed_number)

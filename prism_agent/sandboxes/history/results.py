@@ -53,13 +53,15 @@ def _summary(received: pb.ReceivedOutput) -> tuple[int, int, int]:
     return received.sequence, received.stdout_crc32, received.stderr_crc32
 
 
-def result_of_exec(exec_: Exec, kept: bytes, run: int) -> calls_pb2.StoredResult | None:
+def result_of_exec(
+    exec_: Exec, kept: bytes, run: int, project: str
+) -> calls_pb2.StoredResult | None:
     """Describe the output that the step of an exec has kept; None if it is unknown. Blocking."""
     header = exec_.header
     if header is not None and header.state is State.DRAINED and not header.sequence:
         return calls_pb2.StoredResult(run=run, pid=exec_.pid)
     with contextlib.suppress(OSError, ProtocolError):
-        parts, header = texts.read_parts(exec_, len(kept))
+        parts, header = texts.read_parts(exec_, len(kept), project)
         if header is None or header.state is not State.DRAINED:
             return None
         sizes: list[int] = []

@@ -5,25 +5,37 @@ them. A source that cannot deliver a whole text ends it with "…", and loses a 
 """
 
 import contextlib
-import copy
-import json
-import re
+import errno
+import logging
 import shlex
-from collections.abc import Collection, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, Final, NamedTuple, TypeVar, TypeVarTuple, cast
 
+from google.protobuf.message import Message
 from prism.history.v1 import history_pb2 as pb
 
+from prism_agent.data.images.worker.process import FairWorkerPool
+from prism_agent.data.workers.allowance import NeedsWorkerError, check_allowance, run_within
+from prism_agent.data.workers.grants import OpenFile
+from prism_agent.data.workers.jobs import job
+from prism_agent.data.workers.runner import PROJECT_TURNS_MAX, TURNS_MAX, JobRunner, WorkerLostError
 from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import (
     LIST_ARGV_BYTES,
+    RECORD_BYTES,
     RECORD_DATA_MAX,
     ProtocolError,
     RingHeader,
 )
 from prism_agent.sandboxes.execs.exec import Exec, truncate_argv
+from prism_agent.sandboxes.history.hidden_values import HiddenValues
 from prism_contract.limits import KIB, MIB
-from prism_daemon_base.programs import limit_programs
+from prism_daemon_base.programs import MORE, limit_programs
+
+logger = logging.getLogger(__name__)
 
 #: The changed paths in the message of a step. The log has the whole list elsewhere.
 PATHS_MAX: Final = 100
@@ -38,23 +50,31 @@ _BRIEF_PATHS: Final = 5
 #: The most that is read from the end of a ring. Each write has a header there, so the default size
 #: of the output needs this much if a program writes single bytes.
 _READ_BYTES_MAX: Final = 4 * MIB
-#: Each line of a secret is also redacted on its own if it has at least this length, because a
-#: terminal changes line endings.
-_LINE_BYTES_MIN: Final = 8
-_REDACTED: Final = b"***"
-#: What a terminal does not show (ECMA-48): control sequences, links and titles, other escape
-#: sequences, and characters that a backspace overwrites.
-_INVISIBLE: Final = re.compile(
-    rb"\x1b(?:\[[0-?]*+[ -/]*+[@-~]|\][^\0\a\x1b]*+(?:\a|\x1b\\)|[ -/]*+[0-~])|[ -~]\x08|[\x0e\x0f]"
-)
-#: Where a source has truncated a text: in a value that `names.shorten` has quoted, or at its end.
-_TRUNCATION_MARK: Final = re.compile(r"""(['"]…(?= \(\d))""")
-_FINAL_MARK: Final = re.compile(r"((?<!…)…++\Z)")
-#: An error message quotes only a few values, and each mark costs a search for all secrets.
-_MARKS_MAX: Final = 32
+#: Reading so much of a ring takes less time than a call to a worker.
+_SMALL_RING_BYTES: Final = 8 * KIB
+#: The secrets of one sandbox, with all their earlier values. Beyond this, texts are left out.
+_KNOWN_BYTES_MAX: Final = 4 * MIB
+#: What each value counts in addition to its length.
+_VALUE_BYTES: Final = 100
+#: The CPU time of one redaction in a worker. The sandbox's next command waits for it.
+_WORKER_CPU_S: Final = 30.0
+#: The allowance for the name of a call on the event loop. A thread would cost a tenth of this.
+_LOOP_CPU_S: Final = 0.001
+#: The size of that allowance.
+_LOOP_BYTES: Final = 32 * KIB
+#: Redaction can triple the size of the changed paths.
+_RESULT_BYTES_MAX: Final = 64 * MIB
+#: The message of a step whose texts could not be searched.
+_WITHHELD: Final = "its texts are left out, because the node could not search them for secrets"
+#: Replaces a gap that may contain a secret.
+_PLAIN_GAP: Final = "its files were not recorded"
 _SHELLS: Final = frozenset({"sh", "ash", "bash", "dash", "zsh"})
 #: The fields of a step with Prism's own codes and names. All other strings are redacted.
 _OWN_FIELDS: Final = frozenset({"exec_id", "snapshot", "previous_snapshot", "reason"})
+#: For redactions outside of a save. They can wait for a worker, so projects take turns.
+text_threads: Final = FairWorkerPool(TURNS_MAX, PROJECT_TURNS_MAX)
+_Arguments = TypeVarTuple("_Arguments")
+_Result = TypeVar("_Result")
 
 
 class Programs(NamedTuple):
@@ -76,40 +96,30 @@ class RawTexts(NamedTuple):
     programs: Programs = Programs()
 
 
-def _spellings(value: str) -> set[bytes]:
-    """Return the forms that a value can have when a text arrives."""
-    forms = {
-        value,
-        json.dumps(value)[1:-1],  # marks, and the output of agents
-        json.dumps(value, ensure_ascii=False)[1:-1],
-        "'".join(
-            repr(it)[1:-1] for it in value.split("'")
-        ),  # error messages, in either kind of quotes
-        repr(f'"{value}')[2:-1],
-        value.replace("'", "'\"'\"'"),  # quoted for a shell
-        " ".join(value.split()),  # split by a shell, in output and in arguments
-        "\0".join(value.split()),
-    }
-    lines = {it for it in value.encode().splitlines() if len(it) >= _LINE_BYTES_MIN}
-    return {it.encode() for it in forms if it} | lines
+class _NotRedactedError(Exception):
+    """A text could not be searched for all values, so it must be left out."""
 
 
 class Redactor:
-    """Redacts the values of secrets, including values that the sandbox no longer has."""
+    """Redacts the values of secrets, including values that the sandbox no longer has.
 
-    def __init__(self, *, is_complete: bool = True) -> None:
+    Each search is a job of the project. If it reaches a limit or fails, its texts are left out.
+    """
+
+    def __init__(self, project: str = "", *, is_complete: bool = True) -> None:
+        self._project = project
         #: Whether all values are known. If not, texts that may contain one are left out.
         self.is_complete = is_complete
-        self._known: frozenset[str] = frozenset()
-        #: Their spellings, longest first. Replaced and never changed, because a thread reads it.
-        self._values: list[bytes] = []
+        #: Replaced and never changed, because a thread reads it. None if there were too many.
+        self._hidden: HiddenValues | None = HiddenValues()
+        self._known_bytes = 0
 
     def learn(self, values: Collection[str]) -> None:
         """Add secret values to redact."""
-        if new := set(values) - self._known:
-            self._known |= new
-            spellings = set(self._values).union(*map(_spellings, new))
-            self._values = sorted(spellings, key=len, reverse=True)
+        if self._hidden is not None and (new := set(values) - self._hidden.values):
+            self._known_bytes += sum(len(it.encode()) + _VALUE_BYTES for it in new)
+            fits = self._known_bytes <= _KNOWN_BYTES_MAX
+            self._hidden = HiddenValues(self._hidden.values | new) if fits else None
 
     def finish(self, step: pb.Step, raw: RawTexts, output_bytes_max: int) -> tuple[str, bool]:
         """Add the raw texts to a step, and redact and then truncate all its texts. Blocking.
@@ -117,93 +127,121 @@ class Redactor:
         Returns:
             The changed paths with a NUL after each, and whether command and output are whole.
         """
-        if self._values:
-            self._redact_fields(step)
+        is_complete = self.is_complete
+        try:
+            output, paths = self._redact(step, raw if is_complete else RawTexts())
+        except _NotRedactedError:
+            withhold(step)
+            step.programs[:] = [MORE] if raw.programs.commands else []
+            return "", False
         if raw.programs.commands:
             step.programs[:] = self.programs(raw.programs)
-        if not self.is_complete:
+        if not is_complete:
             del step.argv[:]
-            step.gap = step.gap and "its files were not recorded"
+            step.gap = step.gap and _PLAIN_GAP
             if step.kind == pb.STEP_KIND_FILE_CALL:  # its error names the path
                 step.message = step.reason
             return "", False
-        output = self.data(raw.output, lacks_begin=not raw.is_whole_output)
-        paths = self.data(b"\0".join((*raw.paths, b"")))
         step.argv[:] = argv = truncate_argv(step.argv[:], _ARGV_LENGTH_MAX)
         step.output = output[max(0, len(output) - output_bytes_max) :]
         has_output = raw.is_whole_output and len(output) <= output_bytes_max
         return paths.decode(errors="replace"), has_output and not (argv and argv[-1].endswith("…"))
 
+    def _redact(self, step: pb.Step, raw: RawTexts) -> tuple[bytes, bytes]:
+        """Redact the fields of a step, and return its redacted output and paths."""
+        paths = b"\0".join((*raw.paths, b""))
+        if self._has_no_values():
+            return raw.output, paths
+        fields = _text_fields(step)
+        lists = [[it] if isinstance(it, str) else it[:] for it in fields.values()]
+        for name, words in zip(fields, self._run(_hide_in_lists, lists), strict=True):
+            if isinstance(fields[name], str):
+                setattr(step, name, "\0".join(words))
+            else:
+                fields[name][:] = words
+        output = raw.output and self._run(_hide_in_data, raw.output, not raw.is_whole_output, False)
+        return output, paths and self._run(_hide_in_data, paths, False, False)
+
     def programs(self, programs: Programs) -> tuple[str, ...]:
         """Return the list of programs for a step or a snapshot. Blocking."""
-        redactor = copy.copy(self)
-        redactor.learn(programs.variables)
-        commands = programs.commands if self.is_complete else map(program_name, programs.commands)
-        unique = {_format(it): it for it in commands}.values()
-        return limit_programs(_format(redactor._words(it)) for it in unique)
+        with contextlib.suppress(_NotRedactedError):
+            return self._run(_list_programs, programs._replace(orphans=()), self.is_complete)
+        return (MORE,)
 
-    def _redact_fields(self, step: pb.Step) -> None:
-        for field, value in step.ListFields():
-            if field.type != field.TYPE_STRING or field.name in _OWN_FIELDS:
-                continue
-            if isinstance(value, str):
-                setattr(step, field.name, self.text(value))
-            else:
-                value[:] = self._words(value[:])
-
-    def _words(self, words: list[str]) -> list[str]:
-        """Redact a list as one text, because a value can be split over several items."""
-        hidden = self.text(text := "\0".join(words))
-        return words if hidden == text else hidden.split("\0")
+    async def name(self, argv: list[str]) -> str:
+        """Return a short command as one line."""
+        programs = Programs([argv])
+        if self._hidden is not None:
+            with contextlib.suppress(NeedsWorkerError):
+                work = partial(_list_programs, self._hidden, programs, self.is_complete)
+                return run_within(_LOOP_BYTES, _LOOP_CPU_S, work)[0]
+        return (await text_threads.run(self._project, self.programs, programs))[0]
 
     def data(self, data: bytes, *, lacks_begin: bool = False, lacks_end: bool = False) -> bytes:
-        """Return the redacted data.
-
-        If the data is truncated, partial values at that end are removed too. If escape
-        sequences split a value, as the colours of grep do, the result has none.
-        """
-        if not self._values:
+        """Return the result of `HiddenValues.data`, or else nothing. Blocking."""
+        if self._has_no_values():
             return data
-        data = self._hide(data)
-        if (plain := _INVISIBLE.sub(b"", data)) != data:
-            hidden = self._hide(plain)
-            cut_bytes = len(plain) - len(self._trim(plain, lacks_begin, lacks_end))
-            if hidden != plain or cut_bytes > 1:
-                data = hidden
-        return self._trim(data, lacks_begin, lacks_end)
-
-    def _trim(self, data: bytes, lacks_begin: bool, lacks_end: bool) -> bytes:
-        for value in self._values if lacks_begin or lacks_end else ():
-            sizes = range(min(len(value), len(data)), 0, -1)
-            if lacks_begin:
-                data = data[next((it for it in sizes if data.startswith(value[-it:])), 0) :]
-            if lacks_end:
-                data = data[
-                    : len(data) - next((it for it in sizes if data.endswith(value[:it])), 0)
-                ]
-        return data
-
-    def _hide(self, data: bytes) -> bytes:
-        """Replace the secret values, which may overlap."""
-        matches = (re.finditer(re.escape(value), data) for value in self._values if value in data)
-        parts = list[bytes]()
-        end = 0
-        for first, last in sorted(match.span() for each in matches for match in each):
-            if first >= end:
-                parts += data[end:first], _REDACTED
-            end = max(end, last)
-        return b"".join((*parts, data[end:]))
+        with contextlib.suppress(_NotRedactedError):
+            return self._run(_hide_in_data, data, lacks_begin, lacks_end)
+        return b""
 
     def text(self, text: str) -> str:
-        """Return the redacted text, without partial values where its source has truncated it."""
-        # Whole values go first, because they can contain a truncation mark.
-        parts = _TRUNCATION_MARK.split(
-            self.data(text.encode()).decode(errors="replace"), _MARKS_MAX
-        )
-        parts[-1:] = _FINAL_MARK.split(parts[-1])
-        truncated = (self.data(it.encode(), lacks_end=True) for it in parts[:-1:2])
-        parts[:-1:2] = [it.decode(errors="replace") for it in truncated]
-        return "".join(parts)
+        """Return the redacted text, without partial values where it was truncated. Blocking."""
+        with contextlib.suppress(_NotRedactedError):
+            return "\0".join(self._run(_hide_in_lists, [[text]])[0])
+        return MORE
+
+    def _has_no_values(self) -> bool:
+        return (hidden := self._hidden) is not None and not hidden.values
+
+    def _run(
+        self, work: Callable[[HiddenValues, *_Arguments], _Result], *arguments: *_Arguments
+    ) -> _Result:
+        if (hidden := self._hidden) is None:
+            raise _NotRedactedError
+        runner = JobRunner(self._project)
+        try:
+            with contextlib.suppress(WorkerLostError):  # no client could repeat a step
+                return runner.call(work, hidden, *arguments)
+            return runner.call(work, hidden, *arguments)
+        except (OSError, WorkerLostError) as error:
+            extra = {"project": self._project, "error": str(error)}
+            logger.warning("texts are left out, because they were not redacted", extra=extra)
+            raise _NotRedactedError from None
+
+
+@job(cpu_s=_WORKER_CPU_S)
+def _hide_in_lists(hidden: HiddenValues, lists: list[list[str]]) -> list[list[str]]:
+    return [*map(hidden.words, lists)]
+
+
+@job(cpu_s=_WORKER_CPU_S, message_bytes_max=_RESULT_BYTES_MAX)
+def _hide_in_data(hidden: HiddenValues, data: bytes, lacks_begin: bool, lacks_end: bool) -> bytes:
+    return hidden.data(data, lacks_begin=lacks_begin, lacks_end=lacks_end)
+
+
+@job(cpu_s=_WORKER_CPU_S)
+def _list_programs(hidden: HiddenValues, programs: Programs, is_complete: bool) -> tuple[str, ...]:
+    if programs.variables:
+        hidden = HiddenValues(hidden.values.union(programs.variables))
+    commands = programs.commands if is_complete else map(program_name, programs.commands)
+    unique = {_format(it): it for it in commands}.values()
+    return limit_programs(_format(hidden.words(it)) for it in unique)
+
+
+def _text_fields(step: pb.Step) -> dict[str, Any]:
+    texts = {field.name: it for field, it in step.ListFields() if field.type == field.TYPE_STRING}
+    return {name: it for name, it in texts.items() if name not in _OWN_FIELDS}
+
+
+def withhold(step: pb.Step) -> None:
+    """Remove all texts of a step that may contain a secret."""
+    gap = step.gap and _PLAIN_GAP
+    for name in _text_fields(step):
+        cast("Message", step).ClearField(name)
+    step.output = b""
+    step.gap = gap
+    step.message = _WITHHELD
 
 
 def is_script(argv: list[str]) -> bool:
@@ -233,35 +271,57 @@ def shorten(step: pb.Step) -> None:
     step.output = b""
 
 
-def read_output(exec_: Exec, size_min: int) -> tuple[bytes, bool]:
+def read_output(exec_: Exec, size_min: int, project: str | None = None) -> tuple[bytes, bool]:
     """Return at least the last `size_min` bytes of an output, and whether that is all. Blocking."""
     with contextlib.suppress(OSError, ProtocolError):
-        parts, header = read_parts(exec_, size_min)
+        parts, header = read_parts(exec_, size_min, project)
         data = b"".join(it[1] for it in parts)
         return data, header is not None and len(data) >= header.sequence
     return b"", False
 
 
-def read_parts(exec_: Exec, size_min: int) -> tuple[list[tuple[int, bytes]], RingHeader | None]:
+def read_parts(
+    exec_: Exec, size_min: int, project: str | None
+) -> tuple[list[tuple[int, bytes]], RingHeader | None]:
     """Return the end of an output with the stream of each part, and the header at that end.
 
-    Blocks, and raises an OSError or a ProtocolError.
+    Each byte can be a record of its own. So unless the size is small, name a project, whose job
+    then reads the records. Blocks, and raises an OSError or a ProtocolError.
     """
     if (ring := exec_.open_ring()) is None:
         return [], None
     with contextlib.closing(ring):
         header = ring.header()
-        parts = _read_end(ring, header, 2 * size_min + RECORD_DATA_MAX)
-        if sum(len(it[1]) for it in parts) < min(size_min, header.sequence):
-            parts = _read_end(ring, header, _READ_BYTES_MAX)
-        return parts, header
+        arguments = OpenFile(ring.fileno()), header.head, header.sequence, size_min
+        if project is None or header.head <= _SMALL_RING_BYTES:
+            return _read_records(*arguments), header
+        try:
+            return JobRunner(project).call(_read_records, *arguments), header
+        except WorkerLostError as error:
+            raise OSError(errno.EIO, error.message) from None
 
 
-def _read_end(ring: Ring, header: RingHeader, size: int) -> list[tuple[int, bytes]]:
+@job(cpu_s=_WORKER_CPU_S)
+def _read_records(
+    file: OpenFile, head: int, sequence: int, size_min: int
+) -> list[tuple[int, bytes]]:
+    try:
+        with contextlib.closing(Ring(file.duplicate())) as ring:
+            parts = _read_end(ring, head, sequence, 2 * size_min + RECORD_DATA_MAX)
+            if sum(len(it[1]) for it in parts) < min(size_min, sequence):
+                size = (RECORD_BYTES + 1) * size_min + 2 * RECORD_DATA_MAX
+                parts = _read_end(ring, head, sequence, min(size, _READ_BYTES_MAX))
+    except ProtocolError as error:
+        raise OSError(errno.EIO, str(error)) from None
+    return [(key, b"".join(it[1] for it in run)) for key, run in groupby(parts, itemgetter(0))]
+
+
+def _read_end(ring: Ring, head: int, sequence: int, size: int) -> list[tuple[int, bytes]]:
     parts: list[tuple[int, bytes]] = []
-    offset = ring.find_record(max(0, header.head - size))
+    offset = ring.find_record(max(0, head - size))
     # Stop at the head that was read first: a background process may write without end.
-    while offset < header.head and (read := ring.read(offset))[0]:
-        parts += ((it.stream, bytes(it.data)) for it in read[0] if it.sequence <= header.sequence)
+    while offset < head and (read := ring.read(offset))[0]:
+        check_allowance()
+        parts += ((it.stream, bytes(it.data)) for it in read[0] if it.sequence <= sequence)
         offset = read[1]
     return parts

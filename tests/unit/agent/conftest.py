@@ -1,11 +1,13 @@
 """Fixtures for tests of execs, sandboxes and workers."""
 
+import math
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 
+from prism_agent.data.workers import shares
 from prism_agent.linux import project_processes
 from prism_agent.sandboxes.execs.manager import ExecManager
 from tests.rigs.waiting import wait_for
@@ -40,3 +42,9 @@ def no_workers() -> None:
     for each in project_processes.running():
         each.kill()
     wait_for("no worker is left", lambda: not project_processes.running())
+
+
+@pytest.fixture(autouse=True)
+def unlimited_bursts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where a job runs must not depend on the CPU time of earlier tests."""
+    monkeypatch.setattr(shares, "BURST_CPU_S", math.inf)

@@ -15,17 +15,17 @@ import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from functools import partial
 from typing import IO, Any, Final, ParamSpec, TypeVar
 
 from prism_agent.data.images.worker.protocol import FRAME, SUCCESS
 from prism_agent.data.workers.parent import Parent
+from prism_agent.data.workers.stopping import on_stop, run_stoppable
 from prism_agent.linux.project_processes import charged
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import project_of_owner
 from prism_contract.limits import MIB
-from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
 
 logger = logging.getLogger(__name__)
@@ -43,31 +43,6 @@ _Parameters = ParamSpec("_Parameters")
 _Result = TypeVar("_Result")
 
 
-class Stop:
-    """A cancellation token: lets one thread cancel the work of another thread."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._is_set = False
-        self._cancel_callbacks: list[Callable[[], None]] = []
-
-    def set(self) -> None:
-        """Cancel the running work, and any work that the thread starts later."""
-        with self._lock:
-            self._is_set = True
-            for end in self._cancel_callbacks:
-                end()
-
-    def watch(self, end: Callable[[], None]) -> None:
-        """Register a function that cancels a worker or a transfer."""
-        with self._lock:
-            self._cancel_callbacks.append(end)
-            if self._is_set:
-                end()
-
-
-#: Ends the workers that the current thread starts.
-stop_of_thread: Final[ContextVar[Stop]] = ContextVar("stop_of_thread")
 _owner: Final = ContextVar("owner", default="")
 
 
@@ -79,12 +54,6 @@ def working_for(owner: str) -> Iterator[None]:
         yield
     finally:
         _owner.reset(token)
-
-
-def on_stop(end: Callable[[], None]) -> None:
-    """Call a function if the work of `FairWorkerPool.run` in this thread is cancelled."""
-    if stop := stop_of_thread.get(None):
-        stop.watch(end)
 
 
 class WorkerError(Exception):
@@ -288,11 +257,6 @@ class FairWorkerPool:
             named: Its keyword arguments.
         """
         async with self._slots.turn(project):
-            stop = Stop()
-            context = copy_context()
-            context.run(stop_of_thread.set, stop)
-            context.run(_owner.set, project)
-            running = asyncio.get_running_loop().run_in_executor(
-                self._threads, lambda: context.run(work, *arguments, **named)
-            )
-            return await join_thread(running, stop.set)
+            start = partial(asyncio.get_running_loop().run_in_executor, self._threads)
+            with working_for(project):
+                return await run_stoppable(start, partial(work, *arguments, **named))

@@ -9,11 +9,13 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
 from prism_agent.data.images.worker.process import FairWorkerPool
-from prism_agent.data.workers import allowance, jobs
+from prism_agent.data.workers import allowance, jobs, monitor, shares
 from prism_agent.data.workers.allowance import check_allowance, pin_to_process
 from prism_agent.data.workers.grants import Progress
 from prism_agent.data.workers.jobs import (
@@ -196,3 +198,57 @@ def wait_beside_a_loop() -> float:
 
 def test_a_small_job_gets_the_interpreter_of_a_busy_worker_quickly() -> None:
     assert JobRunner("red").call(wait_beside_a_loop) < 0.0015
+
+
+@job()
+def spin_in_worker(progress: Progress, checks: bool) -> None:
+    check_allowance(LARGE)
+    progress.report(0)
+    end_s = time.monotonic() + 60
+    while time.monotonic() < end_s:
+        if checks:
+            check_allowance()
+    progress.report(1)
+
+
+@pytest.mark.parametrize("checks", [True, False], ids=["asked", "killed"])
+async def test_a_job_in_a_worker_ends_with_its_call(
+    checks: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor, "CANCEL_TIMEOUT_S", 600 if checks else 0)
+    runner = JobRunner("red")
+    reports = list[int]()
+    work = partial(runner.call, spin_in_worker, Progress(reports.append), checks)
+    async with asyncio.TaskGroup() as tasks:
+        call = tasks.create_task(FairWorkerPool(2).run("red", work))
+        await asyncio.to_thread(wait_for, "the job runs", lambda: reports)
+        call.cancel()
+    assert reports == [0]
+    assert runner.worker is not None
+    assert runner.worker.is_usable() == checks
+
+
+def test_a_project_has_only_a_few_small_jobs_in_the_agent() -> None:
+    own = shares.AgentShares(1)
+    assert own.run("red", lambda: own.run("blue", os.getpid))
+    with pytest.raises(allowance.NeedsWorkerError):
+        own.run("red", lambda: own.run("red", os.getpid))
+    assert own.run("red", os.getpid)
+
+
+def test_a_project_that_has_used_its_share_keeps_only_tiny_jobs_in_the_agent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(shares, "BURST_CPU_S", 0.05)
+    monkeypatch.setattr(shares, "time", clock := Mock(thread_time=time.thread_time))
+    clock.monotonic.return_value = 0
+    own = shares.AgentShares(8)
+    medium = partial(process_for, MIB // 2)
+    with pytest.raises(allowance.NeedsWorkerError):
+        own.run("red", spin)
+    with pytest.raises(allowance.NeedsWorkerError):
+        own.run("red", medium)
+    assert own.run("red", partial(process_for, 1000))
+    assert own.run("blue", medium)
+    clock.monotonic.return_value = 60
+    assert own.run("red", medium)

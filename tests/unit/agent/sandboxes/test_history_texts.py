@@ -12,10 +12,12 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.logs.steps import StepRecord
 from prism_agent.data.logs.tracker import Changes
+from prism_agent.data.workers.runner import JobRunner, WorkerLostError
 from prism_agent.sandboxes.history import appender, texts
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths
 from prism_agent.sandboxes.history.texts import Programs, RawTexts, Redactor
 from prism_contract.names import shorten
+from tests.unit.agent.data.costs import cheap
 
 KEY = "first-line\nsecond-line\nend"
 
@@ -138,3 +140,54 @@ def test_no_field_of_a_stored_step_has_a_part_of_a_value(
 @pytest.mark.parametrize("length", range(1, len(VALUE)))
 def test_an_error_that_has_shortened_a_value_keeps_no_part_of_it(length: int) -> None:
     assert "Z" not in knowing(VALUE).text(f"no file {shorten(VALUE, length)} here")
+
+
+def test_each_of_many_shortened_values_is_removed() -> None:
+    assert "Z" not in knowing(VALUE).text(shorten(VALUE, 5) * 100)
+
+
+@pytest.mark.parametrize("error", [None, OSError("CPU time"), WorkerLostError("killed")])
+def test_texts_that_cannot_be_searched_are_left_out(
+    error: Exception | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    redactor = Redactor()
+    if error is None:
+        redactor.learn([f"{it:32000}" for it in range(140)])
+    else:
+        monkeypatch.setattr(JobRunner, "call", Mock(side_effect=error))
+    redactor.learn([VALUE])
+    step = history_pb2.Step(argv=[VALUE], message=VALUE, gap=VALUE, exec_id="kept")
+    raw = RawTexts(VALUE.encode(), True, [VALUE.encode()], Programs([[VALUE]]))
+    assert redactor.finish(step, raw, 100) == ("", False)
+    assert "Z" not in str(
+        [step, redactor.text(VALUE), redactor.data(raw.output), redactor.programs(raw.programs)]
+    )
+    assert step.gap
+    assert step.exec_id == "kept"
+    assert "left out" in step.message
+
+
+COSTLY = {
+    "many lines": ("\n".join(f"Z{it:07}" for it in range(100_000)), "abcdefgh'… (1" * 32),
+    "long text": ("\n".join(f"Z{it:07}" for it in range(3000)), "0" * 100_000),
+    "many matches": ("\n".join("Z" * it for it in range(8, 200)), "Z" * 100_000),
+    "many marks": ("Z" * 20, "'… (1" * 50_000),
+    "near misses": ("\1" * 30_000 + "Z", "\\u0001" * 29_000 + ".…"),
+    "escapes": ("Z" * 20, "\x1b[" * 250_000),
+}
+
+
+@pytest.mark.parametrize("case", COSTLY)
+async def test_costly_texts_take_little_time_of_the_agent(case: str) -> None:
+    value, text = COSTLY[case]
+    text = f"{value.split()[0]} {text}"
+    with cheap():
+        redactor = knowing(value)
+        assert await redactor.name(["ls", "-l"]) == "ls -l"
+    with cheap():
+        (program,) = Redactor().programs(Programs([[text]], [value]))
+    step = history_pb2.Step(message=text)
+    with cheap():
+        redactor.finish(step, RawTexts(text.encode()), len(text.encode()))
+    for each in (program, step.message, step.output.decode()):
+        assert each.startswith("*** ")

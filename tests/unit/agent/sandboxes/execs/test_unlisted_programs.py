@@ -1,6 +1,7 @@
 """The programs of a sandbox that was frozen before the node could list them."""
 
 import asyncio
+import copy
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -76,3 +77,16 @@ async def test_the_end_of_a_sandbox_ends_the_wait_for_the_rest_of_a_list(
         async with asyncio.timeout(10):  # the list has 30 s
             assert await find_memory_files(handle, {"a": runtime}, 1) == [MORE]
     execs.detach()
+
+
+async def test_values_of_variables_are_kept_whole_or_count_as_unknown(
+    supervisor: Supervisor, tmp_path: Path
+) -> None:
+    execs = make_execs(tmp_path)
+    await execs.connect(supervisor.running, None)
+    kept = []
+    for letter in "ab":
+        await execs.start(sandbox_pb2.ExecStart(argv=["sh"], env={"KEY": letter * 40_000}))
+        kept.append(copy.copy(execs.variables))
+    execs.detach()
+    assert kept == [{"a" * 40_000}, None]

@@ -1,0 +1,171 @@
+"""Finds values in texts, in all their spellings. A tenant chooses both, so only jobs use this."""
+
+import bisect
+import functools
+import json
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple, Self
+
+from prism_agent.data.workers.allowance import check_allowance
+from prism_agent.data.workers.jobs import Form, form_of
+
+#: Each line of a secret is also redacted on its own if it has at least this length, because a
+#: terminal changes line endings.
+_LINE_BYTES_MIN: Final = 8
+_REDACTED: Final = b"***"
+#: What a terminal does not show (ECMA-48): control sequences, links and titles, other escape
+#: sequences, and characters that a backspace overwrites.
+_INVISIBLE: Final = re.compile(
+    rb"\x1b(?:\[[0-?]*+[ -/]*+[@-~]|\][^\0\a\x1b]*+(?:\a|\x1b\\)|[ -/]*+[0-~])|[ -~]\x08|[\x0e\x0f]"
+)
+#: Where a source has truncated a text: in a value that `names.shorten` has quoted, or at its end.
+_TRUNCATION_MARK: Final = re.compile(r"""(['"]…(?= \(\d))""")
+_FINAL_MARK: Final = re.compile(r"((?<!…)…++\Z)")
+#: The spellings of a value with short lines take this many times its memory.
+_SPELLINGS_FACTOR: Final = 32
+#: A long text is compared only if this much of it matches.
+_HEAD_BYTES: Final = 16
+#: The sets of values whose spellings a worker keeps.
+_CACHED_MAX: Final = 8
+
+
+def _spellings(value: str) -> set[bytes]:
+    """Return the forms that a value can have when a text arrives."""
+    forms = {
+        value,
+        json.dumps(value)[1:-1],  # marks, and the output of agents
+        json.dumps(value, ensure_ascii=False)[1:-1],
+        "'".join(
+            repr(it)[1:-1] for it in value.split("'")
+        ),  # error messages, in either kind of quotes
+        repr(f'"{value}')[2:-1],
+        value.replace("'", "'\"'\"'"),  # quoted for a shell
+        " ".join(value.split()),  # split by a shell, in output and in arguments
+        "\0".join(value.split()),
+    }
+    lines = {it for it in value.encode().splitlines() if len(it) >= _LINE_BYTES_MIN}
+    return {it.encode() for it in forms if it} | lines
+
+
+class _Spellings(NamedTuple):
+    by_size: dict[int, set[bytes]]
+    #: Sorted.
+    forwards: list[bytes]
+    #: Each one reversed, and then sorted.
+    backwards: list[bytes]
+
+
+class HiddenValues:
+    """An immutable set of values to hide. Methods raise like `check_allowance`."""
+
+    def __init__(self, values: frozenset[str] = frozenset()) -> None:
+        self.values = values
+        self._spellings: _Spellings | None = None
+
+    def _spell(self) -> _Spellings:
+        if self._spellings is None:
+            check_allowance(_SPELLINGS_FACTOR * sum(map(len, self.values)))
+            by_size: dict[int, set[bytes]] = {}
+            for value in self.values:
+                check_allowance()
+                for each in _spellings(value):
+                    by_size.setdefault(len(each), set()).add(each)
+            forwards = sorted(it for group in by_size.values() for it in group)
+            self._spellings = _Spellings(by_size, forwards, sorted(it[::-1] for it in forwards))
+        return self._spellings
+
+    def words(self, words: list[str]) -> list[str]:
+        """Redact a list as one text, because a value can be split over several items."""
+        if not self.values:
+            return words
+        hidden = self._text(text := "\0".join(words))
+        return words if hidden == text else hidden.split("\0")
+
+    def _text(self, text: str) -> str:
+        # Whole values go first, because they can contain a truncation mark.
+        parts = _TRUNCATION_MARK.split(self.data(text.encode()).decode(errors="replace"))
+        parts[-1:] = _FINAL_MARK.split(parts[-1])
+        truncated = (self.data(it.encode(), lacks_end=True) for it in parts[:-1:2])
+        parts[:-1:2] = [it.decode(errors="replace") for it in truncated]
+        return "".join(parts)
+
+    def data(self, data: bytes, *, lacks_begin: bool = False, lacks_end: bool = False) -> bytes:
+        """Return the redacted data.
+
+        If the data is truncated, partial values at that end are removed too. If escape
+        sequences split a value, as the colours of grep do, the result has none.
+        """
+        if not self.values:
+            return data
+        check_allowance(2 * len(data))  # nothing can interrupt a regular expression
+        data = self._hide(data)
+        if (plain := _INVISIBLE.sub(b"", data)) != data:
+            hidden = self._hide(plain)
+            cut_bytes = len(plain) - len(self._trim(plain, lacks_begin, lacks_end))
+            if hidden != plain or cut_bytes > 1:
+                data = hidden
+        return self._trim(data, lacks_begin, lacks_end)
+
+    def _trim(self, data: bytes, lacks_begin: bool, lacks_end: bool) -> bytes:
+        spellings = self._spell()
+        size_max = max(spellings.by_size, default=0)
+        if lacks_begin:
+            data = data[_overlap(data[:size_max][::-1], spellings.backwards) :]
+        if lacks_end:
+            tail = data[max(0, len(data) - size_max) :]
+            data = data[: len(data) - _overlap(tail, spellings.forwards)]
+        return data
+
+    def _hide(self, data: bytes) -> bytes:
+        """Replace the values, which may overlap."""
+        parts = list[bytes]()
+        end = 0
+        for first, last in sorted(self._find(data)):
+            if first >= end:
+                parts += data[end:first], _REDACTED
+            end = max(end, last)
+        return b"".join((*parts, data[end:]))
+
+    def _find(self, data: bytes) -> Iterator[tuple[int, int]]:
+        for size, group in self._spell().by_size.items():
+            check_allowance()
+            starts = range(len(data) - size + 1)
+            # A short text has fewer positions than a value with many lines has spellings.
+            is_short = len(starts) < len(group)
+            for value in group & {data[it : it + size] for it in starts} if is_short else group:
+                check_allowance()
+                end = 0
+                while (first := data.find(value, end)) >= 0:
+                    check_allowance()
+                    end = first + size
+                    yield first, end
+
+
+def _overlap(data: bytes, values: list[bytes]) -> int:
+    """Return the size of the longest end of the data with which one of the sorted values begins."""
+
+    def is_prefix(part: bytes) -> bool:
+        at = bisect.bisect_left(values, part)
+        return at < len(values) and values[at].startswith(part)
+
+    for start in range(len(data)):
+        check_allowance()
+        if is_prefix(data[start : start + _HEAD_BYTES]) and is_prefix(data[start:]):
+            return len(data) - start
+    return 0
+
+
+_cached: Final = functools.lru_cache(_CACHED_MAX)(HiddenValues)
+
+
+@form_of(HiddenValues)
+class _HiddenValuesForm(Form):
+    values: frozenset[str]
+
+    @classmethod
+    def of(cls, hidden: HiddenValues) -> Self:
+        return cls(hidden.values)
+
+    def build(self) -> HiddenValues:
+        return _cached(self.values)
