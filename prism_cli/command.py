@@ -14,6 +14,7 @@ from typer.core import TyperCommand
 
 from prism_cli.global_options import GLOBAL_OPTIONS, merge_settings
 from prism_cli.settings import Settings
+from prism_contract.numerals import is_integer
 
 #: Commands that end with the exit status of a command in a sandbox.
 STATUS_COMMANDS: Final = frozenset({"attach", "exec", "run", "shell"})
@@ -170,6 +171,8 @@ class _Number(click.IntRange):
     """An integer in a range. Errors and help describe the range in words, not as `1<=x<=9`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        if isinstance(value, str) and not is_integer(value, signed=True):
+            self.fail(f"{value!r} is not a valid integer.", param, ctx)
         number: int = click.INT.convert(value, param, ctx)
         if self.min is not None and number < self.min:
             self.fail(f"must be {self.min:,} or more, not {number:,}", param, ctx)

@@ -8,6 +8,8 @@ import signal
 import sys
 from typing import Final
 
+from prism_contract.numerals import parse_integer
+
 _NAMES: Final = (  # noqa: SIM905
     "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP "
     "TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
@@ -44,5 +46,5 @@ def find_signal(text: str) -> int | None:
     if name in _NAMES:
         return _NAMES.index(name) + 1
     match = re.fullmatch(r"(RTMIN\+)?([0-9]{1,2})", "RTMIN+0" if name == "RTMIN" else name)
-    number = int(match[2]) + (_REALTIME_FIRST if match[1] else 0) if match else 0
+    number = parse_integer(match[2]) + (_REALTIME_FIRST if match[1] else 0) if match else 0
     return number if 0 < number <= _REALTIME_LAST else None

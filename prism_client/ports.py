@@ -9,6 +9,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.specs import PUBLIC_PORT_LABEL
 
 #: Length of one part of a host name.
@@ -69,7 +70,7 @@ def public_ports(labels: Mapping[str, str]) -> frozenset[int]:
     names = (
         key.removeprefix(PUBLIC_PORT_LABEL) for key in labels if key.startswith(PUBLIC_PORT_LABEL)
     )
-    return frozenset(int(name) for name in names if name.isascii() and name.isdecimal())
+    return frozenset(parse_integer(name) for name in names if is_integer(name))
 
 
 def wakes(labels: Mapping[str, str]) -> bool:

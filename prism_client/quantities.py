@@ -13,6 +13,7 @@ from prism_contract.limits import (
     PRIORITY_MAX,
 )
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer, parse_decimal, parse_integer
 
 _BYTE_UNITS: Final = {
     "": 1,
@@ -20,13 +21,13 @@ _BYTE_UNITS: Final = {
     "k": 1000,
     **{unit: 1024**power for power, unit in enumerate(("Ki", "Mi", "Gi", "Ti"), 1)},
 }
-_BYTES: Final = re.compile(r"(\d+(?:\.\d+)?)([kKMGT]i?)?B?", re.ASCII)
+_NUMBER: Final = r"[0-9]{1,40}(?:\.[0-9]{1,20})?"
+_BYTES: Final = re.compile(rf"({_NUMBER})([KMGT]i?|k)?B?")
 #: The largest int64 of protobuf. The server checks the real limits.
 _INT64_MAX: Final = 2**63 - 1
 _DURATION_UNITS: Final = {"d": 86400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
 _DURATION: Final = re.compile(
-    "".join(rf"(?:(?P<{unit}>\d+(?:\.\d+)?){unit})?" for unit in _DURATION_UNITS),
-    re.ASCII,
+    "".join(rf"(?:(?P<{unit}>{_NUMBER}){unit})?" for unit in _DURATION_UNITS)
 )
 #: A hundred years. A longer time is a typing error, and dates would overflow.
 DURATION_S_MAX: Final = 100 * 366 * 86400.0
@@ -43,14 +44,13 @@ def parse_cpu(text: str) -> int:
     """
     number, scale = (text[:-1], 1) if text.endswith("m") else (text, 1000)
     try:
-        millicores = Decimal(number) * scale if number.strip() == number else Decimal("NaN")
-    except ArithmeticError:  # not a number, or too large for a Decimal
-        millicores = Decimal("NaN")
-    if not millicores.is_finite():
+        parse_decimal(number, signed=True)
+    except ValueError:
         raise InvalidArgumentError(
             f"{shorten(text)} is not an amount of CPU; write cores, such as 2 or 0.5, "
             "or thousandths, such as 500m"
-        )
+        ) from None
+    millicores = Decimal(number) * scale  # exact, unlike a float
     if not 1 <= millicores <= CPU_MILLICORES_MAX:
         raise InvalidArgumentError(
             f"{shorten(text)} is out of range: 1m to {CPU_MILLICORES_MAX // 1000}"
@@ -105,9 +105,11 @@ def parse_duration(text: str) -> float:
     match = _DURATION.fullmatch(text)
     if match is not None and text:
         parts = match.groupdict().items()
-        seconds = sum(float(value) * _DURATION_UNITS[unit] for unit, value in parts if value)
-    elif re.fullmatch(r"\d+(\.\d+)?", text, re.ASCII):
-        seconds = float(text)
+        seconds = sum(
+            parse_decimal(value) * _DURATION_UNITS[unit] for unit, value in parts if value
+        )
+    elif re.fullmatch(_NUMBER, text):
+        seconds = parse_decimal(text)
     else:
         raise InvalidArgumentError(
             f"{shorten(text)} is not a duration; write it with d, h, m, s or ms: 1h30m, 90s"
@@ -128,8 +130,9 @@ def parse_priority(priority: int | str) -> int:
         return PRIORITIES[priority]
     if not isinstance(priority, Integral | str):
         raise TypeError(f"priority: {priority!r} must be a whole number, or a name")
-    is_number = isinstance(priority, Integral) or priority.removeprefix("-").isdecimal()
-    if not is_number or abs(int(priority)) > PRIORITY_MAX:
+    if isinstance(priority, str) and is_integer(priority, signed=True):
+        priority = parse_integer(priority, signed=True)
+    if isinstance(priority, str) or abs(int(priority)) > PRIORITY_MAX:
         raise InvalidArgumentError(
             f"priority must be {', '.join(PRIORITIES)}, or -{PRIORITY_MAX} to {PRIORITY_MAX}, not "
             f"{shorten(str(priority))}",

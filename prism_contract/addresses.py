@@ -7,6 +7,7 @@ from typing import Final
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer, parse_integer
 
 _LABEL: Final = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
 _HOST_NAME: Final = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*\.?")
@@ -68,8 +69,8 @@ def parse_address(text: str, field: str, default_port: int | None = None) -> Add
         raise _malformed(text, field)
     if not port_text and default_port is not None:
         port = default_port
-    elif port_text.isascii() and port_text.isdigit() and int(port_text) <= 65535:
-        port = int(port_text)
+    elif is_integer(port_text) and parse_integer(port_text) <= 65535:
+        port = parse_integer(port_text)
     else:
         raise _malformed(text, field)
     if ":" in host:

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.names import shorten, validate_name
+from prism_contract.numerals import parse_integer
 
 #: Prefix of the references of the images that store the versions of recordings.
 RECORDINGS: Final = "localhost/prism/recordings/"
@@ -72,4 +73,4 @@ def version_name(recording: str, number: int) -> str:
 def parse_version(reference: str) -> tuple[str, int]:
     """Return the recording and the number of a version; ("", 0) for another reference."""
     match = _VERSION.fullmatch(split_owner(reference)[1])
-    return (match[1], int(match[2])) if match else ("", 0)
+    return (match[1], parse_integer(match[2])) if match else ("", 0)

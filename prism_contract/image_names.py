@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import HOST_IMAGE, shorten, validate_name
+from prism_contract.numerals import parse_integer
 
 #: The registry to use if a reference does not name one.
 DOCKER_HUB: Final = "docker.io"
@@ -264,4 +265,4 @@ def is_step_of(image: str, sandbox_id: str) -> bool:
 def parse_step_name(name: str) -> tuple[str, int] | None:
     """Return the sandbox id and step number in a `step_name`; None for any other name."""
     match = re.fullmatch(r"(sb-[0-9a-z]+)-step-(0|[1-9][0-9]{0,15})", name)
-    return None if match is None else (match[1], int(match[2]))
+    return None if match is None else (match[1], parse_integer(match[2]))

@@ -1,22 +1,24 @@
 """The strict parser for numbers that come from outside as text.
 
-``int()`` and ``float()`` read Python's own syntax: signs, blanks, underscores, prefixes such as ``0o``, the digits of
-all scripts, ``nan`` and ``inf``. No format or protocol allows all of that, and callers do not expect the results.
+`int()` and `float()` read Python's own syntax: signs, blanks, underscores, prefixes such as `0o`,
+the digits of all scripts, `nan` and `inf`. Callers do not expect these, so `deploy/mypy_numbers.py`
+reports code that calls them with a text.
 """
 
+import math
 import re
 from typing import Final
 
-#: Enough for 128 bits in each base. Every result also fits a float, and a conversion takes constant time.
+#: Enough for 128 bits in each base. The limit also keeps a conversion fast.
 CHARACTERS_MAX: Final = 64
 
 _DIGITS: Final = {8: "01234567", 10: "0123456789", 16: "0123456789abcdefABCDEF"}
-#: Programs print small floats with an exponent, such as ``1e-05``. With two digits the result is always finite.
-_DECIMAL: Final = re.compile(r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]{1,2})?")
+#: Programs print small floats with an exponent, such as `1e-05`.
+_DECIMAL: Final = re.compile(r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 
 
 def is_integer(text: str | bytes, *, base: int = 10, signed: bool = False) -> bool:
-    """Return whether ``parse_integer`` accepts the text. Use it instead of ``str.isdigit``, which accepts ``²``."""
+    """Return whether `parse_integer` accepts the text. `str.isdigit` also accepts `²`."""
     if len(text) > CHARACTERS_MAX:
         return False
     digits = text if isinstance(text, str) else text.decode("latin-1")
@@ -26,7 +28,7 @@ def is_integer(text: str | bytes, *, base: int = 10, signed: bool = False) -> bo
 
 
 def parse_integer(text: str | bytes, *, base: int = 10, signed: bool = False) -> int:
-    """Return the value of ASCII digits in base 8, 10 or 16. With ``signed``, a minus sign may come first.
+    """Return the value of ASCII digits in base 8, 10 or 16. `signed` allows a minus sign.
 
     Raises:
         ValueError: The text is empty, is too long, or has any other character.
@@ -37,13 +39,15 @@ def parse_integer(text: str | bytes, *, base: int = 10, signed: bool = False) ->
 
 
 def parse_decimal(text: str | bytes, *, signed: bool = False) -> float:
-    """Return the finite value of text such as ``2``, ``0.5`` or ``1e-05``. With ``signed``, a minus may come first.
+    """Return the finite value of text such as `2`, `0.5` or `1e-05`. `signed` allows a minus sign.
 
     Raises:
         ValueError: The text is too long, or is not such a number.
     """
     if len(text) <= CHARACTERS_MAX:
         number = text if isinstance(text, str) else text.decode("latin-1")
-        if _DECIMAL.fullmatch(number.removeprefix("-") if signed else number):
-            return float(number)
+        if _DECIMAL.fullmatch(number.removeprefix("-") if signed else number) and math.isfinite(
+            value := float(number)
+        ):
+            return value
     raise ValueError(f"{text[:CHARACTERS_MAX]!r} is not a number")

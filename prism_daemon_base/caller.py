@@ -22,6 +22,7 @@ from prism_contract import trace_context
 from prism_contract.causes import KNOWN_RECOVERIES, RETRY_AGE
 from prism_contract.direct import GRANT
 from prism_contract.errors import PermissionDeniedError
+from prism_contract.numerals import parse_integer
 from prism_contract.rpc.tls import PeerRole
 
 #: Metadata key of a forwarded call. Its value is the client that made the original call.
@@ -140,7 +141,7 @@ def accept_retry_age(text: str) -> float | None:
     """Return `first_attempt_s` for the age that a client has sent. An invalid age is very old."""
     if not text:
         return None
-    age_ms = int(text) if _VALID_COUNT.fullmatch(text) else 10**9
+    age_ms = parse_integer(text) if _VALID_COUNT.fullmatch(text) else 10**9
     return time.monotonic() - age_ms / 1000
 
 

@@ -14,6 +14,7 @@ from typing import Final
 
 from prism_contract.errors import NotFoundError, PrismError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, add_owner, split_owner, without_owner
+from prism_contract.numerals import parse_integer
 
 _ID: Final = re.compile(r"@([0-9a-f]{12}-[1-9][0-9]{0,15}(?:x[0-9a-f]{16})?)-[0-9]{1,4}")
 #: Separates the name of a step from its prism.agent.v1.StepFiles, encoded in hexadecimal.
@@ -38,7 +39,7 @@ def lease_of(reference: str) -> str:
 def split_lease(lease: str) -> tuple[str, int]:
     """Return the series and the number of a lease; ("", 0) for an empty one."""
     series, _, rest = lease.partition("-")
-    return series, int(rest.partition("x")[0] or 0)
+    return series, parse_integer(rest.partition("x")[0] or "0")
 
 
 def is_object(reference: str) -> bool:
@@ -104,4 +105,4 @@ def known_as(name: str) -> Iterator[None]:
 
 def stream_position(stream_id: str) -> int:
     """Return the number of a stream in its log, which ends its id. Raises a ValueError."""
-    return abs(int(stream_id.rpartition(".")[2]))
+    return abs(parse_integer(stream_id.rpartition(".")[2], signed=True))

@@ -16,6 +16,7 @@ import click
 
 from prism_contract import __version__
 from prism_contract.errors import InvalidArgumentError, PrismError
+from prism_contract.numerals import is_integer
 from prism_contract.rpc import tls
 from prism_contract.tokens import split_token
 from prism_daemon_base import log, process, tokens
@@ -35,6 +36,20 @@ _PRIVATE_PATHS: Final = (
     "registry_auth", "secret_file", "secrets_key", "network_volumes", "tls_ca_key", "tls_key",
 )  # fmt: skip
 _JOIN_SECRETS: Final = ("join_token", "join_secret")
+
+
+class Integer(click.types.IntParamType):
+    """The type of a flag with a whole number. Click's own type also accepts texts such as 1_0."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the number, or fail with a usage error."""
+        if isinstance(value, str) and not is_integer(value, signed=True):
+            self.fail(f"{value!r} is not a valid integer.", param, ctx)
+        return super().convert(value, param, ctx)
+
+
+class IntegerRange(Integer, click.IntRange):
+    """An `Integer` with a minimum or a maximum."""
 
 
 def boolean_option(name: str, default: bool, help_text: str) -> Callable[[Any], Any]:

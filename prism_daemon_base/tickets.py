@@ -13,6 +13,8 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
+from prism_contract.numerals import parse_integer
+
 PREFIX: Final = "port_"
 _TICKET: Final = re.compile(
     r"port_(sb-[0-9a-f]{20})\.([1-9][0-9]{0,4})\.([0-9]{1,12})\.(tk-[0-9a-f]{1,40})\.[\w-]{43}",
@@ -70,4 +72,8 @@ class Ticket:
 def parse(text: str) -> Ticket | None:
     """Parse a ticket without verifying it; return None if the text is not a ticket."""
     match = _TICKET.fullmatch(text)
-    return Ticket(match[1], int(match[2]), int(match[3]), match[4]) if match else None
+    return (
+        Ticket(match[1], parse_integer(match[2]), parse_integer(match[3]), match[4])
+        if match
+        else None
+    )

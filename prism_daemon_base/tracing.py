@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from prism_contract.errors import StartupError
+from prism_contract.numerals import parse_integer
 from prism_contract.trace_context import VALID, current
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ def _context_of(parent: str) -> Any:
         return None
     from opentelemetry import trace
 
-    trace_id, span_id, flags = (int(part, 16) for part in match.groups())
+    trace_id, span_id, flags = (parse_integer(part, base=16) for part in match.groups())
     remote = trace.SpanContext(trace_id, span_id, True, trace.TraceFlags(flags))
     return trace.set_span_in_context(trace.NonRecordingSpan(remote))
 

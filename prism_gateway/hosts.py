@@ -7,6 +7,7 @@ from typing import Final
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
+from prism_contract.numerals import parse_integer
 
 #: Port of `envd`, which E2B's SDKs use if they name none.
 ENVD_PORT: Final = 49983
@@ -102,6 +103,6 @@ def check_port(text: str) -> int:
     Raises:
         InvalidArgumentError: The text is not a port number.
     """
-    if not _PORT.fullmatch(text) or int(text) > 65535:
+    if not _PORT.fullmatch(text) or parse_integer(text) > 65535:
         raise InvalidArgumentError(f"{shorten(text)} is not a port: use 1 to 65535")
-    return int(text)
+    return parse_integer(text)

@@ -14,6 +14,7 @@ from prism_contract import limits
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten, validate_labels
+from prism_contract.numerals import parse_decimal, parse_integer
 from prism_contract.rpc.tls import CertificateFiles
 from prism_daemon_base.audit import AuditLog
 
@@ -80,8 +81,8 @@ def parse_size(text: str, flag: str, minimum: int) -> int:
     Raises:
         InvalidArgumentError: The text is not a size, or the size is out of range.
     """
-    match = re.fullmatch(r"(\d{1,15})([KMGT]i|[kMGT]?)", text)
-    size = int(match[1]) * _UNITS[match[2]] if match else 0
+    match = re.fullmatch(r"([0-9]{1,15})([KMGT]i|[kMGT]?)", text)
+    size = parse_integer(match[1]) * _UNITS[match[2]] if match else 0
     if size < minimum or size > limits.MEMORY_BYTES_MAX:
         raise InvalidArgumentError(
             f"{flag}: {shorten(text)} is not a valid size: use {minimum // 2**20}Mi to 4096Gi",
@@ -96,10 +97,10 @@ def parse_cpu(text: str, flag: str) -> int:
     Raises:
         InvalidArgumentError: The text is not a number of cores, or the number is out of range.
     """
-    match = re.fullmatch(r"(\d{1,7})m|(\d{1,4}(?:\.\d{1,3})?)", text)
+    match = re.fullmatch(r"([0-9]{1,7})m|([0-9]{1,4}(?:\.[0-9]{1,3})?)", text)
     millicores = 0
     if match:
-        millicores = int(match[1]) if match[1] else round(float(match[2]) * 1000)
+        millicores = parse_integer(match[1]) if match[1] else round(parse_decimal(match[2]) * 1000)
     if not 1 <= millicores <= limits.CPU_MILLICORES_MAX:
         raise InvalidArgumentError(
             f"{flag}: {shorten(text)} is not a valid number of CPU cores: use 1m to 256", field=flag

@@ -78,6 +78,8 @@ class Context:
 def window(size: list[Any]) -> pb.WindowSize:
     """Return the size of a new terminal from Docker's `ConsoleSize`."""
     rows, columns = size if len(size) == 2 and all(size) else (24, 80)
+    if not all(type(each) is int and 0 < each < 2**16 for each in (rows, columns)):
+        raise DockerError(400, f"invalid size of a terminal: {size}")
     return pb.WindowSize(rows=rows, columns=columns)
 
 

@@ -25,6 +25,7 @@ from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.aio.watching import list_sandboxes
 from prism_contract.errors import PrismError
+from prism_contract.numerals import parse_integer
 
 logger = logging.getLogger(__name__)
 
@@ -228,10 +229,10 @@ class Engine:
     async def handle(self, call: Call) -> Any:
         """Dispatch a request to its handler."""
         requested = ".".join(map(str, call.version))
-        if call.version > tuple(map(int, API_VERSION.split("."))):
+        if call.version > tuple(map(parse_integer, API_VERSION.split("."))):
             text = f"is too new. Maximum supported API version is {API_VERSION}"
             raise DockerError(400, f"client version {requested} {text}")
-        if call.version < tuple(map(int, API_VERSION_MIN.split("."))):
+        if call.version < tuple(map(parse_integer, API_VERSION_MIN.split("."))):
             text = f"is too old. Minimum supported API version is {API_VERSION_MIN}"
             raise DockerError(400, f"client version {requested} {text}")
         for pattern, status, advice in _UNSUPPORTED_PATHS:

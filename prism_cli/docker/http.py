@@ -17,13 +17,14 @@ import h11
 
 from prism_contract import errors
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
+from prism_contract.numerals import parse_integer
 
 logger = logging.getLogger(__name__)
 _Result = TypeVar("_Result")
 
 API_VERSION: Final = "1.44"
 API_VERSION_MIN: Final = "1.24"
-_VERSION: Final = re.compile(r"/v(\d+)\.(\d+)(?=/)")
+_VERSION: Final = re.compile(r"/v([0-9]{1,9})\.([0-9]{1,9})(?=/)")
 _HEADERS: Final = (
     ("Api-Version", API_VERSION),
     ("Builder-Version", "1"),
@@ -33,6 +34,9 @@ _HEADERS: Final = (
 )
 #: Maximum size of a JSON body, and of the head of a request, which can contain build arguments.
 _JSON_BYTES_MAX: Final = 4 * MIB
+#: Docker's requests have fewer than ten levels. Deeper JSON could exhaust the stack.
+_JSON_DEPTH_MAX: Final = 32
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 #: How long a raw stream waits for the client to read the response headers.
 _HEAD_READ_S: Final = 0.1
 #: How often the stream checks whether the client has read them.
@@ -90,7 +94,7 @@ class Call:
         path, _, query = head.target.decode().partition("?")
         version_match = _VERSION.match(path)
         self.version = tuple(
-            map(int, version_match.groups() if version_match else API_VERSION.split("."))
+            map(parse_integer, version_match.groups() if version_match else API_VERSION.split("."))
         )
         self.method = head.method.decode()
         self.path = unquote(path[version_match.end() :] if version_match else path)
@@ -113,10 +117,10 @@ class Call:
         text = self.text(name).lower()
         return text not in ("0", "no", "false", "none") if text else default
 
-    def number(self, name: str, default: float) -> float:
-        """Return a parameter of the query that is a number."""
+    def number(self, name: str, default: int) -> int:
+        """Return a parameter of the query that is a whole number. Go allows a plus sign."""
         try:
-            return float(self.text(name) or default)
+            return parse_integer((self.text(name) or str(default)).removeprefix("+"), signed=True)
         except ValueError:
             raise DockerError(400, f"{name}: {self.text(name)!r} is not a number") from None
 
@@ -313,4 +317,18 @@ def _parse_object(text: str | bytes, what: str) -> dict[str, Any]:
         raise DockerError(400, f"invalid JSON in {what}: {error}") from None
     if not isinstance(value, dict | None):
         raise DockerError(400, f"{what} must be a JSON object")
+    _check_value(value, what, 0)
     return value or {}
+
+
+def _check_value(value: Any, what: str, depth: int) -> None:
+    """Refuse what Python's parser accepts, but a message for the cluster cannot hold."""
+    if depth > _JSON_DEPTH_MAX:
+        raise DockerError(400, f"invalid JSON in {what}: it is nested too deeply")
+    if isinstance(value, str) and _SURROGATE.search(value):
+        raise DockerError(400, f"invalid JSON in {what}: a string is not valid Unicode")
+    if isinstance(value, int | float) and not -(2**63) <= value < 2**63:
+        raise DockerError(400, f"invalid JSON in {what}: a number is out of range")
+    if isinstance(value, dict | list):
+        for each in (*value, *value.values()) if isinstance(value, dict) else value:
+            _check_value(each, what, depth + 1)

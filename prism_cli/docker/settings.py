@@ -17,6 +17,7 @@ from prism_cli.docker.values import NAME, Fields, new_id, parse_signal
 from prism_client.privileges import DEVICES_TEXT, has_device, needs_privileges
 from prism_client.quantities import parse_bytes
 from prism_contract.limits import MEMORY_BYTES_MIN, NAME_LENGTH_MAX
+from prism_contract.numerals import is_integer, parse_integer
 from prism_formats.archive import links
 
 _NODE_NOT_SHARED: Final = "a sandbox shares nothing with its node"
@@ -100,13 +101,16 @@ def read_limits(host: Fields) -> pb.Limits:
     quota_us = max(host.get("CpuQuota", 0), 0)
     period_us = host.get("CpuPeriod", 0)
     memory = host.get("Memory", 0)
-    return pb.Limits(
-        cpu_millicores=host.get("NanoCpus", 0) // 10**6
-        or 1000 * quota_us // (period_us or _CPU_PERIOD_US),
-        memory_bytes=max(memory, MEMORY_BYTES_MIN) if memory > 0 else 0,
-        reserved_memory_bytes=host.get("MemoryReservation", 0),
-        processes_max=max(host.get("PidsLimit", 0), 0),
-    )
+    try:
+        return pb.Limits(
+            cpu_millicores=host.get("NanoCpus", 0) // 10**6
+            or 1000 * quota_us // (period_us or _CPU_PERIOD_US),
+            memory_bytes=max(memory, MEMORY_BYTES_MIN) if memory > 0 else 0,
+            reserved_memory_bytes=host.get("MemoryReservation", 0),
+            processes_max=max(host.get("PidsLimit", 0), 0),
+        )
+    except ValueError as error:
+        raise DockerError(400, f"invalid resource limit: {error}") from None
 
 
 def read_restart_policy(host: Fields) -> tuple[str, int]:
@@ -203,7 +207,10 @@ class ContainerSettings:
             count = len(request.texts("DeviceIDs")) or max(request.get("Count", 0), 1)
             if request.get("Driver", "") not in ("", "nvidia"):
                 raise refuse("this driver of devices", "use `prismctl docker --device KIND`")
-            spec.devices["nvidia.com/gpu"] += count
+            try:
+                spec.devices["nvidia.com/gpu"] += count
+            except ValueError:
+                raise DockerError(400, f"invalid number of devices: {count}") from None
             if request.get("Count", 0) <= 0:
                 self.warnings.append(f"Prism gives the container {count} GPU of its own choice")
         for each in self.mounts:
@@ -272,23 +279,25 @@ class ContainerSettings:
         ports = []
         for text in published.raw:
             match = _PORT.fullmatch(text)
-            if match is None or not 0 < int(match[1]) <= _PORT_MAX:
+            if match is None or not 0 < parse_integer(match[1]) <= _PORT_MAX:
                 raise DockerError(400, f"invalid port specification: {text!r}")
             if match[2] not in (None, "tcp"):
                 raise refuse(f"publishing {text}", "only TCP ports are forwarded")
             for each in published.parts(text) or [Fields({})]:
                 address = each.get("HostIp", "")
                 number = each.get("HostPort", "") or "0"
-                if not number.isdecimal() or int(number) > _PORT_MAX:
+                if not is_integer(number) or parse_integer(number) > _PORT_MAX:
                     raise DockerError(400, f"invalid port specification: {number!r}")
                 # Unlike Docker, the engine opens no port to other machines by default.
                 address = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(  # noqa: S104
                     address, address
                 )
-                ports.append(PublishedPort(int(match[1]), address, int(number)))
+                ports.append(PublishedPort(parse_integer(match[1]), address, parse_integer(number)))
         if host.get("PublishAllPorts", False):
             exposed = (_PORT.fullmatch(text) for text in self.config["ExposedPorts"] or ())
-            numbers = {int(each[1]) for each in exposed if each and each[2] in (None, "tcp")}
+            numbers = {
+                parse_integer(each[1]) for each in exposed if each and each[2] in (None, "tcp")
+            }
             numbers -= {each.port for each in ports}
             ports += (PublishedPort(each, "127.0.0.1", 0) for each in sorted(numbers))
         return ports
@@ -415,6 +424,8 @@ def _parse_mount(mount: Fields) -> Mount:
 
 def _source(path: str, *, must_exist: bool) -> str:
     """Return the source of a bind mount without symbolic links. A missing one is created."""
+    if "\0" in path:
+        raise DockerError(400, f"invalid mount path: {path!r}")
     try:
         source = links.resolve(path)
     except OSError as error:

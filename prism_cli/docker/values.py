@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.signals import find_signal
+from prism_contract.numerals import parse_decimal, parse_integer
 
 _Value = TypeVar("_Value")
 
@@ -16,7 +17,7 @@ _Value = TypeVar("_Value")
 SIGKILL: Final = 9
 NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
-_NUMBER: Final = r"[0-9]+(?:\.[0-9]+)?"
+_NUMBER: Final = r"[0-9]{1,20}(?:\.[0-9]{1,20})?"
 _AGE: Final = f"({_NUMBER})({'|'.join(_UNITS_S)})"
 
 
@@ -39,7 +40,7 @@ class Fields:
         value = self._values.get(name.lower())
         if value is None:
             return default
-        if not isinstance(value, type(default)):
+        if type(value) is not type(default):  # `isinstance` takes true for a number
             raise DockerError(400, f"invalid JSON: {name} must be {type(default).__name__}")
         return value
 
@@ -103,7 +104,7 @@ class Filters:
         """Return whether a filter is missing, or one of its values matches."""
         try:
             return not self.values(name) or any(map(matches, self.values(name)))
-        except re.error as error:
+        except (re.error, ValueError, OverflowError, RecursionError) as error:
             raise DockerError(400, f"invalid filter '{name}': {error}") from None
 
     def allow_one_of(self, name: str, *own: str) -> bool:
@@ -131,9 +132,11 @@ class Filters:
 def _parse_until(text: str) -> float:
     """Parse a Unix timestamp, a date, or an age such as 1h30m, and return a Unix timestamp."""
     if re.fullmatch(_NUMBER, text):
-        return float(text)
+        return parse_decimal(text)
     if re.fullmatch(f"(?:{_AGE})+", text):
-        return time.time() - sum(float(it) * _UNITS_S[unit] for it, unit in re.findall(_AGE, text))
+        return time.time() - sum(
+            parse_decimal(it) * _UNITS_S[unit] for it, unit in re.findall(_AGE, text)
+        )
     try:
         return datetime.fromisoformat(text).timestamp()
     except ValueError:
@@ -172,10 +175,12 @@ def format_time(time_ns: int) -> str:
 
 def time_parameter(call: Call, name: str) -> int:
     """Return a parameter of the query with seconds since 1970, in nanoseconds; 0 if missing."""
-    match = re.fullmatch(r"([0-9]*)(?:\.([0-9]*))?", call.text(name))
+    match = re.fullmatch(r"([0-9]{0,19})(?:\.([0-9]*))?", call.text(name))
     if match is None:
         raise DockerError(400, f"{name}: {call.text(name)!r} is not a Unix timestamp")
-    return int(match[1] or 0) * 10**9 + int((match[2] or "").ljust(9, "0")[:9])
+    return parse_integer(match[1] or "0") * 10**9 + parse_integer(
+        (match[2] or "").ljust(9, "0")[:9]
+    )
 
 
 def allows_platform(call: Call, architecture: str) -> bool:

@@ -34,6 +34,7 @@ from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 from prism_contract.image_names import step_name
 from prism_contract.limits import KIB
+from prism_contract.numerals import parse_decimal
 
 #: Limit for a patch in a terminal. A sandbox can produce a patch of any size.
 _PATCH_BYTES_MAX: Final = 256 * KIB
@@ -265,7 +266,7 @@ def annotate(
     request = pb.AnnotateHistoryRequest(sandbox=name, metadata=texts, remove=remove)
     for key, text in parse_pairs(score, "--score", "reward=0.5").items():
         try:
-            request.scores[key] = float(text)
+            request.scores[key] = parse_decimal(text.removeprefix("+"), signed=True)
         except ValueError:
             problem = f"{text!r} is not a number; for a text, use --metadata"
             raise typer.BadParameter(problem, param_hint="'--score'") from None

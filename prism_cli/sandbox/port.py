@@ -24,6 +24,7 @@ from prism_client.sync.event_loop import run
 from prism_contract.addresses import Address
 from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.names import shorten
+from prism_contract.numerals import parse_integer
 from prism_contract.regions import tag_of_region, tag_of_sandbox
 
 #: Port numbers have 16 bits. A larger number is refused.
@@ -37,8 +38,8 @@ _CHECK_TIMEOUT_S = 1.0
 def parse_ports(text: str) -> tuple[int, int]:
     """Return the local port and the sandbox's port; local port 0 means any free port."""
     match = re.fullmatch(r"(?:(\d{1,5}):)?(\d{1,5})", text, re.ASCII)
-    remote = int(match[2]) if match else 0
-    local = int(match[1]) if match and match[1] is not None else remote
+    remote = parse_integer(match[2]) if match else 0
+    local = parse_integer(match[1]) if match and match[1] is not None else remote
     if not 1 <= remote <= _PORT_MAX or local > _PORT_MAX:
         raise typer.BadParameter(
             f"{shorten(text)} is not [LOCAL:]REMOTE with ports from 1 to {_PORT_MAX}; write 8000, "

@@ -19,6 +19,7 @@ from prism_client.enums import state_name
 from prism_client.quantities import PRIORITIES
 from prism_client.spec_texts import describe_mount, describe_network, describe_secret
 from prism_contract.image_names import forked_from
+from prism_contract.numerals import parse_integer
 
 #: The fake runtime is marked wherever it is shown, because it isolates nothing.
 FAKE_RUNTIME: Final = "fake (runs nothing)"
@@ -26,7 +27,7 @@ FAKE_RUNTIME: Final = "fake (runs nothing)"
 LAST_KNOWN: Final = "last known state"
 
 #: The progress of a pull in the message of a sandbox, such as `120 of 310 MB`.
-_PULLED: Final = re.compile(r"(\d+) of (\d+) MB")
+_PULLED: Final = re.compile(r"([0-9]{1,20}) of ([0-9]{1,20}) MB")
 #: Characters of the progress bar of a pull.
 _BAR_WIDTH: Final = 20
 #: For each value of `ls --sort` the key to sort by.
@@ -324,7 +325,7 @@ def _bar(message: str) -> str:
     match = _PULLED.fullmatch(message)
     if match is None:
         return ""
-    done = int(match[1])
-    total = int(match[2])
+    done = parse_integer(match[1])
+    total = parse_integer(match[2])
     width = min(_BAR_WIDTH * done // max(total, 1), _BAR_WIDTH)
     return f"{'━' * width}{'─' * (_BAR_WIDTH - width)} "

@@ -24,6 +24,7 @@ from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
 from prism_contract.errors import NotFoundError
 from prism_contract.image_names import SNAPSHOT, step_name
+from prism_contract.numerals import is_integer, parse_integer
 
 _WithoutMemory = Annotated[
     bool, typer.Option("--without-memory", help="Take only the files, not the running programs.")
@@ -112,11 +113,11 @@ def restore(
     nothing changes.
     """
     with Client(settings.client_config()) as client, spinner(f"restoring {name}"):
-        if snapshot_name.isdecimal():
+        if is_integer(snapshot_name):
             _, sandbox = run(find_sandbox(client.connection, name))
             if sandbox.spec.history.ToNanoseconds():
                 number = snapshot_name
-                snapshot_name = step_name(sandbox.id, int(snapshot_name[:20]))
+                snapshot_name = step_name(sandbox.id, parse_integer(snapshot_name[:20]))
                 with suppress(NotFoundError):
                     run(get_snapshot(client.connection, number))
                     raise typer.BadParameter(

@@ -122,7 +122,7 @@ async def find_user(calls: FileCalls) -> str:
     """Return the image's user as UID:GID, or "" (root) if the user cannot be determined."""
     try:
         with send_known_recoveries(ALL_RECOVERIES):
-            match = re.match(r"uid=(\d+).* gid=(\d+)", await calls.run("id"))
+            match = re.match(r"uid=([0-9]+).* gid=([0-9]+)", await calls.run("id"))
     except asyncssh.SFTPError:  # an image without programs
         match = None
     return ":".join(match.groups()) if match else ""

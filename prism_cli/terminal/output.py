@@ -23,6 +23,7 @@ from prism_cli.settings import Format
 from prism_cli.terminal.errors import printable
 from prism_cli.terminal.quantities import format_duration
 from prism_client.enums import enum_name
+from prism_contract.numerals import is_integer, parse_integer
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -184,7 +185,7 @@ def write_pages(output: Format, pages: Iterable[Sequence[Any]], name: Callable[[
 def name_order(name: str) -> list[tuple[int, str]]:
     """Return a key for natural sort order: `w-2` before `w-10`."""
     parts = re.split(r"(\d+)", name, flags=re.ASCII)
-    return [(int(part), part) if part.isdecimal() else (-1, part) for part in parts]
+    return [(parse_integer(part), part) if is_integer(part) else (-1, part) for part in parts]
 
 
 def write_one(output: Format, item: Any, name: str, columns: Sequence[Column]) -> None:

@@ -54,6 +54,7 @@ from prism_contract.errors import (
     SandboxSavedError,
     StepPendingError,
 )
+from prism_contract.numerals import parse_integer
 from prism_contract.regions import HERE, is_region_pattern
 from prism_contract.repeats import with_request_id
 from prism_contract.rpc.channels import extra_metadata
@@ -674,7 +675,7 @@ class Connection:
 
     def _count_recoveries(self, error: RemoteError) -> RemoteError:
         if (count := error.metadata.get("recoveries")) and not is_background.get():
-            self._record_recoveries(error.metadata["sandbox_id"], int(count))
+            self._record_recoveries(error.metadata["sandbox_id"], parse_integer(count))
         return error
 
     def known_recoveries(self, sandbox: sandbox_pb2.Sandbox) -> int:

@@ -23,6 +23,7 @@ from prism.volume.v1 import volume_pb2_grpc
 from prism_contract.causes import KEEP_REPORT, KNOWN_RECOVERIES, RETRY_AGE
 from prism_contract.direct import USE_CONTROL_PLANE
 from prism_contract.errors import PrismError
+from prism_contract.numerals import parse_integer
 from prism_contract.rpc.channels import extra_metadata
 from prism_contract.rpc.trust import Authorities
 
@@ -127,7 +128,7 @@ class Attempts:
         metadata = dict(extra_metadata.get())
         if self.keeps_report:
             metadata.setdefault(KNOWN_RECOVERIES, str(KEEP_REPORT))
-        earlier_ms = int(metadata.get(RETRY_AGE, 0))  # from the client of a gateway
+        earlier_ms = parse_integer(metadata.get(RETRY_AGE, "0"))  # from the client of a gateway
         metadata[RETRY_AGE] = str(earlier_ms + int(1000 * (time.monotonic() - self._began_s)))
         token = extra_metadata.set(tuple(metadata.items()))
         try:

@@ -21,6 +21,7 @@ from prism_client.quantities import (
 from prism_client.spec_texts import parse_mount, parse_network, parse_secret, parse_volumes
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import NODE_LABEL
+from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.specs import reset
 
 _Value = TypeVar("_Value")
@@ -441,8 +442,8 @@ def _start_command(options: SandboxOptions) -> pb.StartCommand | None:
 def parse_ready_check(check: int | str) -> pb.StartCommand:
     """Return a start command that has only a readiness check: a port, or else a command."""
     text = str(check) if type(check) is int else check_text("ready_check", check)
-    if text.removeprefix("-").isdecimal():
-        return pb.StartCommand(ready_port=int(text[:9]))
+    if is_integer(text, signed=True):
+        return pb.StartCommand(ready_port=parse_integer(text[:9], signed=True))
     return pb.StartCommand(ready_command=text)
 
 

@@ -75,6 +75,12 @@ class Parser:
             def resolve(self, kind: Any, value: Any, implicit: Any) -> str:
                 return _PLAIN if kind is not yaml.ScalarNode or implicit[0] else f"{_STANDARD}str"
 
+            def fetch_flow_collection_start(self, token_class: Any) -> None:
+                # PyYAML looks at all open brackets for each token, which takes quadratic time.
+                if self.flow_level > _DEPTH_MAX:
+                    raise ComposeError("the file has too many or too deeply nested values")
+                super().fetch_flow_collection_start(token_class)
+
         documents = []
         try:
             for node in yaml.compose_all(text, Loader):

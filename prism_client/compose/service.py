@@ -23,6 +23,7 @@ from prism_client.privileges import DEVICES_TEXT, has_device, needs_privileges
 from prism_contract.egress import HOSTNAMES_MAX, parse_hostname
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import validate_labels
+from prism_contract.numerals import parse_integer
 
 #: Options of Prism that have no key in a compose file, for the key `x-prism` of a service.
 PRISM_OPTIONS: Final = frozenset({
@@ -41,7 +42,9 @@ _KEYS: Final = frozenset({
 })  # fmt: skip
 #: The runtimes of Docker that Prism has too. Empty: the default of the node.
 _RUNTIMES: Final = {"": "", "runc": "", "runsc": "gvisor"}
-_PORTS: Final = re.compile(r"(?:(?:.*:)?(?:(\d+)(?:-\d+)?)?:)?(\d+)(?:-(\d+))?(?:/\w+)?")
+_PORTS: Final = re.compile(
+    r"(?:(?:.*:)?(?:(\d{1,9})(?:-\d+)?)?:)?(\d{1,9})(?:-(\d{1,9}))?(?:/\w+)?", re.ASCII
+)
 #: Only this many ports of a range are shown.
 _PORTS_MAX: Final = 32
 #: Keys that are ignored because most programs do not need them, each with its warning text.
@@ -375,9 +378,10 @@ def _read_ports(given: Any, where: str) -> tuple[str, ...]:
             text = f"{to_text(entry.get('published'))}:{to_text(entry.get('target'))}"
         if (match := _PORTS.fullmatch(to_text(text)[:100])) is None:
             raise ComposeError(f"{where}: {entry!r} is not a port such as 8080:80")
-        first = int(match[2])
-        ports = range(first, int(match[3] or first) + 1)[:_PORTS_MAX]
-        mappings += [f"{int(match[1] or first) + port - first}:{port}" for port in ports]
+        first = parse_integer(match[2])
+        ports = range(first, parse_integer(match[3] or match[2]) + 1)[:_PORTS_MAX]
+        local = parse_integer(match[1] or match[2])
+        mappings += [f"{local + port - first}:{port}" for port in ports]
     return tuple(dict.fromkeys(mappings))
 
 

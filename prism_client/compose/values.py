@@ -6,9 +6,10 @@ from decimal import Decimal
 from typing import Any, Final
 
 from prism_client.compose.model import ComposeError
+from prism_contract.numerals import is_integer, parse_decimal, parse_integer
 
-_SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([kmgt]?)(?:i?b)?", re.IGNORECASE)
-_DURATION: Final = re.compile(r"(\d+\.?\d*|\.\d+)(ms|us|µs|ns|[wdhms])")
+_SIZE: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?) ?([kmgt]?)(?:i?b)?", re.IGNORECASE | re.ASCII)
+_DURATION: Final = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)(ms|us|µs|ns|[wdhms])")
 _UNITS_S: Final = {
     "w": 604_800, "d": 86_400, "h": 3600, "m": 60, "s": 1,
     "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9,
@@ -109,7 +110,7 @@ def to_command(value: Any, where: str, warnings: list[str]) -> list[str] | None:
             raise ComposeError(f"{where}: a quote is not closed, or \\ is the last character")
         space, operator, single, double, plain = match.groups()
         if operator:
-            if operator == ">" and is_in_word and words[-1][:1].isdecimal():
+            if operator == ">" and is_in_word and is_integer(words[-1][:1]):
                 words.pop()
             warnings.append(f"{where}: ends before {operator}, as in Docker: use sh -c '…'")
             break
@@ -140,7 +141,7 @@ def to_bytes(value: Any, where: str) -> int:
     match = _SIZE.fullmatch(str(value)) if len(str(value)) <= _LENGTH_MAX else None
     if match is None:
         raise ComposeError(f"{where}: {value!r} is not a size such as 512m or 2g")
-    return int(float(match[1]) * 1024 ** " kmgt".index(match[2].lower() or " "))
+    return int(parse_decimal(match[1]) * 1024 ** " kmgt".index(match[2].lower() or " "))
 
 
 def to_seconds(value: Any, where: str) -> float:
@@ -148,12 +149,14 @@ def to_seconds(value: Any, where: str) -> float:
     text = to_text(value)
     if text != "0" and (not 0 < len(text) <= _LENGTH_MAX or _DURATION.sub("", text)):
         raise ComposeError(f"{where}: {value!r} is not a duration such as 1m30s")
-    return round(sum(float(number) * _UNITS_S[unit] for number, unit in _DURATION.findall(text)), 9)
+    return round(
+        sum(parse_decimal(number) * _UNITS_S[unit] for number, unit in _DURATION.findall(text)), 9
+    )
 
 
 def to_count(value: Any, where: str) -> int:
     """Return a whole number, which may be written as a text."""
     try:
-        return int(str(value))
+        return parse_integer(str(value).removeprefix("+"), signed=True)  # as Go does
     except ValueError:
         raise ComposeError(f"{where}: {value!r} is not a whole number") from None

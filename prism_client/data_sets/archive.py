@@ -22,6 +22,7 @@ from prism_contract.limits import (
     LAYER_FILES_MAX,
     OWN_CHUNKS_BYTES,
 )
+from prism_contract.numerals import parse_integer
 from prism_formats.archive.entry import BLOCK, END, TIME_MARKER, Entry, Kind, encode, padding
 
 #: The time in the headers of all files: 2000-01-01. With their real times, a copy of a data set
@@ -130,11 +131,11 @@ def find_parts(head: bytes, size_bytes: int) -> dict[tuple[bytes, int], int]:
         size_bytes: The number of bytes of the archive that exist.
     """
     try:
-        table_bytes = int(head[124:135], 8)
+        table_bytes = parse_integer(head[124:135], base=8)
     except ValueError:
         return {}
     table = head[BLOCK : BLOCK + table_bytes]
-    is_table = table_bytes >= 0 and head.startswith(_table_header(table_bytes))
+    is_table = head.startswith(_table_header(table_bytes))
     if not is_table or len(table) != table_bytes or table_bytes % _ROW.size:
         return {}
     positions = {}

@@ -20,6 +20,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer, parse_integer
 from prism_control.archive.parts import Episode, Facts, decode_episode, facts_of
 from prism_control.calls import validation
 from prism_control.calls.agent_calls import call_agent, call_options
@@ -278,9 +279,9 @@ def _check_annotations(request: pb.AnnotateHistoryRequest) -> None:
 
 
 def _parse_number(token: str) -> int:
-    if token and not (token.isascii() and token.isdigit() and len(token) < 18):
+    if token and not (is_integer(token) and len(token) < 18):
         raise validation.invalid_page_token(token)
-    return int(token or 0)
+    return parse_integer(token or "0")
 
 
 def _describe(machine: Machine, episode: Episode) -> pb.History:

@@ -5,7 +5,6 @@ parameters. Functions raise an InvalidArgumentError.
 """
 
 import contextlib
-import math
 import re
 from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple
@@ -14,6 +13,7 @@ import msgspec
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
+from prism_contract.numerals import parse_decimal
 
 #: Characters of a filter. A longer text is refused before it is parsed.
 _LENGTH_MAX: Final = 20_000
@@ -64,7 +64,7 @@ class Parameters(dict[str, object]):
 
     def used_by(self, sql: str) -> dict[str, object]:
         """Return the values for one statement."""
-        return {name: self[name] for name in re.findall(r"\$(p\d+)", sql)}
+        return {name: self[name] for name in re.findall(r"\$(p[0-9]+)", sql)}
 
 
 def parse_field(name: str, parameters: Parameters, argument: str) -> Field:
@@ -177,14 +177,22 @@ class _Parser:
         if field.kind != "mixed" or not re.fullmatch(_NUMBER, token):
             value = _parse_value(token, "text" if field.kind == "mixed" else field.kind)
             return f"({field.sql} {operator} {self._parameters.add(value)})"
-        if abs(float(token)) >= _EXACT_LIMIT:
+        given = _parse_number(token)
+        if abs(given) >= _EXACT_LIMIT:
             text = f"{shorten(token)} is too large for an exact number; for a text, use quotes"
             raise _invalid("filter", text)
         number = _to_number(field.sql, self._parameters)
-        condition = f"({number} {operator} {self._parameters.add(float(token))})"
+        condition = f"({number} {operator} {self._parameters.add(given)})"
         if operator == "!=":  # a text that is no number differs from each number
             return f"coalesce({condition}, {field.sql} IS NOT NULL)"
         return condition
+
+
+def _parse_number(text: str) -> float:
+    try:
+        return parse_decimal(text.removeprefix("+"), signed=True)
+    except ValueError:
+        raise _expected("a number such as 0.5", text) from None
 
 
 def _parse_value(token: str, kind: _Kind) -> str | float:
@@ -195,8 +203,7 @@ def _parse_value(token: str, kind: _Kind) -> str | float:
         if kind == "time":
             time = datetime.fromisoformat(text)
             return round(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000)
-        if math.isfinite(number := float(text)):
-            return number
+        return _parse_number(text)
     examples = {"text": '"HumanEval/0"', "time": '"2026-01-31T12:00:00Z"', "number": "0.5"}
     raise _expected(f"a {kind} such as {examples[kind]}", token)
 

@@ -11,15 +11,16 @@ from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.numerals import parse_integer
 
 _DAYS: Final = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 _NAMED_DAYS: Final = {"weekdays": "mon-fri", "weekends": "sat-sun", "daily": "mon-sun"}
 _DAY: Final = f"(?:{'|'.join(_DAYS)})"
-_TIME: Final = r"\d{1,2}(?::\d\d)?"
+_TIME: Final = r"[0-9]{1,2}(?::[0-9][0-9])?"
 _SCHEDULE: Final = re.compile(
     rf"(?P<days>{'|'.join(_NAMED_DAYS)}|{_DAY}(?:[-,]{_DAY})*) "
     rf"(?P<begin>{_TIME})-(?P<end>{_TIME})"
-    r"(?: (?P<zone>[A-Za-z][\w+/-]{0,63}))? min (?P<minimum>\d{1,4})"
+    r"(?: (?P<zone>[A-Za-z][\w+/-]{0,63}))? min (?P<minimum>[0-9]{1,4})"
 )
 #: Characters of one schedule. A longer one is refused.
 _LENGTH_MAX: Final = 200
@@ -80,13 +81,15 @@ def parse_schedule(text: str) -> Schedule:
         raise InvalidArgumentError(
             f"schedules: {text!r} has no duration: use 0-24 for the whole day", field="schedules"
         )
-    return Schedule(_parse_days(match["days"]), begin, end, zone_info, int(match["minimum"]))
+    return Schedule(
+        _parse_days(match["days"]), begin, end, zone_info, parse_integer(match["minimum"])
+    )
 
 
 def _minutes(text: str) -> int:
     hours, _, minutes = text.partition(":")
-    total = 60 * int(hours) + int(minutes or 0)
-    if total > _DAY_MINUTES or int(minutes or 0) > 59:
+    total = 60 * parse_integer(hours) + parse_integer(minutes or "0")
+    if total > _DAY_MINUTES or parse_integer(minutes or "0") > 59:
         raise InvalidArgumentError(f"schedules: there is no time {text!r}", field="schedules")
     return total
 

@@ -17,6 +17,7 @@ from typing import BinaryIO, Final
 
 import google_crc32c
 
+from prism_contract.numerals import parse_integer
 from prism_control.storage.errors import CorruptStoreError
 from prism_control.storage.incoming import IncomingSnapshot, SnapshotIdentity
 from prism_daemon_base.files import sync_directory
@@ -125,7 +126,7 @@ class SnapshotStore:
                 be waiting for the Raft core to install it.
         """
         for path in self._path.glob("*.snapshot"):
-            index = int(path.stem)
+            index = parse_integer(path.stem)
             if index < current or (newer and index > current):
                 path.unlink(missing_ok=True)
 

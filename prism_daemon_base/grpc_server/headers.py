@@ -12,6 +12,7 @@ from urllib.parse import quote, unquote
 import grpc
 
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.rpc.status import code_from_number
 
 #: Trailers of a successful call.
@@ -82,7 +83,9 @@ def parse_status(headers: bytes) -> Status | None:
         text = f"the server responded with HTTP status {values[':status']}"
         return Status(grpc.StatusCode.UNAVAILABLE, text, ())
     metadata = tuple((name, _decode(value)) for name, value in pairs if name.endswith(_BINARY))
-    code = code_from_number(int(number)) if number.isdecimal() else grpc.StatusCode.UNKNOWN
+    code = (
+        code_from_number(parse_integer(number)) if is_integer(number) else grpc.StatusCode.UNKNOWN
+    )
     return Status(code, unquote(values.get("grpc-message", "")), metadata)
 
 

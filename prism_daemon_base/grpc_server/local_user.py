@@ -13,6 +13,7 @@ import grpc.aio
 
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import InvalidArgumentError
+from prism_contract.numerals import is_integer
 
 #: From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
 _NETLINK_SOCK_DIAG: Final = 4
@@ -115,4 +116,4 @@ def is_local_daemon(context: "grpc.aio.ServicerContext[object, object]", server:
 
 
 def _is_ip(host: str) -> bool:
-    return host.replace(".", "").isdigit() or ":" in host
+    return is_integer(host.replace(".", "")) or ":" in host

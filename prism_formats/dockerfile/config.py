@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from prism_contract.limits import MIB
+from prism_contract.numerals import parse_decimal, parse_integer
 from prism_formats.dockerfile.parser import Instruction
 from prism_formats.dockerfile.words import WordError, expand, split_pairs
 
@@ -161,7 +162,9 @@ def _read_ports(change: Instruction, words: Iterable[str]) -> Iterator[str]:
     count = 0
     for word in words:
         found = _PORT.fullmatch(word.lower())
-        first, last = (int(found[1]), int(found[2] or found[1])) if found else (1, 0)
+        first, last = (
+            (parse_integer(found[1]), parse_integer(found[2] or found[1])) if found else (1, 0)
+        )
         if not found or not first <= last <= _PORT_MAX:
             raise change.error("use PORT, PORT/tcp, PORT/udp or FIRST-LAST")
         count += last - first + 1
@@ -181,7 +184,7 @@ def _health_check(change: Instruction) -> dict[str, Any]:
     check: dict[str, Any] = {"Test": ["CMD-SHELL", text] if command is None else ["CMD", *command]}
     for name, given in change.flags:
         if name == "retries" and _COUNT.fullmatch(given):
-            check["Retries"] = int(given)
+            check["Retries"] = parse_integer(given)
         elif name in _CHECK_OPTIONS and _DURATION.fullmatch(given):
             check[_CHECK_OPTIONS[name]] = _nanoseconds(given)
             if 0 < _nanoseconds(given) < _UNITS["ms"]:
@@ -193,4 +196,4 @@ def _health_check(change: Instruction) -> dict[str, Any]:
 
 def _nanoseconds(text: str) -> int:
     parts = re.findall(r"([0-9.]+)(h|ms|us|ns|m|s)", text)
-    return int(sum(float(number) * _UNITS[unit] for number, unit in parts))
+    return int(sum(parse_decimal(number) * _UNITS[unit] for number, unit in parts))

@@ -12,6 +12,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Literal
 
+from prism_contract.numerals import is_integer, parse_integer
 from prism_gateway.e2b.keys import Keys
 from prism_gateway.responses import RefusedError
 
@@ -105,5 +106,5 @@ class Access:
         if key is None or not await self._keys.admit(key):
             raise RefusedError(401, "the signature of the URL is not valid")
         end = url.expiration
-        if end and not (end.isdecimal() and len(end) <= 20 and time.time() <= int(end)):
+        if end and not (is_integer(end) and len(end) <= 20 and time.time() <= parse_integer(end)):
             raise RefusedError(401, "signature is already expired")

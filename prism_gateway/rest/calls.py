@@ -13,6 +13,7 @@ from prism_client.aio.streams.requests import RequestStream
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import BATCH_ITEMS_MAX
 from prism_contract.names import generate_id
+from prism_contract.numerals import is_integer, parse_decimal, parse_integer
 from prism_gateway.responses import (
     Receive,
     Send,
@@ -74,9 +75,9 @@ class Call:
         if not self.timeout:
             is_slow = self.route.rpc.name in _SLOW_CALLS
             return _SLOW_TIMEOUT_S if is_slow else None
-        if not self.timeout.isdecimal() or not 1 <= int(self.timeout[:9]) <= _TIMEOUT_S_MAX:
+        if not is_integer(self.timeout) or not 1 <= parse_integer(self.timeout) <= _TIMEOUT_S_MAX:
             raise InvalidArgumentError(f"Prism-Timeout: use 1 to {_TIMEOUT_S_MAX} seconds")
-        return float(self.timeout)
+        return parse_decimal(self.timeout)
 
     async def responses(self) -> AsyncIterator[Any]:
         """Make a call with many responses, and yield them.
@@ -199,8 +200,8 @@ def continue_after(request: Any, event_id: str) -> None:
     """
     start = getattr(request, "start", request)
     for field in ("revision", "after_sequence"):
-        if field in start.DESCRIPTOR.fields_by_name and event_id.isdecimal():
-            setattr(start, field, int(event_id[:18]))
+        if field in start.DESCRIPTOR.fields_by_name and is_integer(event_id):
+            setattr(start, field, parse_integer(event_id[:18]))
             return
     raise InvalidArgumentError("Last-Event-ID: this stream cannot be resumed at this event")
 

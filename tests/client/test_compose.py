@@ -242,7 +242,7 @@ def test_reserved_gpus_become_devices(directory: Path) -> None:
         ("&a [*a]", "the file: must have keys|too many or too deeply"),
         ("services: &a {b: *a}", "too many or too deeply nested"),
         (_MANY_VALUES, "too many or too deeply nested"),
-        ("a: " + "[" * 1000, "compose.yaml"),
+        ("a: " + "[" * 1000, "compose.yaml.*too deeply nested"),
     ],
 )  # fmt: skip
 def test_hostile_and_odd_files_are_refused(directory: Path, text: str, message: str) -> None:

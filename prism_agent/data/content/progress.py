@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from prism_contract.errors import CopyInProgressError, PrismError
+from prism_contract.numerals import parse_integer
 
 Result = TypeVar("Result")
 
@@ -91,7 +92,7 @@ class Fetches:
                             shared.failure = error
                             raise
                         sizes = (error.metadata.get(name, "0") for name in PullProgress._fields)
-                        shared.report(PullProgress(*map(int, sizes)))
+                        shared.report(PullProgress(*map(parse_integer, sizes)))
                     await asyncio.sleep(_POLL_INTERVAL_S)
         finally:
             shared.listeners.remove(on_progress)

@@ -38,6 +38,7 @@ from prism_agent.storage.journal import is_safe_id
 from prism_contract.errors import StartupError
 from prism_contract.limits import MIB
 from prism_contract.names import generate_id
+from prism_contract.numerals import is_integer, parse_integer
 from prism_daemon_base.files import sync_directory, write_all
 
 logger = logging.getLogger(__name__)
@@ -404,7 +405,7 @@ def _read_claim(path: Path) -> _Claim:
 def _number(name: str, prefix: str) -> int:
     """Return the epoch in the name of a file; 0 if it has another prefix."""
     number = name.removeprefix(prefix)
-    return int(number) if number != name and number.isdecimal() else 0
+    return parse_integer(number) if number != name and is_integer(number) else 0
 
 
 def _write_claim(directory: Path, epoch: int, claim: _Claim) -> None:

@@ -19,6 +19,7 @@ from prism_agent.data.images.packaged_files import find_packaged_files
 from prism_agent.linux.mounts import is_overlay
 from prism_agent.linux.user_namespace import owner_in_sandboxes
 from prism_contract.names import HOST_IMAGE
+from prism_contract.numerals import is_integer, parse_integer
 from prism_daemon_base.exposure import SYSTEM_DIRECTORIES
 
 #: The node's record of installed packages, so that package managers work in the sandbox.
@@ -209,9 +210,9 @@ def _system_entries(file: Path, names: set[str]) -> list[str]:
     entries = []
     for line in file.read_text(encoding="utf-8", errors="replace").splitlines():
         fields = line.split(":")
-        if len(fields) < 4 or not fields[2].isdecimal() or fields[0] == "sandbox":
+        if len(fields) < 4 or not is_integer(fields[2]) or fields[0] == "sandbox":
             continue
-        if int(fields[2]) < _SYSTEM_IDS_MAX or fields[0] in names.union(_SYSTEM_NAMES):
+        if parse_integer(fields[2]) < _SYSTEM_IDS_MAX or fields[0] in names.union(_SYSTEM_NAMES):
             entries.append(line if len(fields) > 4 else ":".join((*fields[:3], "")))
     return entries
 

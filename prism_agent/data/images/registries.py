@@ -31,6 +31,7 @@ from prism_agent.data.images.errors import (
 from prism_contract.egress import PORT_MAX, parse_cidr
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.image_names import ImageName
+from prism_contract.numerals import is_integer, parse_integer
 
 _FLAG: Final = "--registries"
 #: The port of a registry whose address has none.
@@ -145,11 +146,11 @@ def read_registries(path: Path) -> Registries:
 def split_registry(registry: str) -> tuple[str, int]:
     """Return the host and the port of a registry. `localhost` becomes 127.0.0.1."""
     host, _, port = registry.rpartition(":")
-    if not port.isdecimal() or (":" in host and not host.endswith("]")):
+    if not is_integer(port) or (":" in host and not host.endswith("]")):
         host = registry
         port = str(_HTTPS_PORT)
     host = normalize_host(host)
-    return _DOCKER_HUB.get(host, host), int(port)
+    return _DOCKER_HUB.get(host, host), parse_integer(port)
 
 
 def normalize_host(host: str) -> str:

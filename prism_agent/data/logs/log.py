@@ -20,6 +20,7 @@ from prism_agent.data.logs.segment import ENTRY, TEXT_BYTES_MAX, Entry, Footer, 
 from prism_agent.data.workers.allowance import check_allowance
 from prism_agent.storage.directory import sync_path
 from prism_contract.limits import KIB, MIB
+from prism_contract.numerals import parse_integer
 from prism_daemon_base.files import sync_directory, write_all
 
 #: Most footers are in this many bytes at the end of their segment.
@@ -215,7 +216,9 @@ class LogWriter(LogReader):
         #: Whether a step has not fitted on the disk since files were last freed.
         self.lacks_room = False
         found = replica.sizes()
-        self._end = max((int(it.stem) for it in replica.directory.glob(f"*{_END}")), default=0)
+        self._end = max(
+            (parse_integer(it.stem) for it in replica.directory.glob(f"*{_END}")), default=0
+        )
         count = max(count_segments(found), self._end)
         self._require(found, ((it, 1) for it in range(count)))
         sizes = self.sizes = [found[it] for it in range(count)]

@@ -21,6 +21,7 @@ from prism_agent.data.object_store.upload import remove_folder
 from prism_agent.storage.file_remover import remove_tree
 from prism_contract.errors import REPEAT, PrismError
 from prism_contract.limits import KIB, MIB
+from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.rpc.status import from_rpc_error
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.files import sync_directory, write_atomically
@@ -80,9 +81,11 @@ class LocalReplica:
         sizes: dict[int, int] = {}
         with contextlib.suppress(FileNotFoundError), os.scandir(self.directory) as entries:
             for entry in entries:
-                if (name := entry.name.removesuffix(_FREED if with_freed else "")).isdigit():
+                if is_integer(name := entry.name.removesuffix(_FREED if with_freed else "")):
                     with contextlib.suppress(FileNotFoundError):  # it was freed just now
-                        sizes[int(name)] = max(entry.stat().st_size, sizes.get(int(name), 0))
+                        sizes[parse_integer(name)] = max(
+                            entry.stat().st_size, sizes.get(parse_integer(name), 0)
+                        )
         return sizes
 
     def read(self, places: Sequence[Place]) -> Iterator[bytes]:
@@ -196,7 +199,7 @@ class StoredReplica:
     def sizes(self) -> dict[int, int]:
         """Return the size of each file, by its number."""
         found = self._bucket.sizes(self._folder)
-        return {int(name): size for name, size in found.items() if name.isdecimal()}
+        return {parse_integer(name): size for name, size in found.items() if is_integer(name)}
 
     def read_file(self, number: int) -> bytes:
         """Return a file; a lost one is empty."""

@@ -22,6 +22,7 @@ from prism_agent.data.object_store.folders import (
     read_table,
 )
 from prism_contract.limits import MIB, STORED_NEEDS_MAX
+from prism_contract.numerals import is_integer
 
 #: Packs are large, because each request costs money and takes tens of milliseconds.
 _PACK_BYTES: Final = 8 * MIB
@@ -103,7 +104,7 @@ def _find_stored(bucket: Bucket, blobs: Sequence[Blob], bases: Iterable[str]) ->
         needed_bytes[place.folder] += place.size
     packs: dict[str, dict[str, int]] = {}
     for folder, size_bytes in needed_bytes.most_common(STORED_NEEDS_MAX):
-        sizes = {name: size for name, size in bucket.sizes(folder).items() if name.isdigit()}
+        sizes = {name: size for name, size in bucket.sizes(folder).items() if is_integer(name)}
         if 2 * size_bytes >= sum(sizes.values()):
             packs[folder] = sizes
     return {

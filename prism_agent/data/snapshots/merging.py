@@ -17,6 +17,7 @@ from prism_agent.data.snapshots.tree import (
     is_root,
     unshared_paths,
 )
+from prism_contract.numerals import parse_integer
 
 
 class MergedDisk:
@@ -138,7 +139,7 @@ def with_image_links(
     """
     for index in _indexes(known):
         if entries := {name: index.files[name] for name, it in index.replaces.items() if not it}:
-            number = int(index.listing.path[:1])
+            number = parse_integer(index.listing.path[:1])
             links = cache.setdefault(number, ImageLinks(number))
             links.add_to(tree := dict(tree), entries, image, budget)
     return tree

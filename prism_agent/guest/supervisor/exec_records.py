@@ -8,6 +8,7 @@ import os
 from pathlib import Path
 from typing import Final
 
+from prism_contract.numerals import parse_integer
 from prism_daemon_base.files import write_all
 
 #: A file is rewritten to remove old records, and a record can have a long command.
@@ -37,7 +38,7 @@ def append(execs: Path, number: int, record: bytes) -> None:
 
 def read(path: str) -> dict[int, list[bytes]]:
     """Return the records of each exec in a file, oldest first. Some may be incomplete."""
-    first = int(Path(path).stem)
+    first = parse_integer(Path(path).stem)
     numbers = {b"%d" % each: each for each in range(first, first + EXECS_PER_FILE)}
     records: dict[int, list[bytes]] = {}
     with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:

@@ -13,6 +13,7 @@ from typing import Final
 
 from prism_agent import limits
 from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES
+from prism_contract.numerals import is_integer, parse_integer
 from prism_daemon_base.files import write_all
 
 logger = logging.getLogger(__name__)
@@ -35,8 +36,8 @@ def move_rings(memory: Path, disk: Path) -> None:
         disk: Target directory. Each ring appears there completely or not at all.
     """
     remaining_bytes = limits.EXECS_BYTES_MAX
-    rings = [path for path in memory.glob("*.ring") if path.stem.isdecimal()]
-    for ring in sorted(rings, key=lambda path: int(path.stem), reverse=True):
+    rings = [path for path in memory.glob("*.ring") if is_integer(path.stem)]
+    for ring in sorted(rings, key=lambda path: parse_integer(path.stem), reverse=True):
         target = disk / ring.name
         temporary = target.with_suffix(".moving")
         try:

@@ -16,6 +16,7 @@ from typing import Final
 
 from prism_agent.linux.process import Process
 from prism_agent.paths import SUPERVISOR
+from prism_contract.numerals import is_integer, parse_integer
 
 #: How long killing the processes of a sandbox may take before it counts as failed.
 _KILL_TIMEOUT_S: Final = 10.0
@@ -32,10 +33,10 @@ def find_supervisors(tag_prefix: str) -> list[tuple[int, str]]:
     """
     supervisors = []
     for entry in os.scandir("/proc"):
-        if entry.name.isdigit():
+        if is_integer(entry.name):
             tag = _read_tag(Path(entry.path), tag_prefix)
             if tag is not None:
-                supervisors.append((int(entry.name), tag))
+                supervisors.append((parse_integer(entry.name), tag))
     return supervisors
 
 

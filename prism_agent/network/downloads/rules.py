@@ -31,7 +31,7 @@ _TRANSIENT_STATUSES: Final = frozenset({206, 304, 401, 403, 407, 408, 425, 429})
 _SECRET_BYTES_MIN: Final = 8
 _ESCAPE: Final = re.compile("%..")
 #: The exceptions that hishel raises for malformed dates and numbers.
-_MALFORMED: Final = (ValueError, ArithmeticError, LookupError)
+_MALFORMED: Final = (ValueError, ArithmeticError, LookupError, OSError)
 
 
 def key_of(host: str, port: int, lookup: Lookup) -> str:

@@ -51,6 +51,7 @@ from prism_agent.network.proxy.store_link import Link
 from prism_agent.secret_store import placeholder
 from prism_contract.downloads import Mode
 from prism_contract.limits import MIB
+from prism_contract.numerals import parse_integer
 from prism_daemon_base.confinement import calls
 from prism_daemon_base.confinement.rights import Rights, confine
 from prism_daemon_base.process import raise_open_files_limit
@@ -464,7 +465,7 @@ def rights() -> Rights:
 def main() -> None:
     """Run the process. Its argument is the descriptor of the connection to the agent."""
     add_missing_calls()
-    end = socket.socket(fileno=int(sys.argv[1]))
+    end = socket.socket(fileno=parse_integer(sys.argv[1]))
     context = client_context()  # reads files
     raise_open_files_limit()
     raise_oom_score()

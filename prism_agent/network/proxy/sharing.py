@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from prism_agent.network.proxy.headers import HOP_BY_HOP_HEADERS, Headers
 from prism_agent.network.proxy.store_link import Head, Lookup
+from prism_contract.numerals import parse_integer
 
 #: Headers that the host gets, and that are a part of the key.
 _KEY_HEADERS: Final = frozenset(
@@ -93,7 +94,7 @@ def make_lookup(
     )
     control = f"{values.get('cache-control', '')} {values.get('pragma', '')}".lower()
     age = "0" if "no-cache" in control else (found := _MAX_AGE.search(control)) and found[1]
-    age_s_max = max(int(age), _AGE_S_MIN) if age else None
+    age_s_max = max(parse_integer(age), _AGE_S_MIN) if age else None
     lookup = Lookup(method, target, sorted(keyed.items()), body, age_s_max, bool(conditions.range))
     return lookup, conditions
 
@@ -114,7 +115,8 @@ def make_head(
     """Return the head of a host's response, and whether a truncated body would be detected."""
     values = dict(headers := list(headers))
     is_chunked = b"transfer-encoding" in values
-    size = -1 if is_chunked else int(values.get(b"content-length", -1))
+    length = values.get(b"content-length")
+    size = -1 if is_chunked or length is None else parse_integer(length)
     if method == b"HEAD" or status in (204, 304):
         size = 0
     left_out = _UNSHARED if method == b"HEAD" else _UNSHARED | {b"content-length"}
@@ -148,8 +150,8 @@ def fit(head: Head, method: bytes, conditions: RequestConditions) -> FittedRespo
     )
     if range_match and any(range_match.groups()) and status == 200 and method == b"GET":
         first, last = range_match.groups()
-        start = int(first) if first else max(0, end - int(last))
-        end = min(end, int(last) + 1) if first and last else end
+        start = parse_integer(first) if first else max(0, end - parse_integer(last))
+        end = min(end, parse_integer(last) + 1) if first and last else end
         status = 206
         part = f"{start}-{end - 1}"
         if start >= end:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from prism_agent.errors import StartError
+from prism_contract.numerals import parse_integer
 
 #: The oldest release that is known to work. Debian 12 has a release from 2022 that lacks statx,
 #: which makes coreutils fail.
@@ -92,13 +93,13 @@ def _check_release(path: str) -> Runsc:
     except (OSError, subprocess.SubprocessError) as error:
         raise NoRunscError(f"{path} does not run: {error}") from None
     lines = result.stdout.strip().splitlines()
-    match = re.match(r"runsc version (\S*?(\d{8})\S*)", lines[0]) if lines else None
+    match = re.match(r"runsc version (\S*?([0-9]{8})\S*)", lines[0]) if lines else None
     if match is None:
         output = repr(lines[0]) if lines else "nothing"
         raise NoRunscError(f"{path} --version printed {output}, without a release date: {_HINT}")
-    if int(match[2]) < OLDEST:
+    if parse_integer(match[2]) < OLDEST:
         raise NoRunscError(
             f"{path} has release {match[1]}, but {OLDEST} or later is needed: {_HINT}"
         )
     # Resolve links now, so that an agent stays with the release that it has tested.
-    return Runsc(os.path.realpath(path), match[1], int(match[2]))
+    return Runsc(os.path.realpath(path), match[1], parse_integer(match[2]))

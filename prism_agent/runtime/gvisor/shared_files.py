@@ -18,6 +18,7 @@ from typing import Final
 from prism_agent.guest.supervisor.client import SupervisorClient
 from prism_agent.guest.supervisor.protocol import SHARED_RING, SHARED_SPEC, SHARED_STDIN
 from prism_agent.runtime.guest import ExecFiles
+from prism_contract.numerals import is_integer
 from prism_daemon_base.files import write_all
 
 _CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -104,7 +105,7 @@ class SharedFiles:
         """
         with os.scandir(self._shared.directory) as entries:
             for entry in itertools.islice(entries, _SWEPT_MAX):
-                if entry.name.partition(".")[0].isdecimal():
+                if is_integer(entry.name.partition(".")[0]):
                     with contextlib.suppress(OSError):
                         os.unlink(entry.path)
 

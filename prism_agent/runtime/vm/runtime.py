@@ -63,6 +63,7 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
 from prism_contract.limits import MIB
+from prism_contract.numerals import is_integer, parse_integer
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.capabilities import Capability, can_resume
 
@@ -337,9 +338,9 @@ class VmRuntime(CgroupRuntime):
             poll = select.poll()
             poll.register(pipe, select.POLLIN)
             answer = os.read(pipe, 32) if poll.poll(START_TIMEOUT_S * 1000) else b""
-            if not answer.isdigit():
+            if not is_integer(answer):
                 raise self._ended_early(record)
-        return int(answer), launch.resume_settings()
+        return parse_integer(answer), launch.resume_settings()
 
     def _resume(self, record: Record, source: Path, saved: SavedMachine, settings: bytes) -> None:
         directory = self._journal.directory(record.sandbox_id)

@@ -26,6 +26,7 @@ from prism_agent.guest.supervisor.protocol import (
 )
 from prism_agent.sandboxes.execs.stdin import ExecInput
 from prism_contract.causes import CPU_TIME_EXCEEDED, DATA_UNAVAILABLE, NODE_OVERLOADED
+from prism_contract.numerals import is_integer, parse_integer
 from prism_daemon_base.notifier import NextChange
 
 logger = logging.getLogger(__name__)
@@ -363,7 +364,7 @@ def _numbers(directory: Path, suffix: str) -> set[int]:
         stems = [name.removesuffix(suffix) for name in os.listdir(directory)]
     except FileNotFoundError:
         return set()
-    return {int(each) for each in stems if each.isdecimal()}
+    return {parse_integer(each) for each in stems if is_integer(each)}
 
 
 def _last_valid(number: int, lines: list[bytes]) -> ExecRecord | None:

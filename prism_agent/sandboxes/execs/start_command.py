@@ -9,6 +9,7 @@ from prism_agent.data.images.image import ImageConfig
 from prism_agent.errors import StartError
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import without_owner
+from prism_contract.numerals import is_integer, parse_integer
 
 #: Id of the exec.
 MAIN_ID: Final = "main"
@@ -18,11 +19,11 @@ _REALTIME: Final = frozenset(map(str, range(signal.SIGRTMAX - signal.SIGRTMIN + 
 def stop_signal(config: ImageConfig) -> int:
     """Return the signal that asks the command of an image to end; SIGTERM if it is not valid."""
     name = config.stop_signal.upper()
-    if name.isdecimal() and len(name) <= 2:
-        return int(name) if 0 < int(name) <= signal.SIGRTMAX else signal.SIGTERM
+    if is_integer(name) and len(name) <= 2:
+        return parse_integer(name) if 0 < parse_integer(name) <= signal.SIGRTMAX else signal.SIGTERM
     name = name if name.startswith("SIG") else f"SIG{name}"
     if name.startswith("SIGRTMIN+") and name[9:] in _REALTIME:
-        return signal.SIGRTMIN + int(name[9:])
+        return signal.SIGRTMIN + parse_integer(name[9:])
     return signal.Signals.__members__.get(name, signal.SIGTERM)
 
 

@@ -24,6 +24,7 @@ from prism_contract import direct
 from prism_contract.causes import ALL_RECOVERIES, KEEP_REPORT
 from prism_contract.downloads import Mode, owned_downloads
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
+from prism_contract.numerals import parse_integer
 from prism_contract.repeats import RESULT_IN_LOG
 from prism_daemon_base import caller
 
@@ -70,7 +71,7 @@ class Gate:
         calls = self.calls
         if (recovery := self._handle.record.wanted.recovery) is None:
             return
-        known = int(caller.known_recoveries() or recovery.count)
+        known = parse_integer(sent) if (sent := caller.known_recoveries()) else recovery.count
         if known == ALL_RECOVERIES and not key:
             return
         calls.note_repeats_behind()

@@ -28,6 +28,7 @@ from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.texts import Programs, is_script, program_name, read_output
 from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.numerals import parse_integer
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.programs import MORE
 
@@ -199,4 +200,6 @@ def _parse(pid: bytes, parent: bytes, session: bytes, digits: bytes) -> _Process
     data = bytes.fromhex(digits.decode())[:LIST_ARGV_BYTES]
     is_cut = len(data) == LIST_ARGV_BYTES and not data.endswith(b"\0\0")
     text = data.rstrip(b"\0").decode(errors="ignore") + (MORE if is_cut else "")
-    return _Process(int(pid), int(parent), int(session), text.split("\0"))
+    return _Process(
+        parse_integer(pid), parse_integer(parent), parse_integer(session), text.split("\0")
+    )

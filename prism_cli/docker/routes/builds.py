@@ -88,7 +88,7 @@ def _sandbox_options(engine: Engine, call: Call) -> Any:
     """Return the options of the build's sandboxes: the defaults of the engine."""
     options = dict(engine.build_options)
     options["labels"] = dict(engine.template.spec.labels)
-    if memory := int(call.number("memory", 0)):
+    if memory := call.number("memory", 0):
         options["memory"] = memory
     if call.text("networkmode") == "none":
         for name in ("allow", "allow_dns", "downloads"):

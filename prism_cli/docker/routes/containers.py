@@ -22,6 +22,7 @@ from prism_cli.docker.values import NAME, Fields, Filters, allows_platform, pars
 from prism_client.aio.options import new_request_id
 from prism_contract.image_names import short_name
 from prism_contract.limits import MIB
+from prism_contract.numerals import parse_integer
 
 _FILTERS: Final = (
     *("ancestor", "before", "exited", "health", "id", "label", "name", "network", "since"),
@@ -97,7 +98,7 @@ async def create(engine: Engine, call: Call) -> None:
 async def list_containers(engine: Engine, call: Call) -> Any:
     """Return the containers, the newest first."""
     filters = Filters(call, _FILTERS)
-    limit = int(call.number("limit", 0))
+    limit = call.number("limit", 0)
     takes_all = call.flag("all") or limit > 0 or filters.values("status")
     for status in set(filters.values("status")).difference(_STATES):
         raise DockerError(400, f"invalid filter 'status={status}'")
@@ -126,7 +127,7 @@ def _has_port(container: Container, field: str, text: str) -> bool:
     match = re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(\w+))?", text)
     if match is None:
         raise DockerError(400, f"invalid port specification: {text!r}")
-    numbers = range(int(match[1]), int(match[2] or match[1]) + 1)
+    numbers = range(parse_integer(match[1]), parse_integer(match[2] or match[1]) + 1)
     kind = match[3] or "tcp"
     return any(
         it.get(field, -1) in numbers and it["Type"] == kind for it in views.ports_of(container)

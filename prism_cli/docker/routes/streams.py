@@ -28,6 +28,7 @@ from prism_cli.docker.settings import check_unread, to_variables
 from prism_cli.docker.values import Fields, format_time, new_id, time_parameter
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.errors import PrismError, SandboxRestoredError
+from prism_contract.numerals import is_integer, parse_integer
 
 #: The keys with which a person detaches from a terminal. The command keeps running.
 _DETACH_KEYS: Final = "ctrl-p,ctrl-q"
@@ -111,8 +112,8 @@ async def logs(engine: Engine, call: Call, name: str) -> None:
         follows = call.flag("follow") and container.status in ("running", "paused")
         if not follows:
             reader.end()
-        if call.text("tail").isdecimal():
-            pieces = last_lines(pieces, int(call.text("tail")))
+        if is_integer(call.text("tail")):
+            pieces = last_lines(pieces, parse_integer(call.text("tail")))
         call.begin(content_type(has_terminal=has_terminal))
         await send(to_lines(pieces))
         if follows:
@@ -168,7 +169,7 @@ async def resize(engine: Engine, call: Call, name: str) -> None:
 async def _resize(call: Call, stream: ExecStream | None, problem: str) -> None:
     if stream is None:
         raise DockerError(409, problem)
-    size = window([int(call.number("h", 0)), int(call.number("w", 0))])
+    size = window([call.number("h", 0), call.number("w", 0)])
     await stream.resize(size.rows, size.columns)
     call.respond(200)
 

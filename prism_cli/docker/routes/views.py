@@ -8,6 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.docker.container import Container
 from prism_cli.docker.routes import blanks
 from prism_cli.docker.values import format_time
+from prism_contract.numerals import is_integer, parse_integer
 
 _UNITS: Final = ((86_400, "days"), (3600, "hours"), (60, "minutes"), (1, "seconds"))
 
@@ -33,8 +34,8 @@ def ports_of(container: Container) -> list[dict[str, Any]]:
     published = {f"{each.port}/tcp" for each in container.ports}
     for text in container.settings.config["ExposedPorts"] or ():
         port, _, kind = text.partition("/")
-        if container.is_running and text not in published and port.isdecimal():
-            ports.append({"PrivatePort": int(port), "Type": kind or "tcp"})
+        if container.is_running and text not in published and is_integer(port):
+            ports.append({"PrivatePort": parse_integer(port), "Type": kind or "tcp"})
     return ports
 
 

@@ -20,6 +20,7 @@ from prism_client.aio.options import parse_ready_check, reset_fields
 from prism_client.ports import WAKE, public_labels
 from prism_client.spec_texts import parse_mount, parse_secret, parse_volume
 from prism_contract.names import NODE_LABEL, shorten
+from prism_contract.numerals import is_integer, parse_integer
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,14 +64,16 @@ def _devices(given: list[str] | dict[str, str]) -> dict[str, int]:
         parts = [text.partition("=") for text in given]
     counts: dict[str, int] = {}
     for kind, equals, number in parts:
-        if kind in counts or (equals and not (number.isdecimal() and 0 < int(number[:9]) < 10**8)):
+        if kind in counts or (
+            equals and not (is_integer(number) and 0 < parse_integer(number) < 10**8)
+        ):
             problem = "is given twice" if kind in counts else "is not KIND=NUMBER"
             raise typer.BadParameter(
                 f"{shorten(kind + equals + number)} {problem}; write {kind}=2 for two devices; "
                 "the node chooses which",
                 param_hint="'--device'",
             )
-        counts[kind] = int(number or 1)
+        counts[kind] = parse_integer(number or "1")
     return counts
 
 

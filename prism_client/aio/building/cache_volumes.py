@@ -20,6 +20,7 @@ from prism_contract.errors import PrismError
 from prism_contract.image_names import BUILD_CACHE_VOLUME
 from prism_contract.limits import GIB
 from prism_contract.names import NODE_LABEL
+from prism_contract.numerals import is_integer, parse_integer
 
 #: Limit per project and node. It is needed because a Dockerfile controls the number of caches.
 _VOLUMES_MAX: Final = 8
@@ -163,10 +164,10 @@ async def _empty_if_full(sandbox: AsyncSandbox, path: str) -> None:
         (
             word[:-1]
             for word in usage.stdout.split()
-            if word[:-1].isdecimal() and word.endswith("%")
+            if is_integer(word[:-1]) and word.endswith("%")
         ),
         "0",
     )
-    if int(percent) >= _FULL_PERCENT:
+    if parse_integer(percent) >= _FULL_PERCENT:
         for each in await sandbox.files.list(path):
             await sandbox.files.remove(each.path, recursive=True)

@@ -26,6 +26,7 @@ from prism_client.aio.streams.archives import receive, runner
 from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer, parse_integer
 from prism_formats.archive.parts import Part
 from prism_formats.dockerfile.parser import Instruction
 
@@ -207,13 +208,15 @@ class StageFiles:
 
         async def look_up(path: str, name: str) -> list[int]:
             """Look up a user or group name. Return its id and, for a user, the group id."""
-            if name.isdecimal():
-                return [int(name)] * 2
+            if is_integer(name):
+                return [parse_integer(name)] * 2
             with suppress(NotFoundError):
                 for line in (await self.sandbox.files.read(path)).splitlines():
                     fields = [*line.split(":"), "", "", ""]
                     if name and fields[0] == name:
-                        return [int(each) if each.isdecimal() else 0 for each in fields[2:4]]
+                        return [
+                            parse_integer(each) if is_integer(each) else 0 for each in fields[2:4]
+                        ]
             if name not in ("", "root"):
                 say(f"Warning: {shorten(name)} is not in {path}, so the files belong to root\n")
             return [0, 0]

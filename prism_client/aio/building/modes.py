@@ -4,6 +4,7 @@ import re
 from typing import Final
 
 from prism_contract.names import shorten
+from prism_contract.numerals import parse_integer
 
 _OCTAL: Final = re.compile(r"0*[0-7]{1,4}")
 _CHANGE: Final = r"([-+=])([ugo]|[rwxXst]*)"
@@ -20,7 +21,7 @@ def change_mode(text: str, mode: int, *, is_directory: bool = False) -> int:
         ValueError: The text is invalid.
     """
     if _OCTAL.fullmatch(text):
-        return int(text, 8)
+        return parse_integer(text, base=8)
     for clause in text.split(","):
         match = _CLAUSE.fullmatch(clause)
         if not match:

@@ -14,6 +14,7 @@ from prism_client.aio.building.packing import HIDDEN, Owner, pack_directories
 from prism_client.aio.building.plan import read_mounts
 from prism_client.errors import ClientError
 from prism_contract.errors import PrismError
+from prism_contract.numerals import parse_integer
 from prism_formats.dockerfile import config as settings
 from prism_formats.dockerfile.parser import Instruction
 from prism_formats.dockerfile.words import expand
@@ -194,7 +195,7 @@ class _Mounts:
 
 def _owner(options: Mapping[str, str], mode: str) -> Owner:
     return Owner(
-        int(options.get("uid", "0")),
-        int(options.get("gid", "0")),
+        parse_integer(options.get("uid", "0")),
+        parse_integer(options.get("gid", "0")),
         options.get("mode", mode),
     )

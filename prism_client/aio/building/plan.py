@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer
 from prism_formats.dockerfile.parser import DockerfileError, Instruction, copy_words
 from prism_formats.dockerfile.words import WordError, expand, split
 
@@ -197,7 +198,7 @@ def _start(start: Instruction, by_name: Mapping[str, Stage], arguments: dict[str
     name = words[2].lower() if len(words) == 3 else ""
     if name and not _STAGE_NAME.fullmatch(name):
         raise start.error("the name of a stage begins with a letter, and has no symbols but - _ .")
-    parent = None if image.isdecimal() else by_name.get(image.lower())
+    parent = None if is_integer(image) else by_name.get(image.lower())
     return Stage(start, name, image, parent, arguments)
 
 
@@ -214,5 +215,5 @@ def _needed_by(stage: Stage, by_name: Mapping[str, Stage]) -> Iterator[tuple[Ins
         for source in _sources(step):
             if source.lower() in by_name:
                 yield step, by_name[source.lower()]
-            elif source.isdecimal():
+            elif is_integer(source):
                 raise step.error(f"there is no stage {shorten(source)}")

@@ -22,7 +22,7 @@ _FIRST_CHECK_DELAY_S: Final = 0.25
 _OUTPUT_MAX: Final = 2000
 #: Commands that only keep a container running.
 _KEEP_ALIVE_COMMAND: Final = re.compile(
-    r"((/bin/)?(ba)?sh -c )?(sleep (infinity|\d+\w?)|tail -f /dev/null)|(/bin/)?(ba)?sh|"
+    r"((/bin/)?(ba)?sh -c )?(sleep (infinity|[0-9]+\w?)|tail -f /dev/null)|(/bin/)?(ba)?sh|"
 )
 #: Docker Compose takes about this long from starting a container to running commands in it.
 _HEAD_START_S: Final = 1.5

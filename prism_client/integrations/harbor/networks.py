@@ -11,7 +11,7 @@ from prism_client.integrations.task_images import INTERNET
 
 MAIN: Final = "main"
 #: An IP address or a range, as opposed to a name.
-_ADDRESS: Final = re.compile(r"[\d./]+|[\da-f.:/]*:[\da-f.:/]*")
+_ADDRESS: Final = re.compile(r"[0-9./]+|[0-9a-f.:/]*:[0-9a-f.:/]*")
 
 
 def network_options(policy: NetworkPolicy) -> SandboxOptions:

@@ -7,6 +7,7 @@ from prism.project.v1 import project_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer, parse_integer
 from prism_control.calls import validation
 from prism_control.calls.context import DEFAULT_PROJECT
 from prism_control.state.machine import Machine
@@ -66,9 +67,9 @@ def _parse_token(token: str) -> tuple[int, str]:
     day, _, project = validation.parse_page_token(token).partition(" ")
     if not token:
         return -1, ""
-    if not day.isdecimal() or len(day) > 10:
+    if not is_integer(day) or len(day) > 10:
         raise validation.invalid_page_token(token)
-    return int(day), project
+    return parse_integer(day), project
 
 
 def _proto(day: int, project: str, used: UsedAmounts) -> pb.DayUsage:

@@ -11,6 +11,7 @@ from prism.agent.v1 import steps_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.errors import NodeUnreachableError, PrismError, SandboxSavedError
+from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.repeats import RESULT_IN_LOG
 from prism_control.calls.agent_answers import WrongAnswerError
 from prism_control.calls.agent_calls import call_agent, call_options
@@ -37,9 +38,9 @@ async def or_stored_result(
                 yield response
     except PrismError as error:
         step = error.metadata.get("step", "")
-        if error.reason != RESULT_IN_LOG or not step.isdecimal():
+        if error.reason != RESULT_IN_LOG or not is_integer(step):
             raise
-        for response in await _read(api, request, int(step[:18])):
+        for response in await _read(api, request, parse_integer(step[:18])):
             yield response
 
 

@@ -15,6 +15,7 @@ from prism.snapshot.v1 import snapshot_pb2, snapshot_pb2_grpc
 from prism_contract.errors import NodeUnreachableError, NotFoundError, PrismError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, add_owner, without_owner
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer
 from prism_control.calls.agent_answers import WrongAnswerError
 from prism_control.calls.agent_calls import (
     AGENT_TIMEOUT_S,
@@ -305,7 +306,7 @@ def not_found(name: str, note: str = "") -> PrismError:
     plain = without_owner(name)
     if plain.startswith(SNAPSHOT):
         text = f"there is no snapshot {plain.removeprefix(SNAPSHOT)!r}: see `prismctl snapshot ls`"
-        if (number := plain.removeprefix(SNAPSHOT)).isdigit():
+        if is_integer(number := plain.removeprefix(SNAPSHOT)):
             text += f"; `prismctl history SANDBOX {number} -o name` names the snapshot of a step"
         text += note and f"; {note}"
         return NotFoundError(text, field="name", reason="SNAPSHOT_NOT_FOUND")

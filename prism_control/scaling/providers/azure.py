@@ -22,6 +22,7 @@ from typing import Any, Final
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from prism_contract.numerals import is_integer, parse_integer
 from prism_control.scaling.clouds.cloud_init import user_data
 from prism_control.scaling.clouds.options import check_options, name_option
 from prism_control.scaling.clouds.rest import RefusedError, RestApi, run_provider_command
@@ -117,7 +118,7 @@ class _ResourceGroup:
             subnet = f"{self._path}/Microsoft.Network/virtualNetworks/{network}/subnets/{subnet}"
         disk: dict[str, Any] = {"createOption": "FromImage", "deleteOption": "Delete"}
         if "disk" in options:
-            disk["diskSizeGB"] = int(options["disk"])
+            disk["diskSizeGB"] = parse_integer(options["disk"])
         address = {"name": "nodes", "properties": {"subnet": {"id": subnet}}}
         interface = {"primary": True, "deleteOption": "Delete", "ipConfigurations": [address]}
         key_file = {"path": f"/home/{_USER}/.ssh/authorized_keys", "keyData": key}
@@ -234,7 +235,7 @@ def main() -> None:
     """Carry out a command of `prism_control.scaling.provider`."""
     given = json.load(sys.stdin)
     check_options(given["options"], _OPTIONS, _NEEDED)
-    if not given["options"].get("disk", "1").isdecimal():
+    if not is_integer(given["options"].get("disk", "1")):
         raise SystemExit("the option `disk` must be a number of GB")
     if "/" not in given["options"]["subnet"]:
         raise SystemExit("the option `subnet` must be NETWORK/SUBNET, or the id of a subnet")

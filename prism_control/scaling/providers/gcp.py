@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import httpx2
 
+from prism_contract.numerals import is_integer
 from prism_control.scaling.clouds.cloud_init import user_data
 from prism_control.scaling.clouds.options import check_options, name_option
 from prism_control.scaling.clouds.rest import RefusedError, RestApi, run_provider_command
@@ -191,7 +192,7 @@ def main() -> None:
     given = json.load(sys.stdin)
     needed = ("project", "zone", "type", "image")[: 2 if "template" in given["options"] else 4]
     check_options(given["options"], _OPTIONS, needed)
-    if given["group"][0].isdigit():
+    if is_integer(given["group"][0]):
         raise SystemExit("names of machines at Google begin with a letter: rename this group")
     api = RestApi(os.environ.get("GOOGLE_COMPUTE_CUSTOM_ENDPOINT", _ADDRESS), _token())
     zone = _Zone(api, given)

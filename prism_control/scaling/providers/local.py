@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
+from prism_contract.numerals import parse_decimal, parse_integer
 from prism_control.scaling.clouds.options import check_options
 from prism_daemon_base.exposure import agent_environment
 
@@ -28,7 +29,7 @@ _AGENT: Final = (sys.executable, "-c", "from prism_agent.main import main; main(
 def _pid(directory: Path) -> int:
     """Return the process id of an agent; 0 if it does not run."""
     try:
-        pid = int((directory / "pid").read_text(encoding="ascii"))
+        pid = parse_integer((directory / "pid").read_bytes().strip())
         command = Path(f"/proc/{pid}/cmdline").read_bytes()
     except (OSError, ValueError):
         return 0
@@ -47,7 +48,7 @@ def _start(directory: Path, given: dict[str, Any]) -> None:
         return
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     options = dict(given["options"])
-    boot_s = float(options.pop("boot_s", 0))
+    boot_s = parse_decimal(str(options.pop("boot_s", 0)))
     files = given.get("tls", {}).get(directory.name, {})
     for kind, text in files.items():
         (directory / f"{kind}.pem").write_text(text, encoding="ascii")

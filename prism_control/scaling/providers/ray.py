@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import httpx2
 
+from prism_contract.numerals import parse_integer
 from prism_control.scaling import agent_job
 
 _ADDRESS: Final = "RAY_API_SERVER_ADDRESS"
@@ -119,7 +120,7 @@ def _bytes(text: str) -> int:
     """Return the number of bytes that a text such as 64Gi stands for."""
     number = text[:-2]
     unit = text[-2:]
-    return int(number) << 10 * (("Ki", "Mi", "Gi", "Ti").index(unit) + 1)
+    return parse_integer(number) << 10 * (("Ki", "Mi", "Gi", "Ti").index(unit) + 1)
 
 
 def _start(given: Mapping[str, Any]) -> None:

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from prism_contract.numerals import is_integer, parse_integer
 from prism_control.scaling import agent_job
 
 #: Not `nodelist` and `exclude`: they can also name a file, which `sbatch` then reads.
@@ -38,9 +39,9 @@ class _Job(NamedTuple):
         """Whether the time limit is near."""
         *rest, seconds = re.split("[-:]", self.left)
         return (
-            seconds.isdigit()
-            and not any(int(each) for each in rest[:-1])
-            and (int(rest[-1] if rest else 0) < _ENDING_MINUTES)
+            is_integer(seconds)
+            and not any(parse_integer(each) for each in rest[:-1])
+            and (parse_integer(rest[-1] if rest else "0") < _ENDING_MINUTES)
         )
 
 

@@ -11,6 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.numerals import is_integer
 from prism_gateway.e2b.envd.call import SandboxCall
 
 _DENIED: Final = "FILE_EACCES"
@@ -85,7 +86,7 @@ async def chown_to_user(call: SandboxCall, path: str) -> None:
 
 def _owner(user: str) -> str:
     """Return the owner for `chown`, with the group of the user."""
-    return user if ":" in user or user.isdecimal() else f"{user}:"
+    return user if ":" in user or is_integer(user) else f"{user}:"
 
 
 async def _run_as_root(call: SandboxCall, *command: str, check: bool = False) -> None:

@@ -20,6 +20,7 @@ import msgspec
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.connection import Connection
 from prism_contract.errors import PrismError
+from prism_contract.numerals import parse_integer
 from prism_daemon_base.process import drop_privileges, end_with_parent, forbid_core_files
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.catalog import copy_image
@@ -43,8 +44,8 @@ _OOM_SCORE: Final = "1000"
 #: The gateway's requests get CPU time before builds.
 _NICENESS: Final = 10
 #: Matches the builder's output about Dockerfile instructions, which clients do not know.
-_INSTRUCTION: Final = re.compile(r"\[\d+/\d+\] (cached: )?.*  \(line (\d{1,9})\)")
-_DURATION: Final = re.compile(r"\[\d+/\d+\] (took|failed after|keeping the files) .*")
+_INSTRUCTION: Final = re.compile(r"\[[0-9]+/[0-9]+\] (cached: )?.*  \(line ([0-9]{1,9})\)")
+_DURATION: Final = re.compile(r"\[[0-9]+/[0-9]+\] (took|failed after|keeping the files) .*")
 
 
 class Output:
@@ -74,7 +75,7 @@ class Output:
         for line in lines[: LINES_MAX - self._count]:
             message = line[:_LINE_LENGTH_MAX]
             if found := _INSTRUCTION.fullmatch(line):
-                step = self._recipe.step_of(int(found[2]))
+                step = self._recipe.step_of(parse_integer(found[2]))
                 if step == self._step:
                     continue
                 self._step = step
@@ -94,7 +95,7 @@ class Output:
         reason = error.message.removeprefix(f"line {line}: ")
         if output := getattr(error, "output", "").strip():
             reason = f"{reason}: {output}"
-        step = self._recipe.step_of(int(line)) if line else 0
+        step = self._recipe.step_of(parse_integer(line)) if line else 0
         self.send(Message(failure=reason[:_LINE_LENGTH_MAX], step=step))
 
 

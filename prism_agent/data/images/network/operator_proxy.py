@@ -12,6 +12,7 @@ from typing import Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from prism_contract.egress import Address
+from prism_contract.numerals import is_integer, parse_integer
 
 #: Maximum size of a proxy's response to CONNECT. Most have one line.
 _RESPONSE_BYTES_MAX: Final = 8192
@@ -51,8 +52,8 @@ def _covers(entry: str, host: str, port: int) -> bool:
     if entry == "*":
         return True
     name, colon, last = entry.rpartition(":")
-    if colon and last.isdigit() and (":" not in name or name.endswith("]")):
-        if int(last) != port:
+    if colon and is_integer(last) and (":" not in name or name.endswith("]")):
+        if parse_integer(last) != port:
             return False
         entry = name
     try:
@@ -96,7 +97,7 @@ async def request_tunnel(
         if len(response) > _RESPONSE_BYTES_MAX or not (byte := await loop.sock_recv(connection, 1)):
             raise OSError(0, "the node's HTTP proxy sends no valid response")
         response += byte
-    status = int(found[1]) if (found := re.match(rb"HTTP/\S+ (\d{3})", response)) else 0
+    status = parse_integer(found[1]) if (found := re.match(rb"HTTP/\S+ (\d{3})", response)) else 0
     if status // 100 != 2:
         raise OSError(0, f"the node's HTTP proxy refuses CONNECT {target} with status {status}")
 
