@@ -19,10 +19,12 @@ from tests.fuzz.programs import FOLDER, PROGRAMS, ROOT, compile_target
 
 WORK = ROOT / "build" / "fuzz"
 CORPUS = FOLDER / "corpus"
-#: For one input. Those in the corpora take some milliseconds.
-_TIMEOUT_S = 10
+#: Wall time for one input, which finds a blocked target. `cost.py` has the limits for Python.
+_TIMEOUT_S = 60
 _MEMORY_MIB = 1024
 _LENGTH_MAX = 8192
+#: A cost that is the product of two lengths shows only if both can be large.
+_LENGTHS_MAX = {"redactor": 65536}
 #: libFuzzer names its inputs after their checksums. Others are kept, because they repeat a fault.
 _CHECKSUM = re.compile("[0-9a-f]{40}")
 
@@ -73,7 +75,8 @@ def fuzz(name: str, seconds: int) -> Result:
     command = _command(name)
     found = WORK / "corpus" / name
     found.mkdir(parents=True, exist_ok=True)
-    limits = [f"-timeout={_TIMEOUT_S}", f"-rss_limit_mb={_MEMORY_MIB}", f"-max_len={_LENGTH_MAX}"]
+    length_max = _LENGTHS_MAX.get(name, _LENGTH_MAX)
+    limits = [f"-timeout={_TIMEOUT_S}", f"-rss_limit_mb={_MEMORY_MIB}", f"-max_len={length_max}"]
     status, output = _run(
         [
             *command,

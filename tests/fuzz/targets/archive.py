@@ -23,6 +23,7 @@ class _Recorder:
         self.found: list[Entry | bytes] = []
 
     def begin(self, entry: Entry) -> None:
+        assert min(entry.size, entry.uid, entry.gid, *entry.device) >= 0, entry
         self.found += [entry, b""]
 
     def write(self, data: memoryview) -> None:
