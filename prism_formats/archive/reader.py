@@ -128,9 +128,9 @@ class ArchiveReader:
             size -= len(self._data)
             self._data = memoryview(b"")
             yield
-        taken += self._data[:size]
+        last = self._data[:size]
         self._data = self._data[size:]
-        return bytes(taken)
+        return bytes(taken + last if taken else last)
 
     def _take_header(self, size: int) -> Generator[None, None, bytes]:
         """Return the content of an additional header."""
@@ -308,7 +308,7 @@ def _parse_number(text: bytes, *, can_be_negative: bool = False) -> int:
     """Return a number of a header: octal digits, or base 256 after the byte 0x80 or 0xFF."""
     if text[:-1].isdigit() and text[-1] == 0:  # as nearly all programs write it
         try:
-            return int(text[:-1], 8)
+            return int(text[:-1], 8)  # type: ignore[misc]  # only digits, and in a hot path
         except ValueError:
             raise ArchiveError("a header has an invalid number") from None
     if text[0] in (0x80, 0xFF):
@@ -356,7 +356,7 @@ def _time_ns(records: dict[bytes, bytes], default_s: int) -> int:
     if match is None:
         raise ArchiveError("a header has an invalid time")
     sign, seconds, fraction = match.groups()
-    time_ns = int(seconds) * 10**9 + int((fraction or b"")[:9].ljust(9, b"0"))
+    time_ns = parse_integer(seconds) * 10**9 + parse_integer((fraction or b"")[:9].ljust(9, b"0"))
     return min(time_ns, _TIME_MAX_NS) * (-1 if sign else 1)
 
 

@@ -17,6 +17,7 @@ from prism_agent.runtime.guest import ID_TOO_LARGE, ROOT, User
 from prism_contract.causes import DATA_UNAVAILABLE, explain_unavailable_data
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.names import shorten
+from prism_contract.numerals import is_integer, parse_integer
 from prism_contract.origins import BY_SANDBOX
 from prism_formats.archive.system import system
 from prism_formats.checkpoints import checkpoint
@@ -63,13 +64,13 @@ def find_user(root: int, text: str, field: str = "start.user") -> User:
     strict_field = "" if _is_id(name) else field
     user = _find_by_name_or_id(_read_entries(root, "etc/passwd", _PASSWD, strict_field), name)
     if user is not None:
-        uid = int(user[2])
-        gid = int(user[3])
+        uid = parse_integer(user[2])
+        gid = parse_integer(user[3])
         home = user[5] or "/"
         name = user[0]
     elif _is_id(name):
         # A number needs no entry. Such a user has the group 0, as in Docker.
-        uid = int(name)
+        uid = parse_integer(name)
         gid = 0
         home = "/"
     else:
@@ -79,8 +80,8 @@ def find_user(root: int, text: str, field: str = "start.user") -> User:
         entry = _find_by_name_or_id(groups, group)
         if entry is None and not _is_id(group):
             raise _not_found(root, "group", group, "/etc/group", field)
-        return User(uid, int(entry[2] if entry is not None else group), (), home)
-    supplementary = [int(entry[2]) for entry in groups if name in entry[3].split(",")]
+        return User(uid, parse_integer(entry[2] if entry is not None else group), (), home)
+    supplementary = [parse_integer(entry[2]) for entry in groups if name in entry[3].split(",")]
     if len(supplementary) > _GROUPS_MAX:
         raise InvalidArgumentError(
             f"{field}: the user {shorten(name)} is in more than {_GROUPS_MAX} groups; choose one "
@@ -104,20 +105,18 @@ class OwnerNames:
 
     def find(self, uid: int, gid: int) -> tuple[str, str]:
         """Return the names for two ids. An id without a name is returned as text."""
-        return self._users.get(uid, str(uid)), self._groups.get(gid, str(gid))
+        return self._users.get(str(uid), str(uid)), self._groups.get(str(gid), str(gid))
 
 
-def _names_of(entries: list[tuple[str, ...]]) -> dict[int, str]:
+def _names_of(entries: list[tuple[str, ...]]) -> dict[str, str]:
     # If an id has several names, the first one is used, as in the C library.
-    return {int(entry[2]): entry[0] for entry in reversed(entries)}
+    return {entry[2].lstrip("0") or "0": entry[0] for entry in reversed(entries)}
 
 
 def _not_found(root: int, kind: str, name: str, file: str, field: str) -> InvalidArgumentError:
     entry = _find_by_name_or_id(_ANY_IDS.findall(_read(root, file.removeprefix("/"))), name)
     ids = [name] if entry is None else entry[2:]
-    if too_large := [
-        each for each in ids if each.isascii() and each.isdecimal() and not _is_id(each)
-    ]:
+    if too_large := [each for each in ids if re.fullmatch("[0-9]+", each) and not _is_id(each)]:
         whose = "" if entry is None or name == too_large[0] else f" of the {kind} {shorten(name)}"
         return InvalidArgumentError(
             f"{field}: the id {too_large[0][:20]}{whose} is too large: users and groups in a "
@@ -133,9 +132,13 @@ def _not_found(root: int, kind: str, name: str, file: str, field: str) -> Invali
     )
 
 
+def _fits(digits: str) -> bool:
+    """Like `_is_id`, but faster, for the digits of a valid line."""
+    return len(digits) < 5 or _is_id(digits)
+
+
 def _is_id(text: str) -> bool:
-    # Check the length first, because Python refuses to convert very long numbers.
-    return len(text) <= 5 and text.isascii() and text.isdecimal() and int(text) <= _ID_MAX
+    return len(text) <= 5 and is_integer(text) and parse_integer(text) <= _ID_MAX
 
 
 def _find_by_name_or_id(entries: list[tuple[str, ...]], text: str) -> tuple[str, ...] | None:
@@ -158,7 +161,7 @@ def _read_entries(
         checkpoint()
         end = text.find("\n", start + _PIECE_LENGTH) + 1 or len(text)
         found = pattern.findall(text, start, end)
-        entries += [it for it in found if _is_id(it[2]) and (len(it) == 4 or _is_id(it[3]))]
+        entries += [it for it in found if _fits(it[2]) and (len(it) == 4 or _fits(it[3]))]
         start = end
     return entries
 

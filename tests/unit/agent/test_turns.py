@@ -56,7 +56,7 @@ def test_one_thread_of_a_project_computes_at_a_time() -> None:
         compute()
         for _ in range(3):
             assert alone.acquire(blocking=False)
-            time.sleep(0.006)
+            time.sleep(0.006)  # input: a piece of work that is longer than a turn
             alone.release()
             checkpoint()
 
