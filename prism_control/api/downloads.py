@@ -1,6 +1,7 @@
 """DownloadService: lets one node fetch each download, and commits the versions of recordings."""
 
 import asyncio
+import contextlib
 from weakref import WeakValueDictionary
 
 from prism.agent.v1 import downloads_pb2 as pb
@@ -12,7 +13,7 @@ from prism_control.calls import validation
 from prism_control.calls.agent_calls import authenticate_node
 from prism_control.calls.context import ApiContext, latest_machine
 from prism_control.calls.forward import Context
-from prism_control.data.quota import StoredQuota
+from prism_control.data.copies.table import CopyTable
 from prism_control.data.recordings import (
     heads,
     save_version,
@@ -30,9 +31,9 @@ from prism_control.state.objects import SavedRow
 class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
     """Implements DownloadService on a control node, for agents."""
 
-    def __init__(self, api: ApiContext, quota: StoredQuota) -> None:
+    def __init__(self, api: ApiContext, copies: CopyTable) -> None:
         self._api = api
-        self._quota = quota
+        self._copies = copies
         self._holders = ResponseHolders()
         #: By scope: a lock that is held while a node stores a version, so that each version builds
         #: on the last one.
@@ -61,8 +62,12 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
         if downloads.mode is not Mode.RECORD:
             raise PermissionDeniedError("the sandbox does not record")
         async with self._save_locks.setdefault(downloads.scope, asyncio.Lock()):
-            _, node, _, project = await self._check(request, context)
-            await save_version(self._api, self._quota, node, downloads, project)
+            machine, node, _, project = await self._check(request, context)
+            with contextlib.ExitStack() as stack:
+                # The node must read the versions that it extends, even if its sandbox has ended.
+                for row in _heads(machine, downloads):
+                    stack.enter_context(self._copies.pulling(node.id, row.reference))
+                await save_version(self._api, self._copies.quota, node, downloads, project)
             head_rows = _heads(self._api.machine(), downloads)
             return pb.SaveRecordingResponse(versions=to_protos(head_rows))
 

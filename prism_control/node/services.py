@@ -151,7 +151,7 @@ def _add_services_for_daemons(
     )
     server.add(
         downloads_pb2_grpc.add_DownloadServiceServicer_to_server,
-        DownloadServicer(context, quota),
+        DownloadServicer(context, copies),
         PeerRole.AGENT,
         # Sandboxes cause these calls. They get their own limiter, so that they cannot block
         # clients.

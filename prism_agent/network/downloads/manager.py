@@ -168,6 +168,8 @@ class DownloadManager:
                     await self._is_recovered.wait()
                     await self._add_other_ports(user)
                     await self._wait_until_saved(scope, recording)
+                    # Otherwise an agent that is killed now would save the responses again.
+                    await self._answers.commit_drops()
             if recording.unsaved and (problem := self._shared.problems.get(scope)):
                 entry = user.entry("", 0)
                 entry.detail = f"not recorded: the last answers, because {problem}"

@@ -293,6 +293,11 @@ class ResponseCache:
             with contextlib.suppress(OSError):
                 self._records.delete(*answer.record)
 
+    async def commit_drops(self) -> None:
+        """Keep `recover` from returning the responses that were dropped and released so far."""
+        with contextlib.suppress(OSError):  # the store tries again
+            await self._records.commit()
+
     def _hide(self, answer: CachedResponse) -> None:
         if self._latest.get(answer.name) is answer:
             del self._latest[answer.name]
