@@ -44,7 +44,8 @@ def hold_lease(
             call = ended.get()
             if call.exception() is None:
                 _to_leader.append(calls[call])
-                return sent_s + call.result().lease.ToNanoseconds() / 1e9
+                response: agent_pb2.HoldLeaseResponse = call.result()
+                return sent_s + response.lease.ToNanoseconds() / 1e9
         return None
     finally:
         for channel in channels:

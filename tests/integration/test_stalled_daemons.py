@@ -173,7 +173,7 @@ async def test_prismd_does_not_restart_its_agent_during_sigstop(tmp_path: Path) 
             node.wait_for_ready_nodes(node.name)
             agent = psutil.Process(int((node.data / "agent.pid").read_text()))
             agent.suspend()
-            await asyncio.sleep(8)
+            await asyncio.sleep(8)  # the length of the fault
             agent.resume()
             await cluster.prism.create()
             assert "is restarted" not in node.log
@@ -201,7 +201,7 @@ local_agent._PROGRAM = (sys.executable, "-c", {_HOLDS_GIL + MAIN!r})
             sandbox = await cluster.prism.create(on_node_loss="reschedule")
             await sandbox.exec("sleep 600 >/dev/null 2>&1 & echo $! >/tmp/pid")
             os.kill(int(pid_file.read_text()), signal.SIGUSR1)
-            await asyncio.sleep(25)
+            await asyncio.sleep(25)  # a stall of this length causes no restart
             assert "is restarted" not in node.log
             await until(lambda: node.log.count(": serving") == 2)
             assert re.search(r"Aborted.* in planted", node.log, re.DOTALL)

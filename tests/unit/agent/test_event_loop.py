@@ -22,7 +22,7 @@ def test_a_timeout_outlasts_a_stall_and_timers_work_afterwards(
             for _ in range(2):
                 stalls_s.append(1000)
                 before_s = loop.time()
-                await asyncio.sleep(0.001)
+                await asyncio.sleep(0.001)  # this timer is what is tested
                 assert before_s < loop.time() < before_s + 100
 
     with asyncio.Runner(loop_factory=event_loop.AgentLoop) as runner:
