@@ -30,6 +30,8 @@ _EXEMPT: Final = (
     "prism_agent/sandboxes/disk_guard.py",
     "prism_agent/sandboxes/memory_guard.py",
     "prism_daemon_base/confinement/",
+    # `make down` runs this without Prism's packages.
+    "prism_cli/local/cluster.py",
     # YAML in Docker Compose has Go's numbers, with underscores and prefixes.
     "prism_client/compose/documents.py",
     # Inspect converts its scores with `float()`.

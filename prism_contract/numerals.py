@@ -13,8 +13,8 @@ from typing import Final
 CHARACTERS_MAX: Final = 64
 
 _DIGITS: Final = {8: "01234567", 10: "0123456789", 16: "0123456789abcdefABCDEF"}
-#: Programs print small floats with an exponent, such as `1e-05`.
-_DECIMAL: Final = re.compile(r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
+#: Programs print small floats with an exponent, such as `1e-05`. No float needs four digits there.
+_DECIMAL: Final = re.compile(r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]{1,3})?")
 
 
 def is_integer(text: str | bytes, *, base: int = 10, signed: bool = False) -> bool:

@@ -19,8 +19,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, cast
 
-from prism_contract.numerals import is_integer, parse_integer
-
 ROOT = Path(__file__).resolve().parents[2]
 #: Whether Prism runs from a checkout, and not from a wheel or the Debian package.
 IS_CHECKOUT = (ROOT / "deploy" / "install.sh").exists()
@@ -73,7 +71,7 @@ ENVIRONMENT = {
 ENVIRONMENT["LOCAL_NODES_DIRECTORY"] = str(NODES)
 if sys.platform == "linux" and os.geteuid() == 0 and os.environ.get("SUDO_UID", "0") != "0":
     #: The user who has called this program with sudo.
-    SUDO_UID: int | None = parse_integer(os.environ["SUDO_UID"])
+    SUDO_UID: int | None = int(os.environ["SUDO_UID"])
     # With `sudo -E`, the daemons would create files of root in the home directory of that user.
     ENVIRONMENT["HOME"] = os.path.expanduser("~root")
 else:
@@ -93,9 +91,9 @@ def integer_variable(variable: str, default: int | None, least: int, most: int) 
     text = os.environ.get(variable, "")
     if not text:
         return default
-    if not is_integer(text) or not least <= parse_integer(text) <= most:
+    if not text.isascii() or not text.isdigit() or not least <= int(text) <= most:
         raise ClusterError(f"{variable}: {text!r} is not a number from {least} to {most}")
-    return parse_integer(text)
+    return int(text)
 
 
 # ── Files in RUN ─────────────────────────────────────────────────────────────────────────────────
@@ -198,7 +196,7 @@ def share_with(uid: int) -> None:
             print(f"Only root can use the cluster: {problem}")
             return
     # The data directories and the key in it stay private.
-    os.chown(RUN, -1, parse_integer(os.environ.get("SUDO_GID", "0")))
+    os.chown(RUN, -1, int(os.environ.get("SUDO_GID", "0")))
     RUN.chmod(0o750)
 
 

@@ -1,5 +1,7 @@
 """`prismctl down` leaves nothing in the user's settings."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -34,3 +36,8 @@ def test_the_daemon_of_another_user_is_not_stopped(
     monkeypatch.setattr("os.geteuid", lambda: tmp_path.stat().st_uid + 1)
     with pytest.raises(cluster.ClusterError, match="run this as "):
         cluster.stop("agent1")
+
+
+def test_the_script_of_make_down_needs_no_packages() -> None:
+    load = f"import runpy; runpy.run_path({cluster.__file__!r})"
+    subprocess.run([sys.executable, "-I", "-S", "-c", load], check=True)

@@ -1,6 +1,7 @@
 """The fuzzer makes odd inputs, and notices an input that costs too much."""
 
 import time
+from itertools import chain, repeat
 from random import Random
 
 import pytest
@@ -29,8 +30,8 @@ def test_an_endless_loop_fails() -> None:
 
 
 def test_waiting_and_a_single_slow_run_do_not_fail() -> None:
-    runs = iter([_spin])
-    check_time(lambda data: next(runs, lambda _: time.sleep(0.15))(data), b"", 0.1)
+    runs = chain([_spin], repeat(lambda _: time.sleep(0.15)))  # longer than the limit
+    check_time(lambda data: next(runs)(data), b"", 0.1)
 
 
 def test_a_large_allocation_fails() -> None:

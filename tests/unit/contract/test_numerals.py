@@ -14,7 +14,7 @@ from prism_daemon_base.settings import IntegerRange
 
 _ODD = (
     "", "-", "--1", "+1", "1_0", " 1", "1\n", "1 1", "0o1", "0x1", "\u0663", "\xb2", "nan", "inf",
-    "1e999", "1ki", "1" * 5000,
+    "1e999", "1e-" + "9" * 30, "0e" + "9" * 30, "1ki", "1" * 5000,
 )  # fmt: skip
 
 
