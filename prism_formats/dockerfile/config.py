@@ -2,7 +2,8 @@
 
 import posixpath
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Any, Final
 
 from prism_contract.limits import MIB
@@ -41,6 +42,14 @@ _CHECK_OPTIONS: Final = {
 }
 
 
+@dataclass
+class Budget:
+    """What instructions may still produce. Variables and ranges make much of a short line."""
+
+    characters: int = CONFIG_BYTES_MAX
+    ports: int = 2 * _PORT_MAX
+
+
 def environment(config: dict[str, Any]) -> dict[str, str]:
     """Return the environment variables of a configuration."""
     pairs = (text.partition("=") for text in config.get("Env") or ())
@@ -53,7 +62,10 @@ def shell(config: dict[str, Any]) -> list[str]:
 
 
 def apply(
-    config: dict[str, Any], changes: Iterable[Instruction], variables: dict[str, str] | None = None
+    config: dict[str, Any],
+    changes: Iterable[Instruction],
+    variables: dict[str, str] | None = None,
+    budget: Budget | None = None,
 ) -> None:
     """Change the configuration of an image, which is the part `config` of its JSON file.
 
@@ -62,27 +74,27 @@ def apply(
         changes: The instructions, in their order.
         variables: The ARG values, which override the variables of the image. An ENV instruction
             removes the names that it sets from this dictionary.
+        budget: Limits the sum of several calls. By default, each call has its own.
 
     Raises:
         DockerfileError: An instruction is invalid, or does not change a configuration. Or the
             configuration is too large.
     """
     has_command = False
-    remaining_bytes = CONFIG_BYTES_MAX
+    remaining = budget or Budget()
     arguments = {} if variables is None else variables
 
     def value(text: str) -> str:
-        nonlocal remaining_bytes
         found = expand(text, words, change.escape)
-        remaining_bytes -= len(found)
-        if remaining_bytes < 0:
+        remaining.characters -= len(found)
+        if remaining.characters < 0:
             raise WordError(f"the configuration would have more than {CONFIG_BYTES_MAX >> 20} MiB")
         return found
 
     for change in changes:
         words = {**environment(config), **arguments}
         try:
-            _apply(config, change, value, arguments)
+            _apply(config, change, value, arguments, remaining)
         except WordError as error:
             raise change.error(error.message) from None
         if change.name == "ENTRYPOINT" and not has_command:
@@ -96,6 +108,7 @@ def _apply(
     change: Instruction,
     value: Callable[[str], str],
     arguments: dict[str, str],
+    budget: Budget,
 ) -> None:
     text = change.text
     if not text and change.name not in ("CMD", "ENTRYPOINT"):
@@ -119,9 +132,9 @@ def _apply(
         case "MAINTAINER":
             config["Labels"] = {**(config.get("Labels") or {}), "maintainer": text}
         case "EXPOSE":
-            ports = (port for each in text.split() for port in value(each).split())
-            found: dict[str, Any] = {port: {} for port in _read_ports(change, ports)}
-            config["ExposedPorts"] = {**(config.get("ExposedPorts") or {}), **found}
+            config["ExposedPorts"] = config.get("ExposedPorts") or {}
+            for word in (word for each in text.split() for word in value(each).split()):
+                config["ExposedPorts"] |= _read_ports(change, word, budget)
         case "VOLUME":
             paths = change.list_or_none or text.split()
             volumes: dict[str, Any] = {value(path): {} for path in paths}
@@ -157,20 +170,17 @@ def resolve(config: dict[str, Any], path: str) -> str:
     return "/" + posixpath.normpath(joined).lstrip("/")
 
 
-def _read_ports(change: Instruction, words: Iterable[str]) -> Iterator[str]:
-    """Yield each port of words such as 80, 53/udp or 7000-7010."""
-    count = 0
-    for word in words:
-        found = _PORT.fullmatch(word.lower())
-        first, last = (
-            (parse_integer(found[1]), parse_integer(found[2] or found[1])) if found else (1, 0)
-        )
-        if not found or not first <= last <= _PORT_MAX:
-            raise change.error("use PORT, PORT/tcp, PORT/udp or FIRST-LAST")
-        count += last - first + 1
-        if count > 2 * _PORT_MAX:  # otherwise a short instruction could take a long time
-            raise change.error("it has too many ports")
-        yield from (f"{port}/{found[3] or 'tcp'}" for port in range(first, last + 1))
+def _read_ports(change: Instruction, word: str, budget: Budget) -> dict[str, Any]:
+    """Return the `ExposedPorts` for a word such as 80, 53/udp or 7000-7010."""
+    found = _PORT.fullmatch(word.lower())
+    first, last = map(parse_integer, (found[1], found[2] or found[1])) if found else (1, 0)
+    if not found or not first <= last <= _PORT_MAX:
+        raise change.error("use PORT, PORT/tcp, PORT/udp or FIRST-LAST")
+    budget.ports -= last - first + 1
+    if budget.ports < 0:
+        raise change.error(f"the instructions name more than {Budget.ports:,} ports in total")
+    protocol = found[3] or "tcp"
+    return {f"{port}/{protocol}": {} for port in range(first, last + 1)}
 
 
 def _health_check(change: Instruction) -> dict[str, Any]:

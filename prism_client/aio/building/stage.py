@@ -94,7 +94,7 @@ class StageBuilder:
     ) -> None:
         self.files = files
         self.image = image
-        self.settings: dict[str, Any] = dict(image.get("config") or {})
+        self.settings: dict[str, Any] = copy.deepcopy(image.get("config") or {})
         if "PATH" not in settings.environment(self.settings):
             self.settings["Env"] = [*(self.settings.get("Env") or ()), f"PATH={_DEFAULT_PATH}"]
         self._secrets = secrets
@@ -114,6 +114,7 @@ class StageBuilder:
         #: Whether this stage has a CMD instruction. If so, a later ENTRYPOINT does not clear the
         #: command.
         self._has_command = False
+        self._budget = settings.Budget()
 
     @property
     def sandbox(self) -> AsyncSandbox:
@@ -132,12 +133,14 @@ class StageBuilder:
         for name in settings.environment(self.settings):
             self.arguments.pop(name, None)
         self._has_command = False
+        self._budget = settings.Budget()
 
     def copy(self) -> "StageBuilder":
         """Return a builder with the same sandbox and a copy of the settings, for a dry run."""
         copied = copy.copy(self)
         copied.settings = copy.deepcopy(self.settings)
         copied.arguments = dict(self.arguments)
+        copied._budget = copy.copy(self._budget)
         return copied
 
     def skip(self, step: Instruction, known: Mapping[str, str], given: Mapping[str, str]) -> None:
@@ -196,7 +199,7 @@ class StageBuilder:
             self.arguments |= read_argument(step, self.variables(), given)
         else:
             command = self.settings.get("Cmd")
-            settings.apply(self.settings, [step], self.arguments)
+            settings.apply(self.settings, [step], self.arguments, self._budget)
             if step.name == "ENTRYPOINT" and self._has_command:
                 self.settings["Cmd"] = command
             self._has_command |= step.name == "CMD"

@@ -15,19 +15,11 @@ _SIZE_MAX = 64 << 20
 def run(data: bytes) -> None:
     text = data.decode("utf-8", "replace")
     config: dict[str, Any] = {"Env": ["A=1", "PATH=/bin"], "WorkingDir": "/srv"}
-    # Ranges of ports and variables make much of a short line, as in Docker. Prism limits each
-    # instruction, and not their sum, so this target must limit the sum.
-    total_bytes = 0
-    has_ports = False
+    budget = settings.Budget()
     with contextlib.suppress(DockerfileError):
         for instruction in parse(text):
-            total_bytes += len(json.dumps(config))
-            is_expose = instruction.name == "EXPOSE"
-            if total_bytes > settings.CONFIG_BYTES_MAX or (is_expose and has_ports):
-                break
-            has_ports |= is_expose
             with contextlib.suppress(DockerfileError):
-                settings.apply(config, [instruction])
+                settings.apply(config, [instruction], budget=budget)
             with contextlib.suppress(DockerfileError):
                 for word in split(instruction.text, instruction.escape):
                     expand(word, {"A": text[:100]}, instruction.escape)

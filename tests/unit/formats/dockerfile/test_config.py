@@ -1,9 +1,11 @@
 """What instructions change in the configuration of an image."""
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from prism_client.aio.building.stage import StageBuilder
 from prism_formats.dockerfile.config import apply
 from prism_formats.dockerfile.parser import DockerfileError, parse
 
@@ -62,3 +64,21 @@ def test_a_configuration_that_grows_too_much_is_refused() -> None:
     variables = " ".join(f"B{number}=$A" for number in range(5000))
     with pytest.raises(DockerfileError, match="more than 1 MiB"):
         changed({"Env": [f"A={'x' * 500}"]}, f"LABEL {variables}")
+
+
+def test_the_ports_of_all_instructions_have_one_limit() -> None:
+    with pytest.raises(DockerfileError, match=r"line 5: .* 131,070 ports"):
+        changed({}, "EXPOSE 1-32767\n" * 5)
+
+
+def test_each_stage_of_a_build_has_this_limit() -> None:
+    image = {"config": {"ExposedPorts": {"80/tcp": {}}}}
+    builder = StageBuilder(Mock(), image, {}, Mock(), 1, print)
+    most, one = parse("EXPOSE 1-65535 1-65535\nEXPOSE 1")
+    builder.copy().skip(one, {}, {})  # a dry run does not count
+    builder.skip(most, {}, {})
+    with pytest.raises(DockerfileError, match="131,070 ports"):
+        builder.skip(one, {}, {})
+    builder.begin_stage()
+    builder.skip(one, {}, {})
+    assert len(image["config"]["ExposedPorts"]) == 1
