@@ -22,10 +22,14 @@ Result = TypeVar("Result")
 _TURN_S: Final = 0.01
 #: What a turn takes beyond this time follows as a pause, because others need many iterations.
 _LONG_TURN_S: Final = 0.03
+#: The same while no other payer competes. Ordinary calls never reach it, so they lose no time.
+_LONG_TURN_ALONE_S: Final = 0.15
+#: Payers compete for this time after the steps of two of them have followed each other.
+_COMPETITION_S: Final = 2.0
 #: The cause of a long turn can also be the garbage collector, or a busy machine.
 _PAUSE_MAX_S: Final = 0.1
-#: Steps that are woken for one turn. About this many small ones fit into it.
-_WOKEN_MAX: Final = 128
+#: Steps that are woken for one turn. About this many of the smallest ones fit into it.
+_WOKEN_MAX: Final = 512
 #: Accounts that are kept. A tenant whose account was evicted gets a new one for its next call.
 _PAYERS_MAX: Final = 4096
 
@@ -44,9 +48,16 @@ class Payer:
         self._waiting: deque[asyncio.Future[None]] = deque()
         #: Steps that were woken, but did not fit into the turn. They keep their places.
         self._left_over: list[asyncio.Future[None]] = []
+        #: How many steps were woken for the current turn, and the limit for that.
+        self._woken = 0
+        self._woken_max = _WOKEN_MAX
 
     def spend(self, time_s: float) -> None:
         """Charge the time of a step."""
+        if _step.last_payer is not self:
+            if _step.last_payer is not None:
+                _step.competition_end_s = perf_counter() + _COMPETITION_S
+            _step.last_payer = self
         self.spent_s += time_s
         if self.spent_s >= _TURN_S and not self.must_wait:
             self.must_wait = True
@@ -61,29 +72,38 @@ class Payer:
             yield from turn
 
     def _end_turn(self) -> None:
-        if self.spent_s > _LONG_TURN_S:
-            self._loop.call_later(min(self.spent_s - _LONG_TURN_S, _PAUSE_MAX_S), self._begin_turn)
+        long_s = _LONG_TURN_S if perf_counter() < _step.competition_end_s else _LONG_TURN_ALONE_S
+        if self.spent_s > long_s:
+            self._loop.call_later(min(self.spent_s - long_s, _PAUSE_MAX_S), self._begin_turn)
         else:
             self._begin_turn()
 
     def _begin_turn(self) -> None:
         self.spent_s = 0.0
         self._waiting.extendleft(reversed(self._left_over))
-        self._left_over.clear()
-        for _ in range(min(len(self._waiting), _WOKEN_MAX)):
+        # Waking a step in vain takes time, so the last turn shows how many will fit.
+        if self._left_over or self._woken == self._woken_max:
+            served = max(self._woken - len(self._left_over), 0)
+            self._woken_max = min(served + served // 4 + 2, _WOKEN_MAX)
+        self._woken = min(len(self._waiting), self._woken_max)
+        for _ in range(self._woken):
             if not (turn := self._waiting.popleft()).cancelled():
                 turn.set_result(None)
-        self.must_wait = bool(self._waiting)
+        # New steps must not use up this turn too, before those that were left over.
+        self.must_wait = bool(self._waiting or self._left_over)
+        self._left_over.clear()
         if self.must_wait:
             self._loop.call_soon(self._end_turn)
 
 
 class _Step:
-    """The metered step that is running."""
+    """The metered step that is running, and who has paid for earlier ones."""
 
     def __init__(self) -> None:
         #: When it should let others run; infinite if there is no such step.
         self.end_s = math.inf
+        self.last_payer: Payer | None = None
+        self.competition_end_s = -math.inf
 
 
 _step: Final = _Step()
@@ -109,7 +129,7 @@ def charge_to(name: str) -> None:
 @types.coroutine
 def metered(work: Coroutine[Any, Any, Result]) -> Generator[Any, None, Result]:
     """Await a coroutine in the turns of its payer. Tasks that it starts are not metered."""
-    # An exception from the task, such as its cancellation. It does not wait for a turn.
+    # The error of an awaited future, or a cancellation. Only the latter does not wait for a turn.
     thrown: BaseException | None = None
     while True:
         began_s = perf_counter()
@@ -124,7 +144,12 @@ def metered(work: Coroutine[Any, Any, Result]) -> Generator[Any, None, Result]:
             if (account := payer.get()) is not None:
                 account.spend(perf_counter() - began_s)
         try:
-            yield awaited
+            try:
+                # The wait for a turn replaces `sleep(0)`, which yields None.
+                if awaited is not None or account is None or not account.must_wait:
+                    yield awaited
+            except Exception as error:  # noqa: BLE001 - the coroutine gets it
+                thrown = error
             if account is not None and account.must_wait:
                 yield from account.wait()
         except GeneratorExit:

@@ -5,6 +5,7 @@ import contextlib
 import itertools
 from collections.abc import Coroutine
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -34,6 +35,8 @@ class Work(list[int]):
 def work(monkeypatch: pytest.MonkeyPatch) -> Work:
     work = Work()
     monkeypatch.setattr(loop_turns, "perf_counter", work.now_s)
+    monkeypatch.setattr(f"{loop_turns.__name__}._step.last_payer", None)
+    monkeypatch.setattr(f"{loop_turns.__name__}._step.competition_end_s", 0.0)
     return work
 
 
@@ -93,3 +96,43 @@ async def test_the_large_message_of_an_agent_does_not_wait_for_those_of_tenants(
     for call in calls:
         call.cancel()
     await asyncio.wait(calls)
+
+
+async def test_a_long_call_does_not_starve_the_other_calls_of_its_tenant(work: Work) -> None:
+    long_call = start("a", loop_turns.collect(map(work.append, range(100))))
+    await asyncio.gather(long_call, start("a", work.step(-1)))
+    assert work.index(-1) <= 12
+
+
+async def test_calls_whose_futures_fail_take_turns_too(work: Work) -> None:
+    answer: asyncio.Future[None] = asyncio.Future()
+
+    async def call(number: int) -> None:
+        with pytest.raises(ConnectionError):
+            await answer
+        work.append(number)
+
+    ended = asyncio.gather(*(start("a", call(number)) for number in range(100)))
+    await asyncio.sleep(0)
+    answer.set_exception(ConnectionError())
+    assert await work.most_in_an_iteration(ended) <= 6
+
+
+async def test_few_calls_are_woken_in_vain(work: Work) -> None:
+    loop = asyncio.get_running_loop()
+    with patch.object(loop, "create_future", wraps=loop.create_future) as waits:
+        await asyncio.gather(*(start("a", work.step(number)) for number in range(300)))
+    assert 200 < waits.call_count < 1200
+
+
+@pytest.mark.parametrize("other", ["a", "b"])
+async def test_a_pause_follows_a_long_turn_only_if_tenants_compete(work: Work, other: str) -> None:
+    async def call() -> None:
+        work.extend(range(10))
+        await work.step(0)
+
+    loop = asyncio.get_running_loop()
+    await start(other, work.step(0))
+    with patch.object(loop, "call_later", wraps=loop.call_later) as pauses:
+        await start("a", call())
+    assert pauses.called == (other != "a")

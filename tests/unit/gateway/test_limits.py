@@ -16,7 +16,7 @@ from prism_contract.errors import InvalidArgumentError, UnauthenticatedError
 from prism_contract.limits import MIB
 from prism_gateway.e2b.api.network import make_network
 from prism_gateway.e2b.envd import bodies, connect, watchers
-from prism_gateway.e2b.fields import parse_object
+from prism_gateway.e2b.fields import parse_object, read_fields
 from prism_gateway.json_limits import check_json, parse_json
 from prism_gateway.ports.headers import to_client
 from prism_gateway.responses import BodyMemory, RefusedError, read_body
@@ -117,6 +117,18 @@ async def test_no_large_message_of_a_websocket_is_parsed_for_a_wrong_token() -> 
     receive = AsyncMock(side_effect=[{"type": "websocket.receive", "text": it} for it in texts])
     await SocketCall(call, {}, is_binary=False).serve(receive, send := AsyncMock())
     send.assert_called_with({"type": "websocket.close", "code": 4401})
+
+
+@pytest.mark.parametrize(
+    ("size", "error"), [(16_384, InvalidArgumentError), (16_385, UnauthenticatedError)]
+)
+async def test_no_large_body_of_e2b_is_parsed_for_a_wrong_token(
+    size: int, error: type[Exception]
+) -> None:
+    connection = Mock(call=AsyncMock(side_effect=UnauthenticatedError("the token is wrong")))
+    receive = AsyncMock(return_value={"type": "http.request", "body": b"x" * size})
+    with pytest.raises(error):
+        await read_fields(Mock(receive=receive), connection)
 
 
 async def test_open_stream_needs_no_memory_for_its_first_message() -> None:
