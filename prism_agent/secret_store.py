@@ -95,6 +95,10 @@ class SecretStore:
         """Return the values of a sandbox's secrets. Secrets that have not arrived are omitted."""
         return [self._values[use.name] for use in spec.secrets if use.name in self._values]
 
+    def readable_values(self, spec: sandbox_pb2.SandboxSpec) -> list[str]:
+        """Like `values`, without the secrets for hosts."""
+        return [self._values[use.name] for use in self.readable(spec) if use.name in self._values]
+
     def readable(self, spec: sandbox_pb2.SandboxSpec) -> list[sandbox_pb2.SecretUse]:
         """Return the secrets whose values a sandbox can read, the longest value first."""
         uses = (use for use in spec.secrets if not use.hosts)

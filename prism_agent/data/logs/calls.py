@@ -5,7 +5,7 @@ message, so only the last one counts. Functions block, and raise like `LogReader
 """
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -42,6 +42,19 @@ def parse(kind: type[_Message], data: bytes) -> _Message:
 def finished_call(entry: Entry) -> pb.FinishedCall:
     """Return the call that has ended with a step."""
     return pb.FinishedCall(key=entry.call, step=entry.number, time_ms=entry.time_ms)
+
+
+def latest_calls(log: LogReader, stream: str, wanted: Container[int]) -> list[pb.FinishedCall]:
+    """Return the finished calls with wanted keys, and the latest ones. Does not block.
+
+    They are in order. There is one more than a sandbox keeps, so it learns what it has forgotten.
+    """
+    keys = log.column(stream, segment.ENTRY_CALL)
+    found: dict[int, int] = {}
+    for position, key in zip(reversed(range(len(keys))), reversed(keys), strict=True):
+        if key and (len(found) <= CALLS_KEPT_MAX or key in wanted):
+            found.setdefault(key, position)
+    return [finished_call(log.entry_at(stream, it)) for it in reversed(found.values())]
 
 
 def find_calls(

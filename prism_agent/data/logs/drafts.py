@@ -19,7 +19,7 @@ from prism_agent.data.logs import segment, steps
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import LocalReplica, StoredReplica
 from prism_agent.data.logs.segment import TEXT_BYTES_MAX, Entry, Place, compress, damaged
-from prism_agent.data.workers.allowance import require_worker
+from prism_agent.data.workers.allowance import check_allowance, require_worker
 from prism_agent.data.workers.jobs import Grant, job, request
 from prism_agent.data.workers.runner import JobRunner
 from prism_daemon_base.bitmaps import has_bit
@@ -129,6 +129,7 @@ class _Copier:
                     done += 1
 
     def _salvage(self, digest: bytes, place: Place, size_max: int) -> bytes | None:
+        check_allowance()  # the error may have been a cancellation
         frame = self._target.read_signed(place)
         with contextlib.suppress(OSError):
             return segment.decode_frame(frame, digest, size_max)

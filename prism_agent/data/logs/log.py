@@ -1,11 +1,15 @@
 """Reads a log, and appends to one. Methods block, and are thread-safe."""
 
+import bisect
 import contextlib
 import errno
 import os
+import struct
 import threading
+from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import takewhile
+from functools import partial
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import Final
 
@@ -159,10 +163,20 @@ class LogReader:
         """Return the steps of a stream, each as an `ENTRY`. Does not block."""
         return bytes(self._index.get(stream, b""))
 
-    def _latest_first(self, stream: str) -> Iterator[Entry]:
-        data = self._index.get(stream, b"")
-        for end in range(len(data), 0, -ENTRY.size):
-            yield Entry._make(ENTRY.unpack(data[end - ENTRY.size : end]))
+    def entry_at(self, stream: str, position: int) -> Entry:
+        """Return one item of `entries`. Does not block."""
+        return _entry_at(self._index[stream], position)
+
+    def column(self, stream: str, field: struct.Struct) -> Sequence[int]:
+        """Return one field of all `entries`, in a fraction of their time. Does not block."""
+        return array("Q", chain.from_iterable(field.iter_unpack(self.index_of(stream))))
+
+    def _latest_first(self, stream: str, last_step: int | None = None) -> Iterator[Entry]:
+        entry_at = partial(_entry_at, data := self._index.get(stream, bytearray()))
+        count = len(data) // ENTRY.size
+        if last_step is not None:
+            count = bisect.bisect_right(range(count), last_step, key=lambda it: entry_at(it).number)
+        return map(entry_at, reversed(range(count)))
 
     @property
     def lost_before(self) -> int:
@@ -171,9 +185,8 @@ class LogReader:
 
     def may_lack_data(self, stream: str, step: int) -> bool:
         """Return whether the files of a step may need data that was lost. Does not block."""
-        entries = self._latest_first(stream) if self.losses else ()
-        checkpoints = (it for it in entries if it.flags & segment.CHECKPOINT)
-        checkpoint = next((it for it in checkpoints if it.number <= step), None)
+        entries = self._latest_first(stream, step) if self.losses else ()
+        checkpoint = next((it for it in entries if it.flags & segment.CHECKPOINT), None)
         return checkpoint is not None and checkpoint.segment < self.lost_before
 
     def records(self, entries: Sequence[Entry]) -> Iterator[bytes]:
@@ -322,7 +335,7 @@ class LogWriter(LogReader):
 
     def segments_for(self, stream: str, step: int) -> int:
         """Return how many segments make a stream count up to a step, or `NEVER`. Does not block."""
-        entry = next((it for it in self._latest_first(stream) if it.number <= step), None)
+        entry = next(self._latest_first(stream, step), None)
         if entry is None:
             return 0
         return max(entry.segment + 1, self.packs.segments_for(stream, step), self._earlier_segments)
@@ -530,7 +543,7 @@ class LogWriter(LogReader):
         sent = self._sent_segments_max
         held = {}
         for stream, step in self.first_unsent(self._index, sent).items():
-            if next(it for it in self._latest_first(stream) if it.number <= step).segment < sent:
+            if next(self._latest_first(stream, step)).segment < sent:
                 held[stream] = step
         self.losses = (*earlier, Loss(self._number + 1, sent, held))
 
@@ -596,6 +609,10 @@ class LogWriter(LogReader):
         """Refuse all further appends, because the log is removed."""
         with self._commit_lock, self._lock:
             self._is_removed = True
+
+
+def _entry_at(index: bytearray, position: int) -> Entry:
+    return Entry._make(ENTRY.unpack(index[position * ENTRY.size : (position + 1) * ENTRY.size]))
 
 
 def _losses_in(footers: Iterable[Footer]) -> tuple[Loss, ...]:

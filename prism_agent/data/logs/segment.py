@@ -60,6 +60,9 @@ IS_ORIGIN: Final = 1 << 14
 #: With `HAS_FILES`: some directories are left out. Diffs work, but nothing can start from the step.
 IS_CUT: Final = 1 << 15
 ENTRY: Final = struct.Struct("<QHiQQIII16sQQQ")
+#: Only the flags of an `ENTRY`, and only its call.
+ENTRY_FLAGS: Final = struct.Struct(f"<8xH{ENTRY.size - 10}x")
+ENTRY_CALL: Final = struct.Struct(f"<{ENTRY.size - 8}xQ")
 #: Whether the frame has an entry, and the size and the CRC-32 of its data.
 FRAME: Final = struct.Struct("<?II")
 _TRAILER: Final = struct.Struct("<64sI")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from prism_agent.data.workers import allowance
-from prism_agent.data.workers.allowance import NeedsWorkerError, run_within
+from prism_agent.data.workers.allowance import run_within
 
 #: Each job may use this part of the allowance. A worker would save the agent little of that.
 _FREE_PART: Final = 0.1
@@ -19,7 +19,10 @@ _Result = TypeVar("_Result")
 
 
 class AgentShares:
-    """A token bucket of CPU time for each project, and a limit of concurrent jobs. Thread-safe."""
+    """A token bucket of CPU time for each project, and a limit of concurrent jobs. Thread-safe.
+
+    Beyond either, a job still gets its free part, because a runner never returns from a worker.
+    """
 
     def __init__(self, jobs_max: int) -> None:
         self._jobs_max = jobs_max
@@ -31,11 +34,10 @@ class AgentShares:
     def run(self, project: str, work: Callable[[], _Result]) -> _Result:
         """Run a job in this thread. Raises a NeedsWorkerError if it exceeds the project's share."""
         with self._lock:
-            if self._running[project] >= self._jobs_max:
-                raise NeedsWorkerError
+            has_room = self._running[project] < self._jobs_max
             self._running[project] += 1
             used_s = (self._full_s.get(project, 0.0) - time.monotonic()) * _CORE_SHARE
-        part = 1.0 if used_s < BURST_CPU_S else _FREE_PART
+        part = 1.0 if has_room and used_s < BURST_CPU_S else _FREE_PART
         began_s = time.thread_time()
         try:
             return run_within(part * allowance.SMALL_BYTES, part * allowance.SMALL_CPU_S, work)

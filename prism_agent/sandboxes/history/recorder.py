@@ -21,7 +21,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs import segment
-from prism_agent.data.logs.calls import finished_call, stream_of_calls
+from prism_agent.data.logs.calls import latest_calls, stream_of_calls
 from prism_agent.data.logs.log import LogWriter
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.logs.tracker import Changes
@@ -155,21 +155,27 @@ class Recorder:
     def _continue_stream(self) -> None:
         """Find the steps that an earlier agent process has stored."""
         try:
-            entries = self._open_log().entries(self.stream.id)
+            log = self._open_log()
         except (OSError, PrismError) as error:
             self.gap = f"its log cannot be read: {error}"
             return
-        for entry in entries:
-            self.next_number = entry.number + 1
-            self.has_ended = bool(entry.flags & segment.END)
-            self.gap = None if entry.flags & segment.HAS_FILES else "its files were not recorded"
-            if not self.gap:
-                self._appender.files_number = entry.number
-            if entry.call:
-                self.calls.finish(finished_call(entry))
-            if entry.flags & segment.IS_CUT:
-                self.gap = CUT
-        has_ended = bool(entries) and self.has_ended
+        stream = self.stream.id
+        # A stream can have millions of steps, so only a few of them are decoded.
+        if last := log.last_entry(stream):
+            self.next_number = last.number + 1
+            self.has_ended = bool(last.flags & segment.END)
+            self.gap = CUT if last.flags & segment.IS_CUT else None
+            if last.flags & segment.HAS_FILES:
+                self._appender.files_number = last.number
+            else:
+                self.gap = "its files were not recorded"
+                flags = log.column(stream, segment.ENTRY_FLAGS)
+                if (position := bytes(it & segment.HAS_FILES > 0 for it in flags).rfind(1)) >= 0:
+                    self._appender.files_number = log.entry_at(stream, position).number
+        if self.is_restorable:
+            for call in latest_calls(log, stream, {*self.calls.open, *self.calls.interrupted}):
+                self.calls.finish(call)
+        has_ended = last is not None and self.has_ended
         is_rebooted = self.handle.record.boot_id != boot_id()
         # Callers may know the numbers of steps that the reboot has lost. A recovery tells them.
         if is_rebooted and not (has_ended or self.is_restorable):
@@ -358,7 +364,7 @@ class Recorder:
     def exec_begins(self, exec_: Exec) -> None:
         """Note the start of an exec."""
         if self.handle.spec.secrets:
-            self._appender.redactor.learn(self._node.secrets.values(self.handle.spec))
+            self._appender.redactor.learn(self._node.secrets.readable_values(self.handle.spec))
         if not (exec_.record.helper or _is_in_background(exec_)):
             self._begin(exec_)
 
@@ -659,7 +665,8 @@ class Recorder:
             with contextlib.suppress(PrismError):
                 await self._node.secrets.wait(spec)
             redactor = self._appender.redactor
-            redactor.learn(values := self._node.secrets.values(spec))
+            # No secrets for hosts: workers would get them, and cut texts would confirm guesses.
+            redactor.learn(values := self._node.secrets.readable_values(spec))
             redactor.is_complete = len(values) >= sum(not use.hosts for use in spec.secrets)
 
     async def _store(self) -> list[PendingStep]:

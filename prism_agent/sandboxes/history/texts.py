@@ -199,15 +199,25 @@ class Redactor:
     ) -> _Result:
         if (hidden := self._hidden) is None:
             raise _NotRedactedError
-        runner = JobRunner(self._project)
         try:
-            with contextlib.suppress(WorkerLostError):  # no client could repeat a step
-                return runner.call(work, hidden, *arguments)
-            return runner.call(work, hidden, *arguments)
-        except (OSError, WorkerLostError) as error:
+            return _run_job(self._project, work, hidden, *arguments)
+        except OSError as error:
             extra = {"project": self._project, "error": str(error)}
             logger.warning("texts are left out, because they were not redacted", extra=extra)
             raise _NotRedactedError from None
+
+
+def _run_job(
+    project: str, work: Callable[[*_Arguments], _Result], *arguments: *_Arguments
+) -> _Result:
+    """Run a job, and repeat it once if its worker is lost. Raises an OSError."""
+    runner = JobRunner(project)
+    with contextlib.suppress(WorkerLostError):  # no client could repeat a step
+        return runner.call(work, *arguments)
+    try:
+        return runner.call(work, *arguments)
+    except WorkerLostError as error:
+        raise OSError(errno.EIO, error.message) from None
 
 
 @job(cpu_s=_WORKER_CPU_S)
@@ -295,10 +305,7 @@ def read_parts(
         arguments = OpenFile(ring.fileno()), header.head, header.sequence, size_min
         if project is None or header.head <= _SMALL_RING_BYTES:
             return _read_records(*arguments), header
-        try:
-            return JobRunner(project).call(_read_records, *arguments), header
-        except WorkerLostError as error:
-            raise OSError(errno.EIO, error.message) from None
+        return _run_job(project, _read_records, *arguments), header
 
 
 @job(cpu_s=_WORKER_CPU_S)

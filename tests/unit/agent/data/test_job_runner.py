@@ -230,10 +230,12 @@ async def test_a_job_in_a_worker_ends_with_its_call(
 
 def test_a_project_has_only_a_few_small_jobs_in_the_agent() -> None:
     own = shares.AgentShares(1)
-    assert own.run("red", lambda: own.run("blue", os.getpid))
+    medium = partial(process_for, MIB // 2)
+    assert own.run("red", lambda: own.run("blue", medium))
     with pytest.raises(allowance.NeedsWorkerError):
-        own.run("red", lambda: own.run("red", os.getpid))
-    assert own.run("red", os.getpid)
+        own.run("red", lambda: own.run("red", medium))
+    assert own.run("red", lambda: own.run("red", os.getpid)), "a tiny job stays"
+    assert own.run("red", medium)
 
 
 def test_a_project_that_has_used_its_share_keeps_only_tiny_jobs_in_the_agent(
