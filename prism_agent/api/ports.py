@@ -14,6 +14,7 @@ from prism_agent.guest.ports.forward import PortForward
 from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError, WrongStateError
+from prism_daemon_base import loop_turns
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Port numbers have 16 bits. A larger number is refused.
@@ -121,7 +122,11 @@ class BackgroundTask:
 
     async def __aenter__(self) -> None:
         await self._group.__aenter__()
-        self._task = self._group.create_task(self._work)
+        self._task = self._group.create_task(self._run())
+        self._task.add_done_callback(lambda _: self._work.close())  # it may never have started
+
+    async def _run(self) -> None:
+        await loop_turns.metered(self._work)
 
     async def __aexit__(self, *exc_info: Any) -> None:
         self._task.cancel()

@@ -102,6 +102,7 @@ class Agent:
             CallMetrics(registry),
             identify=check.identify,
             audit=settings.audit,
+            is_metered=True,
         )
         # Bind first, so that a port that is in use is reported before anything else happens.
         self.listening = check.address = server.bind()

@@ -53,6 +53,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.image_names import split_owner
+from prism_daemon_base import loop_turns
 from prism_daemon_base.capabilities import Capability, explain_unsupported
 from prism_daemon_base.limit_use import LimitUse
 
@@ -393,6 +394,8 @@ class SandboxAccess:
         if sandbox is None or sandbox.phase is Phase.DELETED:
             text = f"sandbox {sandbox_id} is not on this node"
             raise NotFoundError(text, field="sandbox", metadata=_ENDED_METADATA)
+        # From here on the project pays for the call, also if a control node has forwarded it.
+        loop_turns.charge_to(sandbox.wanted.project)
         if phases is not None and sandbox.phase is Phase.DELETING:
             raise SandboxGoneError(f"sandbox {sandbox_id} was deleted")
         if phases is not None and sandbox.is_frozen:

@@ -413,6 +413,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
             if self._sent is None or self._sent.done():
                 self._sent = asyncio.get_running_loop().create_future()
             await asyncio.shield(self._sent)
+        elif loop_turns.is_over():
+            await asyncio.sleep(0)
 
     async def send_initial_metadata(
         self, initial_metadata: Iterable[tuple[str, str | bytes]]

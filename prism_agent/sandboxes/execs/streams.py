@@ -23,6 +23,7 @@ from prism_contract.errors import (
     SandboxGoneError,
     SandboxSavedError,
 )
+from prism_daemon_base import loop_turns
 
 #: The number of bytes that are first read from the end of a ring. If they contain too few lines,
 #: the next attempt reads four times as much.
@@ -185,6 +186,7 @@ async def _follow_ring(
     offset = ring.header().tail
     execs.set_reader_offset(exec_, token, offset)
     while True:
+        await loop_turns.checkpoint()
         check()
         outputs, offset = ring.read(offset)
         if outputs:
@@ -235,6 +237,7 @@ async def stream_logs(
     """
     if request.tail_lines < 0:
         raise InvalidArgumentError("tail_lines: must not be negative", field="tail_lines")
+    await loop_turns.checkpoint()
     since_s = request.since.ToNanoseconds() / 1e9
     positions: defaultdict[str, LogPosition] = defaultdict(LogPosition)
     if request.HasField("tail_lines"):
