@@ -49,7 +49,7 @@ async def test_readers_of_tiny_records_take_turns(tmp_path: Path) -> None:
             await neighbour.exec(["true"], check=True)
             waited_s.append(time.monotonic() - began_s)
             used_s.append(agent.cpu_times().user - before_s)
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.05)  # spreads the samples over the flood
         print(f"the longest command: {max(waited_s):.2f} s; CPU time: {max(used_s):.2f} s")
         assert (await anext(aiter(readers[0]))).data == b"."
         assert max(used_s) < 2
