@@ -122,6 +122,7 @@ _READERS: Final[dict[bytes, Callable[[IO[bytes]], Any]]] = {
     b"BZh": _read_bzip2,
     b"\xfd7zXZ\0": XzFile,
 }
-_ZSTD: Final = b"\x28\xb5\x2f\xfd"
+#: A frame with data, or one of the 16 kinds of skippable frames (RFC 8878, section 3.1).
+_ZSTD: Final = (b"\x28\xb5\x2f\xfd", *(bytes((0x50 + it, 0x2A, 0x4D, 0x18)) for it in range(16)))
 #: This much of a file is read to recognize its compression. It covers each magic number above.
 _START_BYTES: Final = 8

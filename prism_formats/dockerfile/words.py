@@ -239,5 +239,6 @@ def _translate(pattern: list[str], is_longest: bool) -> str:
     if not others:
         return first
     # Each star except the last can match as little as possible, without backtracking.
-    middle = "".join(f"(?>.*?{part})" for part in others[:-1])
+    # Python 3.10 has no atomic groups, so a lookahead and a backreference stand in for each.
+    middle = "".join(f"(?=(?P<g{i}>.*?{part}))(?P=g{i})" for i, part in enumerate(others[:-1]))
     return f"{first}{middle}.*{'' if is_longest else '?'}{others[-1]}"

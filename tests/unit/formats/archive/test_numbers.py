@@ -99,6 +99,8 @@ def test_only_compressions_with_a_magic_number_pass() -> None:
         check_archive(io.BytesIO(data), 1 << 20)
     with pytest.raises(ValueError, match="lzma"):
         check_archive(io.BytesIO(lzma.compress(archive, lzma.FORMAT_ALONE, preset=0)), 1 << 20)
+    with pytest.raises(ValueError, match="zstd"):  # Python 3.14 would skip this frame
+        check_archive(io.BytesIO(b"\x5f\x2a\x4d\x18" + archive[4:]), 1 << 20)
 
 
 def test_harbor_gets_no_archive_that_never_ends_or_is_too_large(tmp_path: Path) -> None:
