@@ -21,6 +21,8 @@ import threading
 import time
 from typing import Final, NamedTuple
 
+from prism_agent.linux.missing_calls import add_missing_calls
+
 #: The packet that carries a descriptor.
 CONNECTION_PACKET: Final = b"\0"
 #: Enough for a `Contact` with hundreds of addresses.
@@ -174,6 +176,7 @@ def _is_stopped(pid: int) -> bool:
 
 
 def _main() -> None:
+    add_missing_calls()
     times = SharedTimes(sys.stdout.fileno())
     keeper = Keeper(times)
     threading.excepthook = lambda _: os._exit(1)  # the agent starts another keeper
