@@ -168,7 +168,8 @@ class AgentService(PortService):
         # Finish the iterator if possible: an unfinished generator needs a task that closes it.
         only_reads = context.is_fully_read and await anext(request_iterator, None) is None
         if (gate := self._sandboxes.histories.gate(start.sandbox)) is not None:
-            with closing(GatedCommand(gate, start.received)) as command:
+            command = GatedCommand(gate, start.received)
+            with closing(command), command.execs.keeping_output(start):
                 try:
                     async for response in self._exec_gated(command, start, request_iterator):
                         yield response
@@ -177,18 +178,19 @@ class AgentService(PortService):
                     raise
             return
         execs = await self._prepare(start)
-        exec_ = await execs.start(start)
-        started = _started_response(exec_)
-        is_complete = start.inline_result and streams.add_result(exec_, started.started)
-        yield started
-        if is_complete or start.detach:
-            return
-        if only_reads and not start.skip_unread_output:
-            responses = streams.follow(execs, exec_, 0)
-        else:
-            responses = _stream(execs, exec_, 0, request_iterator, start)
-        async for response in responses:
-            yield response
+        with execs.keeping_output(start):
+            exec_ = await execs.start(start)
+            started = _started_response(exec_)
+            is_complete = start.inline_result and streams.add_result(exec_, started.started)
+            yield started
+            if is_complete or start.detach:
+                return
+            if only_reads and not start.skip_unread_output:
+                responses = streams.follow(execs, exec_, 0)
+            else:
+                responses = _stream(execs, exec_, 0, request_iterator, start)
+            async for response in responses:
+                yield response
 
     async def _prepare(self, start: sandbox_pb2.ExecStart) -> ExecManager:
         """Return the execs of a sandbox, as soon as it can take a command."""

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from signal import SIGKILL
 
@@ -82,6 +83,14 @@ class ExecManager(ExecTracker):
             self._drop(exec_)
             raise start_error(exec_.start_errno, exec_.record)
         return exec_
+
+    def keeping_output(self, start: sandbox_pb2.ExecStart) -> AbstractContextManager[None]:
+        """Keep the output of a request during a block. A request without an id gets one.
+
+        Hundreds of other execs can end while a call waits for its turn, before its first read.
+        """
+        start.request_id = start.request_id or generate_id("rq")
+        return self._table.keeping_output(start.request_id)
 
     async def start_main(self) -> Exec:
         """Start the command of the sandbox's image as the exec `main`, and return this exec.

@@ -2,6 +2,8 @@
 
 import contextlib
 import logging
+from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -53,6 +55,8 @@ class ExecTable:
         self._still_writable: dict[int, Exec] = {}
         #: Execs whose output was deleted. Their request id and exit status are still known.
         self._without_output: dict[int, Exec] = {}
+        #: The number of calls in `keeping_output`, by request id.
+        self._callers = Counter[str]()
         #: Execs whose record has changed, and could not be written.
         self._unsaved: list[Exec] = []
         self._ring_store = ring_store
@@ -182,6 +186,16 @@ class ExecTable:
                     extra={"path": str(self._ring_store.records), "error": str(error)},
                 )
 
+    @contextlib.contextmanager
+    def keeping_output(self, request_id: str) -> Iterator[None]:
+        """Keep `prune` from deleting the output of a request during the block."""
+        self._callers[request_id] += 1
+        try:
+            yield
+        finally:
+            if others := self._callers.pop(request_id) - 1:
+                self._callers[request_id] = others
+
     def prune(self) -> None:
         """Delete the oldest output of ended execs, and later the records, to stay within limits.
 
@@ -201,12 +215,12 @@ class ExecTable:
                 del self._growing[number]
         bytes_max = self._ring_store.kept_bytes_max()
         while len(self._with_output) > limits.EXECS_KEPT_MAX or self._output_bytes > bytes_max:
-            oldest = _first_without_readers(self._with_output)
+            oldest = self._first_unused(self._with_output)
             if oldest is None:
                 break
             self._delete_output(oldest)
         while len(self._with_output) + len(self._without_output) > limits.REQUESTS_KEPT_MAX:
-            oldest = _first_without_readers(self._without_output)
+            oldest = self._first_unused(self._without_output)
             if oldest is None:
                 break
             self.remove(oldest)
@@ -251,7 +265,7 @@ class ExecTable:
             self._stale.add(number - number % EXECS_PER_FILE)
         self._without_output[number] = exec_
 
-
-def _first_without_readers(execs: dict[int, Exec]) -> Exec | None:
-    """Return the first exec that no client follows, or None."""
-    return next((exec_ for exec_ in execs.values() if not exec_.readers), None)
+    def _first_unused(self, execs: dict[int, Exec]) -> Exec | None:
+        """Return the first exec that no client follows or waits for, or None."""
+        unread = (exec_ for exec_ in execs.values() if not exec_.readers)
+        return next((it for it in unread if it.record.request_id not in self._callers), None)
