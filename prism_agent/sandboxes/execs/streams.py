@@ -154,6 +154,9 @@ async def follow(
                     # Skipped output never waits for the client. A compromised guest kernel can
                     # produce such output endlessly, which would block the event loop.
                     await asyncio.sleep(0)
+        elif exec_.header is not None and exec_.header.sequence > after_sequence:
+            # The output was deleted. The gap in the sequence numbers tells the client.
+            yield encode_output(exec_.header.sequence, sandbox_pb2.OUTPUT_STREAM_STDOUT, ())
         status = exec_.exit()
         if status is None and execs.is_saved:
             raise SandboxSavedError("the command is saved with its sandbox, and resumes with it")

@@ -1,14 +1,18 @@
 """Which output and records of ended execs are kept."""
 
+import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.guest.supervisor.output_store import RingStore
 from prism_agent.guest.supervisor.protocol import Reason, RingHeader, State
 from prism_agent.sandboxes.execs.exec import Exec, request_digest
+from prism_agent.sandboxes.execs.streams import follow
 from prism_agent.sandboxes.execs.table import ExecTable
 from tests.unit.agent.fakes import make_exec
 
@@ -166,3 +170,15 @@ def test_half_written_record_leaves_the_previous_one_valid(tmp_path: Path) -> No
     again = ExecTable(RingStore(tmp_path))
     assert again.all() == []
     assert again.next_number == 2
+
+
+@pytest.mark.parametrize(("after_sequence", "sequences"), [(0, [7]), (7, [])])
+async def test_a_client_learns_that_output_which_it_lacks_was_deleted(
+    tmp_path: Path, after_sequence: int, sequences: list[int]
+) -> None:
+    exec_ = end(start(ExecTable(RingStore(tmp_path)), tmp_path))
+    exec_.header = replace(header(State.DRAINED), sequence=7)
+    os.unlink(exec_.ring_path)
+    *outputs, last = [it async for it in follow(Mock(ended=False), exec_, after_sequence)]
+    assert [sandbox_pb2.ExecResponse.FromString(it).output.sequence for it in outputs] == sequences
+    assert last.HasField("exit")
