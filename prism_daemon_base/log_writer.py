@@ -24,6 +24,8 @@ QUEUE_BYTES_MAX: Final = 4 * MIB
 _EXIT_TIMEOUT_S: Final = 2.0
 #: The thread pauses after it has emptied the queue, so that it does not take the GIL for each line.
 _PAUSE_S: Final = 0.005
+#: In the long run, writes wait for a slow reader for at most this part of the time between them.
+_WAITING_SHARE: Final = 0.25
 #: How many old files a rotation keeps.
 _OLD_FILES: Final = 3
 
@@ -137,8 +139,8 @@ class StreamWriter(_Writer):
     Args:
         name: The name of the log.
         descriptor: The destination.
-        timeout_s: How long a write waits for the reader. After a timeout, no write waits until
-            the queue is empty again.
+        timeout_s: How long a burst of writes waits for the reader. After a timeout, no write waits
+            until the queue is empty again.
     """
 
     #: Up to this size, a pipe does not mix the writes of several processes.
@@ -147,6 +149,9 @@ class StreamWriter(_Writer):
     def __init__(self, name: str, descriptor: int, *, timeout_s: float = 0.0) -> None:
         super().__init__(name, descriptor)
         self._timeout_s = timeout_s
+        #: A token bucket: the time that writes may still wait, as of `_waited_s`.
+        self._budget_s = timeout_s
+        self._waited_s = time.monotonic()
         self._is_blocking = True
         with contextlib.suppress(OSError):  # it is closed
             self._is_blocking = not _make_non_blocking(descriptor)
@@ -158,7 +163,9 @@ class StreamWriter(_Writer):
     def _write_at_once(self, data: bytes) -> bytes:
         if self._is_blocking and os.isatty(self._descriptor):
             return data  # a writable terminal may have room for only one byte
-        end_s = time.monotonic() + self._timeout_s
+        now_s = time.monotonic()
+        budget_s = self._budget_s + _WAITING_SHARE * (now_s - self._waited_s)
+        end_s = now_s + min(budget_s, self._timeout_s)
         with contextlib.suppress(OSError):  # the thread tries again
             if not self._is_blocking:
                 with contextlib.suppress(BlockingIOError):
@@ -169,6 +176,8 @@ class StreamWriter(_Writer):
                 except BlockingIOError:  # another process was faster
                     if time.monotonic() >= end_s:
                         break
+        self._waited_s = time.monotonic()
+        self._budget_s = max(0.0, end_s - self._waited_s)
         return data
 
 

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -51,6 +52,24 @@ def test_a_burst_of_audit_lines_leaves_nothing_in_memory(
             for _ in range(1000):
                 calls.write({"path": "x" * 5000})
     assert path.read_text().count("\n") == 1000
+
+
+def test_a_slow_reader_that_never_stalls_does_not_set_the_pace(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    waits_s: list[float] = []
+
+    def wait_a_tenth(_descriptor: int, timeout_s: float) -> bool:
+        waits_s.append(min(timeout_s, 0.1))
+        return timeout_s >= 0.1
+
+    monkeypatch.setattr(log_writer, "time", Mock(monotonic=lambda: sum(waits_s)))
+    monkeypatch.setattr(log_writer, "atexit", Mock())
+    monkeypatch.setattr(log_writer, "_wait_writable", wait_a_tenth)
+    reading, writing = socket.socketpair()
+    with reading, writing:
+        StreamWriter("slow", writing.fileno(), timeout_s=0.25).writelines(["line\n"] * 20)
+    assert sum(waits_s) == pytest.approx(0.25)
 
 
 def test_a_closed_standard_error_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
