@@ -36,11 +36,20 @@ class EventLoop:
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True, name="prism")
+        #: Whether the thread is gone. `Thread.is_alive` cannot tell: before Python 3.13, Ctrl-C
+        #: during that call marks a running thread as ended.
+        self.has_ended = False
+        self._thread = threading.Thread(target=self._run_loop, daemon=True, name="prism")
         self._thread.start()
         #: At the end of the program, finalizers run in reverse order. So those that are created
         #: later can still use the loop, for example to delete a sandbox.
         self.stop_at_exit = weakref.finalize(self, self.stop)
+
+    def _run_loop(self) -> None:
+        try:
+            self._loop.run_forever()
+        finally:
+            self.has_ended = True
 
     def run(self, awaitable: Awaitable[Result]) -> Result:
         """Run an awaitable in the loop, and return its result.
@@ -51,7 +60,7 @@ class EventLoop:
         Raises:
             RuntimeError: The program is ending, and the loop has stopped.
         """
-        if not self._thread.is_alive():
+        if self.has_ended:
             _discard(awaitable)
             raise RuntimeError("the program is ending, and cannot use Prism any more")
         tasks: list[asyncio.Future[Result]] = []
@@ -185,6 +194,7 @@ def _forget() -> None:
     global _current, _lock
     if _current is not None:
         _current.stop_at_exit.detach()
+        _current.has_ended = True
     _current = None
     _lock = threading.Lock()
 

@@ -1,0 +1,46 @@
+"""The event loop of the synchronous client outlasts Ctrl-C at any moment."""
+
+import gc
+import itertools
+import sys
+from collections.abc import Generator
+
+from prism_client.sync import event_loop
+
+
+class _Answer:
+    """Unlike a coroutine, this causes no warning if nobody awaits it."""
+
+    def __await__(self) -> Generator[None, None, int]:
+        yield
+        return 42
+
+
+def _is_interrupted(loop: event_loop.EventLoop, point: int) -> bool:
+    """Make a call, and raise KeyboardInterrupt after this many of its calls into C."""
+    returns = itertools.count()
+
+    def interrupt(_frame: object, event: str, _argument: object) -> None:
+        if event == "c_return" and next(returns) == point:
+            raise KeyboardInterrupt
+
+    try:
+        sys.setprofile(interrupt)
+        loop.run(_Answer())
+        sys.setprofile(None)
+    except KeyboardInterrupt:  # it has also removed the profile function
+        return True
+    return False
+
+
+def test_the_loop_works_after_an_interrupt_at_each_point_of_a_call() -> None:
+    loop = event_loop.current()
+    point = 0
+    gc.disable()  # a finalizer would swallow the interrupt
+    try:
+        while _is_interrupted(loop, point):
+            assert loop.run(_Answer()) == 42
+            point += 1
+    finally:
+        gc.enable()
+    assert point > 3
