@@ -21,6 +21,7 @@ import threading
 import time
 from typing import Final, NamedTuple
 
+from prism_agent.linux.cpu_load import is_stopped
 from prism_agent.linux.missing_calls import add_missing_calls
 
 #: The packet that carries a descriptor.
@@ -134,7 +135,7 @@ class Keeper:
             if contact is None or begin_s < self._times.due_s:
                 time.sleep(_IDLE_S)
                 continue
-            if not _is_stopped(os.getppid()):
+            if not is_stopped(os.getppid()):  # no tenant can cause that
                 self.hold(contact)
             time.sleep(max(0, begin_s + contact.lease_s / _CALLS_PER_LEASE - time.monotonic()))
 
@@ -164,15 +165,6 @@ class Keeper:
 
 def _has_unread_requests(connection: socket.socket) -> bool:
     return any(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))
-
-
-def _is_stopped(pid: int) -> bool:
-    """Return whether a signal has stopped a process. No tenant can cause that."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return file.read().rpartition(b") ")[2].startswith(b"T")
-    except OSError:
-        return False
 
 
 def _main() -> None:

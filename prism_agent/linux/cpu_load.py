@@ -50,3 +50,12 @@ def is_any_runnable(threads: Iterable[int | str]) -> bool:
         except OSError:  # the thread has ended
             continue
     return False
+
+
+def is_stopped(pid: int) -> bool:
+    """Return whether a signal, such as SIGSTOP, has stopped a process."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return file.read().rpartition(b") ")[2].startswith(b"T")
+    except OSError:
+        return False

@@ -35,19 +35,19 @@ def take_over(directory: str) -> None:
         note("message", (message or b"").decode("latin-1"))
         add_message(call, message, *rest)
 
-    async def answer(call: ServerCall, handlers: Any) -> None:
+    async def answer(call: ServerCall, handlers: Any, **options: Any) -> None:
         for key, value in (("method", call.request.method), *call.invocation_metadata()):
             note(key, str(value))
         lie = orders().get("answer") if "DirectService" in call.request.method else None
         if lie is None:
-            await serve(call, handlers)
+            await serve(call, handlers, **options)
         elif lie == "silence":
             await asyncio.Event().wait()
         elif lie == "forged":
             await call.write(pb.FileInfo(path="/forged").SerializeToString())
             call.fail(grpc.StatusCode.OK, "")
         elif call.request.method.endswith("GetGrant"):
-            await serve(call, handlers)
+            await serve(call, handlers, **options)
         else:
             end_call(call, NodeUnreachableError("a lie", reason=lie, retry_after_s=0.01))
 
