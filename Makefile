@@ -5,9 +5,11 @@ SHELL := /bin/sh
 VENV := .venv
 BIN := $(VENV)/bin
 SEEDS ?= 300
-# Tests wait for processes a sixth of the time, so three workers use two cores better than two.
-# With more than twelve, the longest file decides the time.
-WORKERS ?= $(shell n=$$((($$(nproc) * 3 + 1) / 2)); echo $$((n < 12 ? n : 12)))
+# Tests often wait for processes, so they need more workers than cores. With more than twelve, the
+# longest file decides the time.
+WORKERS_FOR_TWO_CORES = 3
+test: WORKERS_FOR_TWO_CORES = 5
+WORKERS ?= $(shell n=$$((($$(nproc) * $(WORKERS_FOR_TWO_CORES) + 1) / 2)); echo $$((n < 12 ? n : 12)))
 SECONDS ?= 60
 ROUNDS ?= 5
 KILLS ?= 100

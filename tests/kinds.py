@@ -227,7 +227,7 @@ KINDS: Final = (
         60,
         needs_root=True,
         programs=_APT,
-        short=Short(3, _seeded("OPTIONS=--count 20", "ONLY=generated"), "^=== "),
+        short=Short(1.5, _seeded("OPTIONS=--count 20", "ONLY=generated"), "^=== "),
         paths=("tests/docker_parity/", "prism_formats/dockerfile/"),
     ),
     Kind(
@@ -235,7 +235,7 @@ KINDS: Final = (
         10,
         needs_root=True,
         programs=_APT,
-        short=Short(2, failure="^  Docker: "),
+        short=Short(1, failure="^  Docker: "),
         paths=("tests/docker_parity/", "prism_cli/docker/"),
     ),
     Kind(
@@ -288,7 +288,7 @@ KINDS: Final = (
     Kind(
         "sim",
         60,
-        short=Short(2, _seeded("SEEDS=30")),
+        short=Short(1, _seeded("SEEDS=30")),
         paths=("tests/sim/", "prism_control/raft/", "prism_control/state/"),
     ),
     Kind(
@@ -296,7 +296,7 @@ KINDS: Final = (
         75,
         needs_root=True,
         programs=_QEMU,
-        short=Short(5, _one_file("tests/integration/agent/suite/test_pause.py")),
+        short=Short(6, _one_file("tests/integration/agent/suite/test_pause.py")),
         paths=("tests/vm/", "prism_agent/linux/cgroup"),
     ),
     Kind(
@@ -313,7 +313,7 @@ KINDS: Final = (
         check=_kubernetes_missing,
         short="it needs the programs of Kubernetes, and an image of Prism",
     ),
-    Kind("site-test", 20, short=Short(3), paths=("tests/site/", "deploy/site/")),
+    Kind("site-test", 20, short=Short(2.5), paths=("tests/site/", "deploy/site/")),
     Kind(
         "mutants",
         120,

@@ -62,7 +62,7 @@ ALWAYS: Final = (
     Step("install-dev", 1.5, 15),
     Step("lint", 2, 15, shows_speed=True),
     Step("newcomer", 4.5, 20),
-    Step("soak", 4, 20),
+    Step("soak", 5, 20),
     Step("prepare", 2, 15),
 )
 #: The estimate for what `.ci/run` installs before the first step.

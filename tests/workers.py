@@ -23,7 +23,7 @@ _NEW_FILE_S: Final = {"quick": 1.0, "full": 30.0}
 #: The time for collecting a file, which its duration does not include.
 _COLLECTION_S: Final = 0.15
 _HEADER: Final = """\
-# The seconds that the tests of each file take, with three workers on two cores.
+# The seconds that the tests of each file take, with several workers on two cores.
 # Only the order and the plan of CI depend on them. `make durations` writes this file.
 """
 

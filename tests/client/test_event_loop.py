@@ -4,6 +4,7 @@ import gc
 import itertools
 import sys
 from collections.abc import Generator
+from types import FrameType
 
 from prism_client.sync import event_loop
 
@@ -20,8 +21,9 @@ def _is_interrupted(loop: event_loop.EventLoop, point: int) -> bool:
     """Make a call, and raise KeyboardInterrupt after this many of its calls into C."""
     returns = itertools.count()
 
-    def interrupt(_frame: object, event: str, _argument: object) -> None:
-        if event == "c_return" and next(returns) == point:
+    def interrupt(frame: FrameType, event: str, _argument: object) -> None:
+        is_finalizer = "weakref" in frame.f_code.co_filename
+        if event == "c_return" and not is_finalizer and next(returns) == point:
             raise KeyboardInterrupt
 
     try:
