@@ -5,7 +5,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -61,14 +61,18 @@ async def why_unreachable(address: str, timeout_s: float) -> str | None:
 
     This uses a plain TCP connection, which fails faster than a gRPC channel and gives a reason.
     """
-    attempt: Coroutine[Any, Any, tuple[asyncio.StreamReader, asyncio.StreamWriter]]
-    if sys.platform != "win32" and address.startswith(SOCKET_PREFIX):
-        attempt = asyncio.open_unix_connection(address[len(SOCKET_PREFIX) :])
-    else:
-        parsed = parse_address(address, "api")
-        attempt = asyncio.open_connection(parsed.host, parsed.port)
+
+    # The same task closes the connection, because a cancelled `wait_for` drops the result.
+    async def connect_and_close() -> None:
+        if sys.platform != "win32" and address.startswith(SOCKET_PREFIX):
+            _, writer = await asyncio.open_unix_connection(address[len(SOCKET_PREFIX) :])
+        else:
+            parsed = parse_address(address, "api")
+            _, writer = await asyncio.open_connection(parsed.host, parsed.port)
+        writer.close()
+
     try:
-        _, writer = await wait_for(attempt, timeout_s)
+        await wait_for(connect_and_close(), timeout_s)
     except asyncio.TimeoutError:
         return "timed out"
     except OSError as error:
@@ -76,7 +80,6 @@ async def why_unreachable(address: str, timeout_s: float) -> str | None:
         number = error.errno or 0
         reason = os.strerror(number) if number > 0 else error.strerror or str(error)
         return reason.lower() or "failed"
-    writer.close()
     return None
 
 

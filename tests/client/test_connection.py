@@ -10,6 +10,7 @@ import pytest
 from prism.region.v1 import region_pb2
 
 from prism_client.aio import connection
+from prism_client.aio.channels import why_unreachable
 from prism_client.config import ClientConfig
 from prism_client.failures import Deadline
 from prism_contract.rpc.trust import Authorities
@@ -55,3 +56,18 @@ async def test_calls_do_not_pile_up_on_a_link_that_cannot_connect(config: Client
         links = await asyncio.gather(*(client.connect(Deadline(60)) for _ in range(1000)))
         await client.close()
     assert Counter(it.address for it in links)[silent] < 10
+
+
+async def test_a_probe_that_is_cancelled_at_any_moment_leaves_no_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    writer = Mock()
+    connect = AsyncMock(return_value=(Mock(), writer))
+    monkeypatch.setattr(asyncio, "open_connection", connect)
+    for turns in range(1, 8):
+        async with asyncio.TaskGroup() as group:
+            probe = group.create_task(why_unreachable("127.0.0.1:1", 60))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            probe.cancel()
+    assert writer.close.call_count == connect.await_count > 0
