@@ -106,10 +106,10 @@ class LeaseKeeper:
             os.close(self._memory)
 
     async def _tick(self) -> None:
-        """Hold the keeper back while the loop is on time.
+        """Keep the keeper idle while the event loop is on time.
 
-        Then a missing renewal is not this process's fault, and the keepers of all nodes would only
-        add load to a control plane that is in trouble.
+        If renewals fail although the loop is on time, the cause is the network or the control
+        plane. Calls from the keepers of all nodes would then only add load.
         """
         while True:
             before_s = time.monotonic()

@@ -86,7 +86,7 @@ class SharedTimes:
         self._values[2] = value
 
     def store_held_lease(self, file: str) -> None:
-        """Write a held lease for the next agent process, which would else freeze the sandboxes.
+        """Write a held lease for the next agent process, so that it freezes no sandbox.
 
         Call this only at the end, so that a slow disk cannot delay the calls to the leader.
         """

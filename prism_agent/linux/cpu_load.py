@@ -41,21 +41,18 @@ def _open_stat() -> int:
 
 def is_any_runnable(threads: Iterable[int | str]) -> bool:
     """Return whether one of the threads runs, or waits for a CPU."""
-    for thread in threads:
-        try:
-            # A read of the shorter file `stat` blocks while the process is in execve().
-            with open(f"/proc/{thread}/status", "rb", buffering=0) as file:
-                if b"\nState:\tR" in file.read(_STATUS_BYTES):
-                    return True
-        except OSError:  # the thread has ended
-            continue
-    return False
+    return any(_has_state(thread, b"R") for thread in threads)
 
 
 def is_stopped(pid: int) -> bool:
     """Return whether a signal, such as SIGSTOP, has stopped a process."""
+    return _has_state(pid, b"T")
+
+
+def _has_state(thread: int | str, state: bytes) -> bool:
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return file.read().rpartition(b") ")[2].startswith(b"T")
-    except OSError:
+        # A read of the shorter file `stat` blocks while the process is in execve().
+        with open(f"/proc/{thread}/status", "rb", buffering=0) as file:
+            return b"\nState:\t" + state in file.read(_STATUS_BYTES)
+    except OSError:  # the thread has ended
         return False

@@ -238,7 +238,7 @@ class AgentParts:
     def _crash(
         self, sandboxes: SandboxManager, keeper: LeaseKeeper | None, silence_s: float
     ) -> None:
-        """Rehearse the loss of this node. Neither keeper nor supervisor may cure that stall."""
+        """Rehearse the loss of this node. The lease must expire, without a restart."""
         if keeper is not None:
             keeper.suspend()
         with self._watchdog.excusing(silence_s):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
+from prism_contract.limits import DISCONNECT_GRACE_S
 
 
 class ExpiryTimer:
@@ -21,7 +22,7 @@ class ExpiryTimer:
         handles: The sandboxes on this node, by ID.
         expire: Called when a sandbox has expired, with its ID, a reason code and a message.
         since_stall_s: Returns the time since the agent's last stall, during which nobody could use
-            a sandbox. No sandbox counts as idle for longer.
+            a sandbox.
     """
 
     def __init__(
@@ -50,6 +51,11 @@ class ExpiryTimer:
     def _now_s(self) -> float:
         return time.time() if self._offset_s is None else time.monotonic() + self._offset_s
 
+    def _idle_max_s(self) -> float:
+        """Return the longest idle time that counts. After a stall, clients get time to return."""
+        since_s = self._since_stall_s()
+        return since_s if since_s < DISCONNECT_GRACE_S else math.inf
+
     def close(self) -> None:
         """Stop the timers. The next agent process sets them again from the journal."""
         self._is_open = False
@@ -60,7 +66,7 @@ class ExpiryTimer:
         """Set the deadline of a sandbox: the earlier of its TTL and its idle timeout."""
         sandbox_id = handle.record.sandbox_id
         self.remove(sandbox_id)
-        delay_s = _time_left_s(handle, self._now_s(), self._since_stall_s())
+        delay_s = _time_left_s(handle, self._now_s(), self._idle_max_s())
         if delay_s is None or not self._is_open:
             return
         # The minimum prevents a busy loop if the time is behind the timer. The maximum lets the
@@ -79,7 +85,7 @@ class ExpiryTimer:
         handle = self._handles.get(sandbox_id)
         if handle is None:
             return
-        if reason := _expiry_reason(handle, self._now_s(), self._since_stall_s()):
+        if reason := _expiry_reason(handle, self._now_s(), self._idle_max_s()):
             self._expire(sandbox_id, *reason)
         else:
             self.update(handle)

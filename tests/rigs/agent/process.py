@@ -274,8 +274,13 @@ class AgentProcess:
             self._channel = None
         assert self._process is not None
         self._process.send_signal(number)
-        async with asyncio.timeout(60):
-            return await self.wait()
+        try:
+            async with asyncio.timeout(60):
+                return await self.wait()
+        except TimeoutError:
+            if number != signal.SIGKILL:
+                await self.clear()  # a hanging agent would slow down all later tests
+            raise
 
     async def kill(self) -> None:
         """Kill the agent but keep the channel open, so that running calls fail as for a client."""

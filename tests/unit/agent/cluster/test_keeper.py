@@ -146,5 +146,8 @@ async def test_a_held_lease_is_an_outage_for_commands_and_idle_timeouts() -> Non
     timer.update(handle)
     await until(lambda: expire.called or handle.execs.idle_s.call_count > 3)
     assert not expire.called
-    keeper.held_until_s = time.monotonic() - 1
+    # Rare stalls must not keep a sandbox with a long timeout for ever.
+    handle.spec.idle_timeout.seconds = 7200
+    handle.execs.idle_s.return_value = 8000
+    keeper.held_until_s = time.monotonic() - 3600
     await until(lambda: expire.called)
