@@ -16,7 +16,7 @@ from prism_contract.rpc import channels
 from prism_daemon_base import caller, loop_turns, tracing
 from prism_daemon_base.metrics_server import LimitGauges, LostLines, open_files
 from prism_daemon_base.watchdog import Watchdog
-from prism_gateway.cluster import Cluster
+from prism_gateway.cluster import Cluster, reset_payer
 from prism_gateway.e2b.api.service import SandboxApi
 from prism_gateway.e2b.envd import connect
 from prism_gateway.e2b.envd.service import Envd
@@ -243,7 +243,7 @@ class GatewayApp:
 
 
 async def _serve(service: Service, scope: Scope, receive: Receive, send: Send) -> None:
-    loop_turns.payer.set(None)  # the connection's previous request may have had one
+    reset_payer()
     await service(scope, receive, send)
 
 

@@ -7,6 +7,7 @@ import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any, Final, Generic, TypeVar
 
@@ -30,6 +31,8 @@ from prism_daemon_base import loop_turns
 from prism_daemon_base.limit_use import LimitUse, of_projects
 from prism_daemon_base.tokens import is_token
 
+#: Whether `admit_large` has charged the current request to a project, which then remains its payer.
+_is_admitted: Final = ContextVar("is_admitted", default=False)
 #: Ids are random, so nobody can guess the id of another sandbox. Names can be guessed.
 _SANDBOX_ID: Final = re.compile(r"sb-[0-9a-f]{20}")
 #: An id as clients of the gateway know it. Without the project, the gateway could not find it.
@@ -119,7 +122,7 @@ class Cluster:
             raise UnauthenticatedError(
                 "the API key is not a token of this cluster; get one with `prismctl token create`"
             )
-        loop_turns.charge_to(token or f"project {project}")
+        _charge_to(token or f"project {project}")
         config = replace(self._config, token=token, project=project, region=region)
         return _cached_connection(self._clients, f"{token} {project} {region}", config)
 
@@ -136,7 +139,7 @@ class Cluster:
         config = connection.config
         is_own = config.token == self._config.token
         payer = f"project {config.project}" if is_own else config.token
-        loop_turns.charge_to(payer)
+        _charge_to(payer)
         count = self._requests[payer]
         if count and count >= project_limit(self._requests_max, self._request_count - count):
             raise TooManyCallsError(
@@ -214,7 +217,19 @@ async def admit_large(connection: Connection) -> None:
         UnauthenticatedError: The token is not valid.
     """
     loop_turns.charge_to(f"project {(await get_caller(connection)).project}")
+    _is_admitted.set(True)
     await loop_turns.checkpoint()
+
+
+def reset_payer() -> None:
+    """Begin a request without a payer. The connection's previous request may have had one."""
+    loop_turns.payer.set(None)
+    _is_admitted.set(False)
+
+
+def _charge_to(payer: str) -> None:
+    if not _is_admitted.get():
+        loop_turns.charge_to(payer)
 
 
 async def may_run_programs(connection: Connection) -> bool:

@@ -27,6 +27,8 @@ BLOCKED_TIMEOUT_S: Final = 3600.0
 _WAITING_MAX: Final = 16
 #: The fraction of the connections that are evicted at once, because finding them takes time.
 _EVICTED_FRACTION: Final = 1 / 32
+#: The fraction of the descriptors for the newest idle connections, whose requests may yet arrive.
+_SPARED_FRACTION: Final = 1 / 8
 #: The status with which a WebSocket is closed.
 _TRY_AGAIN_LATER: Final = 1013
 
@@ -82,12 +84,13 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         self._start_timer()
         # Idle connections must leave descriptors for new clients, and for calls to the cluster.
         files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        limit = min(self.limit_concurrency or files_max, files_max // 2)
-        if len(self.connections) >= limit:
-            self._evict_idle(limit)
+        if self.limit_concurrency and len(self.connections) >= self.limit_concurrency:
+            self._evict_idle(self.limit_concurrency, spared=0)  # or all requests would get 503
+        elif len(self.connections) >= files_max // 2:
+            self._evict_idle(files_max // 2, spared=int(files_max * _SPARED_FRACTION))
 
-    def _evict_idle(self, limit: int) -> None:
-        """Evict the connections that have been idle for longest.
+    def _evict_idle(self, limit: int, spared: int) -> None:
+        """Evict the connections that have been idle for longest, but not the `spared` newest.
 
         Otherwise one client could keep all others out with connections that it does not use.
         """
@@ -97,6 +100,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
             if isinstance(each, LimitedProtocol) and each is not self and each.is_evictable
         ]
         idle.sort(key=lambda each: each._used_s)
+        del idle[max(0, len(idle) - spared) :]
         for each in idle[: len(self.connections) - limit + 1 + int(limit * _EVICTED_FRACTION)]:
             each.transport.close()
 

@@ -157,6 +157,7 @@ def to_seconds(value: Any, where: str) -> float:
 def to_count(value: Any, where: str) -> int:
     """Return a whole number, which may be written as a text."""
     try:
-        return parse_integer(str(value).removeprefix("+"), signed=True)  # as Go does
+        text = str(value)
+        return parse_integer(text.removeprefix("+"), signed=not text.startswith("+"))  # as Go does
     except ValueError:
         raise ComposeError(f"{where}: {value!r} is not a whole number") from None

@@ -102,7 +102,8 @@ class Logins:
         await _redirect(send, started.url, cookie)
 
     async def _finish(self, headers: Headers, query: dict[str, str], send: Send) -> None:
-        state, verifier, *flags = (find_cookie(headers, _COOKIE) or ".").split(".")
+        state, _, rest = (find_cookie(headers, _COOKIE) or "").partition(".")
+        verifier, *flags = rest.split(".")
         is_secure = _SECURE in flags
         given = query.get("state", "")
         if not verifier or not secrets.compare_digest(given.encode(), state.encode()):

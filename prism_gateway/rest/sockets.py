@@ -105,8 +105,8 @@ class SocketCall:
         self._call = call
         self._variables = variables
         self._is_binary = is_binary
-        #: Whether the cluster has accepted the token. A call opens also with a wrong one.
-        self._is_authenticated = False
+        #: Whether `admit_large` has checked the token and charged the project.
+        self._is_admitted = False
         fields = call.route.rpc.input_type.fields
         #: The field of a request that holds input.
         self._input = next(field.name for field in fields if field.type == field.TYPE_BYTES)
@@ -139,7 +139,6 @@ class SocketCall:
 
             async def forward_responses() -> None:
                 while (response := await stream.read()) is not None:
-                    self._is_authenticated = True
                     await send({"type": "websocket.send", **self._to_message(response)})
 
             await run_until_first_ends(forward_responses(), forward_requests())
@@ -152,9 +151,9 @@ class SocketCall:
         request = self._call.route.new_request()
         with BodyMemory() as memory:
             memory.resize(len(text))
-            if len(text) > LARGE_BYTES and not self._is_authenticated:
+            if len(text) > LARGE_BYTES and not self._is_admitted:
                 await admit_large(self._call.connection)
-                self._is_authenticated = True
+                self._is_admitted = True
             await convert(len(text), partial(read_json, text, request))
         return request
 

@@ -8,6 +8,8 @@ import pytest
 
 from prism_cli.docker.container import Container
 from prism_cli.docker.health import Health
+from prism_cli.docker.http import DockerError
+from prism_cli.docker.routes.streams import start_exec
 from prism_contract.errors import NotFoundError
 
 
@@ -56,3 +58,11 @@ async def test_a_command_that_starts_again_gets_its_start_period_again(
         with pytest.raises(EOFError):
             await health.watch(Mock(), Mock())
     assert health.status == status
+
+
+async def test_an_invalid_request_does_not_start_an_exec() -> None:
+    execution = Mock(is_started=False)
+    call = Mock(json=AsyncMock(return_value={"Detach": "yes"}))
+    with pytest.raises(DockerError):
+        await start_exec(Mock(execs={"a": execution}), call, "a")
+    assert not execution.is_started

@@ -8,6 +8,7 @@ import pytest
 
 from prism_client.compose.model import ComposeError, HealthCheck, Project, Service
 from prism_client.compose.reader import read_project
+from prism_client.compose.values import to_count
 
 #: Repeats a list of ten values eight times, each time ten times as long.
 _MANY_VALUES = "\n".join(
@@ -455,3 +456,9 @@ def test_a_value_of_any_type_is_read_or_refused_with_a_message(directory: Path, 
     ):
         with suppress(ComposeError):
             read(directory, text)
+
+
+def test_a_number_has_at_most_one_sign() -> None:
+    assert [to_count(it, "a") for it in ("+1", "-1")] == [1, -1]
+    with pytest.raises(ComposeError):
+        to_count("+-1", "a")

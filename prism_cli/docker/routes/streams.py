@@ -232,11 +232,11 @@ async def start_exec(engine: Engine, call: Call, key: str) -> None:
     start = execution.start
     if execution.is_started:
         raise DockerError(409, f"exec command {key} has already run")
-    execution.is_started = True
     if start.HasField("terminal") and body.has("ConsoleSize"):
         start.terminal.CopyFrom(window(body.get("ConsoleSize", [0, 0])))
     has_terminal = body.get("Tty", False)
     is_detached = body.get("Detach", False)
+    execution.is_started = True
 
     async def send(number: int, data: bytes) -> None:
         with suppress(ConnectionError):  # as in Docker, the command continues

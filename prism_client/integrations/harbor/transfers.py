@@ -1,11 +1,14 @@
 """Limits the compressed archives that Harbor makes in a sandbox, and unpacks on this machine."""
 
+import gzip
 import os
+import zlib
 from pathlib import Path
 from typing import Final
 
 from prism_client.aio.copying import ENTRY_BYTES_MIN, check_size
 from prism_client.errors import ClientError
+from prism_contract.limits import MIB
 from prism_formats.archive.compressed import TooLargeError
 from prism_formats.archive.members import TAR_ERRORS, read_members
 
@@ -19,11 +22,15 @@ def check_unpacked_size(path: Path, limit_bytes: int) -> None:
     Files count as in `files.download`.
     """
     try:
+        # Harbor needs valid gzip. `read_members` accepts other formats, and stops before the CRC.
+        with gzip.open(path) as stream:
+            while stream.read(MIB):
+                check_size("the unpacked copy", stream.tell(), limit_bytes)
         _check_members(path, limit_bytes)
     except TooLargeError as error:
         text = f"the unpacked copy is too large: {error}"
         raise ClientError(text, reason="FILE_TOO_LARGE") from None
-    except TAR_ERRORS as error:
+    except (*TAR_ERRORS, EOFError, zlib.error) as error:
         raise ClientError(f"the archive from the sandbox is damaged: {error}") from None
 
 

@@ -169,6 +169,8 @@ async def unpack_gzip(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             data = chunk
             while data:
                 if unpacker.eof:  # RFC 1952, 2.2: only another member can follow
+                    if not (data := data.lstrip(b"\0")):  # padding, which gzip accepts too
+                        break
                     unpacker = zlib.decompressobj(zlib.MAX_WBITS | 16)
                 yield unpacker.decompress(data, CHUNK_BYTES_MAX)
                 data = unpacker.unused_data if unpacker.eof else unpacker.unconsumed_tail

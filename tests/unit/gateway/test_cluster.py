@@ -1,13 +1,15 @@
 """The connections to the cluster have a limit. The same questions share a call."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
 from prism_client.config import ClientConfig
 from prism_contract.errors import UnauthenticatedError
+from prism_daemon_base import loop_turns
 from prism_daemon_base.tokens import create_token
-from prism_gateway.cluster import Cluster, SharedCalls
+from prism_gateway.cluster import Cluster, SharedCalls, admit_large, reset_payer
 
 
 async def test_the_connections_of_clients_are_limited() -> None:
@@ -51,4 +53,20 @@ async def test_a_client_never_gets_the_rights_of_the_gateway() -> None:
     for key in ("", "e2b_00", token[:-1]):
         with pytest.raises(UnauthenticatedError, match="not a token"):
             cluster.connect(key)
+    await cluster.close()
+
+
+async def test_the_project_pays_for_a_large_request_until_the_next_one_begins() -> None:
+    cluster = Cluster(ClientConfig())
+
+    async def serve() -> None:
+        await admit_large(AsyncMock())
+        project = loop_turns.payer.get()
+        with cluster.charge(cluster.connect(create_token())):
+            assert loop_turns.payer.get() is project
+        reset_payer()
+        cluster.connect(create_token())
+        assert loop_turns.payer.get() not in {None, project}
+
+    await loop_turns.metered(serve())
     await cluster.close()

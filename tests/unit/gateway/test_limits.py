@@ -11,16 +11,19 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError, UnauthenticatedError
 from prism_contract.limits import MIB
 from prism_gateway.e2b.api.network import make_network
 from prism_gateway.e2b.envd import bodies, connect, watchers
 from prism_gateway.e2b.fields import parse_object, read_fields
+from prism_gateway.hosts import Headers
 from prism_gateway.json_limits import check_json, parse_json
 from prism_gateway.ports.headers import to_client
 from prism_gateway.responses import BodyMemory, RefusedError, read_body
 from prism_gateway.rest.access import read_query
+from prism_gateway.rest.logins import Logins
 from prism_gateway.rest.routes import read_routes
 from prism_gateway.rest.sockets import SocketCall
 from tests.rigs.programs import ROOT
@@ -87,6 +90,7 @@ async def test_what_follows_a_member_of_gzip_is_unpacked_or_refused() -> None:
     content = bytes(MIB + 1)
     member = gzip.compress(content)
     assert await unpack(member * 2, member) == content * 3
+    assert await unpack(member + bytes(9), bytes(9)) == content
     with pytest.raises(InvalidArgumentError, match="not valid gzip"):
         await unpack(member, b"more data")
 
@@ -112,7 +116,9 @@ def test_the_headers_of_a_program_take_linear_time() -> None:
 async def test_no_large_message_of_a_websocket_is_parsed_for_a_wrong_token() -> None:
     call = AsyncMock(route=next(it for it in read_routes() if it.rpc.name == "Exec"))
     call.connection.call.side_effect = UnauthenticatedError("the token is wrong")
-    call.open.return_value = Mock(read=asyncio.Event().wait)
+    responses: asyncio.Queue[pb.ExecResponse] = asyncio.Queue()
+    responses.put_nowait(pb.ExecResponse())  # a response does not replace the check
+    call.open.return_value = Mock(read=responses.get)
     texts = ["", "{}", "[" * 20_000]
     receive = AsyncMock(side_effect=[{"type": "websocket.receive", "text": it} for it in texts])
     await SocketCall(call, {}, is_binary=False).serve(receive, send := AsyncMock())
@@ -191,3 +197,9 @@ async def test_the_name_of_an_uploaded_file_does_not_matter_if_the_url_has_a_pat
     assert path == "/a"
     with pytest.raises(InvalidArgumentError, match="not UTF-8"):
         await anext(bodies.read_files(b"x", chunks()))
+
+
+async def test_a_login_with_a_damaged_cookie_is_refused() -> None:
+    headers = Headers([(b"cookie", b"prism-login=a")])
+    with pytest.raises(RefusedError, match="not begun"):
+        await Logins(Mock())._finish(headers, {"state": "a"}, AsyncMock())  # noqa: SLF001

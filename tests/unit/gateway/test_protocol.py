@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import uvicorn
@@ -233,3 +234,16 @@ async def test_ambiguous_requests_are_refused(server: Server, fields: bytes) -> 
 async def test_a_client_cannot_send_many_requests_before_it_gets_an_answer(server: Server) -> None:
     assert (await server.exchange(REQUEST * 5)).count(b"HTTP/1.1 200") == 5
     assert await server.exchange(REQUEST * 1000) == b""
+
+
+async def test_busy_connections_leave_room_for_the_newest_idle_ones(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(protocol, "resource", Mock(getrlimit=lambda _: (16, 16)))
+    server.state.connections.update(Mock() for _ in range(8))
+    oldest, *newest = [await server.connect(b"") for _ in range(4)]
+    async with asyncio.timeout(protocol.HEAD_TIMEOUT_S / 2):
+        assert await oldest[0].read() == b""
+    for reader, writer in newest:
+        writer.write(REQUEST)
+        assert (await reader.read()).startswith(b"HTTP/1.1 200")

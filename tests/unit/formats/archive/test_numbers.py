@@ -112,6 +112,9 @@ def test_harbor_gets_no_archive_that_never_ends_or_is_too_large(tmp_path: Path) 
     check(path, 200_000)
     with pytest.raises(ClientError, match="larger than"):
         check(path, 100_000)
-    path.write_bytes(gzip.compress(header(b"-0000001000") + END))
-    with pytest.raises(ClientError, match="damaged"):
-        check(path, 200_000)
+    plain = header(b"0") + END + bytes(100_000)
+    cut = gzip.compress(plain)[:-8]
+    for data in (gzip.compress(header(b"-0000001000") + END), plain, cut, cut + bytes(8)):
+        path.write_bytes(data)
+        with pytest.raises(ClientError, match="damaged"):
+            check(path, 200_000)
