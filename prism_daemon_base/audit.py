@@ -6,6 +6,7 @@ commands, data or secrets. A field of a request is written only if its name is i
 Both control nodes record a forwarded call. Otherwise a client could hide by claiming to forward.
 """
 
+import contextlib
 import json
 import logging
 import os
@@ -138,7 +139,8 @@ class AuditLog:
 
     def write(self, fields: dict[str, object]) -> None:
         """Give a line to the kernel, unless the reader has stalled. A lost line is counted."""
-        self._writer.start()  # not earlier: an agent must have only one thread while it starts
+        with contextlib.suppress(RuntimeError):  # no thread is available: the next line tries again
+            self._writer.start()  # not earlier: an agent must have only one thread while it starts
         self._writer.write(json.dumps(fields, ensure_ascii=False, separators=(",", ":")) + "\n")
 
 

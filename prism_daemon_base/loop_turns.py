@@ -43,7 +43,7 @@ class Payer:
         self.spent_s = 0.0
         #: Whether steps must wait. Invariant: if so, the next turn is scheduled.
         self.must_wait = False
-        #: Lets the tenant have only one large message in a queue that all tenants share.
+        #: Makes the tenant's large messages wait for each other before they are converted.
         self.large_message = asyncio.Lock()
         self._waiting: deque[asyncio.Future[None]] = deque()
         #: Steps that were woken, but did not fit into the turn. They keep their places.

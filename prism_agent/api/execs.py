@@ -73,7 +73,7 @@ def validate_start(start: sandbox_pb2.ExecStart) -> None:
             "start.argv: must be empty with image_command", field="start.argv"
         )
     if start.env:
-        validate_env(dict(start.env), "start.env")
+        validate_env(start.env, "start.env")
     if "\0" in start.cwd:
         raise InvalidArgumentError(
             f"start.cwd: {shorten(start.cwd)} is not a path, such as /workspace", field="start.cwd"

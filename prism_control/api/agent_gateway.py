@@ -282,7 +282,7 @@ def _validate(register: agent_pb2.Register) -> None:
         )
     validate_id(register.node_id, "nd", "register.node_id")
     validate_name(register.name, "register.name")
-    validate_labels(dict(register.labels), "register.labels")
+    validate_labels(register.labels, "register.labels")
     if parse_address(register.address, "register.address").host in _SOCKET_HOSTS:
         raise _invalid("register.address", "gRPC cannot reach a host with this name")
     if not register.incarnation:

@@ -177,8 +177,10 @@ class _Parser:
         if field.kind != "mixed" or not re.fullmatch(_NUMBER, token):
             value = _parse_value(token, "text" if field.kind == "mixed" else field.kind)
             return f"({field.sql} {operator} {self._parameters.add(value)})"
-        given = _parse_number(token)
-        if abs(given) >= _EXACT_LIMIT:
+        given = None
+        with contextlib.suppress(InvalidArgumentError):  # too long, or not finite
+            given = _parse_number(token)
+        if given is None or abs(given) >= _EXACT_LIMIT:
             text = f"{shorten(token)} is too large for an exact number; for a text, use quotes"
             raise _invalid("filter", text)
         number = _to_number(field.sql, self._parameters)
@@ -190,7 +192,7 @@ class _Parser:
 
 def _parse_number(text: str) -> float:
     try:
-        return parse_decimal(text.removeprefix("+"), signed=True)
+        return parse_decimal(text.removeprefix("+"), signed=not text.startswith("+"))
     except ValueError:
         raise _expected("a number such as 0.5", text) from None
 

@@ -10,6 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from prism_contract.numerals import parse_integer
 from prism_daemon_base.watchdog import SOCKET_VARIABLE, TIMEOUT_VARIABLE
 
@@ -17,6 +19,8 @@ logger = logging.getLogger(__name__)
 
 #: The same as WatchdogSec= in the units.
 _TIMEOUT_S: Final = 30
+#: Extra time for an adopted agent, which may have announced its shutdown to the previous prismd.
+_ADOPTION_GRACE_S: Final = 600
 #: `struct ucred`: the process, user and group of a sender.
 _SENDER: Final = struct.Struct("3i")
 #: The agent's messages are shorter.
@@ -41,8 +45,13 @@ class AgentHeartbeats:
         self._silent_s: float | None = None
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        #: Names the last agent that has sent a message, which proves that it can.
+        self._sender_file = data_dir.with_name(f"{data_dir.name}.watched")
+        self._earlier_sender = b""
         try:
             self._socket.bind(f"\0{name}")
+            with suppress(OSError):
+                self._earlier_sender = self._sender_file.read_bytes()
         except OSError as error:
             logger.warning("cannot watch the local prism-agent: %s", error.strerror)
 
@@ -53,6 +62,11 @@ class AgentHeartbeats:
             pid: The agent. All users of the machine can send messages.
             passed_s: The time since the last call in which the agent could run.
         """
+        if self._earlier_sender:
+            with suppress(OSError, psutil.Error):
+                if self._earlier_sender == _identify(pid):
+                    self._silent_s = -_ADOPTION_GRACE_S
+            self._earlier_sender = b""
         with suppress(BlockingIOError):
             for _ in range(_MESSAGES_MAX):
                 message, control, _, _ = self._socket.recvmsg(
@@ -61,6 +75,9 @@ class AgentHeartbeats:
                 if _SENDER.unpack(control[0][2])[0] != pid:
                     passed_s = 0  # the message may have taken the place of a heartbeat
                     continue
+                if self._silent_s is None:
+                    with suppress(OSError, psutil.Error):
+                        self._sender_file.write_bytes(_identify(pid))
                 self._silent_s = 0
                 if timeout := re.fullmatch(rb"WATCHDOG_USEC=(\d+)", message):
                     self._timeout_s = parse_integer(timeout[1]) / 10**6
@@ -72,3 +89,8 @@ class AgentHeartbeats:
     def close(self) -> None:
         """Close the socket."""
         self._socket.close()
+
+
+def _identify(pid: int) -> bytes:
+    """Identify a process, and the network namespace in which the socket's name is valid."""
+    return f"{pid} {psutil.Process(pid).create_time()} {os.readlink('/proc/self/ns/net')}".encode()

@@ -113,14 +113,13 @@ def add_services(
     ):
         # These services need no peer role: the caller's token decides access.
         server.add(register, servicer)
-    _add_services_for_daemons(server, context, quota, copies, gateway, regions)
+    _add_services_for_daemons(server, context, copies, gateway, regions)
     return copies
 
 
 def _add_services_for_daemons(
     server: RpcServer,
     context: ApiContext,
-    quota: StoredQuota,
     copies: CopyTable,
     gateway: GatewayServicer,
     regions: RegionServicer,

@@ -246,7 +246,7 @@ class Packer(PartBuilder):
                 # The file is read before its header is written: its size may have changed.
                 data = _read_all(descriptor, size)
                 entry.size = len(data)
-                self._add_entry(entry)
+                self._add_file(entry, status)
                 self._add(data)
                 self._add(padding(len(data)))
                 self.data_bytes += len(data)
@@ -254,7 +254,7 @@ class Packer(PartBuilder):
             entry.size = size
             if not path:
                 self.total_bytes = entry.data_bytes
-            self._add_entry(entry)
+            self._add_file(entry, status)
             yield from self._flush()
             yield from self._pack_extents(
                 path, entry.extents or (0, size), partial(system.pread, descriptor)
@@ -263,19 +263,25 @@ class Packer(PartBuilder):
         finally:
             system.close(descriptor)
 
+    def _add_file(self, entry: Entry, status: os.stat_result) -> None:
+        """Add the header of a file. Only from now on can its other names link to it."""
+        self._add_entry(entry)
+        if status.st_nlink <= 1:
+            return
+        size = self._linked_bytes + len(entry.path)
+        if len(self._linked) < _LINKED_FILES_MAX and size <= _LINKED_BYTES_MAX:
+            self._linked[status.st_dev, status.st_ino] = (entry.path, status.st_nlink - 1)
+            self._linked_bytes = size
+        elif not self._has_split_links:
+            self._has_split_links = True
+            message = "too many hard links: this one and others were copied as separate files"
+            self._add_problem(Problem(entry.path, message, is_warning=True))
+
     def _is_linked(self, entry: Entry, status: os.stat_result) -> bool:
         """If the archive already has this file, turn `entry` into a hard link and return True."""
         key = (status.st_dev, status.st_ino)
         first, links_remaining = self._linked.get(key, (b"", 0))
         if not first:
-            size = self._linked_bytes + len(entry.path)
-            if len(self._linked) < _LINKED_FILES_MAX and size <= _LINKED_BYTES_MAX:
-                self._linked[key] = (entry.path, status.st_nlink - 1)
-                self._linked_bytes = size
-            elif not self._has_split_links:
-                self._has_split_links = True
-                message = "too many hard links: this one and others were copied as separate files"
-                self._add_problem(Problem(entry.path, message, is_warning=True))
             return False
         if links_remaining > 1:
             self._linked[key] = (first, links_remaining - 1)

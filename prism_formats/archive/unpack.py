@@ -32,7 +32,8 @@ _SET_ID_BITS: Final = 0o6000
 #: Maximum total size of the extended attributes of the current directory and its ancestors. They
 #: are kept in memory until their directory is complete.
 _ATTRIBUTES_BYTES_MAX: Final = 16 * MIB
-#: A stopped copy still finishes this many open directories. A path can have 131,072.
+#: A stopped copy finishes its open directories, but none if it has more than this many. A path can
+#: have 131,072.
 _FINISHED_DEPTH_MAX: Final = 256
 
 
@@ -153,7 +154,12 @@ class Unpacker(ArchiveWriter):
         except (OSError, PrismError, EntryError):
             self._unusable = [*self._walk.names, name]
             raise
-        directory = self._prepare(entry, status, is_new=is_new)
+        try:
+            directory = self._prepare(entry, status, is_new=is_new)
+        except (OSError, PrismError):
+            self._unusable = [*self._walk.names]
+            self._walk.leave()
+            raise
         self._directories.append(directory)
         if self._attributes_bytes + directory.attributes_bytes > _ATTRIBUTES_BYTES_MAX:
             directory.attributes = {}

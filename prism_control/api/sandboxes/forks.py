@@ -15,7 +15,7 @@ from prism_contract.image_names import SNAPSHOT, fork_name
 from prism_contract.specs import inherit
 from prism_control.api.sandboxes.name_holders import free_names
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command, with_memory_of
-from prism_control.api.sandboxes.specs import with_parent
+from prism_control.api.sandboxes.specs import check_spec_size, with_parent
 from prism_control.calls import validation
 from prism_control.calls.context import ApiContext, commit, current_project, latest_machine
 from prism_control.calls.forward import Context, time_left_s
@@ -53,6 +53,7 @@ def check_fork(request: pb.ForkSandboxRequest) -> None:
         ("secrets", limits.SECRETS_PER_SANDBOX_MAX),
     ):
         validation.check_count(len(getattr(request.spec, name)), maximum, f"spec.{name}")
+    check_spec_size(request.spec.ByteSize())
     if request.spec.image:
         raise InvalidArgumentError(
             "spec.image: a fork has the image of the original; leave it empty", field="spec.image"

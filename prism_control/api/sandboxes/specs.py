@@ -45,6 +45,14 @@ _MOUNT_DEPTH_MAX: Final = 32
 _KERNEL_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
 
 
+def check_spec_size(size: int) -> None:
+    """Raise InvalidArgumentError if parsing a spec of this size would delay all other calls."""
+    if size > _SPEC_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"spec: {size} bytes; use at most {_SPEC_BYTES_MAX}", field="spec"
+        )
+
+
 def parse_create(request: sandbox_pb2.CreateSandboxRequest) -> tuple[Spec, bytes, int]:
     """Return the spec of a create request, the request's fingerprint, and the spec's encoded size.
 
@@ -54,11 +62,7 @@ def parse_create(request: sandbox_pb2.CreateSandboxRequest) -> tuple[Spec, bytes
         InvalidArgumentError: A field of the spec is out of range.
     """
     data = request.spec.SerializeToString()
-    if len(data) > _SPEC_BYTES_MAX:
-        # Parsing a larger spec would delay all other calls.
-        raise InvalidArgumentError(
-            f"spec: {len(data)} bytes; use at most {_SPEC_BYTES_MAX}", field="spec"
-        )
+    check_spec_size(len(data))
     spec, digest = _parse_encoded_spec(data)
     if snapshot_id := request.snapshot_id:
         if not snapshot_name(spec.image):

@@ -109,3 +109,9 @@ async def test_a_helper_can_neither_forge_lines_nor_flood_the_log(
             os.write(errors, b"x" * 4096)
     assert len(caplog.messages) == 10
     assert len(caplog.text) < 22_000
+
+
+def test_an_audit_line_needs_no_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(StreamWriter, "start", Mock(side_effect=RuntimeError))
+    audit.AuditLog(str(tmp_path / "audit")).write({})
+    assert (tmp_path / "audit").read_text() == "{}\n"

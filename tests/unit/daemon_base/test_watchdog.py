@@ -72,3 +72,10 @@ async def test_prismd_counts_only_the_heartbeats_of_its_agent(
             assert not heartbeats.is_overdue(os.getpid(), 29)
             assert heartbeats.is_overdue(os.getpid(), 2)
         assert not heartbeats.is_overdue(os.getpid(), 500)
+    with closing(AgentHeartbeats(tmp_path)) as adopting:
+        assert not adopting.is_overdue(os.getpid(), 500)
+        assert adopting.is_overdue(os.getpid(), 500)
+        with closing(AgentHeartbeats(tmp_path)) as unbound:
+            assert not unbound.is_overdue(os.getpid(), 1000)
+    with closing(AgentHeartbeats(tmp_path)) as adopting:
+        assert not adopting.is_overdue(os.getppid(), 1000)  # it has never sent a message

@@ -48,3 +48,9 @@ async def test_lists_are_counted_before_their_items_are_read() -> None:
     spec = pb.SandboxSpec(start_command=pb.StartCommand(args=[""] * 40_000))
     with refused():
         parse_create(pb.CreateSandboxRequest(spec=spec))
+
+
+def test_the_spec_of_a_fork_has_a_size_limit() -> None:
+    spec = pb.SandboxSpec(env={"A": "a" * 600_000})
+    with pytest.raises(InvalidArgumentError, match="bytes; use at most"):
+        check_fork(pb.ForkSandboxRequest(sandbox="a", spec=spec))

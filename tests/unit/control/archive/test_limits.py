@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from prism.agent.v1.steps_pb2 import StreamSummary, SummarizeLogResponse
 from prism.history.v1 import history_pb2 as pb
 
-from prism_contract.errors import WrongStateError
+from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.limits import MIB
-from prism_control.archive import parts, protocol
+from prism_control.archive import filters, parts, protocol
 from prism_control.archive.database import Database
 from prism_control.archive.protocol import Query, Reply, Update
 from prism_control.archive.queries import Search
@@ -192,3 +192,11 @@ async def test_an_expired_part_outlasts_a_short_outage_so_that_its_steps_are_fre
         is_released.append(row.id in commit.call_args.args[1].log_ids)
     assert not any(is_released[:5])
     assert is_released[-1] is True
+
+
+@pytest.mark.parametrize(
+    ("text", "hint"), [("gaps = +-5", "a number"), ("labels.a = 12e4567", "quotes")]
+)
+def test_a_filter_with_an_invalid_number_is_refused(text: str, hint: str) -> None:
+    with pytest.raises(InvalidArgumentError, match=hint):
+        filters.parse_filter(text, filters.Parameters())

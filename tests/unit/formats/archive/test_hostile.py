@@ -6,6 +6,7 @@ import tracemalloc
 from array import array
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from prism_contract.errors import WrongStateError
 from prism_contract.limits import MIB
 from prism_formats.archive.entry import BLOCK, END, Entry, Kind, encode, padding
 from prism_formats.archive.reader import ArchiveError
+from prism_formats.archive.unpack import Owners
 from prism_formats.archive.writer import ArchiveWriter
 from tests.rigs import file_trees as trees
 
@@ -213,3 +215,23 @@ def test_the_problems_that_are_kept_are_limited(unpack: Unpack, tmp_path: Path) 
     result = unpack(tmp_path, [*[file(b"../" + b"x" * 200_000)] * 20, END])
     assert result.failures == 20
     assert 0 < len(result.problems) < 11
+
+
+def test_a_directory_with_an_invalid_owner_is_skipped(tmp_path: Path) -> None:
+    def owner_of(entry: Entry) -> None:
+        if entry.kind is Kind.DIRECTORY:
+            raise WrongStateError("no such user")
+
+    data = [directory(b"a"), file(b"a/x"), directory(b"b"), file(b"c"), END]
+    trees.unpack(tmp_path, data, owners=Owners(owner_of))
+    assert (tmp_path / "c").exists()
+    assert not (tmp_path / "a/x").exists()
+
+
+def test_no_name_links_to_an_unreadable_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "name1").touch()
+    (tmp_path / "name2").hardlink_to(tmp_path / "name1")
+    monkeypatch.setattr("prism_formats.archive.pack._read_all", Mock(side_effect=OSError(13, "no")))
+    assert b"tree/name" not in b"".join(part.data for part in trees.pack(tmp_path))
