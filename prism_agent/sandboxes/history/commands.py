@@ -17,7 +17,6 @@ from prism_agent.sandboxes.history.gate import Gate
 from prism_agent.sandboxes.history.results import Comparison
 from prism_contract.errors import WrongStateError
 from prism_contract.limits import HISTORY_OUTPUT_BYTES_DEFAULT
-from prism_contract.names import generate_id
 from prism_contract.repeats import COMMAND_INTERRUPTED
 
 #: A stream begins this late if its command still runs. Shorter commands are never seen half done,
@@ -56,7 +55,6 @@ class GatedCommand:
     ) -> Exec:
         """Start a command, unless it has run. `prepare` waits until the sandbox can take it."""
         gate = self._gate
-        start.request_id = start.request_id or generate_id("rq")
         # Each run of a request has the same id, so clients can still name the command.
         name = f"{start.request_id} {request_digest(start)}"
         exec_id = f"ex-{hashlib.blake2b(name.encode(), digest_size=10).hexdigest()}"

@@ -4,7 +4,7 @@ import bisect
 import functools
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple, Self
 
 from prism_agent.data.workers.allowance import check_allowance
@@ -20,8 +20,7 @@ _INVISIBLE: Final = re.compile(
     rb"\x1b(?:\[[0-?]*+[ -/]*+[@-~]|\][^\0\a\x1b]*+(?:\a|\x1b\\)|[ -/]*+[0-~])|[ -~]\x08|[\x0e\x0f]"
 )
 #: Where a source has truncated a text: in a value that `names.shorten` has quoted, or at its end.
-_TRUNCATION_MARK: Final = re.compile(r"""(['"]…(?= \(\d))""")
-_FINAL_MARK: Final = re.compile(r"((?<!…)…++\Z)")
+_TRUNCATION_MARK: Final = re.compile(r"""['"]…(?= \(\d)|(?<!…)(?:…)++\Z""".encode())
 #: The spellings of a value with short lines take this many times its memory.
 _SPELLINGS_FACTOR: Final = 32
 #: A long text is compared only if this much of it matches.
@@ -56,6 +55,10 @@ class _Spellings(NamedTuple):
     backwards: list[bytes]
 
 
+#: The start and the end of a part to hide, and what replaces it.
+_Span = tuple[int, int, bytes]
+
+
 class HiddenValues:
     """An immutable set of values to hide. Methods raise like `check_allowance`."""
 
@@ -83,49 +86,42 @@ class HiddenValues:
         return words if hidden == text else hidden.split("\0")
 
     def _text(self, text: str) -> str:
-        # Whole values go first, because they can contain a truncation mark.
-        parts = _TRUNCATION_MARK.split(self.data(text.encode()).decode(errors="replace"))
-        parts[-1:] = _FINAL_MARK.split(parts[-1])
-        truncated = (self.data(it.encode(), lacks_end=True) for it in parts[:-1:2])
-        parts[:-1:2] = [it.decode(errors="replace") for it in truncated]
-        return "".join(parts)
+        data = text.encode()
+        check_allowance(len(data))
+        cuts = [it.start() for it in _TRUNCATION_MARK.finditer(data)] if "…" in text else []
+        return self.data(data, cuts=cuts).decode(errors="replace")
 
-    def data(self, data: bytes, *, lacks_begin: bool = False, lacks_end: bool = False) -> bytes:
+    def data(self, data: bytes, *, lacks_begin: bool = False, cuts: Sequence[int] = ()) -> bytes:
         """Return the redacted data.
 
-        If the data is truncated, partial values at that end are removed too. If escape
-        sequences split a value, as the colours of grep do, the result has none.
+        Partial values are removed too: at a truncated beginning, and before the ascending
+        offsets in `cuts`. If escape sequences split a value, as the colours of grep do, the
+        result has none.
         """
         if not self.values:
             return data
         check_allowance(2 * len(data))  # nothing can interrupt a regular expression
-        data = self._hide(data)
+        # Find everything before replacing anything, because one value can contain another.
+        spans = self._spans(data, lacks_begin, cuts)
         if (plain := _INVISIBLE.sub(b"", data)) != data:
-            hidden = self._hide(plain)
-            cut_bytes = len(plain) - len(self._trim(plain, lacks_begin, lacks_end))
-            if hidden != plain or cut_bytes > 1:
-                data = hidden
-        return self._trim(data, lacks_begin, lacks_end)
+            move = _plain_offsets(data if spans or cuts else b"")
+            known = [(move(first), move(last), new) for first, last, new in spans]
+            found = self._spans(plain, lacks_begin, [*map(move, cuts)])
+            if any(new or last - first > 1 for first, last, new in set(found).difference(known)):
+                return _replace(plain, known + found)
+        return _replace(data, spans)
 
-    def _trim(self, data: bytes, lacks_begin: bool, lacks_end: bool) -> bytes:
+    def _spans(self, data: bytes, lacks_begin: bool, cuts: Sequence[int]) -> list[_Span]:
         spellings = self._spell()
         size_max = max(spellings.by_size, default=0)
-        if lacks_begin:
-            data = data[_overlap(data[:size_max][::-1], spellings.backwards) :]
-        if lacks_end:
-            tail = data[max(0, len(data) - size_max) :]
-            data = data[: len(data) - _overlap(tail, spellings.forwards)]
-        return data
-
-    def _hide(self, data: bytes) -> bytes:
-        """Replace the values, which may overlap."""
-        parts = list[bytes]()
-        end = 0
-        for first, last in sorted(self._find(data)):
-            if first >= end:
-                parts += data[end:first], _REDACTED
-            end = max(end, last)
-        return b"".join((*parts, data[end:]))
+        spans = [(first, last, _REDACTED) for first, last in self._find(data)]
+        if lacks_begin and (size := _overlap(data[:size_max][::-1], spellings.backwards)):
+            spans.append((0, size, b""))
+        first = 0
+        for cut in cuts:  # a partial value cannot start before that of the previous cut
+            first = cut - _overlap(data[max(first, cut - size_max) : cut], spellings.forwards)
+            spans.append((first, cut, b""))
+        return spans
 
     def _find(self, data: bytes) -> Iterator[tuple[int, int]]:
         for size, group in self._spell().by_size.items():
@@ -140,6 +136,38 @@ class HiddenValues:
                     check_allowance()
                     end = first + size
                     yield first, end
+
+
+def _replace(data: bytes, spans: list[_Span]) -> bytes:
+    """Replace the spans. Whole values that overlap share one replacement."""
+    parts = list[bytes]()
+    end = whole_end = 0
+    for first, last, new in sorted(spans):
+        if first > end:
+            parts.append(data[end:first])
+        if new and first < last:
+            if first >= whole_end:
+                parts.append(new)
+            whole_end = max(whole_end, last)
+        end = max(end, last)
+    return b"".join((*parts, data[end:]))
+
+
+def _plain_offsets(data: bytes) -> Callable[[int], int]:
+    """Return a function that maps an offset in the data to the offset in its visible part."""
+    starts, ends, removed = [0], [0], [0]
+    for match in _INVISIBLE.finditer(data):
+        check_allowance()
+        starts.append(match.start())
+        ends.append(match.end())
+        removed.append(removed[-1] + ends[-1] - starts[-1])
+
+    def move(offset: int) -> int:
+        check_allowance()
+        at = bisect.bisect_right(starts, offset) - 1
+        return max(offset, ends[at]) - removed[at]
+
+    return move
 
 
 def _overlap(data: bytes, values: list[bytes]) -> int:

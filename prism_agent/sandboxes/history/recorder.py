@@ -11,9 +11,9 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from prism.agent.v1 import calls_pb2
 from prism.history.v1 import history_pb2 as pb
@@ -64,9 +64,11 @@ from prism_contract.errors import (
 )
 from prism_contract.image_names import SNAPSHOT, is_step_of, without_owner
 from prism_contract.limits import SKIPPED_STEPS, UNCOPIED_STEPS_MAX
+from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
+_Result = TypeVar("_Result")
 
 #: How long a drain or a preemption waits until the last step has its replica.
 _LEAVE_WAIT_S: Final = 5.0
@@ -707,7 +709,7 @@ class Recorder:
                 self.tracker = None
                 return self._unread[:]
             if log is None:
-                await text_threads.run(self._project, appender.keep, ended, self.gap)
+                await self._run_to_end(partial(appender.keep, ended, self.gap))
                 return ended
             append = partial(
                 appender.append,
@@ -718,7 +720,7 @@ class Recorder:
                 self.gap,
                 is_over_quota=isinstance(error, SnapshotQuotaError),
             )
-            self.gap = await text_threads.run(self._project, append)
+            self.gap = await self._run_to_end(append)
         if appender.unstored:  # the next changes would build on a step that the log lacks
             self.tracker = None
         self.require_copy(appender.changed_number)
@@ -727,6 +729,11 @@ class Recorder:
         else:
             node.logs.commit_soon(log)
         return ended
+
+    async def _run_to_end(self, work: Callable[[], _Result]) -> _Result:
+        """Finish even if cancelled: if its jobs were stopped, a step would lose its texts."""
+        running = text_threads.run(self._project, work)
+        return await join_thread(asyncio.create_task(running))  # noqa: TID251 - always awaited
 
     async def _find_programs(self) -> None:
         appender = self._appender

@@ -159,8 +159,8 @@ class Redactor:
                 setattr(step, name, "\0".join(words))
             else:
                 fields[name][:] = words
-        output = raw.output and self._run(_hide_in_data, raw.output, not raw.is_whole_output, False)
-        return output, paths and self._run(_hide_in_data, paths, False, False)
+        output = raw.output and self._run(_hide_in_data, raw.output, not raw.is_whole_output)
+        return output, paths and self._run(_hide_in_data, paths, False)
 
     def programs(self, programs: Programs) -> tuple[str, ...]:
         """Return the list of programs for a step or a snapshot. Blocking."""
@@ -177,12 +177,12 @@ class Redactor:
                 return run_within(_LOOP_BYTES, _LOOP_CPU_S, work)[0]
         return (await text_threads.run(self._project, self.programs, programs))[0]
 
-    def data(self, data: bytes, *, lacks_begin: bool = False, lacks_end: bool = False) -> bytes:
+    def data(self, data: bytes) -> bytes:
         """Return the result of `HiddenValues.data`, or else nothing. Blocking."""
         if self._has_no_values():
             return data
         with contextlib.suppress(_NotRedactedError):
-            return self._run(_hide_in_data, data, lacks_begin, lacks_end)
+            return self._run(_hide_in_data, data, False)
         return b""
 
     def text(self, text: str) -> str:
@@ -226,8 +226,8 @@ def _hide_in_lists(hidden: HiddenValues, lists: list[list[str]]) -> list[list[st
 
 
 @job(cpu_s=_WORKER_CPU_S, message_bytes_max=_RESULT_BYTES_MAX)
-def _hide_in_data(hidden: HiddenValues, data: bytes, lacks_begin: bool, lacks_end: bool) -> bytes:
-    return hidden.data(data, lacks_begin=lacks_begin, lacks_end=lacks_end)
+def _hide_in_data(hidden: HiddenValues, data: bytes, lacks_begin: bool) -> bytes:
+    return hidden.data(data, lacks_begin=lacks_begin)
 
 
 @job(cpu_s=_WORKER_CPU_S)

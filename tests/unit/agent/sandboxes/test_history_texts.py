@@ -1,7 +1,9 @@
 """No text of a step has the value of a secret, or the part of one that a cut has left."""
 
+import asyncio
 import json
 import shlex
+import threading
 from collections.abc import Callable
 from unittest.mock import Mock
 
@@ -13,8 +15,11 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.data.logs.steps import StepRecord
 from prism_agent.data.logs.tracker import Changes
 from prism_agent.data.workers.runner import JobRunner, WorkerLostError
+from prism_agent.data.workers.stopping import on_stop
 from prism_agent.sandboxes.history import appender, texts
 from prism_agent.sandboxes.history.changed_paths import ChangedPaths
+from prism_agent.sandboxes.history.hidden_values import HiddenValues
+from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.history.texts import Programs, RawTexts, Redactor
 from prism_contract.names import shorten
 from tests.unit.agent.data.costs import cheap
@@ -47,10 +52,39 @@ def test_values_are_replaced(values: list[str], text: str, cleaned: str) -> None
 
 @pytest.mark.parametrize("cut", range(1, 12))
 def test_a_value_that_was_cut_is_left_out(cut: int) -> None:
-    redactor = knowing("0123456789ab")
+    hidden = HiddenValues(frozenset(["0123456789ab"]))
     value = b"0123456789ab"
-    assert redactor.data(value[cut:] + b" rest", lacks_begin=True) == b" rest"
-    assert redactor.data(b"rest " + value[:cut], lacks_end=True) == b"rest "
+    assert hidden.data(value[cut:] + b" rest", lacks_begin=True) == b" rest"
+    assert hidden.data(b"rest " + value[:cut], cuts=[5 + cut]) == b"rest "
+
+
+@pytest.mark.parametrize("colour", ["", "\x1b[1m"])
+@pytest.mark.parametrize("value", ["pg://me:pw@db.example/prod", f"x\n{KEY}", "a'… (1)pw"])
+def test_a_cut_value_that_contains_another_is_left_out(value: str, colour: str) -> None:
+    hidden = HiddenValues(frozenset([value, "db.example"]))
+    for size in range(2, len(value) + 1):
+        head, tail = (it[0] + colour + it[1:] for it in (value[:size], value[-size:]))
+        assert not hidden.words([f"{head}…"])[0].strip("*…")
+        assert not hidden.data(tail.encode(), lacks_begin=True).strip(b"*")
+
+
+async def test_a_cancelled_append_keeps_its_jobs() -> None:
+    loop = asyncio.get_running_loop()
+    started, released, stop = asyncio.Event(), threading.Event(), Mock()
+
+    def append() -> None:
+        on_stop(stop)
+        loop.call_soon_threadsafe(started.set)
+        released.wait(60)
+
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(Recorder._run_to_end(Mock(_project="p"), append))  # noqa: SLF001
+        await started.wait()
+        task.cancel()
+        loop.call_later(0.01, released.set)
+    assert task.cancelled()
+    assert released.is_set()
+    stop.assert_not_called()
 
 
 def test_the_texts_of_a_step_are_cleaned_before_they_are_cut() -> None:
@@ -77,7 +111,8 @@ def test_values_that_overlap_are_both_hidden() -> None:
 def test_what_a_terminal_does_not_show_hides_no_value(marked: bytes) -> None:
     redactor = knowing("0-sk-123456")
     assert redactor.data(b"KEY=0-%s123456\n" % marked) == b"KEY=***\n"
-    assert redactor.data(b"%s123456\n" % marked, lacks_begin=True) == b"\n"
+    hidden = HiddenValues(frozenset(["0-sk-123456"]))
+    assert hidden.data(b"%s123456\n" % marked, lacks_begin=True) == b"\n"
     assert redactor.data(marked) == marked
 
 
