@@ -20,6 +20,7 @@ from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.workers.jobs import job
 from prism_agent.data.workers.runner import JobRunner
+from prism_agent.data.workers.stopping import run_stoppable
 from prism_agent.sandboxes.history.histories import Histories
 from prism_contract.causes import HISTORY_UNREACHABLE
 from prism_contract.errors import PrismError, WrongStateError
@@ -98,10 +99,10 @@ class StepOpener:
         def find() -> list[Entry]:
             return JobRunner(wanted.log.owner).call(find_in_stream, log, wanted.stream, wanted.name)
 
-        if not (needed := await in_thread(log, find)):
+        if not (needed := await run_stoppable(functools.partial(in_thread, log), find)):
             problem = await self._histories.wait_until_stored(wanted.stream)
             await in_thread(log, log.refresh, wanted.log.version, wanted.log.size_bytes_min)
-            if not (needed := await in_thread(log, find)):
+            if not (needed := await run_stoppable(functools.partial(in_thread, log), find)):
                 raise no_step(sandbox_id, number, problem or "")
         return needed
 

@@ -27,6 +27,7 @@ from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotUnusableError, key_of, plain_name
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.workers.runner import JobRunner
+from prism_agent.data.workers.stopping import run_stoppable
 from prism_contract.causes import HISTORY_UNREACHABLE
 from prism_contract.errors import PrismError, StepPendingError, WrongStateError
 from prism_contract.image_names import add_owner, split_owner
@@ -108,7 +109,8 @@ class StepSnapshots:
     ) -> tuple[Snapshot, Image, tuple[str, ...]]:
         owner = split_owner(wanted.name)[0]
         log = self._logs.reader(replica)
-        step, programs = await in_thread(log, _read_step, log, replica, wanted)
+        read = partial(_read_step, log, replica, wanted)
+        step, programs = await run_stoppable(partial(in_thread, log), read)
         image = await self.opener.get_below(wanted, step.checkpoint, lease.hold, report)
         if step.checkpoint.needs_earlier:
             with _reporting_outage(lambda: self._sources.get(key_of(wanted.earlier))):

@@ -176,7 +176,7 @@ class ProxiedHosts:
                 self._downloads[sandbox_id] = downloads
                 self.store.add(sandbox_id, spec)
             undo.pop_all()
-        dial = partial(self._dial, sandbox_id, directory, frozenset(hosts))
+        dial = partial(self._dial, sandbox_id, project, directory, frozenset(hosts))
         served = ProxiedSandbox(
             project=project,
             memory_bytes=_memory_bytes(spec),
@@ -240,7 +240,13 @@ class ProxiedHosts:
         return opened
 
     async def _dial(
-        self, sandbox_id: str, directory: Path, secret_hosts: frozenset[str], host: str, port: int
+        self,
+        sandbox_id: str,
+        project: str,
+        directory: Path,
+        secret_hosts: frozenset[str],
+        host: str,
+        port: int,
     ) -> socket.socket:
         """Return a connection to a host or an address, from the network of a sandbox.
 
@@ -266,7 +272,7 @@ class ProxiedHosts:
         failure = OSError(0, "its name has no address that the sandbox may reach")
         for each in addresses[:_ADDRESSES_MAX]:
             family = socket.AF_INET if each.version == 4 else socket.AF_INET6
-            proxy = await _prepare_tunnel(directory, host, each, port)
+            proxy = await _prepare_tunnel(project, directory, host, each, port)
             connection = await self._open_socket(sandbox_id, family)
             try:
                 connection.setsockopt(
@@ -293,7 +299,7 @@ class ProxiedHosts:
 
 
 async def _prepare_tunnel(
-    directory: Path, host: str, address: Address, port: int
+    project: str, directory: Path, host: str, address: Address, port: int
 ) -> SplitResult | None:
     """Return the operator's proxy for a server, if any, and give its address to the relay."""
     # For the proxy, a private address could be another machine than the one that a rule allows.
@@ -309,7 +315,7 @@ async def _prepare_tunnel(
         place = _resolve_proxy(proxy.hostname, time.monotonic() // 60), proxy.port or HTTP_PORT
         return relay_process.set_proxy(directory, *place, for_https=port == HTTPS_PORT)
 
-    return proxy if await asyncio.to_thread(tell_relay) else None
+    return proxy if await run_for(project, tell_relay) else None
 
 
 @lru_cache(2)

@@ -281,9 +281,9 @@ def read_failure(directory: str) -> tuple[float, str]:
         return 0.0, ""
 
 
-def mark_verified(file: int | str) -> None:
+def mark_verified(path: str) -> None:
     """Let `Blob.remove_damaged` skip a chunk's file until the next boot."""
-    os.utime(file, (VERIFIED_MTIME, VERIFIED_MTIME))
+    os.utime(path, (VERIFIED_MTIME, VERIFIED_MTIME))
 
 
 def read_chunk(path: str, *, from_disk: bool = False) -> bytes | None:
@@ -310,5 +310,8 @@ def read_chunk(path: str, *, from_disk: bool = False) -> bytes | None:
         if error.errno not in (*_DISK_ERRORS, NOT_REGULAR):
             raise
     with contextlib.suppress(FileNotFoundError):
-        replace_anything(path, path + DAMAGED)
+        try:
+            replace_anything(path, path + DAMAGED)
+        except PermissionError:  # the chunk server may not remove what is in the way
+            os.rename(path, f"{os.path.dirname(path)}/{os.urandom(32).hex()}{DAMAGED}")
     return None

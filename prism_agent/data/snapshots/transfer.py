@@ -34,6 +34,7 @@ from prism_agent.data.snapshots.filling import (
     VOLUME,
     NewDisk,
     Placed,
+    cost_of_filling,
     create_files,
     set_properties,
 )
@@ -51,7 +52,7 @@ from prism_agent.data.snapshots.tree import (
     is_root,
     join,
 )
-from prism_agent.data.workers.allowance import DATA_DISCOUNT, check_allowance, pin_to_process
+from prism_agent.data.workers.allowance import check_allowance, pin_to_process
 from prism_agent.data.workers.channel import ProtocolError
 from prism_agent.data.workers.grants import Amount, OpenFile
 from prism_agent.data.workers.jobs import (
@@ -401,7 +402,7 @@ def _receive(index: bytes, is_volume: bool, disk: ArrivingDisk, stop: threading.
         raise OSError(errno.EBADMSG, f"the source sends wrong data: {error}") from None
     files = {it.link or -id(it): it for each in tree.values() for it in each.files.values()}
     total_bytes = sum(piece.size for file in files.values() for piece in file.pieces)
-    pin_to_process(total_bytes // DATA_DISCOUNT)
+    pin_to_process(cost_of_filling(tree))
     check_stop = partial(_check_stop, stop)
     done_bytes = 0
     with _top_of(disk.create(total_bytes, len(tree) + len(files))) as top:

@@ -30,8 +30,10 @@ class Monitor:
         self._blocks: dict[tuple[str, str], contextlib.ExitStack] = {}
         #: The error of the last request that has failed.
         self._last_error: Exception | None = None
-        #: While the agent waits for the worker: the `Stop` of that wait.
-        self._stop: Stop | None = None
+        #: While the agent waits for the worker: the `Stop` of that wait, and its monotonic start.
+        self._wait: tuple[Stop | None, float] = None, 0.0
+        #: The sum of `_late_s` of all earlier waits. The agent's own time does not count.
+        self._earlier_late_s = 0.0
 
     def run(self, arguments: Sequence[object]) -> Generator[Any, None, Any]:
         """Serve the job's requests, yield its parts, and return its result or raise its error.
@@ -65,8 +67,14 @@ class Monitor:
 
     def is_overdue(self) -> bool:
         """Return whether the job goes on long after its cancellation. Thread-safe."""
-        set_s = stop.set_s if (stop := self._stop) else None
-        return set_s is not None and time.monotonic() > set_s + CANCEL_TIMEOUT_S
+        return self._earlier_late_s + self._late_s() > CANCEL_TIMEOUT_S
+
+    def _late_s(self) -> float:
+        """Return how long the current wait for the worker has lasted after the cancellation."""
+        stop, began_s = self._wait
+        if stop is None or stop.set_s is None:
+            return 0.0
+        return time.monotonic() - max(stop.set_s, began_s)
 
     def close(self) -> None:
         """End the blocks that the worker has left open, such as the freeze of a disk."""
@@ -77,9 +85,11 @@ class Monitor:
 
     def _serve_until_end(self) -> Generator[Any, None, channel.Result | Failure]:
         while True:
-            self._stop = stop_of_thread.get(None)
+            self._wait = stop_of_thread.get(None), time.monotonic()
             message = self._link.receive(self._job.message_bytes_max)
-            self._stop = None
+            late_s = self._late_s()
+            self._wait = None, 0.0  # first, or `is_overdue` could count this wait twice
+            self._earlier_late_s += late_s
             match message:
                 case channel.Request() | channel.EndBlock():
                     self._answer(message)
@@ -129,8 +139,9 @@ class Monitor:
 
     def _cancel(self) -> None:
         """Let the job's next request fail, and wait for its end. Until then it needs its pins."""
-        self._stop = Stop()
-        self._stop.set()
+        stop = Stop()
+        stop.set()
+        self._wait = stop, time.monotonic()
         with contextlib.suppress(OSError, ClosedError):
             self._link.socket.shutdown(socket.SHUT_WR)
             self._link.left_s = CANCEL_TIMEOUT_S

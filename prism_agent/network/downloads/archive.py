@@ -138,5 +138,6 @@ def read_part(fetcher: Fetcher, blob: Blob, start: int, size: int) -> Iterator[b
     ranges = list(blob.index.in_stream(start, size))
     for i, (number, offset, length) in enumerate(ranges):
         while (data := blob.read(number)) is None:
+            checkpoint()
             fetcher.fetch(blob, [each[0] for each in ranges[i : i + _AHEAD_CHUNKS]])
         yield data[offset : offset + length]

@@ -31,7 +31,7 @@ from prism_agent.secret_store import SecretStore
 from prism_contract.downloads import Mode
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB, project_limit
-from prism_daemon_base.cancellation import raise_if_cancelled
+from prism_daemon_base.cancellation import join_thread, raise_if_cancelled
 from prism_daemon_base.helper_log import HelperLog
 
 logger = logging.getLogger(__name__)
@@ -245,7 +245,8 @@ class _ProjectProxy:
         own, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with own:
             with child:
-                process = await asyncio.to_thread(_start, child, errors)
+                loop = asyncio.get_running_loop()
+                process = await join_thread(loop.run_in_executor(None, _start, child, errors))
             try:
                 with (
                     os.fdopen(os.pidfd_open(process.pid), "rb", buffering=0) as pidfd,

@@ -1,6 +1,7 @@
 """A store whose disk changes the content of chunks."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -32,6 +33,15 @@ def test_new_data_replaces_a_damaged_chunk_instead_of_sharing_it(tmp_path: Path)
     assert store.link_chunk(old, 0)
     assert old.read(0) == b"shared"
     assert not [*tmp_path.rglob("*.damaged")]
+
+
+def test_a_reader_that_cannot_unlink_sets_a_damaged_chunk_aside(tmp_path: Path) -> None:
+    blob = add(ChunkStore(tmp_path), b"data")
+    damage(path := Path(blob.path, blob.index.name(0)))
+    path.with_suffix(".damaged").mkdir()
+    with patch("os.unlink", side_effect=PermissionError):
+        assert blob.read(0) is None
+    assert blob.missing() == [0]
 
 
 def test_a_temporary_fault_loses_no_data(tmp_path: Path) -> None:

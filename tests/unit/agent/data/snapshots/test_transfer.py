@@ -70,7 +70,9 @@ def test_a_volume_arrives_exactly_and_neither_node_stores_its_data_twice(tmp_pat
     assert os.listdir(tmp_path) == ["old"]
     receive(sender, tmp_path / "new")
     assert not [each for each in (tmp_path / "chunks").rglob("*") if each.is_file()]
-    assert sorted(sender.sent) == [*range(sender.blob.index.count)]
+    # So many files need a worker, which may fetch the manifest again.
+    data = range(sender.blob.index.content_chunks, sender.blob.index.count)
+    assert sorted(it for it in sender.sent if it in data) == [*data]
     assert describe(tmp_path / "old") == describe(tmp_path / "new")
 
 
