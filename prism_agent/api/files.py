@@ -103,7 +103,7 @@ class FileService(agent_pb2_grpc.AgentServiceServicer):
                     raise
                 except asyncio.CancelledError:
                     if key:  # its thread must change no file after the step
-                        await asyncio.shield(call.end())
+                        await call.end()
                     raise
                 if key:
                     responses.append(response.SerializeToString())

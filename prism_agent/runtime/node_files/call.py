@@ -135,7 +135,8 @@ class FileCall:
     def end(self, why: str = "") -> "asyncio.Future[None]":
         """End the call. The returned future is done when the files of the sandbox are closed.
 
-        A function that is running in the thread ends at its next checkpoint.
+        A function that is running in the thread ends at its next checkpoint. The files are closed
+        even if the caller cancels the future.
 
         Args:
             why: The error message for the caller; by default, that the sandbox ended.
@@ -150,7 +151,7 @@ class FileCall:
             self._closing = loop.run_in_executor(self._executor, self._work.run, self._close)
             self._executor.shutdown(wait=False)
             self.at_end.close()
-        return self._closing
+        return asyncio.shield(self._closing)
 
     def _close(self) -> None:
         with contextlib.suppress(OSError):

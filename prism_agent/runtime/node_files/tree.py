@@ -95,14 +95,16 @@ class SandboxFiles:
 
     def close(self) -> None:
         """Close all descriptors, and delete an unfinished file."""
-        self._cleanup.close()
-        if self._temporary is not None:
-            directory, name = self._temporary
-            self._temporary = None
-            with contextlib.suppress(OSError):
-                system.unlink(name, dir_fd=directory)
-        while self._open:
-            system.close(self._open.pop())
+        try:
+            self._cleanup.close()
+        finally:
+            if self._temporary is not None:
+                directory, name = self._temporary
+                self._temporary = None
+                with contextlib.suppress(OSError):
+                    system.unlink(name, dir_fd=directory)
+            while self._open:
+                system.close(self._open.pop())
 
     def info(
         self, path: str, status: os.stat_result, name: str = "", directory: int | None = None

@@ -315,7 +315,7 @@ class _GuestFiles(NodeFiles):
             self._streams_in_cleanup.append(self._stream)
             if len(self._streams_in_cleanup) > _STREAMS_IN_CLEANUP_MAX:
                 _interrupt(self._streams_in_cleanup.popleft())
-        return closing
+        return asyncio.shield(closing)  # a cancelled caller must not run the callbacks early
 
     def _close_stream(self) -> None:
         with contextlib.suppress(ValueError):

@@ -155,7 +155,9 @@ def _replace(data: bytes, spans: list[_Span]) -> bytes:
 
 def _plain_offsets(data: bytes) -> Callable[[int], int]:
     """Return a function that maps an offset in the data to the offset in its visible part."""
-    starts, ends, removed = [0], [0], [0]
+    starts = [0]
+    ends = [0]
+    removed = [0]
     for match in _INVISIBLE.finditer(data):
         check_allowance()
         starts.append(match.start())

@@ -70,7 +70,9 @@ def test_a_cut_value_that_contains_another_is_left_out(value: str, colour: str) 
 
 async def test_a_cancelled_append_keeps_its_jobs() -> None:
     loop = asyncio.get_running_loop()
-    started, released, stop = asyncio.Event(), threading.Event(), Mock()
+    started = asyncio.Event()
+    released = threading.Event()
+    stop = Mock()
 
     def append() -> None:
         on_stop(stop)

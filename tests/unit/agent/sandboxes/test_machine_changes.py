@@ -68,6 +68,7 @@ async def test_a_machine_that_does_not_boot_is_tried_once_for_all_its_steps() ->
     recorder.is_restorable = False
     recorder.is_abandoned = False
     recorder._open_log().last_entry.return_value = None
+    recorder._run_to_end = AsyncMock()
     recorder._disk.hold.side_effect = WrongStateError("it does not boot")
     recorder._disk.load_after = AsyncMock(return_value=False)
     assert await Recorder._store(recorder) == steps

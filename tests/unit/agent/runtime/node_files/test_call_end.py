@@ -1,0 +1,36 @@
+"""A file call always closes its files. An open one would block the deletion of its sandbox."""
+
+import asyncio
+import os
+import threading
+from unittest.mock import Mock
+
+import pytest
+
+from prism_agent.runtime.node_files.call import FileCall
+from tests.rigs.waiting import WAIT_S, until
+
+
+@pytest.mark.parametrize("fault", ["cancelled wait", "failed cleanup"])
+async def test_the_root_is_closed_after(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FileCall, "_become_user", Mock())
+    observer, root = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    call = FileCall(root, 0, Mock())
+    has_begun = threading.Event()
+    may_end = threading.Event()
+
+    async def work() -> None:
+        if fault == "failed cleanup":
+            await call.run(lambda tree: tree.on_close(Mock(side_effect=OSError)))
+        await call.run(lambda _: (has_begun.set(), may_end.wait(WAIT_S)))
+
+    with open(observer, "rb", buffering=0) as pipe:  # noqa: ASYNC230
+        async with asyncio.TaskGroup() as group:
+            group.create_task(work())
+            await until(has_begun.is_set)
+            if fault == "cancelled wait":
+                call.end().cancel()  # as the cancellation of a task that awaits it does
+                await asyncio.sleep(0)
+            may_end.set()
+        await asyncio.wait([call.end()])
+        await until(lambda: pipe.read(1) == b"")
